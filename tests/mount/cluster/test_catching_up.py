@@ -4,6 +4,7 @@ import pytest
 
 from aspenfs.limits import MIB, RAFT_LOG_BYTES_MAX
 from tests.mount.clusters import Cluster, Node
+from tests.mount.mounting import wait_for
 
 pytestmark = pytest.mark.mount
 WHOLE_STATE = "the log does not reach back: fetching the state"
@@ -18,6 +19,19 @@ def away(cluster: Cluster) -> tuple[Node, Node]:
     return gone, other
 
 
+def outrun_log(writer: Node, present: list[Node], directory: str) -> None:
+    """Writes until the logs of the nodes `present` do not reach back to now. A node cuts its log only when
+    its state database has the entries, which is some time after their commit."""
+    count = 2 * RAFT_LOG_BYTES_MAX // MIB
+    writer.sh(
+        f"mkdir -p {directory}; head -c 1000000 /dev/urandom > /tmp/$$.value\n"
+        f"for i in $(seq {count}); do dd if=/tmp/$$.value of={directory}/$i bs=1M status=none; done\n"
+        "rm /tmp/$$.value"
+    )
+    written = writer.call("status")["revision"]
+    assert wait_for(lambda: all(node.call("status")["figures"]["applied"] >= written for node in present), 60)
+
+
 def test_node_that_was_away_for_a_while_catches_up_by_the_log(cluster: Cluster) -> None:
     gone, other = away(cluster)
     other.sh("mkdir -p files/away; for i in $(seq 100); do echo $i > files/away/$i; done")
@@ -29,12 +43,7 @@ def test_node_that_was_away_for_a_while_catches_up_by_the_log(cluster: Cluster) 
 
 def test_node_that_was_away_for_long_gets_the_state_as_a_whole(cluster: Cluster) -> None:
     gone, other = away(cluster)
-    count = RAFT_LOG_BYTES_MAX // MIB + 8
-    other.sh(
-        "mkdir -p kv/long; head -c 1000000 /dev/urandom > /tmp/$$.value\n"
-        f"for i in $(seq {count}); do dd if=/tmp/$$.value of=kv/long/$i bs=1M status=none; done\n"
-        "rm /tmp/$$.value"
-    )
+    outrun_log(other, cluster.living, "kv/long")
     wanted = other.sh("cat kv/long/* | md5sum")
     gone.start()
     assert gone.sh("cat kv/long/* | md5sum") == wanted

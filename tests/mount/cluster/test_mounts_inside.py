@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.limits import MIB, RAFT_LOG_BYTES_MAX
+from tests.mount.cluster.test_catching_up import WHOLE_STATE, outrun_log
 from tests.mount.cluster.test_divergence import spoil
 from tests.mount.clusters import Cluster, Ended, Node
 from tests.mount.networks import usable_network, without_mounts
@@ -155,15 +155,10 @@ def test_mounts_inside_stay_when_the_state_is_replaced(cluster: Cluster) -> None
     try:
         away.new_log()
         cluster.isolate(away)
-        count = RAFT_LOG_BYTES_MAX // MIB + 8
-        other.sh(
-            "head -c 1000000 /dev/urandom > /tmp/$$.value\n"
-            f"for i in $(seq {count}); do dd if=/tmp/$$.value of=kv/$i bs=1M status=none; done\n"
-            "rm /tmp/$$.value"
-        )
+        outrun_log(other, [leader, other], "kv")
         cluster.mend()
         cluster.wait_healthy()
-        assert "the log does not reach back: fetching the state" in away.new_log()
+        assert WHOLE_STATE in away.new_log()
         assert container.look() == MOUNTED
     finally:
         container.close()
