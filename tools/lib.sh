@@ -21,6 +21,9 @@ DEBIAN_DEV=(
     "iproute2       command -v ip"
     "age            command -v age"
     "gnupg          command -v gpg-agent"
+    "darcs          command -v darcs"
+    "chromium       command -v chromium"
+    "chromium-driver command -v chromedriver"
 )
 
 say() { printf '%s: %s\n' "$TOOL" "$*"; }

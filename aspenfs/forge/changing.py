@@ -28,7 +28,6 @@ from aspenfs.kv.types import (
     add,
     compare_value,
     delete,
-    exists,
     merge,
     prefix_end,
     put,
@@ -103,8 +102,8 @@ async def _transaction(
                 raise errors.NotFound(
                     f"{rules.name}: {name.decode(errors='replace')}: there is no object {new.decode()}"
                 )
-            if exists(row) not in compares:
-                compares.append(exists(row))
+            if (kept := repository.still_has(row)) not in compares:
+                compares.append(kept)
         if old is None and name != b"HEAD":
             compares += _apart(repository, name, after)
         operations.append(put(key, new))

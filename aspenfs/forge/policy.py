@@ -43,6 +43,8 @@ class Settings:
     writers: tuple[str, ...] = ()
     rules: tuple[Rule, ...] = ()
     created_ns: int = 0
+    fsck: str = "hashes"  # how strictly new objects are checked
+    keep_unreachable_s: int = 14 * 24 * 3600
     deleted: bool = False  # its objects are being removed
 
     def may_write(self, who: Who) -> bool:

@@ -42,6 +42,8 @@ class Who(NamedTuple):
     uid: int
     names: frozenset[str]
     host: str = ""
+    token: str = ""  # the accessor of the token of a client by HTTP, whose `uid` is NO_UID
 
 
+NO_UID = -1
 ROOT_USER = Who(0, frozenset(("*", "root", "0")))

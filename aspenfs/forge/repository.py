@@ -133,6 +133,10 @@ class Repository:
                 return PACK + self.id + pack
         return None
 
+    def still_has(self, key: bytes) -> Compare:
+        """That the objects of a row from `find` are still there."""
+        return exists(key)
+
     async def read(self, name: bytes) -> GitObject:
         """NotFound."""
         key = await self.find(name)

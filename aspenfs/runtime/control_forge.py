@@ -1,24 +1,22 @@
 """Repositories by the control socket: for `aspen forge`."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict
-from pathlib import Path
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.forge.forge import Forge
 from aspenfs.forge.packed import SYMBOLIC
-from aspenfs.forge.ports import Who
 from aspenfs.forge.repository import Repository
 from aspenfs.runtime.control_command import Call, Command
-from aspenfs.runtime.forge.copies import copied, run_git
+from aspenfs.runtime.forge.copies import run_git
 from aspenfs.runtime.forge.packing import pack_anew
+from aspenfs.runtime.forge.service import Service
 
 FSCK_CHARS_MAX: Final = 100_000
 
 
-def forge_commands(forge: Forge, who: Callable[[int], Who], directory: Path) -> Mapping[str, Command]:
-    """`directory`: on the disk of this host, for copies."""
+def forge_commands(service: Service) -> Mapping[str, Command]:
+    forge, who, copies = service.forge, service.people.who, service.host.git
 
     async def found(call: Call) -> Repository:
         await forge.store.barrier()
@@ -61,12 +59,12 @@ def forge_commands(forge: Forge, who: Callable[[int], Who], directory: Path) -> 
         repository = await found(call)
         if not repository.settings.may_write(who(call.uid)):
             raise errors.NotPermitted(f"{call.params['name']}: not a writer")
-        await pack_anew(repository, directory, forge.clock.time_ns())
+        await pack_anew(repository, copies, forge.clock.time_ns())
         await forge.store.committed()
         return shown(repository)
 
     async def fsck(call: Call) -> Mapping[str, Any]:
-        async with copied(await found(call), directory) as path:
+        async with copies.of(await found(call)) as path:
             code, said = await run_git(path, "fsck", "--full", "--no-dangling", "--no-progress")
         return {"clean": not code, "said": said[:FSCK_CHARS_MAX]}
 

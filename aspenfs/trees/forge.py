@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aspenfs import errors
 from aspenfs.forge.rows import KEYSPACE, chunks_of
 from aspenfs.trees.record import TreeRecord
 
 if TYPE_CHECKING:
+    from starlette.routing import BaseRoute
+
     from aspenfs.runtime.control_command import Command
-    from aspenfs.runtime.forge.host import GitHost
+    from aspenfs.runtime.forge.service import Service
     from aspenfs.views import Resources
     from aspenfs.views.forge.tree import ForgeTree
-
-log = logging.getLogger(__name__)
-
-LOOK_S: Final = 60  # between two looks whether a repository has become many packs
 
 
 def _make(resources: Resources) -> ForgeTree:
@@ -44,41 +40,39 @@ def _make(resources: Resources) -> ForgeTree:
     return ForgeTree(forge, host, people, resources.usage, resources.mount)
 
 
+def _service(resources: Resources, tree: ForgeTree) -> Service:
+    from aspenfs.runtime.forge.host import GitHost
+    from aspenfs.runtime.forge.service import Service
+    from aspenfs.views.secrets.tree import SecretsTree
+
+    secrets = resources.trees["secrets"]
+    assert isinstance(secrets, SecretsTree)
+    assert isinstance(tree.host, GitHost)
+    return Service(tree.forge, tree.host, tree.people, secrets.core, resources)
+
+
 def _control(resources: Resources, tree: ForgeTree) -> Mapping[str, Command]:
     from aspenfs.runtime.control_forge import forge_commands
-    from aspenfs.runtime.forge.host import GitHost
 
-    assert isinstance(tree.host, GitHost)
-    return forge_commands(tree.forge, tree.people.who, tree.host.directory)
+    return forge_commands(_service(resources, tree))
+
+
+def _routes(resources: Resources, tree: ForgeTree) -> Sequence[BaseRoute]:
+    from aspenfs.runtime.forge import pages, smart
+
+    service = _service(resources, tree)
+    return [*smart.routes(service), *pages.routes(service)]
 
 
 async def _run(resources: Resources, tree: ForgeTree) -> None:
     import trio
 
-    from aspenfs.runtime.forge.host import GitHost
+    from aspenfs.runtime.forge import upkeep
 
-    assert isinstance(tree.host, GitHost)
+    service = _service(resources, tree)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(tree.host.run)
-        while True:
-            await trio.sleep(LOOK_S)
-            if resources.volume.replicas.removes_rows:  # one node does it for all
-                await _take_turn(tree, tree.host)
-
-
-async def _take_turn(tree: ForgeTree, host: GitHost) -> None:
-    """Packs what has become many packs, and removes what is left of deleted repositories."""
-    from aspenfs.runtime.forge.packing import is_due, pack_anew
-
-    forge = tree.forge
-    try:
-        await forge.sweep_deleted()
-        for name in forge.names():
-            repository = forge.find(name)
-            if is_due(repository):
-                await pack_anew(repository, host.directory, forge.clock.time_ns())
-    except errors.AspenError as error:
-        log.warning("forge: left to the next turn: %s", error)
+        nursery.start_soon(service.host.run)
+        nursery.start_soon(upkeep.run, service)
 
 
 TREE: Final = TreeRecord(
@@ -87,5 +81,6 @@ TREE: Final = TreeRecord(
     chunks={KEYSPACE: chunks_of},
     commands={"forge": ("aspenfs.cli.forge", "forge", "Git repositories: create, list, import.")},
     control=_control,
+    routes=_routes,
     run=_run,
 )

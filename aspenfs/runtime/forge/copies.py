@@ -4,7 +4,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Final
 
@@ -12,6 +12,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.forge import rows
+from aspenfs.forge.git import Output
 from aspenfs.forge.repository import Repository
 from aspenfs.forge.stored import Content
 from aspenfs.limits import MIB
@@ -30,7 +31,7 @@ def plain_environment(directory: Path) -> dict[str, str]:
 
 
 @asynccontextmanager
-async def copied(repository: Repository, directory: Path) -> AsyncIterator[Path]:
+async def _copied(repository: Repository, directory: Path) -> AsyncIterator[Path]:
     """The path of the copy, as of now."""
     path = directory / f"copy-{os.urandom(8).hex()}"
     try:
@@ -74,3 +75,25 @@ async def run_git(path: Path, *arguments: str) -> tuple[int, str]:
     except FileNotFoundError:
         raise errors.NotSupported("this host has no git: install it, or ask another host") from None
     return done.returncode, done.stdout.decode(errors="replace")
+
+
+class Copies:
+    """Copies of repositories below `directory`, and git on them (`forge/git.py`)."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+
+    def of(self, repository: Repository) -> AbstractAsyncContextManager[Path]:
+        """A bare repository of the caller's own, with the refs and objects of this moment."""
+        return _copied(repository, self.directory)
+
+    async def run(
+        self, repository: Repository, *arguments: str | bytes, stdin: bytes = b"", bytes_max: int = 16 * MIB
+    ) -> Output:
+        async with self.of(repository) as path:
+            done = await trio.run_process(
+                ["git", *arguments], cwd=path, env=plain_environment(path), check=False,
+                stdin=stdin, capture_stdout=True, capture_stderr=True,
+            )  # fmt: skip
+        said = done.stderr.decode(errors="replace")
+        return Output(done.returncode, done.stdout[:bytes_max], said, len(done.stdout) > bytes_max)

@@ -11,6 +11,7 @@ from typing import Any
 import trio
 
 from aspenfs import errors
+from aspenfs.runtime.forge.copies import Copies
 from aspenfs.runtime.forge.indexing import index_pack
 from aspenfs.runtime.forge.spool import FileSpool
 
@@ -24,6 +25,7 @@ class GitHost:
         self.directory = directory
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir(mode=0o700)
+        self.git = Copies(directory)
         self._nursery: trio.Nursery | None = None
         self._limit = trio.CapacityLimiter(2)  # processes that index packs
 

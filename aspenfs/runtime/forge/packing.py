@@ -15,7 +15,7 @@ from aspenfs.forge import rows
 from aspenfs.forge.reading import Index
 from aspenfs.forge.repository import Repository
 from aspenfs.kv.types import EQUAL, compare_mod_revision, put
-from aspenfs.runtime.forge.copies import copied, run_git
+from aspenfs.runtime.forge.copies import Copies, run_git
 from aspenfs.runtime.forge.indexing import index_pack
 
 log = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ def is_due(repository: Repository) -> bool:
     return in_use > PACKS_MAX or len(repository.loose(b"", limit=LOOSE_MAX)) == LOOSE_MAX
 
 
-async def pack_anew(repository: Repository, directory: Path, now_ns: int) -> None:
+async def pack_anew(repository: Repository, copies: Copies, now_ns: int) -> None:
     """Also removes packs that were retired long ago. Corrupt: some object is missing or damaged."""
     for name, stored in list(repository.packs.items()):
         if stored.retired_ns and stored.retired_ns + RETIRED_NS < now_ns:
@@ -57,7 +57,7 @@ async def pack_anew(repository: Repository, directory: Path, now_ns: int) -> Non
     loose = repository.loose(b"")
     if len(former) + bool(loose) < 2:
         return
-    async with copied(repository, directory) as path:
+    async with copies.of(repository) as path:
         code, said = await run_git(path, "repack", "-a", "-d", "-k", "-q")
         if code:
             raise errors.Corrupt(repository.settings.name, 0, said.strip(), "run `aspen forge fsck`")
@@ -67,7 +67,7 @@ async def pack_anew(repository: Repository, directory: Path, now_ns: int) -> Non
                 continue
             pack = _File(made)
             try:
-                index = await index_pack(pack.descriptor, pack.size, directory)
+                index = await index_pack(pack.descriptor, pack.size, copies.directory)
                 await _check_complete(repository, Index(index), former, loose)
                 objects = Index(index).total
                 await repository.shelf.add(rows.PACK, name, pack, index, objects, now_ns)

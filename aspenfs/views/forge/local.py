@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Final, Protocol
 
 from aspenfs import errors
+from aspenfs.forge.git import Git
 from aspenfs.vfs.tree import OpenFile
 
 FILE_BYTES_MAX: Final = 64 << 30
@@ -32,6 +33,8 @@ class Spool(Protocol):
 class Host(Protocol):
     """What the view needs of its host."""
 
+    @property
+    def git(self) -> Git: ...
     def spool(self) -> Spool: ...
     def is_alive(self, pid: int) -> bool:
         """True also if nobody can tell."""

@@ -1,0 +1,9 @@
+"""Git's smart protocol."""
+
+from starlette.routing import BaseRoute
+
+from aspenfs.runtime.forge.service import Service
+
+
+def routes(service: Service) -> list[BaseRoute]:
+    return []
