@@ -139,6 +139,16 @@ class Core:
         )
         return self._askers.keep(caller, asker, revision)
 
+    async def admit(self, caller: Credentials, path: str) -> "Asker":
+        """`asker` for one request to another tree. Nothing is cached, for a token expires without any change
+        of the store. The audit trail records the attempt as a read of `path`. Sealed, AccessDenied."""
+        await self.seal.refresh()
+        opened = self.opened()
+        with self._entry(caller, Operation.READ, (await opened.path_hashes.load())(path)) as entry:
+            identity = await opened.identify(caller)
+            entry.add(token=identity.token)
+            return Asker(identity, await opened.policies.acl(identity))
+
 
 def anybody(caller: Credentials) -> Identity:
     """Who asks what everybody may ask: nobody looks whether a token is good."""

@@ -50,9 +50,7 @@ class Users:
 
     async def identify(self, uid: int, gid: int, pid: int | None, host: str) -> Identity:
         """Who a process is on the node `host`. A process without a rule has `default` alone."""
-        changed = self._storage.stat(_CHANGED)
-        if (changed.revision if changed is not None else 0) != self._revision:
-            await self._load()
+        await self._refresh()
         known = self._known.get((uid, gid, host))
         if known is None:
             if len(self._known) >= KNOWN_MAX:
@@ -60,6 +58,17 @@ class Users:
             known = self._known[uid, gid, host] = self._judge(uid, gid, host)
         policies, entity = known
         return Identity(name=f"uid {uid}", policies=policies, entity=entity, uid=uid, gid=gid, pid=pid)
+
+    async def named(self, name: str) -> User | None:
+        """The rule for a uid that has this name, in any case of letters."""
+        await self._refresh()
+        found = [user for user in self._users if user.uid is not None and user.name.lower() == name.lower()]
+        return min(found, key=lambda user: user.name != name, default=None)
+
+    async def _refresh(self) -> None:
+        changed = self._storage.stat(_CHANGED)
+        if (changed.revision if changed is not None else 0) != self._revision:
+            await self._load()
 
     def _judge(self, uid: int, gid: int, host: str) -> tuple[tuple[str, ...], str]:
         fitting = [
