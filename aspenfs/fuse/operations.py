@@ -149,7 +149,7 @@ class Operations(pyfuse3.Operations):
 
     @errors_to_errno
     async def getattr(self, inode: int, ctx: Any = None) -> pyfuse3.EntryAttributes:
-        tree, attr = await self.fs.getattr(inode)
+        tree, attr = await self.fs.getattr(inode, ctx)
         return self.attributes(inode, tree, attr)
 
     @errors_to_errno
@@ -235,18 +235,18 @@ class Operations(pyfuse3.Operations):
 
     @errors_to_errno
     async def link(self, inode: int, new_parent_inode: int, new_name: bytes, ctx: Any) -> Any:
-        inode, timeouts, attr = await self.fs.link(inode, new_parent_inode, new_name)
+        inode, timeouts, attr = await self.fs.link(inode, new_parent_inode, new_name, ctx)
         await self._done(inode)
         return self.attributes(inode, timeouts, attr)
 
     @errors_to_errno
     async def unlink(self, parent_inode: int, name: bytes, ctx: Any) -> None:
-        await self.fs.unlink(parent_inode, name)
+        await self.fs.unlink(parent_inode, name, ctx)
         await self._done(parent_inode)
 
     @errors_to_errno
     async def rmdir(self, parent_inode: int, name: bytes, ctx: Any) -> None:
-        await self.fs.rmdir(parent_inode, name)
+        await self.fs.rmdir(parent_inode, name, ctx)
         await self._done(parent_inode)
 
     @errors_to_errno

@@ -111,7 +111,8 @@ class Ranges:
         return _entry_out(entry) + _OPEN_OUT.pack(fh, flags)
 
     async def statx(self, request: Request) -> bytes:
-        timeouts, attr = await self.fs.getattr(request.inode)
+        caller = Caller(request.uid, request.gid, request.pid, 0)
+        timeouts, attr = await self.fs.getattr(request.inode, caller)
         entry = self.operations.attributes(request.inode, timeouts, attr)
         tree, ino = self.fs.locate(request.inode)
         return _statx_out(entry, tree.birth_time_ns(ino))

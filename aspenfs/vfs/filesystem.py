@@ -103,6 +103,9 @@ class _TreeMount(Mount):
     def invalidate_data(self, ino: int) -> None:
         self._coherence.inode_changed(self.inode_of(ino), True)
 
+    def drop_attributes(self, ino: int) -> None:
+        self._coherence.kernel.drop_attributes(self.inode_of(ino))
+
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         self._coherence.entry_changed(self.inode_of(parent), name, None)
 
@@ -314,16 +317,16 @@ class FileSystem:
                 raise
         return await operation()
 
-    async def getattr(self, inode: int) -> tuple[CacheTimeouts, Attr]:
+    async def getattr(self, inode: int, caller: Caller | None = None) -> tuple[CacheTimeouts, Attr]:
         tree, ino = self.locate(inode)
         if self.doubtful:
             await self._confirm(inode)
         if tree.shows_store:
             await self.coherence.strict_barrier()
-        attr = await tree.getattr(ino)
+        attr = await tree.getattr_by(ino, caller)
         if tree.shows_store and self.asks_anew(attr.mode):
             await self.coherence.barrier()
-            attr = await tree.getattr(ino)
+            attr = await tree.getattr_by(ino, caller)
         return UNCACHED if tree.is_under_way(ino) else self._timeouts(tree, ino), attr
 
     def asks_anew(self, mode: int) -> bool:
@@ -336,7 +339,7 @@ class FileSystem:
         tree, ino = self.locate(inode)
         try:
             attr = await self._sure(partial(tree.setattr, ino, wanted, caller))
-            return UNCACHED if tree.is_under_way(ino) else self.coherence.timeouts(tree), attr
+            return UNCACHED if tree.is_under_way(ino) else self._timeouts(tree, ino), attr
         except errors.AspenError:
             self.coherence.inode_changed(inode, True)  # some of it may have happened
             raise
@@ -366,21 +369,23 @@ class FileSystem:
         attr = await self._sure(partial(tree.symlink, ino, name, target, caller))
         return self._made(tree, ino, name, attr)
 
-    async def link(self, inode: int, parent: int, name: bytes) -> tuple[int, CacheTimeouts, Attr]:
+    async def link(
+        self, inode: int, parent: int, name: bytes, caller: Caller | None = None
+    ) -> tuple[int, CacheTimeouts, Attr]:
         tree, ino = self.locate(inode)
         new_tree, new_parent = self.locate(parent)
         if tree is not new_tree:
             raise errors.CrossTree("a link cannot point into another tree")
-        attr = await self._sure(partial(tree.link, ino, new_parent, name))
+        attr = await self._sure(partial(tree.link_by, ino, new_parent, name, caller))
         return self._made(tree, new_parent, name, attr)
 
-    async def unlink(self, parent: int, name: bytes) -> None:
+    async def unlink(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.locate(parent)
-        await self._sure(partial(tree.unlink, ino, name))
+        await self._sure(partial(tree.unlink_by, ino, name, caller))
 
-    async def rmdir(self, parent: int, name: bytes) -> None:
+    async def rmdir(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.locate(parent)
-        await self._sure(partial(tree.rmdir, ino, name))
+        await self._sure(partial(tree.rmdir_by, ino, name, caller))
 
     async def rename(
         self,
@@ -595,6 +600,8 @@ class FileSystem:
             timeouts = self.coherence.timeouts
             return [(self.inode_of(tree, attr.ino), timeouts(tree), attr) for tree, attr in below]
         base, attributes = self.numbers[id(tree)], await tree.lookup_all(ino, names)
+        if not tree.shows_store:
+            return [attr and (base | attr[0], self._timeouts(tree, attr[0]), attr) for attr in attributes]
         kept = self.coherence.timeouts(tree)
         return [None if attr is None else (base | attr[0], kept, attr) for attr in attributes]
 

@@ -28,6 +28,9 @@ class Mount:
         """Drops the kernel's pages and attributes of a file. Call it when a write had another result than the
         kernel assumes."""
 
+    def drop_attributes(self, ino: int) -> None:
+        """Drops the kernel's attributes of an inode before it returns."""
+
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         """Drops a name from the kernel's cache, so that the kernel looks it up again."""
 

@@ -10,7 +10,7 @@ network must not suspend: the fast path of the daemon depends on it.
 """
 
 import os
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Awaitable, Collection, Iterable, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
@@ -209,11 +209,24 @@ class Tree:
         may have changed it already."""
         return True
 
-    # --- reading ---
+    # --- for trees whose answer depends on the user; `caller` is None if no process asks ---
 
-    async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
-        """`lookup`, for trees whose answer depends on the user."""
-        return await self.lookup(parent, name)
+    def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Awaitable[Attr]:
+        return self.lookup(parent, name)
+
+    def getattr_by(self, ino: int, caller: Caller | None) -> Awaitable[Attr]:
+        return self.getattr(ino)
+
+    def link_by(self, ino: int, parent: int, name: bytes, caller: Caller | None) -> Awaitable[Attr]:
+        return self.link(ino, parent, name)
+
+    def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> Awaitable[None]:
+        return self.unlink(parent, name)
+
+    def rmdir_by(self, parent: int, name: bytes, caller: Caller | None) -> Awaitable[None]:
+        return self.rmdir(parent, name)
+
+    # --- reading ---
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         raise errors.NotFound(name)
