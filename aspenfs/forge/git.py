@@ -7,7 +7,7 @@ from aspenfs.limits import MIB
 
 
 class Output(NamedTuple):
-    """`cut`: git had more to print than was asked for, and was ended."""
+    """`cut`: git had more to print than was asked for, and was ended; `code` is then 0."""
 
     code: int
     stdout: bytes
@@ -21,4 +21,4 @@ class Git(Protocol):
     ) -> Output:
         """Runs git on a copy of the repository as of now; what it writes there is discarded.
 
-        NotSupported: the host has no git."""
+        NotSupported: the host has no git. Busy: git took too long. Overloaded, NoSpace."""

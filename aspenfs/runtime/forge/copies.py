@@ -1,10 +1,14 @@
-"""A copy of a repository on this host's disk, for a moment: git checks and packs it there at full speed."""
+"""A private copy of a repository on this host's disk, for git to work on at full speed.
+
+A copy is cheap: its packs and loose objects are hard links into the cache (`pack_cache.py`). Its user may add
+and unlink files, but never writes into one.
+"""
 
 import os
 import shutil
-import subprocess
-from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -14,86 +18,122 @@ from aspenfs import errors
 from aspenfs.forge import rows
 from aspenfs.forge.git import Output
 from aspenfs.forge.repository import Repository
-from aspenfs.forge.stored import Content
+from aspenfs.kv.types import prefix_end
 from aspenfs.limits import MIB
+from aspenfs.runtime.forge.pack_cache import BYTES_MAX, PackCache, Part, disk_errors, write_part
+from aspenfs.runtime.forge.processes import Turns, capture_git, stream_git
+from aspenfs.runtime.forge.processes import plain_environment as plain_environment
 
-CONFIG: Final = b"[core]\n\trepositoryformatversion = 0\n\tbare = true\n"
-
-
-def plain_environment(directory: Path) -> dict[str, str]:
-    """For git, as on any other host, whatever root has configured, and whatever repository lies above."""
-    return {
-        "PATH": os.environ.get("PATH", os.defpath),
-        "GIT_CONFIG_NOSYSTEM": "1",
-        "GIT_CONFIG_GLOBAL": os.devnull,
-        "GIT_CEILING_DIRECTORIES": str(directory.parent),
-    }
-
-
-@asynccontextmanager
-async def _copied(repository: Repository, directory: Path) -> AsyncIterator[Path]:
-    """The path of the copy, as of now."""
-    path = directory / f"copy-{os.urandom(8).hex()}"
-    try:
-        for below in ("objects/pack", "refs"):
-            (path / below).mkdir(parents=True)
-        (path / "config").write_bytes(CONFIG)
-        (path / "HEAD").write_bytes((repository.refs.get(b"HEAD") or b"ref: refs/heads/main") + b"\n")
-        (path / "packed-refs").write_bytes(repository.refs.packed)
-        for name, stored in list(repository.packs.items()):
-            if not stored.retired_ns:
-                content, target = (
-                    repository.shelf.content(name, stored),
-                    path / f"objects/pack/pack-{name.hex()}",
-                )
-                await _write(content, 0, stored.size, target.with_suffix(".pack"))
-                await _write(content, stored.size, stored.index_size, target.with_suffix(".idx"))
-        for name in repository.loose(b""):
-            content = repository.content(rows.LOOSE, name)
-            target = path / "objects" / name[:1].hex() / name[1:].hex()
-            target.parent.mkdir(exist_ok=True)
-            await _write(content, 0, content.stored.size, target)
-        yield path
-    finally:
-        shutil.rmtree(path, ignore_errors=True)
-
-
-async def _write(content: Content, start: int, size: int, target: Path) -> None:
-    with target.open("wb") as file:
-        for offset in range(0, size, MIB):
-            file.write(await content.read(start + offset, min(MIB, size - offset)))
-            await trio.lowlevel.checkpoint()
-
-
-async def run_git(path: Path, *arguments: str) -> tuple[int, str]:
-    """The exit code, and all that git said. NotSupported: there is no git."""
-    try:
-        done = await trio.run_process(
-            ["git", *arguments], cwd=path, env=plain_environment(path), check=False,
-            capture_stdout=True, stderr=subprocess.STDOUT,
-        )  # fmt: skip
-    except FileNotFoundError:
-        raise errors.NotSupported("this host has no git: install it, or ask another host") from None
-    return done.returncode, done.stdout.decode(errors="replace")
+CONFIG: Final = b"[core]\n\trepositoryformatversion = 0\n\tbare = true\n\tfsync = none\n"
+RUNS_MAX: Final = 4  # of `Copies.run` at once
+RUN_S: Final = 60
+TIDY_S: Final = 30
+SAID_BYTES_MAX: Final = 16 * MIB
+_ATTEMPTS: Final = 3
 
 
 class Copies:
     """Copies of repositories below `directory`, and git on them (`forge/git.py`)."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, cache_bytes_max: int = BYTES_MAX) -> None:
         self.directory = directory
+        self.cache = PackCache(directory, cache_bytes_max)
+        self._turns = Turns(RUNS_MAX, "git commands")
 
-    def of(self, repository: Repository) -> AbstractAsyncContextManager[Path]:
-        """A bare repository of the caller's own, with the refs and objects of this moment."""
-        return _copied(repository, self.directory)
+    @asynccontextmanager
+    async def of(self, repository: Repository, *, cached: bool = True) -> AsyncIterator[Path]:
+        """A bare repository of the caller's own, with the refs and objects of one moment during the call.
+
+        Without `cached` its files are read from the chunks anew. Stale: it was deleted. NoSpace."""
+        for attempt in range(1, _ATTEMPTS + 1):
+            version = repository.objects_version
+            async with AsyncExitStack() as stack:
+                try:
+                    path = await self._copy(stack, repository, cached)
+                except (errors.Stale, errors.NotFound, errors.Unavailable):
+                    if attempt == _ATTEMPTS or repository.objects_version == version:
+                        raise
+                    continue  # repacking has removed a row meanwhile
+                yield path
+                return
 
     async def run(
         self, repository: Repository, *arguments: str | bytes, stdin: bytes = b"", bytes_max: int = 16 * MIB
     ) -> Output:
-        async with self.of(repository) as path:
-            done = await trio.run_process(
-                ["git", *arguments], cwd=path, env=plain_environment(path), check=False,
-                stdin=stdin, capture_stdout=True, capture_stderr=True,
-            )  # fmt: skip
-        said = done.stderr.decode(errors="replace")
-        return Output(done.returncode, done.stdout[:bytes_max], said, len(done.stdout) > bytes_max)
+        async with self._turns.take(), self.of(repository) as path:
+            return await capture_git(path, *arguments, stdin=stdin, bytes_max=bytes_max, timeout_s=RUN_S)
+
+    @asynccontextmanager
+    async def scratch(self) -> AsyncIterator[Path]:
+        """A path that does not exist yet; the directory that the caller makes there is removed at the end."""
+        path = self.directory / f"copy-{os.urandom(8).hex()}"
+        try:
+            yield path
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(partial(shutil.rmtree, path, ignore_errors=True))
+
+    async def keep_tidy(self) -> None:
+        """Until cancelled."""
+        while True:
+            await trio.sleep(TIDY_S)
+            await self.cache.tidy()
+
+    async def _copy(self, stack: AsyncExitStack, repository: Repository, cached: bool) -> Path:
+        if repository.settings.deleted:
+            raise errors.Stale("the repository was deleted")
+        texts, parts = _texts(repository), _parts(repository)  # no await between them: they fit together
+        sources = await stack.enter_async_context(self.cache.hold(repository.store, parts)) if cached else []
+        path = await stack.enter_async_context(self.scratch())
+        await trio.to_thread.run_sync(_lay_out, path, texts, [part.place for part in parts], sources)
+        if not cached:
+            for part in parts:
+                await write_part(part, path / part.place)
+        return path
+
+
+async def run_git(path: Path, *arguments: str) -> tuple[int, str]:
+    """The exit code, and what git printed on both outputs. NotSupported: there is no git."""
+    kept = bytearray()
+
+    async def keep(data: bytes) -> None:
+        kept.extend(data[: SAID_BYTES_MAX - len(kept)])
+
+    code, stderr = await stream_git(path, arguments, keep)
+    return code, kept.decode(errors="replace") + stderr
+
+
+def _texts(repository: Repository) -> dict[str, bytes]:
+    refs = repository.refs
+    texts = {"config": CONFIG, "packed-refs": refs.packed, "HEAD": b"ref: refs/heads/main\n"}
+    for name in (b"HEAD", *refs.symbolic):
+        if value := refs.get(name):
+            texts[os.fsdecode(name)] = value + b"\n"
+    return texts
+
+
+def _parts(repository: Repository) -> list[Part]:
+    parts = []
+    for name, stored in repository.packs.items():
+        if not stored.retired_ns:
+            row, content = rows.PACK + repository.id + name, repository.shelf.content(name, stored)
+            stem = f"objects/pack/pack-{name.hex()}"
+            parts.append(Part(row, content, 0, stored.size, f"{stem}.pack"))
+            parts.append(Part(row, content, stored.size, stored.index_size, f"{stem}.idx"))
+    start = rows.LOOSE + repository.id
+    for row, record in repository.store.range(start, prefix_end(start)):
+        name, stored = row[len(start) :], rows.read_stored(record.value)
+        place = f"objects/{name[:1].hex()}/{name[1:].hex()}"
+        parts.append(Part(row, repository.shelf.content(name, stored), 0, stored.size, place))
+    return parts
+
+
+def _lay_out(path: Path, texts: Mapping[str, bytes], places: Sequence[str], sources: Sequence[str]) -> None:
+    """`sources`: a file for each place, or none at all."""
+    with disk_errors():
+        for folder in sorted({"objects", "objects/pack", "refs", *map(os.path.dirname, (*texts, *places))}):
+            (path / folder).mkdir(parents=True, exist_ok=True)
+        for place, text in texts.items():
+            (path / place).write_bytes(text)
+        for source, place in zip(sources, places, strict=False):
+            os.link(source, f"{path}/{place}")
