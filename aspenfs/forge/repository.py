@@ -22,6 +22,11 @@ INDEX_BYTES_MAX: Final = (
 )  # of indexes in memory, of one repository; the one in use stays whatever it has
 
 
+def pack_name(index: bytes) -> bytes:
+    """A pack's name is its checksum, which its index repeats."""
+    return index[-2 * OBJECT_BYTES : -OBJECT_BYTES]
+
+
 class Refs:
     """The refs as reads of this node see them: name -> what its file says, without the newline."""
 
@@ -133,6 +138,11 @@ class Repository:
                 return PACK + self.id + pack
         return None
 
+    async def hold(self, name: bytes) -> Compare | None:
+        """For a transaction that makes a ref name an object: that it is still stored. None: it is not."""
+        key = await self.find(name)
+        return None if key is None else exists(key)
+
     def still_has(self, key: bytes) -> Compare:
         """That the objects of a row from `find` are still there."""
         return exists(key)
@@ -162,6 +172,9 @@ class Repository:
 
     async def add_pack(self, name: bytes, source: Source, index: bytes, now_ns: int) -> None:
         """A pack that is verified, with its index. Returns when a majority has it."""
+        if name != pack_name(index):
+            cause = f"its checksum is {pack_name(index).hex()}"
+            raise errors.Corrupt(f"pack {name.hex()}", 0, cause, "nothing was stored; give it that name")
         parsed = Index(index)
         if await self._brings_nothing(parsed):
             return

@@ -29,13 +29,13 @@ def run(
         command,
         cwd=directory,
         input=stdin,
-        env={"PATH": os.environ["PATH"], **PLAIN},
+        env={"PATH": os.environ["PATH"], **PLAIN, **environment},
         user=uid,
         group=uid,
         extra_groups=[],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
-        timeout=60,
+        timeout=timeout_s,
         check=False,
     )
 

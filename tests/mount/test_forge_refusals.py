@@ -211,11 +211,12 @@ def bomb(size: int) -> bytes:
     return body + hashlib.sha1(body).digest()
 
 
-def test_a_small_pack_that_inflates_to_gigabytes_is_refused(bare: Path) -> None:
+def test_a_small_pack_that_inflates_to_gigabytes_is_refused(mount: Mount, bare: Path) -> None:
     pack = bomb(2 << 30)
     assert len(pack) < 16 << 20
-    with pytest.raises(OSError, match=f"Errno {errno.EFBIG}"):
+    with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
         place_pack(bare, "pack-" + pack[-20:].hex(), pack, b"")
+    assert f"inflates to {2 << 30} bytes" in mount.new_log()
 
 
 # --- what a client's housekeeping does ---

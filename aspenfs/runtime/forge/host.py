@@ -6,16 +6,21 @@ import shutil
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import trio
 
 from aspenfs import errors
+from aspenfs.forge import loose
+from aspenfs.forge.repository import Repository, pack_name
 from aspenfs.runtime.forge.copies import Copies
-from aspenfs.runtime.forge.indexing import index_pack
+from aspenfs.runtime.forge.indexing import DiskFile, index_pack, index_small_pack
 from aspenfs.runtime.forge.spool import FileSpool
+from aspenfs.runtime.forge.strictness import check_objects
 
 log = logging.getLogger(__name__)
+
+AT_ONCE_BYTES: Final = 1024  # a loose object of that size inflates to 1 MiB at most, and needs no thread
 
 
 class GitHost:
@@ -40,35 +45,76 @@ class GitHost:
         return await trio.to_thread.run_sync(work)
 
     def begin_index(self, pack: Any) -> Callable[[], Awaitable[bytes]]:
-        job = _Job(os.dup(pack.descriptor()), pack.size)
+        index = index_small_pack(pack)
+        if index is not None:
+            return partial(_ready, index)
+        job = _Job(DiskFile(os.dup(pack.descriptor())))
         work = partial(job.run, self.directory, self._limit)
         if self._nursery is None:
             return partial(job.now, work)
         self._nursery.start_soon(work)
         return job.wait
 
+    async def store_pack(
+        self, repository: Repository, name: bytes, pack: Any, index: bytes, now_ns: int
+    ) -> None:
+        """Stores a pack with its index from `begin_index`, if it passes the repository's fsck. Corrupt."""
+        await self._check(repository, name, pack, index)
+        await repository.add_pack(name, pack, index, now_ns)
+
+    async def take_pack(self, repository: Repository, path: Path, now_ns: int) -> None:
+        """Verifies and stores a pack on the host's disk, which must not be thin. The file stays the caller's.
+
+        Returns when a majority has it. Corrupt, NoSpace, Stale."""
+        try:
+            with DiskFile(path) as pack:
+                index = await self.begin_index(pack)()
+                await self.store_pack(repository, pack_name(index), pack, index, now_ns)
+        except errors.Corrupt as error:
+            log.info("pack refused repository=%s: %s", repository.settings.name, error)
+            raise
+
+    async def take_loose(self, repository: Repository, name: bytes, file: Any, now_ns: int) -> None:
+        """Verifies and stores a loose object. Corrupt."""
+        if file.size > AT_ONCE_BYTES:
+            await trio.to_thread.run_sync(loose.verify, file, name.hex().encode())
+        else:
+            loose.verify(file, name.hex().encode())
+        await self._check(repository, name, file, b"")
+        await repository.add_loose(name, file, now_ns)
+
+    async def _check(self, repository: Repository, name: bytes, file: Any, index: bytes) -> None:
+        if repository.settings.fsck != "hashes":
+            async with self._limit:
+                await check_objects(repository, name, file, index, self.directory)
+
     async def run(self) -> None:
         """Lets packs be verified beside everything else, until it is cancelled."""
         async with trio.open_nursery() as self._nursery:
             try:
-                await trio.sleep_forever()
+                await self.git.keep_tidy()
             finally:
                 self._nursery = None
+
+
+async def _ready(index: bytes) -> bytes:
+    return index
 
 
 class _Job:
     """A pack that is verified. Nobody may wait for it in the end."""
 
-    def __init__(self, pack: int, size: int) -> None:
-        self._pack, self._size = pack, size
+    def __init__(self, pack: DiskFile) -> None:
+        self._pack = pack
         self._done = trio.Event()
         self._index = b""
         self._error: errors.AspenError | None = errors.Corrupt("pack", 0, "interrupted", "push again")
 
     async def run(self, directory: Path, limit: trio.CapacityLimiter) -> None:
         try:
-            async with limit:
-                self._index = await index_pack(self._pack, self._size, directory)
+            with self._pack:
+                async with limit:
+                    self._index = await index_pack(self._pack, directory)
             self._error = None
         except errors.AspenError as error:
             self._error = error
@@ -76,7 +122,6 @@ class _Job:
             log.exception("a pack cannot be verified")
             self._error = errors.Corrupt("pack", 0, repr(error), "see the log of the daemon")
         finally:
-            os.close(self._pack)
             self._done.set()
 
     async def wait(self) -> bytes:

@@ -5,9 +5,7 @@ listed any more, and stay for those who read them until `RETIRED_NS` is over.
 """
 
 import logging
-import os
 from dataclasses import replace
-from pathlib import Path
 from typing import Final
 
 from aspenfs import errors
@@ -16,30 +14,13 @@ from aspenfs.forge.reading import Index
 from aspenfs.forge.repository import Repository
 from aspenfs.kv.types import EQUAL, compare_mod_revision, put
 from aspenfs.runtime.forge.copies import Copies, run_git
-from aspenfs.runtime.forge.indexing import index_pack
+from aspenfs.runtime.forge.indexing import DiskFile, index_pack
 
 log = logging.getLogger(__name__)
 
 RETIRED_NS: Final = 24 * 3600 * 1_000_000_000
 PACKS_MAX: Final = 50  # packs, or hundreds of loose objects, after which it is done without being asked
 LOOSE_MAX: Final = 2_000
-
-
-class _File:
-    """A pack on the disk as a `Source`."""
-
-    def __init__(self, path: Path) -> None:
-        self._file, self.size = os.open(path, os.O_RDONLY), path.stat().st_size
-
-    def read(self, offset: int, size: int) -> bytes:
-        return os.pread(self._file, size, offset)
-
-    def close(self) -> None:
-        os.close(self._file)
-
-    @property
-    def descriptor(self) -> int:
-        return self._file
 
 
 def is_due(repository: Repository) -> bool:
@@ -65,14 +46,11 @@ async def pack_anew(repository: Repository, copies: Copies, now_ns: int) -> None
             name = bytes.fromhex(made.stem.removeprefix("pack-"))
             if name in former:
                 continue
-            pack = _File(made)
-            try:
-                index = await index_pack(pack.descriptor, pack.size, copies.directory)
+            with DiskFile(made) as pack:
+                index = await index_pack(pack, copies.directory)
                 await _check_complete(repository, Index(index), former, loose)
                 objects = Index(index).total
                 await repository.shelf.add(rows.PACK, name, pack, index, objects, now_ns)
-            finally:
-                pack.close()
             await _retire(repository, former, loose, now_ns)
             log.info(
                 "packed anew repository=%s packs=%d loose=%d",

@@ -1,0 +1,63 @@
+"""The checks that a repository's setting `fsck` adds to those of hashes and sizes.
+
+hashes    none
+objects   what `git fsck` reports as an error: malformed commits, trees and tags, a harmful .gitmodules
+strict    also what `git fsck --strict` does, such as a file called .git
+"""
+
+import re
+import zlib
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.forge.reading import TYPE_NAMES
+from aspenfs.forge.repository import Repository
+from aspenfs.runtime.forge.bounded import run_bounded
+from aspenfs.runtime.forge.indexing import File, path_of
+from aspenfs.runtime.forge.scratch import NO_GIT, Scratch, scratch_in
+
+_MISSING: Final = re.compile(r"error in blob ([0-9a-f]{40}): git(?:modules|attributes)Missing")
+_CAUSE_CHARS_MAX: Final = 300
+
+
+async def check_objects(
+    repository: Repository, name: bytes, file: File, index: bytes, directory: Path
+) -> None:
+    """Of a verified pack, or without `index` of a loose object. Corrupt. NotSupported: there is no git."""
+    settings = repository.settings
+    command = ["git", "fsck", "--no-dangling", "--no-progress", *["--strict"] * (settings.fsck != "objects")]
+    async with scratch_in(directory) as scratch:
+        path = scratch.pack_path(name) if index else scratch.make_loose_path(name)
+        path.symlink_to(path_of(file))
+        if index:
+            await trio.Path(path.with_suffix(".idx")).write_bytes(index)
+        try:
+            faults = await run_bounded(command, scratch.path, file.size, [file.descriptor()])
+        except FileNotFoundError:
+            raise errors.NotSupported(f"{settings.name} has fsck={settings.fsck}, and {NO_GIT}") from None
+        if await _add_missing(repository, scratch, faults):
+            faults = await run_bounded(command, scratch.path, file.size, [file.descriptor()])
+    if faults:
+        fault = next((line for line in faults if line.startswith(("error", "fatal"))), faults[-1])
+        advice = (
+            f"{settings.name} has fsck={settings.fsck}: repair the object, or see `aspen forge set --fsck`"
+        )
+        which = f"{'pack' if index else 'object'} {name.hex()}"
+        raise errors.Corrupt(which, 0, ascii(fault[:_CAUSE_CHARS_MAX]), advice)
+
+
+async def _add_missing(repository: Repository, scratch: Scratch, faults: list[str]) -> bool:
+    """A new tree may name a stored blob .gitmodules, which git has to read. Whether there was one."""
+    added = False
+    for matched in filter(None, map(_MISSING.match, faults)):
+        name = bytes.fromhex(matched[1])
+        if await repository.find(name) is not None:
+            kind, content = await repository.read(name)
+            plain = b"%b %d\0%b" % (TYPE_NAMES[kind], len(content), content)
+            data = await trio.to_thread.run_sync(zlib.compress, plain, 1)
+            await trio.Path(scratch.make_loose_path(name)).write_bytes(data)
+            added = True
+    return added
