@@ -9,8 +9,9 @@ from dulwich.pack import apply_delta
 
 from aspenfs import errors
 from aspenfs.forge.loose import OBJECT_BYTES_MAX
+from aspenfs.forge.recent import Recent
 from aspenfs.forge.stored import Content
-from aspenfs.limits import KIB
+from aspenfs.limits import KIB, MIB
 
 COMMIT, TREE, BLOB, TAG, OFS_DELTA, REF_DELTA = 1, 2, 3, 4, 6, 7
 TYPE_NAMES: Final = {COMMIT: b"commit", TREE: b"tree", BLOB: b"blob", TAG: b"tag"}
@@ -18,12 +19,22 @@ TYPES: Final = {name: number for number, name in TYPE_NAMES.items()}
 _INDEX_MAGIC: Final = b"\xfftOc\x00\x00\x00\x02"
 _NAMES_AT: Final = 8 + 1024
 _READ_BYTES: Final = 4 * KIB
-_CHAIN_MAX: Final = 4_096  # deltas upon each other
+CHAIN_MAX: Final = 4_096  # deltas upon each other
+DELTAS: Final = (OFS_DELTA, REF_DELTA)
+Breathe = Callable[[], Awaitable[None]]
 
 
 class GitObject(NamedTuple):
     type: int
     content: bytes
+
+
+# Bases of deltas, by the checksum of their pack and their offset. One bound for all repositories.
+_bases: Final = Recent[GitObject](32 * MIB)
+
+
+def damaged(offset: int, cause: str) -> errors.Corrupt:
+    return errors.Corrupt("pack", offset, cause, "run `aspen forge fsck`")
 
 
 class Index:
@@ -33,6 +44,7 @@ class Index:
         if data[:8] != _INDEX_MAGIC:
             raise errors.Corrupt("index of a pack", 0, "not an index of version 2", "push again")
         self.data = data
+        self.pack_checksum = data[-40:-20]
         self.total = int.from_bytes(data[_NAMES_AT - 4 : _NAMES_AT], "big")
 
     def find(self, name: bytes) -> int | None:
@@ -110,10 +122,9 @@ def read_entry(data: bytes) -> Entry:
 
 async def inflate(content: Content, offset: int, size: int) -> bytes:
     """`size` bytes out of a zlib stream that begins at `offset`. Corrupt."""
-    if size > OBJECT_BYTES_MAX:
-        raise errors.TooLarge(f"an object of {size} bytes")
+    _check_size(size, OBJECT_BYTES_MAX)
     stream, pieces, left = zlib.decompressobj(), [], size
-    step = min(max(size // 2, 256), 64 * _READ_BYTES)
+    step = min(size + 64, 64 * _READ_BYTES)
     try:
         while not stream.eof:
             data = await content.read(offset, step)
@@ -126,39 +137,92 @@ async def inflate(content: Content, offset: int, size: int) -> bytes:
             if left < 0 or stream.unconsumed_tail:
                 break
     except zlib.error as error:
-        raise errors.Corrupt("pack", offset, str(error), "run `aspen forge fsck`") from None
+        raise damaged(offset, str(error)) from None
     if left:
-        raise errors.Corrupt("pack", offset, "an object has another size", "run `aspen forge fsck`")
+        raise damaged(offset, "an object has another size")
     return b"".join(pieces)
+
+
+async def inflate_start(content: Content, offset: int, size: int) -> bytes:
+    """The first bytes of a zlib stream, up to `size`. Corrupt."""
+    stream, found = zlib.decompressobj(), b""
+    try:
+        while len(found) < size and not stream.eof and (data := await content.read(offset, 512)):
+            found += stream.decompress(data, size - len(found))
+            offset += len(data)
+    except zlib.error as error:
+        raise damaged(offset, str(error)) from None
+    return found
+
+
+def delta_sizes(delta: bytes) -> tuple[int, int, int]:
+    """Of a delta's first 20 bytes: the sizes of its base and its result, and where instructions begin."""
+    sizes, size, shift = [], 0, 0
+    for at, byte in enumerate(delta[:20], 1):
+        size, shift = size | (byte & 0x7F) << shift, shift + 7
+        if not byte & 0x80:
+            sizes.append(size)
+            size = shift = 0
+            if len(sizes) == 2:
+                return sizes[0], sizes[1], at
+    raise damaged(0, "a delta has no header")
+
+
+def base_offset(index: Index, offset: int, entry: Entry) -> int | None:
+    """Where the base of the delta at `offset` lies; None: not in this pack."""
+    if isinstance(entry.base, int):
+        return offset - entry.base
+    place = index.find(entry.base)
+    return None if place is None else index.offset(place)
 
 
 Find = Callable[[bytes], Awaitable[GitObject]]
 
 
-async def read_packed(content: Content, index: Index, offset: int, find: Find) -> GitObject:
-    """The object at an offset; `find` gives those that are named as bases and are not in this pack."""
-    deltas: list[bytes] = []
-    for _ in range(_CHAIN_MAX):
+async def read_packed(
+    content: Content,
+    index: Index,
+    offset: int,
+    find: Find,
+    breathe: Breathe | None = None,
+    bytes_max: int = OBJECT_BYTES_MAX,
+) -> GitObject:
+    """The object at an offset; `find` gives those that are named as bases and are not in this pack.
+
+    TooLarge: the object or one of its bases has more than `bytes_max`."""
+    chain: list[tuple[int, Entry]] = []
+    while (found := _bases.get((index.pack_checksum, offset))) is None:
         entry = read_entry(await content.read(offset, 40))
-        data = await inflate(content, offset + entry.length, entry.size)
-        if entry.type not in (OFS_DELTA, REF_DELTA):
-            found = GitObject(entry.type, data)
+        _check_size(entry.size, bytes_max)
+        if entry.type not in DELTAS:
+            found = GitObject(entry.type, await inflate(content, offset + entry.length, entry.size))
+            _bases.keep((index.pack_checksum, offset), found, entry.size)
             break
-        deltas.append(data)
-        if isinstance(entry.base, bytes):
-            place = index.find(entry.base)
-            if place is None:
-                found = await find(entry.base)
-                break
-            offset = index.offset(place)
-        else:
-            offset -= entry.base
-    else:
-        raise errors.Corrupt("pack", offset, "deltas without an end", "run `aspen forge fsck`")
-    data = found.content
-    for delta in reversed(deltas):
-        data = b"".join(apply_delta(data, delta))
-    return GitObject(found.type, data)
+        if len(chain) == CHAIN_MAX:
+            raise damaged(offset, "deltas without an end")
+        chain.append((offset, entry))
+        below = base_offset(index, offset, entry)
+        if below is None:
+            assert isinstance(entry.base, bytes)
+            found = await find(entry.base)
+            break
+        offset = below
+    work = 0
+    for offset, entry in reversed(chain):
+        delta = await inflate(content, offset + entry.length, entry.size)
+        _check_size(delta_sizes(delta)[1], bytes_max)
+        found = GitObject(found.type, b"".join(apply_delta(found.content, delta)))
+        _bases.keep((index.pack_checksum, offset), found, len(found.content))
+        work += len(found.content) + 4 * _READ_BYTES
+        if work > MIB and breathe is not None:
+            work = 0
+            await breathe()
+    return found
+
+
+def _check_size(size: int, bytes_max: int) -> None:
+    if size > bytes_max:
+        raise errors.TooLarge(f"an object of {size} bytes")
 
 
 async def read_loose(content: Content) -> GitObject:

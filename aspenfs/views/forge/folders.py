@@ -30,9 +30,11 @@ class Folder(Node):
         if not name.endswith(SUFFIX) and self._forge.names(path):
             return Folder(self._forge, self._area, path)
         area = self._area(path)
+        if not name.endswith(SUFFIX):
+            return Top(area)  # it checks its readers itself
         if not area.repository.settings.may_read(area.who(user)):
             raise errors.AccessDenied(f"{path}: not a reader")
-        return Directory(area, b"", user) if name.endswith(SUFFIX) else Top(area)
+        return Directory(area, b"", user)
 
     def names(self) -> list[bytes]:
         start = len(self.path) + 1 if self.path else 0

@@ -1,4 +1,7 @@
-"""ForgeTree: the directory forge/ of a mount."""
+"""ForgeTree: the directory forge/ of a mount.
+
+Calls for anything below forge/demo/ go to the methods of its node (`shown.py`).
+"""
 
 import os
 from collections.abc import Callable, Sequence
@@ -11,11 +14,11 @@ from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
 from aspenfs.views.forge.area import Area, Directory, OwnFile, User
 from aspenfs.views.forge.arrivals import Arrivals
-from aspenfs.views.forge.browse import Shown, Text
 from aspenfs.views.forge.folders import Folder
 from aspenfs.views.forge.local import Host, LocalOpen
 from aspenfs.views.forge.nodes import ROOT, Kept, Node, Numbers
 from aspenfs.views.forge.people import People
+from aspenfs.views.forge.shown import Shown
 
 
 class ForgeTree(Tree):
@@ -48,7 +51,8 @@ class ForgeTree(Tree):
         return area
 
     def timeouts_of(self, ino: int) -> Kept:
-        return self._numbers.node(ino).kept
+        node = self._numbers.node(ino)
+        return node.timeouts() if isinstance(node, Shown) else node.kept
 
     # --- looking ---
 
@@ -76,13 +80,27 @@ class ForgeTree(Tree):
                 await self._mount.barrier()  # it may have been made on another host a moment ago
                 return self._attr(above.find(text, user))
         if isinstance(above, Shown):
-            return self._attr(await above.find(name))
+            await above.enter(caller)
+            return self._attr(await above.find(name, caller))
         directory = self._directory(parent)
         pid = caller.pid if caller is not None else 0
         return self._attr(await directory.area.find(_below(directory, name), directory.user, pid))
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         return await self.lookup_by(parent, name, None)
+
+    async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
+        above = self._numbers.node(ino)
+        if not isinstance(above, Shown):
+            return await super().lookup_all(ino, names)
+        # Numbered after the last await: until then the kernel may forget any of them.
+        return [self._attr(node) if node else None for node in await above.find_all(names)]
+
+    async def getattr_by(self, ino: int, caller: Caller | None) -> Attr:
+        node = self._numbers.node(ino)
+        if isinstance(node, Shown):
+            await node.refresh(caller)
+        return node.attr(ino)
 
     async def getattr(self, ino: int) -> Attr:
         return self._numbers.node(ino).attr(ino)
@@ -92,6 +110,7 @@ class ForgeTree(Tree):
         if isinstance(node, Folder):
             await self._mount.barrier()
         elif isinstance(node, Shown):
+            await node.enter()
             self._listings[ino] = await node.names()
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
@@ -99,12 +118,16 @@ class ForgeTree(Tree):
         if isinstance(node, Folder):
             return node.names(), None
         if isinstance(node, Shown):
-            return self._listings[ino], None
+            names, start = behind or (self._listings[ino], 0)
+            end = start + limit
+            return names[start:end], (names, end) if end < len(names) else None
         directory = self._directory(ino)
         return directory.area.names(directory.path), None
 
     def listing_version(self, ino: int) -> int | None:
         node = self._numbers.node(ino)
+        if isinstance(node, Shown):
+            return node.listing_version
         return node.area.listing_version(node.path) if isinstance(node, Directory) else None
 
     def parent_of(self, ino: int) -> int:
@@ -126,15 +149,27 @@ class ForgeTree(Tree):
 
     async def readlink(self, ino: int) -> bytes:
         node = self._numbers.node(ino)
-        if not isinstance(node, Text):
+        if not isinstance(node, Shown):
             raise errors.InvalidArgument("not a symbolic link")
-        return node.content
+        return await node.readlink()
+
+    async def getxattr(self, ino: int, name: bytes) -> bytes:
+        node = self._numbers.node(ino)
+        if not isinstance(node, Shown) or name not in node.xattrs():
+            raise errors.NoAttribute(name)
+        return node.xattrs()[name]
+
+    async def listxattr(self, ino: int) -> Sequence[bytes]:
+        node = self._numbers.node(ino)
+        return list(node.xattrs()) if isinstance(node, Shown) else ()
 
     # --- files ---
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         node = self._numbers.node(ino)
-        if flags & os.O_ACCMODE != os.O_RDONLY and not isinstance(node, OwnFile):
+        if isinstance(node, Shown):
+            await node.enter(caller)
+        elif flags & os.O_ACCMODE != os.O_RDONLY and not isinstance(node, OwnFile):
             raise errors.NotPermitted("what is stored changes by git alone")
         file = await node.open(flags, caller)
         if flags & os.O_TRUNC and isinstance(node, OwnFile):
@@ -144,6 +179,9 @@ class ForgeTree(Tree):
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
     ) -> tuple[Attr, OpenFile]:
+        if isinstance(above := self._numbers.node(parent), Shown):
+            node, opened = await above.create(name, mode, flags, caller)
+            return self._attr(node), opened
         directory = self._directory(parent)
         user = User(caller.uid, caller.gid)
         path = _below(directory, name)
@@ -153,7 +191,9 @@ class ForgeTree(Tree):
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
         """Git marks objects as used by setting their times: they are kept by other means."""
         node = self._numbers.node(ino)
-        if isinstance(node, OwnFile):
+        if isinstance(node, Shown):
+            await node.setattr(wanted, caller)
+        elif isinstance(node, OwnFile):
             if wanted.size is not None:
                 node.local.spool.truncate(wanted.size)
             if wanted.mode is not None:
@@ -165,10 +205,18 @@ class ForgeTree(Tree):
     # --- names ---
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
+        if isinstance(above := self._numbers.node(parent), Shown):
+            return self._attr(await above.mkdir(name, caller))
         directory = self._directory(parent)
         path, user = _below(directory, name), User(caller.uid, caller.gid)
         await Arrivals(directory.area).make_directory(path, mode, user, caller.pid)
         return self._attr(await directory.area.find(path, directory.user, caller.pid))
+
+    async def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
+        if isinstance(above := self._numbers.node(parent), Shown) and caller is not None:
+            await above.unlink(name, caller)
+        else:
+            await self.unlink(parent, name)
 
     async def unlink(self, parent: int, name: bytes) -> None:
         directory = self._directory(parent)
@@ -187,6 +235,9 @@ class ForgeTree(Tree):
         flags: int,
         caller: Caller | None = None,
     ) -> None:
+        if isinstance(above := self._numbers.node(parent), Shown) and caller is not None:
+            await above.rename(name, self._numbers.node(new_parent), new_name, flags, caller)
+            return
         directory, target = self._directory(parent), self._directory(new_parent)
         if target.area is not directory.area:
             raise errors.CrossTree("a rename cannot cross repositories")

@@ -1,0 +1,187 @@
+"""What all nodes below forge/demo/ have in common: who sees them, and the calls that `tree.py` passes on.
+
+All users share the inodes, and the kernel answers from its caches without the daemon. But it requests expired
+attributes of a directory, as the caller, before it lets anybody in. So in a repository that not everybody may
+read the attributes of directories expire at once, and GETATTR refuses those who are no readers.
+"""
+
+import os
+import stat
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.forge.history import History
+from aspenfs.forge.ports import NO_UID, Who
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
+from aspenfs.views.forge.area import Area, User
+from aspenfs.views.forge.nodes import Bytes, Kept, Node
+
+FOR_EVER_S: Final = 365 * 86400.0
+IMMUTABLE: Final = Kept(FOR_EVER_S, FOR_EVER_S)
+# Its attributes expire, so that a former reader loses the cached names in it.
+IMMUTABLE_DIRECTORY: Final = Kept(FOR_EVER_S, 5.0)
+ANYBODY: Final = Who(NO_UID, frozenset(("*",)))
+_READ_ONLY: Final = "this part of a repository is read-only: clone it, and push"
+
+
+class View:
+    """One repository as its nodes see it."""
+
+    def __init__(self, area: Area) -> None:
+        self.area = area
+        self.key = area.id, "view"
+
+    @property
+    def is_public(self) -> bool:
+        return self.area.repository.settings.may_read(ANYBODY)
+
+    @property
+    def history(self) -> History:
+        return History(self.area.repository, self.area.host.git)
+
+    def who(self, caller: Caller) -> Who:
+        return self.area.who(User(caller.uid, caller.gid))
+
+    def admit(self, caller: Caller | None = None) -> None:
+        """AccessDenied. Stale: the repository was deleted."""
+        settings = self.area.repository.settings
+        if caller is not None and not settings.may_read(self.who(caller)):
+            raise errors.AccessDenied(f"{settings.name}: not a reader")
+
+
+class Shown(Node):
+    """A node below forge/demo/; by default an empty read-only directory."""
+
+    mode = stat.S_IFDIR | 0o555
+    owner = 0, 0
+    is_live = False  # other hosts change it: a lookup or listing waits for a barrier
+    listing_version: int | None = None  # 0: the names never change
+
+    def __init__(self, view: View, key: Hashable, time_ns: int) -> None:
+        self.view, self.key, self.time_ns = view, (view.key, key), time_ns
+
+    @property
+    def size(self) -> int:
+        return 0
+
+    def attr(self, ino: int) -> Attr:
+        size = self.size
+        # One link, also for a directory: find(1) takes two for "no subdirectories".
+        return Attr(ino, self.mode, 1, *self.owner, 0, size, -(-size // 512), *(self.time_ns,) * 3)
+
+    def timeouts(self) -> Kept:
+        if stat.S_ISDIR(self.mode) and not self.view.is_public:
+            return Kept(self.kept.entry_timeout_s, 0.0)
+        return self.kept
+
+    async def refresh(self, caller: Caller | None) -> None:
+        """Before GETATTR is answered."""
+        self.view.admit(caller)
+
+    async def enter(self, caller: Caller | None = None) -> None:
+        """Before a lookup, a listing or an open."""
+        if self.is_live:
+            await self.view.area.fresh()
+        self.view.admit(caller)
+
+    async def find(self, name: bytes, caller: Caller | None) -> Node:
+        """`caller` None: for a listing. NotFound."""
+        raise errors.NotFound(name)
+
+    async def find_all(self, names: Sequence[bytes]) -> list[Node | None]:
+        """For a page of a listing; None for names that are gone."""
+        found: list[Node | None] = []
+        for name in names:
+            try:
+                found.append(await self.find(name, None))
+            except errors.NotFound:
+                found.append(None)
+            if not len(found) & 31:
+                await self.view.area.forge.chunks.breathe()
+        return found
+
+    async def names(self) -> Sequence[bytes]:
+        return ()
+
+    async def readlink(self) -> bytes:
+        raise errors.InvalidArgument("not a symbolic link")
+
+    def xattrs(self) -> Mapping[bytes, bytes]:
+        return {}
+
+    async def open(self, flags: int, caller: Caller) -> OpenFile:
+        if flags & (os.O_ACCMODE | os.O_TRUNC):
+            raise errors.ReadOnly(_READ_ONLY)
+        return await self.reader()
+
+    async def reader(self) -> OpenFile:
+        raise errors.InvalidArgument("not a file")
+
+    async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
+        raise errors.ReadOnly(_READ_ONLY)
+
+    async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[Node, OpenFile]:
+        raise errors.ReadOnly(_READ_ONLY)
+
+    async def mkdir(self, name: bytes, caller: Caller) -> Node:
+        raise errors.ReadOnly(_READ_ONLY)
+
+    async def unlink(self, name: bytes, caller: Caller) -> None:
+        raise errors.ReadOnly(_READ_ONLY)
+
+    async def rename(self, name: bytes, target: Node, new_name: bytes, flags: int, caller: Caller) -> None:
+        raise errors.ReadOnly(_READ_ONLY)
+
+
+class Text(Shown):
+    """A small file whose bytes never change under its key."""
+
+    mode = stat.S_IFREG | 0o444
+
+    def __init__(
+        self, view: View, key: Hashable, content: bytes, time_ns: int, kept: Kept = Node.kept
+    ) -> None:
+        super().__init__(view, key, time_ns)
+        self.content, self.kept = content, kept
+
+    @property
+    def size(self) -> int:
+        return len(self.content)
+
+    async def reader(self) -> OpenFile:
+        return Bytes(self.content)
+
+
+class Link(Text):
+    """A symbolic link. Another target is another inode."""
+
+    mode = stat.S_IFLNK | 0o777
+
+    def __init__(
+        self, view: View, key: Hashable, target: bytes, time_ns: int, kept: Kept = Node.kept
+    ) -> None:
+        super().__init__(view, (key, target), target, time_ns, kept)
+
+    async def readlink(self) -> bytes:
+        return self.content
+
+
+class Snapshot(Bytes):
+    """An open file whose length stat(2) does not tell."""
+
+    direct_io = True
+    keep_cache = False
+
+
+class Computed(Shown):
+    """A file that is made when it is opened. Its size is 0, as in /proc."""
+
+    mode = stat.S_IFREG | 0o444
+
+    def __init__(self, view: View, key: Hashable, make: Callable[[], Awaitable[bytes]], time_ns: int) -> None:
+        super().__init__(view, key, time_ns)
+        self._make = make
+
+    async def reader(self) -> OpenFile:
+        return Snapshot(await self._make())
