@@ -1,113 +1,230 @@
 """The one way in which refs change: by compare-and-swap in the log.
 
 What a change relies on is compared in the same transaction: the former value of each ref, that the new object
-is there, that no ref has a part of the name of another one, and the settings by which it was allowed.
+is there, that no ref has a part of the name of another one, and the settings, reviews and results of checks
+by which it was allowed.
 """
 
-import re
-import struct
 from collections.abc import Mapping, Sequence
-from heapq import heappop, heappush
+from contextlib import suppress
 from typing import Final, NamedTuple
 
-import msgpack
-
 from aspenfs import errors
-from aspenfs.forge import rows
-from aspenfs.forge.names import check_ref
+from aspenfs.forge import reflog, rows
+from aspenfs.forge.ancestry import check_commit, commit_time, commits_between, is_ancestor, parents
+from aspenfs.forge.items import MERGED, OPEN, Event, Item, Pushed
+from aspenfs.forge.ledger import Ledger, head_mark
+from aspenfs.forge.names import FOR, HEADS, OBJECT_ID, PATCHES, TAGS, check_ref, shown
 from aspenfs.forge.packed import SYMBOLIC
-from aspenfs.forge.policy import Settings
-from aspenfs.forge.ports import Who
-from aspenfs.forge.reading import COMMIT, TAG
+from aspenfs.forge.plan import Plan, attempts, unchanged
+from aspenfs.forge.policy import Rule
+from aspenfs.forge.ports import Change, Who
+from aspenfs.forge.proposing import SEARCHED_COMMITS_MAX, Proposal
 from aspenfs.forge.repository import Repository
-from aspenfs.kv.types import (
-    EQUAL,
-    Compare,
-    Operation,
-    absent,
-    add,
-    compare_value,
-    delete,
-    merge,
-    prefix_end,
-    put,
-    range_empty,
-)
+from aspenfs.forge.requirements import checks_key, followed, lacking, read_checks, rules_of
+from aspenfs.kv.types import EQUAL, Compare, absent, compare_value, delete, prefix_end, put, range_empty
 from aspenfs.limits import TXN_OPS_MAX
 
-ATTEMPTS: Final = 16
-CHANGES_MAX: Final = 100  # refs that change as one: a transaction compares some things of each
-FAST_FORWARD_COMMITS_MAX: Final = 1_000_000
-_REFLOG_KEY: Final = struct.Struct(">QQ")
-_OLD, _NEW = 1, 2
-_COMMITTER: Final = re.compile(rb"^committer .*> (\d{1,12}) [+-]\d+$", re.MULTILINE)
+__all__ = ["CHANGES_MAX", "Change", "Changed", "change_refs", "commit_time", "is_ancestor", "parents"]
+
+CHANGES_MAX: Final = 100  # refs that change as one: each is an operation of the transaction
 
 
-class Change(NamedTuple):
-    """`old` and `new`: what the ref's file says, None: there is none."""
+class Changed(NamedTuple):
+    """`revision` is the store's. `patches`: those that the change has opened, updated or merged."""
 
-    name: bytes
-    old: bytes | None
-    new: bytes | None
+    revision: int
+    patches: tuple[Pushed, ...] = ()
 
 
-async def change_refs(repository: Repository, changes: Sequence[Change], who: Who, now_ns: int) -> int:
-    """All or none; the revision. Stale: a ref has another value than `old`, and which one. NotPermitted,
-    InvalidArgument, NotFound: an object is not there."""
-    for _ in range(ATTEMPTS):
-        compares, operations = await _transaction(repository, changes, who)
-        if len(compares) > TXN_OPS_MAX or len(operations) + 2 > TXN_OPS_MAX:
-            raise errors.TxnTooLarge(f"{len(changes)} refs cannot change as one")
-        store = repository.store
-        log = msgpack.packb([who.uid, who.host, [list(change) for change in changes]])
-        key = rows.REFLOG + repository.id + _REFLOG_KEY.pack(now_ns, store.node_id)
-        result = await repository.chunks.txn(
-            compares,
-            [*operations, merge(rows.CHANGES + repository.id, add(0, 1)), put(key, log)],
-            {},
-        )
+async def change_refs(
+    repository: Repository, changes: Sequence[Change], who: Who, now_ns: int, options: Sequence[str] = (),
+    *, merging: Item | None = None,
+) -> Changed:  # fmt: skip
+    """Changes all refs or none. Returns when the store has accepted that (`Store.txn`).
+
+    `options` are git's push options, for refs/for/. `merging` is for `Tracker.merge` alone: the patch from
+    whose head it has made the new commit.
+
+    Stale: a ref has another value than `old`. NotPermitted: by the policy. InvalidArgument: a wrong name, or
+    a missing object. AlreadyExists: another ref is in the way. TxnTooLarge."""
+    if len(changes) > CHANGES_MAX:
+        raise errors.TxnTooLarge(f"{len(changes)} refs cannot change as one; the limit is {CHANGES_MAX}")
+    after = {check_ref(change.name): change.new for change in changes}
+    if len(after) < len(changes):
+        raise errors.InvalidArgument("a ref is named twice in one change")
+    proposals = {
+        one.name: Proposal(repository, one, who, options) for one in changes if one.name.startswith(FOR)
+    }
+    for _ in attempts("a ref"):
+        attempt = _Attempt(repository, who, now_ns, after)
+        for change in changes:
+            if change.name in proposals:
+                await attempt.propose(change, proposals[change.name])
+            else:
+                await attempt.change(change, merging)
+        plan = attempt.finish()
+        result = await repository.chunks.txn(plan.compares, plan.operations, {})
         if result.succeeded:
-            return result.revision
-        # By what is here now: `_transaction` says which compare does not hold, or all may hold the next time.
-    raise errors.Conflict(
-        f"{repository.settings.name}: refs were changed by others {ATTEMPTS} times in a row"
-    )
+            break
+    # The refs have changed, whatever happens now. A patch that stays open is settled by merging it.
+    with suppress(errors.AspenError):
+        for change in attempt.with_patches:
+            attempt.patches += await _settle_contained(repository, change, who, now_ns)
+    return Changed(result.revision, tuple(attempt.patches))
 
 
-async def _transaction(
-    repository: Repository, changes: Sequence[Change], who: Who
-) -> tuple[list[Compare], list[Operation]]:
-    rules, unchanged = repository.settings, repository.same_settings()
-    if rules.deleted:
-        raise errors.Stale(f"{rules.name} was deleted")
-    compares, operations = [unchanged], []
-    after: Mapping[bytes, bytes | None] = {change.name: change.new for change in changes}
-    for name, old, new in changes:
-        check_ref(name)
+class _Attempt:
+    """One transaction, planned from this node's state."""
+
+    def __init__(
+        self, repository: Repository, who: Who, now_ns: int, after: Mapping[bytes, bytes | None]
+    ) -> None:
+        self._repository, self._who, self._now_ns, self._after = repository, who, now_ns, after
+        self._settings, self._plan = repository.settings, Plan([repository.same_settings()])
+        self._settings.check_exists()
+        self._ledger = Ledger(repository)
+        self._all_refs_same = unchanged(repository.store, rows.CHANGES + repository.id)
+        self._refs_same: list[Compare] = []
+        self._written: list[Change] = []
+        self.patches: list[Pushed] = []
+        self.with_patches: list[Change] = []  # of branches that have open patches
+
+    async def propose(self, change: Change, proposal: Proposal) -> None:
+        if not self._settings.may_push(self._who):
+            raise self._refusal(change, f"{self._who.name} is neither a writer nor a contributor")
+        if not self._who.is_named:
+            raise self._refusal(change, "a patch needs an author: use a token of `aspen forge token`")
+        await self._check_value(change)
+        changes, pushed = await proposal.plan(self._plan, self._now_ns)
+        self._written += changes  # they change only with the patch's row, which is compared
+        self.patches.append(pushed)
+
+    async def change(self, change: Change, merging: Item | None) -> None:
+        repository, settings, (name, old, new) = self._repository, self._settings, change
+        rules = rules_of(repository, settings, name)
+        settings.check_change(name, self._who, rules)
+        if name.startswith(PATCHES):
+            raise self._refusal(change, "it belongs to a patch: push to refs/for/<branch>")
         found = repository.refs.get(name)
         if found != old:
-            shown = [value.decode() if value else "absent" for value in (found, old)]
-            raise errors.Stale(f"{rules.name}: {name.decode(errors='replace')} is {shown[0]}, not {shown[1]}")
-        must_forward = rules.check_change(name, who)
+            values = [shown(value or b"absent") for value in (found, old)]
+            raise errors.Stale(f"{settings.name}: {shown(name)} is {values[0]}, not {values[1]}")
         key = rows.REF + repository.id + name
-        compares.append(absent(key) if old is None else compare_value(key, EQUAL, old))
-        if must_forward:
-            await _check_forward(repository, rules, name, old, new)
+        self._refs_same.append(absent(key) if old is None else compare_value(key, EQUAL, old))
+        if old == new and merging is None:
+            return
+        await self._check_value(change)
+        if old is None:
+            self._refs_same += _apart(repository, name, self._after)
+        if rules:
+            await self._check_history(change, rules)
+        if new is not None and not new.startswith(SYMBOLIC):
+            self._admit(change, new.decode(), rules, merging)
+        if old != new:
+            self._written.append(change)
+
+    async def _check_value(self, change: Change) -> None:
+        repository, (name, _, new) = self._repository, change
         if new is None:
-            operations.append(delete(key))
-            continue
-        if not new.startswith(SYMBOLIC):
-            row = await repository.find(bytes.fromhex(new.decode()))
-            if row is None:
-                raise errors.NotFound(
-                    f"{rules.name}: {name.decode(errors='replace')}: there is no object {new.decode()}"
-                )
-            if (kept := repository.still_has(row)) not in compares:
-                compares.append(kept)
-        if old is None and name != b"HEAD":
-            compares += _apart(repository, name, after)
-        operations.append(put(key, new))
-    return compares, operations
+            if name == b"HEAD":
+                raise self._refusal(change, "it cannot be deleted")
+        elif new.startswith(SYMBOLIC):
+            if check_ref(new.removeprefix(SYMBOLIC)) == name == b"HEAD":
+                raise errors.InvalidArgument("HEAD must point below refs/")
+        else:
+            held = await repository.hold(bytes.fromhex(new.decode())) if OBJECT_ID.fullmatch(new) else None
+            if held is None:
+                where = f"{self._settings.name}: {shown(name)}"
+                raise errors.InvalidArgument(f"{where}: there is no object {shown(new)}")
+            self._plan.compares.append(held)
+            if name.startswith((HEADS, b"HEAD")):
+                await check_commit(repository, new)
+
+    async def _check_history(self, change: Change, rules: Sequence[Rule]) -> None:
+        """NotPermitted if a protected ref would lose commits, or come to follow another ref."""
+        repository, (name, old, new) = self._repository, change
+        if new is not None and new.startswith(SYMBOLIC):
+            raise self._refusal(change, "a protected ref cannot become symbolic")
+        if old is None or not any(rule.keeps_history for rule in rules):
+            return
+        if new is None:
+            raise self._refusal(change, "it may only be fast-forwarded, not deleted")
+        if name.startswith(TAGS):
+            raise self._refusal(change, "a protected tag cannot move")
+        if old.startswith(SYMBOLIC):
+            self._plan.compares.append(self._all_refs_same)
+            old = repository.refs.get(followed(repository, name)[-1]) or old
+        if not old.startswith(SYMBOLIC) and not await is_ancestor(repository, old, new):
+            raise self._refusal(change, "it may only be fast-forwarded")
+
+    def _admit(self, change: Change, commit: str, rules: Sequence[Rule], merging: Item | None) -> None:
+        """Checks approvals and results of checks, and plans that the commit's patch becomes merged."""
+        ledger, settings = self._ledger, self._settings
+        patches: list[Item] = []
+        if change.name.startswith(HEADS) and ledger.marked(change.name, limit=1):
+            self.with_patches.append(change)
+            patches = [ledger.item(number) for number in ledger.marked(change.name, head_mark(commit))]
+        if merging is not None:
+            patches = [ledger.item(merging.number)]
+            if (patches[0].state, patches[0].head) != (OPEN, merging.head):
+                raise errors.Stale(f"patch {merging.number} has changed meanwhile")
+        # No patch can be opened for a branch that does not exist: an admin makes the beginning.
+        exempt = change.old == change.new or (change.old is None and settings.may_administer(self._who))
+        if not exempt and any(rule.approvals or rule.checks for rule in rules):
+            if change.old is None and any(rule.approvals for rule in rules):
+                raise self._refusal(change, "it requires approvals, so only an admin may create it")
+            checked = merging.head if merging else commit
+            checks = read_checks(self._repository, checked)
+            self._plan.compares.append(unchanged(ledger.store, checks_key(self._repository, checked)))
+            patches.sort(key=lambda patch: len(lacking(settings, rules, patch, checks)))
+            if reasons := lacking(settings, rules, patches[0] if patches else None, checks):
+                raise self._refusal(change, "; ".join(reasons))
+        if patches:
+            self.patches.append(_merged(ledger, self._plan, patches[0], commit, self._who, self._now_ns))
+
+    def finish(self) -> Plan:
+        start, operations = rows.REF + self._repository.id, self._plan.operations
+        if len({pushed.number for pushed in self.patches}) < len(self.patches):
+            raise errors.InvalidArgument("two refs of one change mean the same patch: push them one by one")
+        for name, _, new in self._written:
+            operations.append(delete(start + name) if new is None else put(start + name, new))
+        if self._written:
+            operations += reflog.record(self._repository, self._written, self._who, self._now_ns)
+        compares = list(dict.fromkeys(self._plan.compares))
+        # One compare for all refs always fits, but fails when any other ref changes meanwhile.
+        fits = len(compares) + len(self._refs_same) <= TXN_OPS_MAX
+        compares += self._refs_same if fits else [self._all_refs_same]
+        if max(len(compares), len(operations)) > TXN_OPS_MAX:
+            raise errors.TxnTooLarge("too many refs with patches or checks to change as one: push fewer")
+        return Plan(compares, operations)
+
+    def _refusal(self, change: Change, reason: str) -> errors.NotPermitted:
+        return errors.NotPermitted(f"{self._settings.name}: {shown(change.name)}: {reason}")
+
+
+def _merged(ledger: Ledger, plan: Plan, patch: Item, commit: str, who: Who, now_ns: int) -> Pushed:
+    event = Event("merged", who.name, now_ns, {"commit": commit})
+    ledger.write(plan, patch, patch._replace(state=MERGED, merged_as=commit), [event])
+    return Pushed(patch.ref, patch.number, len(patch.revisions), "merged")
+
+
+async def _settle_contained(repository: Repository, change: Change, who: Who, now_ns: int) -> list[Pushed]:
+    """Marks the patches as merged whose heads have come into a branch below its new tip."""
+    ledger, settled, (name, old, new) = Ledger(repository), [], change
+    if old is None or new is None or old.startswith(SYMBOLIC):
+        return []
+    for commit in await commits_between(repository, old, new, SEARCHED_COMMITS_MAX):
+        for _ in attempts("a patch"):
+            numbers = ledger.marked(name, head_mark(commit.decode()), limit=1)
+            if not numbers:
+                break
+            repository.settings.check_exists()
+            plan = Plan([repository.same_settings()])
+            pushed = _merged(ledger, plan, ledger.item(numbers[0]), new.decode(), who, now_ns)
+            if (await repository.store.txn(plan.compares, plan.operations)).succeeded:
+                settled.append(pushed)
+    return settled
 
 
 def _apart(repository: Repository, name: bytes, after: Mapping[bytes, bytes | None]) -> list[Compare]:
@@ -119,77 +236,8 @@ def _apart(repository: Repository, name: bytes, after: Mapping[bytes, bytes | No
     in_way = [ref for ref in above if (after[ref] if ref in after else refs.get(ref)) is not None] + below
     in_way += [ref for ref, new in after.items() if new is not None and ref.startswith(name + b"/")]
     if in_way:
-        shown = [ref.decode(errors="replace") for ref in (in_way[0], name)]
-        raise errors.AlreadyExists(f"{shown[0]} is in the way of {shown[1]}")
+        raise errors.AlreadyExists(f"{shown(in_way[0])} is in the way of {shown(name)}")
     compares = [absent(start + ref) for ref in above if ref not in after]
     if not any(ref.startswith(name + b"/") for ref in after):
         compares.append(range_empty(start + name + b"/", prefix_end(start + name + b"/")))
     return compares
-
-
-async def _check_forward(
-    repository: Repository, rules: Settings, name: bytes, old: bytes | None, new: bytes | None
-) -> None:
-    """NotPermitted if commits would be lost."""
-    if old is None or old.startswith(SYMBOLIC):
-        return
-    if new is None or new.startswith(SYMBOLIC) or not await is_ancestor(repository, old, new):
-        raise errors.NotPermitted(f"{rules.name}: {name.decode(errors='replace')} may only be fast-forwarded")
-
-
-async def is_ancestor(repository: Repository, old: bytes, new: bytes) -> bool:
-    """Whether the commit `old` is `new` or in its history; both in hex.
-
-    The newest commit comes first, from both ends. What `old` leads to is followed only to know where not to
-    look: nothing on a way from `new` down to `old` is among it."""
-    wanted = await _peel(repository, bytes.fromhex(old.decode()))
-    first = await _peel(repository, bytes.fromhex(new.decode()))
-    if first == wanted:
-        return True
-    flags = {wanted: _OLD, first: _NEW}
-    waiting = [(0, wanted), (0, first)]
-    undecided = {first}  # of those that wait: not known to be in the history of `old`
-    while undecided and len(flags) < FAST_FORWARD_COMMITS_MAX:
-        _, name = heappop(waiting)
-        undecided.discard(name)
-        flag, found = flags[name], await repository.read(name)
-        for parent in parents(found.content) if found.type == COMMIT else ():
-            known = flags.get(parent, 0)
-            if known | flag == known:
-                continue
-            if parent == wanted and flag & _NEW:
-                return True
-            flags[parent] = known | flag
-            heappush(waiting, (-commit_time(found.content), parent))
-            if flags[parent] == _NEW:
-                undecided.add(parent)
-            else:
-                undecided.discard(parent)
-        if not len(flags) & 63:
-            await repository.chunks.breathe()
-    return False
-
-
-def commit_time(commit: bytes) -> int:
-    """In seconds since the epoch."""
-    matched = _COMMITTER.search(commit)
-    return int(matched[1]) if matched is not None else 0
-
-
-def parents(commit: bytes) -> list[bytes]:
-    found = []
-    for line in commit.partition(b"\n\n")[0].split(b"\n")[1:]:
-        if not line.startswith(b"parent "):
-            break
-        found.append(bytes.fromhex(line[7:].decode()))
-    return found
-
-
-async def _peel(repository: Repository, name: bytes) -> bytes:
-    """What a tag of a tag … names at the end."""
-    for _ in range(ATTEMPTS):
-        found = await repository.read(name)
-        if found.type != TAG:
-            break
-        name = bytes.fromhex(found.content[len(b"object ") :][:40].decode())
-    return name

@@ -5,20 +5,23 @@ from dataclasses import replace
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.forge import rows
-from aspenfs.forge.changing import ATTEMPTS, Change, change_refs
-from aspenfs.forge.names import check_ref, check_repository
+from aspenfs.forge import policy_file, rows
+from aspenfs.forge.changing import Change, change_refs
+from aspenfs.forge.names import HEADS, check_ref, check_repository
 from aspenfs.forge.packed import SYMBOLIC
-from aspenfs.forge.policy import Settings, pack_settings, people, read_people, read_rules
+from aspenfs.forge.plan import attempts
+from aspenfs.forge.policy import Settings, changed, pack_settings, read_settings
 from aspenfs.forge.ports import Chunks, Who
 from aspenfs.forge.repository import Repository
+from aspenfs.forge.texts import check_line
+from aspenfs.forge.tracker import Merger, Tracker
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import (
     Compare,
     Event,
     absent,
     delete,
-    exists,
+    delete_range,
     prefix_end,
     put,
     range_empty,
@@ -26,15 +29,17 @@ from aspenfs.kv.types import (
 from aspenfs.seams import Clock, Entropy
 
 DEFAULT_BRANCH: Final = "main"
-DESCRIPTION_CHARS_MAX: Final = 500
+SWEPT_ROWS: Final = 200  # by one transaction
 
 
 class Forge:
     """`apply` is called with each change of the keyspace, `forget` when the state is another one."""
 
     def __init__(
-        self, store: Store, chunks: Chunks, clock: Clock, entropy: Entropy, host: Callable[[], str]
-    ) -> None:
+        self, store: Store, chunks: Chunks, clock: Clock, entropy: Entropy, host: Callable[[], str],
+        merger: Merger | None = None,
+    ) -> None:  # fmt: skip
+        self._merger = merger
         self.store, self.chunks, self.clock, self._entropy, self.host = store, chunks, clock, entropy, host
         self._open: dict[bytes, Repository] = {}
 
@@ -66,7 +71,7 @@ class Forge:
 
     def find(self, name: str) -> Repository:
         """NotFound."""
-        record = self.store.get(rows.NAME + name.removesuffix(".git").encode())
+        record = self.store.get(rows.NAME + name.removesuffix(".git").encode(errors="replace"))
         if record is None:
             raise errors.NotFound(f"there is no repository {name}")
         return self.by_id(record.value)
@@ -77,21 +82,25 @@ class Forge:
         found = self.store.range(start, prefix_end(start), keys_only=True)
         return [key[len(rows.NAME) :].decode() for key, _ in found]
 
+    def tracker(self, repository: Repository) -> Tracker:
+        """The issues, patches and checks of a repository. It has no state of its own."""
+        return Tracker(repository, self.clock, self._entropy, self._merger)
+
     # --- changing ---
 
     async def create(self, name: str, who: Who, **settings: Any) -> Repository:
         """`settings` as in `change`, and `branch`, the default one. AlreadyExists."""
         name = check_repository(name)
-        branch = check_ref(b"refs/heads/" + settings.pop("branch", DEFAULT_BRANCH).encode())
-        wanted = Settings(name, writers=tuple(sorted({"root", people(who)})), created_ns=self.clock.time_ns())
-        wanted = _changed(wanted, settings)
+        head = _head(settings.pop("branch", DEFAULT_BRANCH))
+        first = Settings(name, writers=(who.name,), admins=(who.name,), created_ns=self.clock.time_ns())
+        wanted = changed(first, settings)
         identity = self._entropy.random_bytes(rows.ID_BYTES)
         result = await self.store.txn(
             [absent(rows.SETTINGS + identity), absent(rows.NAME + name.encode()), *self._apart(name)],
             [
                 put(rows.NAME + name.encode(), identity),
                 put(rows.SETTINGS + identity, pack_settings(wanted)),
-                put(rows.REF + identity + b"HEAD", SYMBOLIC + branch),
+                put(rows.REF + identity + b"HEAD", head),
             ],
         )
         if not result.succeeded:
@@ -113,56 +122,65 @@ class Forge:
         raise errors.AlreadyExists(f"a part of {name} is a repository, and no folder")
 
     async def change(self, name: str, who: Who, **settings: Any) -> Settings:
-        """`description`, `readers`, `writers`, `rules`, `branch`. Only those who may write change
-        anything."""
+        """Sets `branch`, and the fields of `Settings` that `policy.changed` takes. For admins."""
         repository = self.find(name)
-        branch = settings.pop("branch", None)
-        if branch is not None:
-            wanted = SYMBOLIC + check_ref(b"refs/heads/" + branch.encode())
-            head = repository.refs.get(b"HEAD")
-            if head != wanted:
-                await change_refs(repository, [Change(b"HEAD", head, wanted)], who, self.clock.time_ns())
-        for _ in range(ATTEMPTS):
-            same, former = repository.same_settings(), repository.settings
-            if not former.may_write(who):
-                raise errors.NotPermitted(f"{name}: {people(who)} may not change it")
-            changed = _changed(former, settings)
-            if changed == former:
-                return former
-            row = put(rows.SETTINGS + repository.id, pack_settings(changed))
-            if (await self.store.txn([same], [row])).succeeded:
-                return changed
-        raise errors.Conflict(f"{name}: changed by others {ATTEMPTS} times in a row")
+        head = _head(settings.pop("branch")) if "branch" in settings else None
+        repository.settings.check_admin(who, "change it")
+        changed(repository.settings, settings)  # a wrong value must not leave half a change
+        if head is not None:
+            change = Change(b"HEAD", repository.refs.get(b"HEAD"), head)
+            await change_refs(repository, [change], who, self.clock.time_ns())
+        return await self._set(repository, who, settings)
+
+    async def set_policy(self, name: str, who: Who, text: str, expected: str | None = None) -> Settings:
+        """Replaces the policy by that of a file, and waits for the commit.
+
+        Stale: `expected` is not what `policy_file.render` gives for the policy in force."""
+        await self.store.barrier()
+        repository = self.find(name)
+        repository.settings.check_admin(who, "change its policy")
+        settings = await self._set(repository, who, policy_file.parse(text), expected)
+        await self.store.committed()
+        return settings
+
+    async def _set(
+        self, repository: Repository, who: Who, wanted: dict[str, Any], expected: str | None = None
+    ) -> Settings:
+        for _ in attempts("the repository"):
+            same, former = _administered(repository, who, "change it")
+            if expected is not None and expected != policy_file.render(former):
+                raise errors.Stale(f"the policy of {former.name} has changed: read it again")
+            settings = changed(former, wanted)
+            row = put(rows.SETTINGS + repository.id, pack_settings(settings))
+            if settings == former or (await self.store.txn([same], [row])).succeeded:
+                break
+        return settings
 
     async def rename(self, name: str, new_name: str, who: Who) -> None:
-        """Who has it open goes on."""
+        """Open files of the repository stay valid. AlreadyExists."""
         new_name = check_repository(new_name)
         repository = self.find(name)
-        same, former = repository.same_settings(), repository.settings
-        if not former.may_write(who):
-            raise errors.NotPermitted(f"{name}: {people(who)} may not rename it")
-        old_key, new_key = rows.NAME + former.name.encode(), rows.NAME + new_name.encode()
-        moved = pack_settings(replace(former, name=new_name))
-        result = await self.store.txn(
-            [same, exists(old_key), absent(new_key), *self._apart(new_name)],
-            [delete(old_key), put(new_key, repository.id), put(rows.SETTINGS + repository.id, moved)],
-        )
-        if not result.succeeded:
-            self._explain(new_name)
+        for _ in attempts(name):
+            same, former = _administered(repository, who, "rename it")
+            old_key, new_key = rows.NAME + former.name.encode(), rows.NAME + new_name.encode()
+            moved = pack_settings(replace(former, name=new_name))
+            result = await self.store.txn(
+                [same, absent(new_key), *self._apart(new_name)],
+                [delete(old_key), put(new_key, repository.id), put(rows.SETTINGS + repository.id, moved)],
+            )
+            if result.succeeded:
+                return
+            if repository.same_settings() == same:
+                self._explain(new_name)
 
     async def delete(self, name: str, who: Who) -> None:
         """At once it is gone for everybody; then its rows go, step by step."""
         repository = self.find(name)
-        same, former = repository.same_settings(), repository.settings
-        if not former.may_write(who):
-            raise errors.NotPermitted(f"{name}: {people(who)} may not delete it")
-        key = rows.NAME + former.name.encode()
-        gone = pack_settings(replace(former, deleted=True))
-        result = await self.store.txn(
-            [same, exists(key)], [delete(key), put(rows.SETTINGS + repository.id, gone)]
-        )
-        if not result.succeeded:
-            raise errors.Conflict(f"{name} was changed by somebody else: try again")
+        for _ in attempts(name):
+            same, former = _administered(repository, who, "delete it")
+            gone = put(rows.SETTINGS + repository.id, pack_settings(replace(former, deleted=True)))
+            if (await self.store.txn([same], [delete(rows.NAME + former.name.encode()), gone])).succeeded:
+                break
         await self.sweep(repository)
 
     async def sweep(self, repository: Repository) -> None:
@@ -172,30 +190,29 @@ class Forge:
             start = kind + identity
             for key, _ in self.store.range(start, prefix_end(start), keys_only=True):
                 await repository.shelf.remove(kind, key[len(start) :])
-        for kind in (rows.REF, rows.REFLOG):
+        await repository.shelf.remove_parts_without_pack(2**63)
+        for kind in rows.PLAIN:
             start = kind + identity
-            while found := self.store.range(start, prefix_end(start), limit=100, keys_only=True):
-                await self.store.txn([], [delete(key) for key, _ in found])
-        await self.store.txn([], [delete(rows.CHANGES + identity), delete(rows.SETTINGS + identity)])
+            while found := self.store.range(start, prefix_end(start), limit=SWEPT_ROWS, keys_only=True):
+                await self.store.txn([], [delete_range(start, found[-1][0] + b"\0")])
+                await self.chunks.breathe()
+        last = (rows.CHANGES, rows.COUNTS, rows.COLLECTION, rows.MIRROR, rows.SETTINGS)
+        await self.store.txn([], [delete(kind + identity) for kind in last])
 
     async def sweep_deleted(self) -> None:
-        """What a node that ended in between has left."""
-        for key, _ in self.store.range(rows.SETTINGS, prefix_end(rows.SETTINGS), keys_only=True):
-            repository = self.by_id(key[len(rows.SETTINGS) :])
-            if repository.settings.deleted:
-                await self.sweep(repository)
+        """Finishes the deletions that a node began before it ended."""
+        for key, record in self.store.range(rows.SETTINGS, prefix_end(rows.SETTINGS)):
+            if read_settings(record.value).deleted and self.store.get(key) is not None:
+                await self.sweep(self.by_id(key[len(rows.SETTINGS) :]))
 
 
-def _changed(settings: Settings, wanted: dict[str, Any]) -> Settings:
-    """InvalidArgument names the field."""
-    found: dict[str, Any] = {}
-    for name, value in wanted.items():
-        if name in ("readers", "writers"):
-            found[name] = read_people(name, value)
-        elif name == "rules":
-            found[name] = read_rules(value)
-        elif name == "description" and isinstance(value, str) and len(value) <= DESCRIPTION_CHARS_MAX:
-            found[name] = value
-        else:
-            raise errors.InvalidArgument(f"{name}: no setting of a repository, or not such a value")
-    return replace(settings, **found)
+def _administered(repository: Repository, who: Who, action: str) -> tuple[Compare, Settings]:
+    """The settings, if they make the user an admin, and the compare that they still hold."""
+    settings = repository.settings
+    settings.check_exists()
+    settings.check_admin(who, action)
+    return repository.same_settings(), settings
+
+
+def _head(branch: Any) -> bytes:
+    return SYMBOLIC + check_ref(HEADS + check_line("branch", branch).encode())

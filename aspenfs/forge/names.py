@@ -11,6 +11,10 @@ REF_BYTES_MAX: Final = (
 )
 PART_BYTES_MAX: Final = 250  # and ".lock"
 SUFFIX: Final = ".git"
+HEADS: Final = b"refs/heads/"
+TAGS: Final = b"refs/tags/"
+FOR: Final = b"refs/for/"  # a push there opens or updates a patch
+PATCHES: Final = b"refs/patches/"
 _PART: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.+-]*")
 _FORBIDDEN: Final = re.compile(rb"[\x00-\x20\x7f~^:?*\[\\]|\.\.|@\{|//")
 OBJECT_ID: Final = re.compile(rb"[0-9a-f]{40}")
@@ -32,6 +36,11 @@ def check_ref(name: bytes) -> bytes:
     if not fine:
         raise errors.InvalidArgument(f"not the name of a ref: {name!r}")
     return name
+
+
+def shown(name: bytes) -> str:
+    """The name or value of a ref in a message."""
+    return name.decode(errors="backslashreplace")
 
 
 def check_repository(name: str) -> str:

@@ -1,21 +1,34 @@
-"""Who may read and write a repository, and who may change which ref how.
+"""The settings of a repository: who may do what in it, and the rules for its refs.
 
-People are named as on the hosts: `alice`, `@developers` for a group, a number, or `*` for everybody. root may
-do everything but what a rule forbids to all (`fast_forward`).
+People are named as on the hosts: `alice`, `@developers` for a group, a number, or `*` for everybody. root is
+in every list, but rules bind root too. Not here: the file (`policy_file.py`), enforcement (`changing.py`).
 """
 
 import fnmatch
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, fields
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, fields, replace
+from functools import partial
 from typing import Any, Final
 
 import msgpack
 
 from aspenfs import errors
-from aspenfs.forge.ports import Who
+from aspenfs.forge.names import REF_BYTES_MAX, shown
+from aspenfs.forge.ports import ANONYMOUS, Who
+from aspenfs.forge.texts import check_choice, check_line
+from aspenfs.limits import KIB
 
 RULES_MAX: Final = 100
 PEOPLE_MAX: Final = 200
+APPROVALS_MAX: Final = 20
+CHECKS_MAX: Final = 100  # that a rule requires, and that a commit has results of
+NAME_CHARS_MAX: Final = 100  # of a person or a check
+DESCRIPTION_CHARS_MAX: Final = 500
+KEEP_UNREACHABLE_S_MAX: Final = 100 * 365 * 24 * 3600
+SETTINGS_BYTES_MAX: Final = 64 * KIB  # the row is read for every request
+FSCK_LEVELS: Final = ("hashes", "objects", "strict")
+ROLES: Final = ("readers", "contributors", "writers", "reporters", "admins")
 
 
 def allows(people: Iterable[str], who: Who) -> bool:
@@ -24,15 +37,25 @@ def allows(people: Iterable[str], who: Who) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """For refs that `refs` matches, as a shell does: `who` may change them (empty: all who may write), and
-    with `fast_forward` only so that nothing of their history is lost."""
+    """For the refs that `refs` matches, as a shell does, though `*` also matches a slash.
+
+    `who` may change them (empty: all writers). A new tip needs a patch with `approvals` by `reviewers`
+    (empty: writers), and success in each of `checks`."""
 
     refs: str
     who: tuple[str, ...] = ()
     fast_forward: bool = False
+    approvals: int = 0
+    reviewers: tuple[str, ...] = ()
+    checks: tuple[str, ...] = ()
 
     def matches(self, name: bytes) -> bool:
         return fnmatch.fnmatchcase(name.decode(errors="surrogateescape"), self.refs)
+
+    @property
+    def keeps_history(self) -> bool:
+        """Approvals and checks would be worth nothing if the ref could be set back or deleted."""
+        return bool(self.fast_forward or self.approvals or self.checks)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,31 +63,54 @@ class Settings:
     name: str
     description: str = ""
     readers: tuple[str, ...] = ("*",)
+    contributors: tuple[str, ...] = ()
     writers: tuple[str, ...] = ()
+    reporters: tuple[str, ...] = ()
+    admins: tuple[str, ...] = ()
     rules: tuple[Rule, ...] = ()
     created_ns: int = 0
     fsck: str = "hashes"  # how strictly new objects are checked
     keep_unreachable_s: int = 14 * 24 * 3600
     deleted: bool = False  # its objects are being removed
 
+    def may_administer(self, who: Who) -> bool:
+        return allows(self.admins, who)
+
     def may_write(self, who: Who) -> bool:
-        return allows(self.writers, who)
+        return allows(self.writers, who) or self.may_administer(who)
+
+    def may_push(self, who: Who) -> bool:
+        """Whether the user may store objects, and push to refs/for/ at least."""
+        return self.may_write(who) or allows(self.contributors, who)
+
+    def may_report(self, who: Who) -> bool:
+        return allows(self.reporters, who) or self.may_administer(who)
 
     def may_read(self, who: Who) -> bool:
-        return allows(self.readers, who) or self.may_write(who)
+        is_reader = allows(self.readers, who) or ANONYMOUS in self.readers
+        return is_reader or self.may_push(who) or self.may_report(who)
 
-    def check_change(self, name: bytes, who: Who) -> bool:
-        """Whether the change of a ref must be a fast-forward. NotPermitted."""
+    def may_comment(self, who: Who) -> bool:
+        """Whether the user may open issues, comment and review."""
+        return self.may_read(who) and who.is_named
+
+    def check_exists(self) -> None:
+        if self.deleted:
+            raise errors.Stale(f"{self.name} was deleted")
+
+    def check_admin(self, who: Who, action: str) -> None:
+        if not self.may_administer(who):
+            raise errors.NotPermitted(f"{self.name}: {who.name} may not {action}: that takes an admin")
+
+    def check_change(self, name: bytes, who: Who, rules: Sequence[Rule]) -> None:
+        """NotPermitted unless the user may change a ref that has these rules."""
         if not self.may_write(who):
-            raise errors.NotPermitted(f"{self.name}: {people(who)} may not write")
-        must = False
-        for rule in self.rules:
-            if rule.matches(name):
-                if rule.who and not allows(rule.who, who):
-                    shown = name.decode(errors="replace")
-                    raise errors.NotPermitted(f"{self.name}: {people(who)} may not change {shown}")
-                must = must or rule.fast_forward
-        return must
+            advice = ": push to refs/for/<branch>" if self.may_push(who) else ""
+            raise errors.NotPermitted(f"{self.name}: {who.name} may not write{advice}")
+        if name == b"HEAD" and self.rules:  # or a writer could lead clones to an unprotected branch
+            self.check_admin(who, "change the default branch")
+        if any(rule.who and not allows(rule.who, who) for rule in rules):
+            raise errors.NotPermitted(f"{self.name}: {who.name} may not change {shown(name)}")
 
 
 def pack_settings(settings: Settings) -> bytes:
@@ -75,45 +121,108 @@ def pack_settings(settings: Settings) -> bytes:
 
 def read_settings(value: bytes) -> Settings:
     """What a newer release has added is left out."""
-    given = msgpack.unpackb(value)
-    known = {one.name: given[one.name] for one in fields(Settings) if one.name in given}
-    known.update({name: tuple(known[name]) for name in ("readers", "writers") if name in known})
-    known["rules"] = tuple(
-        Rule(rule["refs"], tuple(rule["who"]), rule["fast_forward"]) for rule in known.get("rules", ())
-    )
+    known = _known(Settings, msgpack.unpackb(value, use_list=False))
+    known["rules"] = tuple(Rule(**_known(Rule, rule)) for rule in known.get("rules", ()))
     return Settings(**known)
+
+
+def _known(kind: type[Settings | Rule], given: Mapping[str, Any]) -> dict[str, Any]:
+    return {one.name: given[one.name] for one in fields(kind) if one.name in given}
 
 
 def people(who: Who) -> str:
     """A user in a message."""
-    names = sorted(
-        name for name in who.names if name != "*" and not name.startswith("@") and not name.isdigit()
-    )
-    return names[0] if names else f"uid {who.uid}"
+    return who.name
 
 
-def read_rules(given: Sequence[Mapping[str, Any]]) -> tuple[Rule, ...]:
-    """InvalidArgument names the field."""
-    if len(given) > RULES_MAX:
-        raise errors.InvalidArgument(f"rules: {RULES_MAX} at most")
+# --- values from users: each function raises InvalidArgument with the name of the field ---
+
+_Reader = Callable[[str, Any], Any]
+
+
+def changed(settings: Settings, wanted: Mapping[str, Any]) -> Settings:
+    found = replace(settings, **_read_fields("", wanted, _SETTINGS))
+    if len(pack_settings(found)) > SETTINGS_BYTES_MAX:
+        raise errors.InvalidArgument(f"the policy exceeds {SETTINGS_BYTES_MAX // KIB} KiB: name groups in it")
+    return found
+
+
+def read_rules(given: Any) -> tuple[Rule, ...]:
+    if not isinstance(given, (list, tuple)) or len(given) > RULES_MAX:
+        raise errors.InvalidArgument(f"rules: must be a list of at most {RULES_MAX}, each below [[rules]]")
     rules = []
-    for number, rule in enumerate(given, 1):
-        unknown = rule.keys() - {"refs", "who", "fast_forward"}
-        if unknown:
-            raise errors.InvalidArgument(f"rule {number}: no field is called {min(unknown)!r}")
-        refs, fast_forward = rule.get("refs"), rule.get("fast_forward", False)
-        if not isinstance(refs, str) or not refs:
-            raise errors.InvalidArgument(f"rule {number}: refs: a pattern such as refs/heads/main")
-        if not isinstance(fast_forward, bool):
-            raise errors.InvalidArgument(f"rule {number}: fast_forward: true or false")
-        rules.append(Rule(refs, read_people(f"rule {number}: who", rule.get("who", ())), fast_forward))
+    for number, one in enumerate(given, 1):
+        if not isinstance(one, Mapping):
+            raise errors.InvalidArgument(f"rule {number}: must be a table, below [[rules]]")
+        rule = Rule(**_read_fields(f"rule {number}: ", {**one, "refs": one.get("refs", "")}, _RULE))
+        if rule.reviewers and not rule.approvals:
+            raise errors.InvalidArgument(f"rule {number}: reviewers: has no effect without approvals")
+        rules.append(rule)
     return tuple(rules)
 
 
 def read_people(where: str, given: Any) -> tuple[str, ...]:
-    if not isinstance(given, (list, tuple)) or len(given) > PEOPLE_MAX:
-        raise errors.InvalidArgument(f"{where}: a list of {PEOPLE_MAX} names at most")
+    return _list(_person, PEOPLE_MAX, where, given)
+
+
+def check_check_name(where: str, given: Any) -> str:
+    return check_line(where, given, NAME_CHARS_MAX)
+
+
+def _read_fields(where: str, given: Mapping[str, Any], readers: Mapping[str, _Reader]) -> dict[str, Any]:
     for name in given:
-        if not isinstance(name, str) or not name.strip("@") or any(mark in name for mark in " \0\n/:,"):
-            raise errors.InvalidArgument(f"{where}: {name!r} is no user, @group or *")
-    return tuple(given)
+        if name not in readers:
+            raise errors.InvalidArgument(
+                f"{where}no field is called {name!r}; there are {', '.join(readers)}"
+            )
+    return {name: readers[name](where + name, value) for name, value in given.items()}
+
+
+def _list(read: _Reader, count_max: int, where: str, given: Any) -> tuple[str, ...]:
+    if not isinstance(given, (list, tuple)) or len(given) > count_max:
+        raise errors.InvalidArgument(f"{where}: must be a list of at most {count_max} names")
+    return tuple(read(where, one) for one in given)
+
+
+def _person(where: str, given: Any) -> str:
+    name = check_line(where, str(given) if type(given) is int else given, NAME_CHARS_MAX)
+    if not name.strip("@") or re.search("[ /,]", name):
+        raise errors.InvalidArgument(f"{where}: {name!r} is no user, @group or *")
+    return name
+
+
+def _pattern(where: str, given: Any) -> str:
+    """A pattern that can match no ref would protect nothing, and nobody would notice."""
+    pattern = check_line(where, given, REF_BYTES_MAX, empty=True)
+    if not re.fullmatch(r"refs/(?!for/|patches/)(?=.*[/*])[^ ~^:\\]*(?<!/)", pattern):
+        raise errors.InvalidArgument(f"{where}: must be a pattern such as refs/heads/main or refs/tags/v*")
+    return pattern
+
+
+def _flag(where: str, given: Any) -> bool:
+    if not isinstance(given, bool):
+        raise errors.InvalidArgument(f"{where}: must be true or false")
+    return given
+
+
+def _number(maximum: int, where: str, given: Any) -> int:
+    if type(given) is not int or not 0 <= given <= maximum:
+        raise errors.InvalidArgument(f"{where}: must be a whole number from 0 to {maximum}")
+    return given
+
+
+_RULE: Final[Mapping[str, _Reader]] = {
+    "refs": _pattern,
+    "who": read_people,
+    "fast_forward": _flag,
+    "approvals": partial(_number, APPROVALS_MAX),
+    "reviewers": read_people,
+    "checks": partial(_list, check_check_name, CHECKS_MAX),
+}
+_SETTINGS: Final[Mapping[str, _Reader]] = {
+    **dict.fromkeys(ROLES, read_people),
+    "rules": lambda _, given: read_rules(given),
+    "description": partial(check_line, chars_max=DESCRIPTION_CHARS_MAX, empty=True),
+    "fsck": partial(check_choice, choices=FSCK_LEVELS),
+    "keep_unreachable_s": partial(_number, KEEP_UNREACHABLE_S_MAX),
+}

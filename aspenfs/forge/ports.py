@@ -36,6 +36,14 @@ class Source(Protocol):
     def read(self, offset: int, size: int) -> bytes: ...
 
 
+class Change(NamedTuple):
+    """Of a ref. `old` and `new`: what its file says, None: there is none."""
+
+    name: bytes
+    old: bytes | None
+    new: bytes | None
+
+
 class Who(NamedTuple):
     """A user as policies name him: `names` has *, his name and number, and his groups as @group."""
 
@@ -44,6 +52,21 @@ class Who(NamedTuple):
     host: str = ""
     token: str = ""  # the accessor of the token of a client by HTTP, whose `uid` is NO_UID
 
+    @property
+    def name(self) -> str:
+        """The author of what this user writes; unless it is a token of nobody, a policy can use it."""
+        return self._own_name() or (f"token {self.token}" if self.token else ANONYMOUS)
 
+    @property
+    def is_named(self) -> bool:
+        """False for a client without a token, and for a token of nobody: anybody can have many of those."""
+        return bool(self._own_name())
+
+    def _own_name(self) -> str:
+        own = (name for name in self.names if name not in ("*", ANONYMOUS) and not name.startswith("@"))
+        return min(own, key=lambda name: (name.isdigit(), name), default="")
+
+
+ANONYMOUS = "anonymous"  # as a reader: everybody, also without a token
 NO_UID = -1
 ROOT_USER = Who(0, frozenset(("*", "root", "0")))

@@ -13,10 +13,24 @@ NAME: Final = KEYSPACE + b"n"  # name of a repository -> its id
 SETTINGS: Final = KEYSPACE + b"r"  # id -> settings
 REF: Final = KEYSPACE + b"h"  # id, name of a ref -> what its file says, without the newline
 CHANGES: Final = KEYSPACE + b"v"  # id -> how often refs have changed
-REFLOG: Final = KEYSPACE + b"l"  # id, time, node -> who has changed which refs
+REFLOG: Final = KEYSPACE + b"l"  # id, count of changes -> who has changed which refs
 PACK: Final = KEYSPACE + b"p"  # id, name of a pack -> Stored
 LOOSE: Final = KEYSPACE + b"o"  # id, object id -> Stored
 PART: Final = KEYSPACE + b"q"  # id, name of a pack or object, number -> time, digests
+COLLECTION: Final = KEYSPACE + b"C"  # id -> the state of its garbage collection
+MIRROR: Final = KEYSPACE + b"M"  # id -> its mirroring
+# Issues and patches: docs/design/forge-tracker.md.
+COUNTS: Final = KEYSPACE + b"t"  # id -> the last number given, and how many items each listing has
+ITEM: Final = KEYSPACE + b"i"  # id, number -> an issue or patch
+BODY: Final = KEYSPACE + b"d"  # id, number -> its description
+ACTIVITY: Final = KEYSPACE + b"a"  # id, number -> when it last changed, the ids of its comments
+COMMENT: Final = KEYSPACE + b"c"  # id, number, id of a comment -> the comment
+EVENT: Final = KEYSPACE + b"e"  # id, number, count -> an event
+LISTED: Final = KEYSPACE + b"x"  # id, kind and state, number -> nothing
+MARK: Final = KEYSPACE + b"b"  # id, branch, mark, number of an open patch -> nothing
+CHECKS: Final = KEYSPACE + b"k"  # id, commit -> results of checks
+# The rows of a repository, many of each kind, that name no chunks.
+PLAIN: Final = (REF, REFLOG, LISTED, MARK, ITEM, BODY, ACTIVITY, COMMENT, EVENT, CHECKS)
 ID_BYTES: Final = 8
 TIME_BYTES: Final = 8
 DIGEST_BYTES: Final = 32
@@ -59,6 +73,11 @@ def read_stored(value: bytes) -> Stored:
     if flags & INLINE:
         return Stored(size, index_size, objects, created_ns, retired_ns, parts, rest)
     return Stored(size, index_size, objects, created_ns, retired_ns, parts, None, split_digests(rest))
+
+
+def counter(record: Record | None, place: int = 0) -> int:
+    """One of the 64-bit numbers of a row that `add` maintains; 0 if nothing was added yet."""
+    return int.from_bytes(record.value[8 * place : 8 * place + 8], "little", signed=True) if record else 0
 
 
 def split_digests(value: bytes) -> tuple[bytes, ...]:

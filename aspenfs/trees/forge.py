@@ -22,6 +22,7 @@ def _make(resources: Resources) -> ForgeTree:
 
     from aspenfs.forge.forge import Forge
     from aspenfs.runtime.forge.host import GitHost
+    from aspenfs.runtime.forge.merging import GitMerger
     from aspenfs.runtime.system import SystemEntropy
     from aspenfs.views.forge.counted import CountedChunks
     from aspenfs.views.forge.people import People
@@ -33,9 +34,10 @@ def _make(resources: Resources) -> ForgeTree:
     def host_name() -> str:
         return resources.node_names().get(store.node_id, "")
 
-    forge = Forge(store, CountedChunks(resources.volume), resources.clock, SystemEntropy(), host_name)
-    store.observe(forge.apply, (KEYSPACE,))
     host = GitHost(Path(resources.state_directory) / "forge")
+    chunks, merger = CountedChunks(resources.volume), GitMerger(host, resources.clock)
+    forge = Forge(store, chunks, resources.clock, SystemEntropy(), host_name, merger)
+    store.observe(forge.apply, (KEYSPACE,))
     people = People(resources.clock.monotonic_ns, host_name)
     return ForgeTree(forge, host, people, resources.usage, resources.mount)
 

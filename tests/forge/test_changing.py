@@ -31,7 +31,7 @@ def test_a_ref_changes_only_from_what_it_is(tmp_path: Path) -> None:
             with pytest.raises(errors.Stale):
                 await change_refs(repository, [Change(MAIN, wrong, third)], ROOT_USER, 2)
         assert repository.refs.get(MAIN) == first
-        with pytest.raises(errors.NotFound):
+        with pytest.raises(errors.InvalidArgument):
             await change_refs(repository, [Change(MAIN, first, b"1" * 40)], ROOT_USER, 2)
         side = Change(b"refs/heads/side", None, second)
         with pytest.raises(errors.Stale):  # all or none

@@ -64,15 +64,15 @@ def test_names_of_repositories(name: str) -> None:
 
 def test_settings_survive_their_row() -> None:
     rules = read_rules([{"refs": "refs/heads/main", "who": ["alice"], "fast_forward": True}])
-    settings = Settings("a", "b", ("*",), ("@x",), rules, 5)
+    settings = Settings("a", "b", ("*",), ("@x",), rules=rules)
     assert read_settings(pack_settings(settings)) == settings
     assert settings.rules == (Rule("refs/heads/main", ("alice",), True),)
 
 
 @pytest.mark.parametrize(
     ("rule", "field"),
-    [({"refs": ""}, "refs"), ({"refs": "x", "who": "alice"}, "who"), ({"refs": "x", "ff": 1}, "ff"),
-     ({"refs": "x", "fast_forward": 1}, "fast_forward")],
+    [({"refs": ""}, "refs"), ({"refs": "refs/*", "who": "alice"}, "who"), ({"refs": "refs/*", "ff": 1}, "ff"),
+     ({"refs": "refs/*", "fast_forward": 1}, "fast_forward")],
 )  # fmt: skip
 def test_a_wrong_rule_is_refused_by_its_field(rule: dict[str, object], field: str) -> None:
     with pytest.raises(errors.InvalidArgument, match=f"rule 1: .*{field}"):

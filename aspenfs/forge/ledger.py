@@ -1,0 +1,254 @@
+"""The rows of a repository's issues and patches: reading them, and the operations that write them.
+
+Reads show this node's state; the caller waits for a barrier and checks that the user may read. Not here: who
+may change what (`tracker.py`). The layout is in docs/design/forge-tracker.md.
+"""
+
+import struct
+from collections.abc import Sequence
+from hashlib import sha256
+from typing import Any, Final
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.forge import rows
+from aspenfs.forge.items import KINDS, OPEN, PATCH, STATES, Comment, Event, Item, Review, Revision
+from aspenfs.forge.plan import Plan
+from aspenfs.forge.repository import Repository
+from aspenfs.forge.texts import check_choice
+from aspenfs.kv import types as kv
+from aspenfs.kv.types import Compare, prefix_end
+from aspenfs.limits import MIB
+
+NUMBER_MAX: Final = 2**32 - 1
+PAGE_ITEMS_MAX: Final = 1_000
+COMMENTS_MAX: Final = 1_000  # of one item
+COMMENTS_BYTES_MAX: Final = 4 * MIB  # of one item: all are read at once
+EVENTS_KEPT: Final = 1_000  # of one item
+COMMENT_ID_BYTES: Final = 8
+ACTIVITY: Final = struct.Struct("<qqq")  # updated_ns, comments, their bytes; then the id of each comment
+_STEP: Final = 100  # items that a listing reads between two breaths
+
+
+def unpack(value: bytes) -> Any:
+    return msgpack.unpackb(value, use_list=False)
+
+
+def read_item(value: bytes) -> Item:
+    item = Item(*unpack(value[8:]))
+    if item.kind != PATCH:
+        return item
+    return item._replace(
+        revisions=tuple(Revision(*one) for one in item.revisions),
+        reviews=tuple(Review(*one) for one in item.reviews),
+    )
+
+
+def listing_of(kind: str, state: str) -> int:
+    """From 1: the byte of a listing in keys, and the place of its count in the row of counts."""
+    return 1 + KINDS.index(kind) * len(STATES) + STATES.index(state)
+
+
+def head_mark(commit: str) -> str:
+    return f"head {commit}"
+
+
+def index_keys(identity: bytes, item: Item) -> set[bytes]:
+    """The keys by which listings and pushes find an item."""
+    starts = [rows.LISTED + identity + bytes([listing_of(item.kind, item.state)])]
+    if item.kind == PATCH and item.state == OPEN:
+        starts += [_mark_prefix(identity, item.ref, mark) for mark in (head_mark(item.head), *item.marks)]
+    return {start + item.number.to_bytes(4) for start in starts}
+
+
+def _mark_prefix(identity: bytes, ref: bytes, mark: str) -> bytes:
+    start = rows.MARK + identity + sha256(ref).digest()[:20]
+    return start + sha256(mark.encode()).digest()[:20] if mark else start
+
+
+class Ledger:
+    def __init__(self, repository: Repository) -> None:
+        self.repository, self.store = repository, repository.store
+
+    def key(self, kind: bytes, number: int) -> bytes:
+        return kind + self.repository.id + number.to_bytes(4)
+
+    def _value(self, kind: bytes, number: int, noun: str = "issue or patch") -> bytes:
+        record = self.store.get(self.key(kind, number)) if 0 < number < NUMBER_MAX else None
+        if record is None:
+            raise errors.NotFound(f"{self.repository.settings.name} has no {noun} {number}")
+        return record.value
+
+    # --- one item; each raises NotFound ---
+
+    def item(self, number: int, kind: str | None = None) -> Item:
+        item = read_item(self._value(rows.ITEM, number, kind or "issue or patch"))
+        if kind not in (None, item.kind):
+            name = self.repository.settings.name
+            raise errors.NotFound(f"{name} has no {kind} {number}: see {item.kind} {number}")
+        updated_ns, comment_count, _ = ACTIVITY.unpack_from(self._value(rows.ACTIVITY, number))
+        return item._replace(comment_count=comment_count, updated_ns=updated_ns)
+
+    def body(self, number: int) -> str:
+        return self._value(rows.BODY, number).decode()
+
+    def comments(self, number: int) -> list[Comment]:
+        return [comment for _, comment in self._comments(number)]
+
+    def comment(self, number: int, comment_number: int) -> Comment:
+        return self._comment(self.comment_key(number, comment_number), comment_number)[1]
+
+    def events(self, number: int) -> list[Event]:
+        return [event for _, event in self._events(number)]
+
+    def timeline(self, number: int) -> list[Comment | Event]:
+        """Comments and events in the order of the log."""
+        both: list[tuple[int, Comment | Event]] = [*self._events(number), *self._comments(number)]
+        return [entry for _, entry in sorted(both, key=lambda pair: pair[0])]
+
+    def comment_keys(self, number: int) -> list[bytes]:
+        ids, start = self._value(rows.ACTIVITY, number)[ACTIVITY.size :], self.key(rows.COMMENT, number)
+        return [start + ids[at : at + COMMENT_ID_BYTES] for at in range(0, len(ids), COMMENT_ID_BYTES)]
+
+    def comment_key(self, number: int, comment_number: int) -> bytes:
+        keys = self.comment_keys(number)
+        if not 0 < comment_number <= len(keys):
+            raise errors.NotFound(f"{self.item(number).kind} {number} has no comment {comment_number}")
+        return keys[comment_number - 1]
+
+    def _comment(self, key: bytes, comment_number: int) -> tuple[int, Comment]:
+        record = self.store.get(key)
+        if record is None:
+            raise errors.Stale("the repository was deleted")
+        return record.create_revision, Comment(comment_number, *unpack(record.value))
+
+    def _comments(self, number: int) -> list[tuple[int, Comment]]:
+        return [self._comment(key, place) for place, key in enumerate(self.comment_keys(number), 1)]
+
+    def _events(self, number: int) -> list[tuple[int, Event]]:
+        self._value(rows.ITEM, number)
+        start = self.key(rows.EVENT, number)
+        found = self.store.range(start, prefix_end(start))
+        return [(record.create_revision, Event(*unpack(record.value))) for _, record in found]
+
+    # --- many ---
+
+    def counts(self, kind: str) -> dict[str, int]:
+        """How many issues or patches are in each state."""
+        record = self.store.get(rows.COUNTS + self.repository.id)
+        return {state: rows.counter(record, listing_of(kind, state)) for state in STATES}
+
+    def numbers(self, kind: str, state: str | None = None, *, before: int = 0, limit: int = 50) -> list[int]:
+        """The highest numbers below `before` (0: of all), descending. `state` None: in any state."""
+        found: list[int] = []
+        last = (before if 0 < before < NUMBER_MAX else NUMBER_MAX).to_bytes(4)
+        for one in STATES if state is None else [check_choice("state", state, STATES)]:
+            start = rows.LISTED + self.repository.id + bytes([listing_of(kind, one)])
+            listed = self.store.range(start, start + last, limit=limit, keys_only=True, reverse=True)
+            found += [int.from_bytes(key[-4:]) for key, _ in listed]
+        return sorted(found, reverse=True)[:limit]
+
+    async def items(
+        self, kind: str, state: str | None = None, *, label: str = "", assignee: str = "", author: str = "",
+        search: str = "", before: int = 0, limit: int = 50,
+    ) -> list[Item]:  # fmt: skip
+        """A page, newest first; the next one is `before` its last number. `search`: words of the title."""
+        found: list[Item] = []
+        words, limit = search.casefold().split(), max(1, min(limit, PAGE_ITEMS_MAX))
+        while numbers := self.numbers(kind, state, before=before, limit=_STEP):
+            for item in map(self.item, numbers):
+                if (
+                    label in ("", *item.labels)
+                    and assignee in ("", *item.assignees)
+                    and author in ("", item.author)
+                    and all(word in item.title.casefold() for word in words)
+                ):
+                    found.append(item)
+                    if len(found) == limit:
+                        return found
+            before = numbers[-1]
+            await self.repository.chunks.breathe()
+        return found
+
+    def marked(self, ref: bytes, mark: str = "", limit: int = _STEP) -> list[int]:
+        """The numbers of the open patches for a branch that have this mark, or any."""
+        start = _mark_prefix(self.repository.id, ref, mark)
+        found = self.store.range(start, prefix_end(start), limit=limit, keys_only=True)
+        return [int.from_bytes(key[-4:]) for key, _ in found]
+
+    def none_marked(self, ref: bytes, mark: str) -> Compare:
+        start = _mark_prefix(self.repository.id, ref, mark)
+        return kv.range_empty(start, prefix_end(start))
+
+    # --- writing ---
+
+    async def take_number(self) -> int:
+        """The log counts, so callers never compete. The number stays unused if its item is not written."""
+        key = rows.COUNTS + self.repository.id
+        result = await self.store.txn(
+            [kv.exists(rows.SETTINGS + self.repository.id)], [kv.merge(key, kv.add(0, 1)), kv.get(key)]
+        )
+        if not result.succeeded:
+            raise errors.Stale("the repository was deleted")
+        return rows.counter(result.responses[1])
+
+    def write(
+        self, plan: Plan, former: Item | None, item: Item, events: Sequence[Event], body: str | None = None
+    ) -> None:
+        """Plans that `former` becomes `item`, on condition that nobody has changed it since it was read."""
+        identity, number, operations = self.repository.id, item.number, plan.operations
+        count, event_key = item.event_count, self.key(rows.EVENT, number)
+        key = self.key(rows.ITEM, number)
+        plan.compares.append(kv.absent(key) if former is None else self.same(former))
+        for event in events:
+            count += 1
+            operations.append(kv.put(event_key + count.to_bytes(4), msgpack.packb(event)))
+            if count > EVENTS_KEPT:
+                operations.append(kv.delete(event_key + (count - EVENTS_KEPT).to_bytes(4)))
+        operations.append(kv.put(key, _pack_item(item._replace(event_count=count))))
+        activity, now_ns = self.key(rows.ACTIVITY, number), events[-1].created_ns
+        operations.append(
+            kv.merge(activity, kv.max_(0, now_ns))
+            if former
+            else kv.put(activity, ACTIVITY.pack(now_ns, 0, 0))
+        )
+        if body is not None:
+            operations.append(kv.put(self.key(rows.BODY, number), body.encode()))
+        old, new = index_keys(identity, former) if former else set(), index_keys(identity, item)
+        operations += [kv.delete(one) for one in sorted(old - new)]
+        operations += [kv.put(one, b"") for one in sorted(new - old)]
+        if former is None or former.state != item.state:
+            moved = [(item, 1), *([(former, -1)] if former else [])]
+            edits = [kv.add(8 * listing_of(one.kind, one.state), by) for one, by in moved]
+            operations.append(kv.merge(rows.COUNTS + identity, *edits))
+
+    def same(self, item: Item) -> Compare:
+        """That the item is as it was read. Every change has an event, and the row begins with their count."""
+        return kv.compare_field(self.key(rows.ITEM, item.number), 0, kv.EQUAL, item.event_count)
+
+    def write_comment(self, plan: Plan, number: int, key: bytes, comment: Comment) -> None:
+        """Plans a new comment, which the log numbers, or another text for one. TooLarge: the item is full."""
+        former, value = self.store.get(key), msgpack.packb(comment[1:])
+        more, more_bytes = (0, len(value) - len(former.value)) if former else (1, len(value))
+        _, count, size = ACTIVITY.unpack_from(self._value(rows.ACTIVITY, number))
+        if count + more > COMMENTS_MAX or size + more_bytes > COMMENTS_BYTES_MAX:
+            raise errors.TooLarge(
+                f"number {number} has reached {COMMENTS_MAX} comments or {COMMENTS_BYTES_MAX // MIB} MiB of "
+                "them: continue in a new issue"
+            )
+        activity = self.key(rows.ACTIVITY, number)
+        plan.compares += [
+            kv.compare_field(activity, 8, kv.LESS, COMMENTS_MAX - more + 1),
+            kv.compare_field(activity, 16, kv.LESS, COMMENTS_BYTES_MAX - more_bytes + 1),
+        ]
+        edits = [kv.max_(0, comment.created_ns), kv.add(8, more), kv.add(16, more_bytes)]
+        if former is None:
+            edits.append(kv.append(key[-COMMENT_ID_BYTES:]))
+        plan.operations += [kv.put(key, value), kv.merge(activity, *edits)]
+
+
+def _pack_item(item: Item) -> bytes:
+    """Without the last two fields, which are in the row of activity."""
+    packed: bytes = msgpack.packb(item[:-2])
+    return item.event_count.to_bytes(8, "little") + packed

@@ -1,0 +1,173 @@
+"""A push to refs/for/<branch>: which patch it means, and the revision that it adds.
+
+No such ref is ever stored. `changing.py` commits what is planned here, with the patch's own refs.
+"""
+
+import re
+from collections.abc import Sequence
+from hashlib import sha256
+from typing import Final
+from urllib.parse import unquote_plus
+
+from aspenfs import errors
+from aspenfs.forge.ancestry import commits_between, is_ancestor, read_commit
+from aspenfs.forge.items import OPEN, PATCH, Event, Item, Pushed, Revision
+from aspenfs.forge.ledger import Ledger, head_mark
+from aspenfs.forge.names import FOR, HEADS, PATCHES
+from aspenfs.forge.packed import SYMBOLIC
+from aspenfs.forge.plan import Plan
+from aspenfs.forge.ports import Change, Who
+from aspenfs.forge.repository import Repository
+from aspenfs.forge.requirements import followed
+from aspenfs.forge.texts import (
+    CONTROLS,
+    TEXT_BYTES_MAX,
+    TITLE_CHARS_MAX,
+    check_choice,
+    check_line,
+    check_text,
+)
+
+REVISIONS_MAX: Final = 200
+SEARCHED_COMMITS_MAX: Final = 1_000  # of a push, for the heads of open patches
+OPTIONS: Final = ("patch", "topic", "title", "description")
+_CHANGE_ID: Final = re.compile(r"^Change-Id: *(\S{1,100}) *$", re.MULTILINE | re.IGNORECASE)
+_AUTHOR: Final = re.compile(rb"^author .*", re.MULTILINE)
+_ENCODING: Final = re.compile(rb"^encoding ([\w-]{1,40})$", re.MULTILINE)
+
+
+class Proposal:
+    """One pushed ref. It outlives the attempts of its transaction, and so takes one number at most."""
+
+    def __init__(self, repository: Repository, change: Change, who: Who, options: Sequence[str]) -> None:
+        """InvalidArgument: no commit, no such branch, or a wrong option."""
+        if change.new is None or change.new.startswith(SYMBOLIC):
+            raise errors.InvalidArgument("refs/for/ takes commits only; `aspen patch close` ends a patch")
+        self._repository, self._ledger, self._who = repository, Ledger(repository), who
+        self._name, self._commit, self._number = change.name, change.new, 0
+        path = check_text("refs/for/", change.name.removeprefix(FOR).decode(errors="surrogateescape"))
+        self._ref, rest = _branch(repository, path)
+        self._branch = check_text("branch", self._ref.removeprefix(HEADS).decode(errors="surrogateescape"))
+        topic, _, suffix = rest.removeprefix("/").partition("%")
+        self._options = {"topic": topic}
+        for option in [*map(unquote_plus, filter(None, suffix.split(","))), *options]:
+            name, _, value = option.partition("=")
+            check = check_text if check_choice("push option", name, OPTIONS) == "description" else check_line
+            self._options[name] = check(name, value)
+
+    async def plan(self, plan: Plan, now_ns: int) -> tuple[list[Change], Pushed]:
+        """Adds the patch's rows to `plan`. Returns the changes of its refs, and the result for the pusher."""
+        repository, author, commit = self._repository, self._who.name, self._commit.decode()
+        base = repository.refs.get(self._ref)
+        if base is None or base.startswith(SYMBOLIC):
+            raise errors.Stale(f"the branch {self._branch} was deleted")
+        content = await read_commit(repository, self._commit)
+        if await is_ancestor(repository, self._commit, base):
+            raise errors.InvalidArgument(f"no new commits: {self._branch} contains {commit[:12]} already")
+        subject, description = _message(content)
+        marks = self._marks(content, subject, description)
+        former = await self._find(plan, base, marks)
+        title, body = self._options.get("title"), self._options.get("description")
+        if former is None:
+            self._number = self._number or await self._ledger.take_number()
+            item = Item(self._number, PATCH, title or subject or commit[:12], author, now_ns,
+                        branch=self._branch, topic=self._options["topic"])  # fmt: skip
+            events, body = [Event("opened", author, now_ns, {})], description if body is None else body
+        else:
+            item, events = former._replace(title=title or former.title), []
+            if item.title != former.title:
+                events.append(Event("retitled", author, now_ns, {"old": former.title, "new": item.title}))
+            if body not in (None, self._ledger.body(item.number)):
+                events.append(Event("edited", author, now_ns, {}))
+        changes = []
+        if item.head != commit:
+            revision = Revision(len(item.revisions) + 1, commit, base.decode(), author, now_ns)
+            changes = _refs(item, revision)
+            kept = {mark.partition(" ")[0]: mark for mark in (*item.marks, *marks.values())}
+            item = item._replace(revisions=(*item.revisions, revision), marks=tuple(kept.values()))
+            if former is not None:
+                details = {"revision": str(revision.number), "commit": commit}
+                events.append(Event("revised", author, now_ns, details))
+        if events:
+            if item.author != author and not repository.settings.may_write(self._who):
+                raise errors.NotPermitted(f"only {item.author} and writers may update patch {item.number}")
+            self._ledger.write(plan, former, item, events, body)
+        action = "opened" if former is None else "updated" if events else "unchanged"
+        return changes, Pushed(self._name, item.number, len(item.revisions), action)
+
+    def _marks(self, content: bytes, subject: str, description: str) -> dict[str, str]:
+        """What this push can be recognised by, strongest first."""
+        found, author = {}, self._who.name
+        if self._options["topic"]:
+            found["topic"] = f"{author} {self._options['topic']}"
+        if ids := _CHANGE_ID.findall(description.rstrip().rpartition("\n\n")[2]):
+            found["change"] = ids[-1]
+        # `commit --amend` and `rebase` keep the author's line with its date.
+        written = b"".join(_AUTHOR.findall(content)[:1]) + subject.encode()
+        found["amended"] = f"{author} {sha256(written).hexdigest()[:32]}"
+        return {kind: f"{kind} {value}" for kind, value in found.items()}
+
+    async def _find(self, plan: Plan, base: bytes, marks: dict[str, str]) -> Item | None:
+        """The open patch that the push continues. If there is none, none may appear before the commit."""
+        ledger, wanted = self._ledger, self._options.get("patch")
+        if wanted is not None:
+            return None if wanted == "new" else self._named(wanted)
+        explicit = [marks[kind] for kind in ("topic", "change") if kind in marks]
+        for mark in [*explicit, head_mark(self._commit.decode()), *([] if explicit else [marks["amended"]])]:
+            if numbers := ledger.marked(self._ref, mark):
+                return ledger.item(numbers[-1])
+            plan.compares.append(ledger.none_marked(self._ref, mark))
+        if not explicit and ledger.marked(self._ref, limit=1):
+            for commit in await commits_between(self._repository, base, self._commit, SEARCHED_COMMITS_MAX):
+                for item in map(ledger.item, ledger.marked(self._ref, head_mark(commit.decode()))):
+                    if item.author == self._who.name:
+                        return item
+        return None
+
+    def _named(self, number: str) -> Item:
+        if not re.fullmatch(r"[0-9]{1,10}", number):
+            raise errors.InvalidArgument(f"patch={number}: expected the number of a patch, or `new`")
+        try:
+            item = self._ledger.item(int(number), PATCH)
+        except errors.NotFound as error:  # git takes ENOENT for a missing directory, and tries again
+            raise errors.InvalidArgument(str(error)) from None
+        if item.state != OPEN:
+            raise errors.InvalidArgument(f"patch {number} is {item.state}: only open patches take revisions")
+        if item.ref != self._ref:
+            raise errors.InvalidArgument(
+                f"patch {number} is for {item.branch}: push to refs/for/{item.branch}"
+            )
+        return item
+
+
+def _refs(patch: Item, revision: Revision) -> list[Change]:
+    if revision.number > REVISIONS_MAX:
+        raise errors.TooLarge(f"patch {patch.number} has {REVISIONS_MAX} revisions: close it and push again")
+    start, commit = PATCHES + b"%d/" % patch.number, revision.commit.encode()
+    return [
+        Change(start + b"head", patch.head.encode() or None, commit),
+        Change(start + b"%d" % revision.number, None, commit),
+    ]
+
+
+def _branch(repository: Repository, path: str) -> tuple[bytes, str]:
+    """The ref of the branch with which `path` begins, and the rest of the path."""
+    for end in reversed([matched.start() for matched in re.finditer(r"[/%]|$", path)]):
+        ref = followed(repository, HEADS + path[:end].encode())[-1]
+        if ref.startswith(HEADS) and repository.refs.get(ref) is not None:
+            return ref, path[end:]
+    raise errors.InvalidArgument(f"refs/for/{path}: {repository.settings.name} has no such branch")
+
+
+def _message(commit: bytes) -> tuple[str, str]:
+    """A commit's message as a title and a body, whatever its encoding and size."""
+    header, _, message = commit.partition(b"\n\n")
+    named, message = _ENCODING.search(header), message[:TEXT_BYTES_MAX]
+    try:
+        text = message.decode(named[1].decode() if named else "utf-8", "replace")
+    except (LookupError, ValueError):
+        text = message.decode(errors="replace")
+    text = text.encode(errors="replace")[: TEXT_BYTES_MAX - 1].decode(errors="ignore").replace("\0", "")
+    subject, _, body = check_text("message", text).strip().partition("\n")
+    body = body.strip("\n")
+    return CONTROLS.sub(" ", subject)[:TITLE_CHARS_MAX].strip(), body and body + "\n"

@@ -1,0 +1,73 @@
+"""The reflog: who changed which ref of a repository when, for its latest changes.
+
+An entry is appended to the row for the count of changes that its writer has seen. So concurrent entries share
+a row and none is overwritten, and the entries of one ref are in order whatever the hosts' clocks say.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+import msgpack
+
+from aspenfs.forge import rows
+from aspenfs.forge.ports import Change, Who
+from aspenfs.forge.repository import Repository
+from aspenfs.kv.types import Operation, Record, add, append, delete, merge, prefix_end
+
+CHANGES_KEPT: Final = 10_000  # whatever their age
+CHANGES_MAX: Final = 1_000_000  # younger than `keep_unreachable_s`: garbage collection spares what they name
+_STEP: Final = 50  # rows that are read between two breaths
+
+
+class Entry(NamedTuple):
+    """`token` is the accessor of a token, never the token itself."""
+
+    time_ns: int
+    user: str
+    uid: int
+    host: str
+    token: str
+    change: Change
+
+
+def record(repository: Repository, changes: Sequence[Change], who: Who, now_ns: int) -> list[Operation]:
+    """The operations that count and log one change of refs, and drop the oldest entries."""
+    counter, start = rows.CHANGES + repository.id, rows.REFLOG + repository.id
+    count = rows.counter(repository.store.get(counter))
+    entry = msgpack.packb((now_ns, who.name, who.uid, who.host, who.token, changes))
+    operations = [merge(counter, add(0, 1)), merge(start + count.to_bytes(8), append(entry))]
+    if count >= CHANGES_KEPT:
+        due_ns = now_ns - repository.settings.keep_unreachable_s * 1_000_000_000
+        for key, row in repository.store.range(
+            start, start + (count - CHANGES_KEPT + 1).to_bytes(8), limit=2
+        ):
+            if count - int.from_bytes(key[-8:]) >= CHANGES_MAX or _entries(row)[0].time_ns < due_ns:
+                operations.append(delete(key))
+    return operations
+
+
+async def read(repository: Repository, refs: Sequence[bytes] = (), limit: int = 100) -> list[Entry]:
+    """The latest entries of these refs, or of all; newest first."""
+    found: list[Entry] = []
+    for page in pages(repository):
+        found += [entry for entry in page if not refs or entry.change.name in refs]
+        if len(found) >= limit:
+            break
+        await repository.chunks.breathe()
+    return found[:limit]
+
+
+def pages(repository: Repository) -> Iterator[list[Entry]]:
+    """All entries, newest first, in portions between which the caller lets other tasks run."""
+    start = rows.REFLOG + repository.id
+    end = prefix_end(start)
+    while page := repository.store.range(start, end, limit=_STEP, reverse=True):
+        yield [entry for _, row in page for entry in _entries(row)]
+        end = page[-1][0]
+
+
+def _entries(row: Record) -> list[Entry]:
+    """Newest first."""
+    unpacker = msgpack.Unpacker(max_buffer_size=len(row.value))
+    unpacker.feed(row.value)
+    return [Entry._make([*head, Change(*one)]) for *head, changes in unpacker for one in changes][::-1]
