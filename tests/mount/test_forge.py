@@ -3,13 +3,15 @@
 import filecmp
 import itertools
 import json
+import os
 import random
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from tests.forge.gits import commit, git, make, refused, run
-from tests.mount.mounting import Mount
+from tests.mount.mounting import Mount, wait_for
 
 NOBODY = 65534
 _numbers = itertools.count(1)
@@ -84,3 +86,67 @@ def test_a_file_of_more_than_a_hundred_chunks(mount: Mount, bare: Path, disk: Pa
     assert json.loads(mount.aspen("check", "--json"))["clean"]
     mount.aspen("forge", "delete", bare.stem, "--yes")
     assert json.loads(mount.aspen("check", "--json"))["clean"]
+
+
+def test_users_of_one_host_push_at_the_same_time(mount: Mount, disk: Path) -> None:
+    """A fourth user, who is no reader, keeps trying meanwhile."""
+    users, name = (0, 61001, 61002), f"t{next(_numbers)}"
+    allowed = [f"--{kind}={uid}" for kind in ("reader", "writer") for uid in users]
+    bare = mount.aspen("forge", "create", name, *allowed).decode().strip()
+
+    def push(uid: int) -> str:
+        work = make(disk / str(uid), uid=uid)
+        for number in range(5):
+            head = commit(work, "f", f"{uid} {number}", uid=uid)
+            git(work, "push", bare, f"main:u{uid}", uid=uid)
+        return head
+
+    with ThreadPoolExecutor() as pool:
+        pushes = [pool.submit(push, uid) for uid in users]
+        while not all(one.done() for one in pushes):
+            for command in (("cat", f"{bare}/config"), ("ls", f"{bare}/objects")):
+                assert b"Permission denied" in run(disk, *command, uid=NOBODY).stdout
+    heads = [one.result() for one in pushes]
+    assert git(Path(bare), "for-each-ref", "--format=%(objectname)").split() == heads
+
+
+def test_a_reader_changes_nothing_and_can_be_shut_out(mount: Mount, bare: Path, disk: Path) -> None:
+    git(make(disk / "work"), "push", str(bare), "main")
+    mount.aspen("forge", "set", bare.name, "--writer", "root")
+    (bare / "refs/heads/main.lock").touch()
+    (bare / "refs/heads/team").mkdir()
+    git(bare, "log", uid=NOBODY)
+    for script in ("rm -f main.lock", "rmdir team", "touch other.lock", "mv -f main.lock main"):
+        assert b"Permission denied" in run(bare / "refs/heads", "sh", "-c", script, uid=NOBODY).stdout
+    (pack,) = (bare / "objects/pack").glob("*.pack")
+    mount.aspen("forge", "set", bare.name, "--reader", "root")
+    assert b"Permission denied" in run(pack.parent, "cat", pack.name, uid=NOBODY).stdout
+
+
+def test_a_name_that_is_used_again_leads_to_the_new_repository(mount: Mount, bare: Path, disk: Path) -> None:
+    work = make(disk / "work")
+    for leave in (("rename", bare.name, f"{bare.stem}-old"), ("delete", bare.name, "--yes")):
+        git(work, "push", str(bare), "main")
+        mount.aspen("forge", *leave)
+        refused(work, "ls-remote", str(bare))
+        mount.aspen("forge", "create", bare.name)
+        assert git(work, "ls-remote", str(bare)) == ""
+
+
+def test_a_pack_cannot_change_once_it_is_verified(bare: Path, disk: Path) -> None:
+    work = make(disk / "work")
+    git(work, "repack", "-adq")
+    (pack,) = (work / ".git/objects/pack").glob("*.pack")
+    unfinished = bare / "objects/pack/tmp_pack_1"
+    with unfinished.open("wb", buffering=0) as file:
+        file.write(pack.read_bytes())
+        unfinished.rename(unfinished.with_name(pack.name))
+        with pytest.raises(PermissionError):
+            os.pwrite(file.fileno(), b"garbage", 20)
+        with pytest.raises(PermissionError):
+            file.truncate(20)
+
+
+def test_a_quarantine_ends_with_its_process(bare: Path, disk: Path) -> None:
+    assert not run(bare, "mkdir", "-p", "objects/tmp_objdir-incoming-1/pack").returncode
+    assert wait_for(lambda: sorted(os.listdir(bare / "objects")) == ["info", "pack"], 30)

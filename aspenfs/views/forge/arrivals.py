@@ -5,6 +5,7 @@ the moment at which something happens for all hosts: a ref changes, an object or
 stored. Everything before it belongs to this host.
 """
 
+import errno
 import logging
 import os
 import re
@@ -12,19 +13,19 @@ from collections.abc import Sequence
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.forge import loose
 from aspenfs.forge.changing import Change, change_refs
 from aspenfs.forge.names import check_ref
 from aspenfs.forge.packed import SYMBOLIC, parse, read_ref
-from aspenfs.views.forge.area import FAN_OUT, LASTING_DIRECTORIES, LOOSE_FILE, Area, User
-from aspenfs.views.forge.local import LocalDirectory, LocalFile
+from aspenfs.vfs.tree import Caller
+from aspenfs.views.forge.area import Area, User
+from aspenfs.views.forge.layout import FAN_OUT, LASTING_DIRECTORIES, LOOSE_FILE
+from aspenfs.views.forge.local import Local, LocalDirectory, LocalFile
 
 log = logging.getLogger(__name__)
 
 REF_FILE_BYTES_MAX: Final = 4_096
 PACKED_REFS_BYTES_MAX: Final = 256 << 20
 BATCH: Final = 50  # refs that one transaction changes, when packed-refs is replaced
-AT_ONCE_BYTES: Final = 64 << 10  # a loose object of that size is verified without a thread
 _QUARANTINE: Final = re.compile(rb"objects/(tmp_objdir-|incoming-)[^/]+(/.*)?")
 _PACK: Final = re.compile(rb"(.*/)pack-([0-9a-f]{40})\.(pack|idx)")
 # Files that a process has for itself, or for the next one on this host.
@@ -41,16 +42,24 @@ _DERIVED: Final = re.compile(
 
 
 class Arrivals:
-    def __init__(self, area: Area) -> None:
+    """For one call of a writer. AccessDenied."""
+
+    def __init__(self, area: Area, caller: Caller) -> None:
         self.area, self.local = area, area.local
+        self._user, self._pid = User(caller.uid, caller.gid), caller.pid
+        self._who, settings = area.who(self._user), area.repository.settings
+        if not settings.may_write(self._who):
+            raise errors.AccessDenied(f"{settings.name}: not a writer")
+
+    def _check_own(self, local: Local) -> None:
+        if self._user.uid not in (0, local.uid):
+            raise errors.NotPermitted("the file is another user's")
 
     # --- making ---
 
-    async def create(self, path: bytes, mode: int, flags: int, user: User, pid: int) -> LocalFile:
+    async def create(self, path: bytes, mode: int, flags: int) -> LocalFile:
         """AlreadyExists, NotPermitted."""
         area = self.area
-        if not area.may_write(user):
-            raise errors.AccessDenied(f"{area.repository.settings.name}: not a writer")
         if not _OWN.fullmatch(path) and not _QUARANTINE.fullmatch(path):
             raise errors.NotPermitted(
                 f"{path.decode(errors='replace')}: git makes no such file, and `aspen forge` does"
@@ -59,10 +68,9 @@ class Arrivals:
         if isinstance(there, LocalFile) and (not path.endswith(b".lock") or area.host.is_alive(there.pid)):
             if flags & os.O_EXCL or path.endswith(b".lock"):
                 raise errors.AlreadyExists(path)
+            self._check_own(there)
             return there
-        file = LocalFile(
-            area.host.spool(), mode & 0o7777, user.uid, user.gid, pid, area.forge.clock.time_ns()
-        )
+        file = LocalFile(area.host.spool(), mode & 0o755, *self._user, self._pid, area.forge.clock.time_ns())
         self.local.add(path, file)  # at once: whoever comes while we wait finds it
         if path.endswith(b".lock"):
             try:
@@ -83,15 +91,13 @@ class Arrivals:
             await self.area.fresh()
             lock.base = refs.get(path.removesuffix(b".lock"))
 
-    async def make_directory(self, path: bytes, mode: int, user: User, pid: int) -> None:
+    def make_directory(self, path: bytes) -> None:
         area = self.area
-        if not area.may_write(user):
-            raise errors.AccessDenied(f"{area.repository.settings.name}: not a writer")
         if path in LASTING_DIRECTORIES or path in self.local.made or self.local.get(path) is not None:
             raise errors.AlreadyExists(path)
         if _QUARANTINE.fullmatch(path):
             now_ns = area.forge.clock.time_ns()
-            self.local.add(path, LocalDirectory(mode & 0o7777, user.uid, user.gid, pid, now_ns))
+            self.local.add(path, LocalDirectory(*self._user, self._pid, now_ns))
         elif path.startswith(b"refs/"):
             check_ref(path + b"/x" if path.count(b"/") < 2 else path)
             if area.repository.refs.get(path) is not None or area.ref_below(path):
@@ -104,16 +110,15 @@ class Arrivals:
 
     # --- removing ---
 
-    async def remove(self, path: bytes, user: User) -> None:
+    async def remove(self, path: bytes) -> None:
         """Local files go. What is stored stays: git removes loose refs that it has packed, and objects that
         it has packed anew, but others may rely on those by now."""
         area = self.area
-        if self.local.get(path) is not None:
+        if (local := self.local.get(path)) is not None:
+            self._check_own(local)
             self.local.drop(path)
-        elif not area.may_write(user):
-            raise errors.AccessDenied(path)
-        elif area.is_symbolic(path) and (lock := self.local.file(path + b".lock")) is not None:
-            await self._change([Change(path, lock.base, None)], user)  # these are in no packed-refs
+        elif path in area.repository.refs.symbolic and (lock := self.local.file(path + b".lock")) is not None:
+            await self._change([Change(path, lock.base, None)])  # these are in no packed-refs
 
     def remove_directory(self, path: bytes) -> None:
         if isinstance(self.local.get(path), LocalDirectory):
@@ -127,42 +132,57 @@ class Arrivals:
 
     # --- names ---
 
-    async def rename(self, path: bytes, new_path: bytes, user: User) -> None:
+    async def rename(self, path: bytes, new_path: bytes) -> None:
         """If something is refused, the file stays where it was: git removes its own lock then."""
         file = self.local.file(path)
         if file is None:
             raise errors.NotPermitted(f"{path.decode(errors='replace')} is not a file of this host")
-        if await self._arrives(file, path, new_path, user):
+        if await self._arrives(file, path, new_path):
             if self.local.get(path) is file:
                 self.local.drop(path)
         else:
             self.local.move(path, new_path)
 
-    async def link(self, file: LocalFile, new_path: bytes, user: User) -> None:
-        if not await self._arrives(file, b"", new_path, user):
+    async def link(self, file: LocalFile, new_path: bytes) -> None:
+        if not await self._arrives(file, b"", new_path):
             if self.local.get(new_path) is not None:
                 raise errors.AlreadyExists(new_path)
             self.local.add(new_path, file)
 
-    async def _arrives(self, file: LocalFile, path: bytes, new_path: bytes, user: User) -> bool:
-        """Whether the file is stored now, or not needed. False: it gets that name on this host."""
+    async def _arrives(self, file: LocalFile, path: bytes, new_path: bytes) -> bool:
+        """Whether the file is stored now, or not needed. False: it gets that name on this host.
+
+        Git prints no more than that it failed: the log has the reason."""
+        try:
+            is_stored = await self._store(file, path, new_path)
+        except errors.AspenError as error:
+            if error.errno != errno.EIO:  # those are logged for all trees
+                log.info("refused uid=%d path=%r: %s", self._user.uid, os.fsdecode(new_path), error)
+            raise
+        if is_stored and file.is_synced:
+            await self.area.forge.store.committed()
+        return is_stored
+
+    async def _store(self, file: LocalFile, path: bytes, new_path: bytes) -> bool:
         area = self.area
-        if not area.may_write(user):
-            raise errors.AccessDenied(f"{area.repository.settings.name}: not a writer")
+        self._check_own(file)
+        if new_path.endswith(b".lock"):
+            raise errors.NotPermitted("a lock is made by open(2)")
         if new_path == b"HEAD" or new_path.startswith(b"refs/"):
             if path != new_path + b".lock":
                 raise errors.InvalidArgument("a ref is changed by the file that locks it")
             value = read_ref(file.content(REF_FILE_BYTES_MAX))
-            await self._change([Change(new_path, file.base, value)], user)
+            await self._change([Change(new_path, file.base, value)])
             return True
         if new_path == b"packed-refs":
-            await self._replace_packed(file, user)
+            await self._replace_packed(file)
             return True
         if _DERIVED.fullmatch(new_path):
             return True
         if _QUARANTINE.fullmatch(new_path) or _OWN.fullmatch(new_path):
             pack = _PACK.fullmatch(new_path)
             if pack is not None and pack[3] == b"pack" and file.intake is None:
+                file.is_sealed = True
                 file.intake = area.host.begin_index(file.spool)  # while git looks whether all is connected
             return False
         matched = LOOSE_FILE.fullmatch(new_path)
@@ -177,16 +197,10 @@ class Arrivals:
 
     # --- refs ---
 
-    async def _change(self, changes: Sequence[Change], user: User) -> None:
-        """Git says no more than that it failed: the log has the reason."""
-        area = self.area
-        try:
-            await change_refs(area.repository, changes, area.who(user), area.forge.clock.time_ns())
-        except errors.AspenError as error:
-            log.info("ref not changed uid=%d: %s", user.uid, error)
-            raise
+    async def _change(self, changes: Sequence[Change]) -> None:
+        await change_refs(self.area.repository, changes, self._who, self.area.forge.clock.time_ns())
 
-    async def _replace_packed(self, file: LocalFile, user: User) -> None:
+    async def _replace_packed(self, file: LocalFile) -> None:
         """What differs from the file that was there when packed-refs was locked is changed, and nothing
         else."""
         lock = self.local.file(b"packed-refs.lock")
@@ -203,17 +217,16 @@ class Arrivals:
                 old = own.base  # what git has compared
             changes.append(Change(name, old, new))
         for start in range(0, len(changes), BATCH):
-            await self._change(changes[start : start + BATCH], user)
+            await self._change(changes[start : start + BATCH])
 
     # --- objects ---
 
     async def _take_object(self, file: LocalFile, name: bytes) -> None:
         area = self.area
-        if file.size > AT_ONCE_BYTES:
-            await area.host.in_thread(lambda: loose.verify(file.spool, name))
-        else:
-            loose.verify(file.spool, name)
-        await area.repository.add_loose(bytes.fromhex(name.decode()), file.spool, area.forge.clock.time_ns())
+        file.is_sealed = True
+        await area.host.take_loose(
+            area.repository, bytes.fromhex(name.decode()), file.spool, area.forge.clock.time_ns()
+        )
 
     async def _take_pack(self, file: LocalFile, new_path: bytes, name: bytes) -> None:
         """The index comes last: a pack counts from here on."""
@@ -224,14 +237,15 @@ class Arrivals:
                 return
             raise errors.InvalidArgument(f"pack {name.decode()}: its index came without it")
         if pack.intake is None:
+            pack.is_sealed = True
             pack.intake = area.host.begin_index(pack.spool)
         index = await pack.intake()
-        if index != file.spool.read(0, file.size):
+        if len(index) != file.size or index != file.spool.read(0, file.size):
             raise errors.Corrupt(
                 f"pack {name.decode()}", 0, "its index is not that of its objects", "push again"
             )
-        await area.repository.add_pack(
-            bytes.fromhex(name.decode()), pack.spool, index, area.forge.clock.time_ns()
+        await area.host.store_pack(
+            area.repository, bytes.fromhex(name.decode()), pack.spool, index, area.forge.clock.time_ns()
         )
         if self.local.get(pack_path) is pack:
             self.local.drop(pack_path)

@@ -6,15 +6,16 @@ opened, never to its name: another process may have a new lock by then.
 """
 
 import posixpath
-import stat
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
 from aspenfs import errors
 from aspenfs.forge.git import Git
+from aspenfs.forge.repository import Repository
 from aspenfs.vfs.tree import OpenFile
 
 FILE_BYTES_MAX: Final = 64 << 30
+ABANDONED_NS: Final = 24 * 3600 * 1_000_000_000
 
 
 class Spool(Protocol):
@@ -43,8 +44,13 @@ class Host(Protocol):
         """Begins to verify a pack. What is returned waits for the end, and gives the index that belongs to
         it. Corrupt, TooLarge."""
 
-    async def in_thread(self, work: Callable[[], object]) -> object:
-        """The result of `work()`, which takes long and touches nothing of ours."""
+    async def store_pack(
+        self, repository: Repository, name: bytes, pack: Spool, index: bytes, now_ns: int
+    ) -> None:
+        """Stores a pack with its index from `begin_index`. Corrupt."""
+
+    async def take_loose(self, repository: Repository, name: bytes, file: Spool, now_ns: int) -> None:
+        """Verifies and stores a loose object. Corrupt."""
 
 
 class LocalFile:
@@ -59,6 +65,8 @@ class LocalFile:
         self.refs: dict[bytes, bytes] = {}  # of packed-refs.lock: all of them at that moment
         self.packed = b""  # and the file that said so
         self.intake: Callable[[], Awaitable[bytes]] | None = None  # of a pack: waits for its index
+        self.is_sealed = False  # its bytes are being verified, or have been
+        self.is_synced = False  # by fsync(2): what it becomes must be on disk, too
 
     @property
     def size(self) -> int:
@@ -69,6 +77,16 @@ class LocalFile:
             raise errors.InvalidArgument(f"a file of {self.size} bytes; {limit} are the most")
         return self.spool.read(0, self.size)
 
+    def check_change(self, size: int) -> None:
+        if self.is_sealed:
+            raise errors.NotPermitted("an object cannot change once it has its name")
+        if size > FILE_BYTES_MAX:
+            raise errors.TooLarge(f"{FILE_BYTES_MAX} bytes are the most")
+
+    def truncate(self, size: int) -> None:
+        self.check_change(size)
+        self.spool.truncate(size)
+
     def settle(self) -> None:
         """Its bytes go when nothing leads to it any more."""
         if not self.names and not self.open:
@@ -78,8 +96,8 @@ class LocalFile:
 class LocalDirectory:
     """A directory that a push made for itself."""
 
-    def __init__(self, mode: int, uid: int, gid: int, pid: int, now_ns: int) -> None:
-        self.mode, self.uid, self.gid, self.pid, self.time_ns = stat.S_IFDIR | mode, uid, gid, pid, now_ns
+    def __init__(self, uid: int, gid: int, pid: int, now_ns: int) -> None:
+        self.uid, self.gid, self.pid, self.time_ns = uid, gid, pid, now_ns
 
 
 Local = LocalFile | LocalDirectory
@@ -88,8 +106,8 @@ Local = LocalFile | LocalDirectory
 class LocalOpen(OpenFile):
     """A descriptor."""
 
-    def __init__(self, file: LocalFile) -> None:
-        self.file = file
+    def __init__(self, file: LocalFile, *, direct_io: bool = False) -> None:
+        self.file, self.direct_io = file, direct_io
         file.open += 1
 
     async def read(self, offset: int, size: int) -> bytes:
@@ -98,10 +116,12 @@ class LocalOpen(OpenFile):
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
-        if offset + len(data) > FILE_BYTES_MAX:
-            raise errors.TooLarge(f"{FILE_BYTES_MAX} bytes are the most")
+        self.file.check_change(offset + len(data))
         self.file.spool.write(self.file.size if self.appends else offset, data)
         return len(data)
+
+    async def sync(self, data_only: bool) -> None:
+        self.file.is_synced = True
 
     async def release(self) -> None:
         self.file.open -= 1
@@ -166,10 +186,22 @@ class Locals:
             self.add(new_path, local)
             local.names -= 1
 
-    def items(self) -> Iterator[tuple[bytes, Local]]:
-        return iter(list(self._known.items()))
-
     def drop_tree(self, path: bytes) -> None:
         for name in list(self.names(path)):
-            self.drop_tree(path + b"/" + name if path else name)
+            self.drop_tree(path + b"/" + name)
         self.drop(path)
+
+    def drop_all(self) -> None:
+        for path in list(self._known):
+            self.drop(path)
+
+    def drop_abandoned(self, is_alive: Callable[[int], bool], now_ns: int) -> None:
+        """Locks and quarantines end with their process. Other files are made by one process of git for the
+        next, and of some the process is not known (pid 0): these end when they are old."""
+        for path, local in list(self._known.items()):
+            is_quarantine = isinstance(local, LocalDirectory) and path.count(b"/") == 1
+            if local.pid and (is_quarantine or path.endswith(b".lock")):
+                if not is_alive(local.pid):
+                    self.drop_tree(path)
+            elif now_ns - local.time_ns > ABANDONED_NS:
+                self.drop_tree(path)

@@ -6,11 +6,11 @@ change has a number for each state of these, for the same reason.
 """
 
 import stat
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.vfs.tree import Attr, Caller, OpenFile
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
 
 ROOT: Final = 1
 ALWAYS_S: Final = 600.0  # for what cannot change as long as its directory is that one
@@ -28,29 +28,78 @@ LASTING: Final = Kept(ALWAYS_S, 5.0)
 
 
 class Node:
-    """`key`: nodes with the same one are the same inode."""
+    """What `tree.py` passes the kernel's calls to. `key`: nodes with the same one are the same inode."""
 
     key: Hashable
     kept = NAME_ANEW
+    listing_version: int | None = None  # 0: the names never change
 
     def attr(self, ino: int) -> Attr:
         raise NotImplementedError
 
+    def timeouts(self) -> Kept:
+        return self.kept
+
+    async def refresh(self, caller: Caller | None) -> None:
+        """Before GETATTR is answered."""
+
+    async def enter(self, caller: Caller | None = None) -> None:
+        """Before a lookup, a listing or an open."""
+
+    async def find(self, name: bytes, caller: Caller | None) -> "Node":
+        """`caller` None: for a listing. NotFound."""
+        raise errors.NotFound(name)
+
+    async def find_all(self, names: Sequence[bytes]) -> list["Node | None"]:
+        """For a page of a listing; None for names that are gone."""
+        found: list[Node | None] = []
+        for name in names:
+            try:
+                found.append(await self.find(name, None))
+            except errors.NotFound:
+                found.append(None)
+        return found
+
+    async def names(self) -> Sequence[bytes]:
+        return ()
+
+    def version_of_names(self) -> int | None:
+        """As `Tree.listing_version`."""
+        return self.listing_version
+
+    async def readlink(self) -> bytes:
+        raise errors.InvalidArgument("not a symbolic link")
+
+    def xattrs(self) -> Mapping[bytes, bytes]:
+        return {}
+
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         raise errors.InvalidArgument("not a file")
 
+    def refusal(self) -> errors.AspenError:
+        """The answer to changes that the node does not support."""
+        return errors.ReadOnly("this part of a repository is read-only: clone it, and push")
 
-class Fixed(Node):
-    """A small file whose bytes are known."""
+    async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
+        raise self.refusal()
 
-    def __init__(self, key: Hashable, content: bytes, time_ns: int) -> None:
-        self.key, self._content, self._time_ns = key, content, time_ns
+    async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple["Node", OpenFile]:
+        raise self.refusal()
 
-    def attr(self, ino: int) -> Attr:
-        return file_attr(ino, len(self._content), self._time_ns)
+    async def mkdir(self, name: bytes, caller: Caller) -> "Node":
+        raise self.refusal()
 
-    async def open(self, flags: int, caller: Caller) -> OpenFile:
-        return Bytes(self._content)
+    async def unlink(self, name: bytes, caller: Caller) -> None:
+        raise self.refusal()
+
+    async def rmdir(self, name: bytes, caller: Caller) -> None:
+        raise self.refusal()
+
+    async def rename(self, name: bytes, target: "Node", new_name: bytes, flags: int, caller: Caller) -> None:
+        raise self.refusal()
+
+    async def link(self, node: "Node", name: bytes, caller: Caller) -> "Node":
+        raise self.refusal()
 
 
 class Bytes(OpenFile):
@@ -59,23 +108,6 @@ class Bytes(OpenFile):
 
     async def read(self, offset: int, size: int) -> bytes:
         return self._content[offset : offset + size]
-
-
-class Stretch(Node):
-    """A part of something stored, read when it is asked for."""
-
-    kept = LASTING
-
-    def __init__(
-        self, key: Hashable, read: Callable[[int, int], Awaitable[bytes]], start: int, size: int, time_ns: int
-    ) -> None:
-        self.key, self._read, self._start, self.size, self._time_ns = key, read, start, size, time_ns
-
-    def attr(self, ino: int) -> Attr:
-        return file_attr(ino, self.size, self._time_ns)
-
-    async def open(self, flags: int, caller: Caller) -> OpenFile:
-        return Part(self._read, self._start, self.size)
 
 
 class Part(OpenFile):
@@ -111,6 +143,9 @@ class Numbers:
             self._next += 1
             self._nodes[number] = node
         return number
+
+    def known(self, key: Hashable) -> int | None:
+        return self._numbers.get(key)
 
     def node(self, number: int) -> Node:
         """Stale."""

@@ -8,7 +8,6 @@ length of the chain at the end is the number of changes that succeeded.
 import os
 import signal
 import subprocess
-import time
 from pathlib import Path
 
 import pytest
@@ -24,7 +23,7 @@ n=0
 while [ ! -e {stop} ]; do
     old=$(git rev-parse refs/heads/main) || {{ sleep 0.2; continue; }}
     new=$(git commit-tree $tree -p $old -m "{name} $((n += 1))") || continue
-    if git update-ref refs/heads/main $new $old; then echo $new; fi
+    if git update-ref refs/heads/main $new $old; then echo $new; else echo $new >> {refused}; fi
 done
 """
 
@@ -34,12 +33,14 @@ class Writers:
 
     def __init__(self, cluster: Cluster, repository: str, directory: Path) -> None:
         self.stop, self.files = directory / "stop", []
+        self._refused = directory / "refused"
+        self._refused.touch()
         self.processes = []
         for node in cluster:
             for number in range(2):
                 name = f"n{node.number}-{number}"
                 path = f"{node.mountpoint}/forge/{repository}.git"
-                script = WRITER.format(path=path, stop=self.stop, name=name)
+                script = WRITER.format(path=path, stop=self.stop, name=name, refused=self._refused)
                 self.files.append(directory / name)
                 with self.files[-1].open("wb") as out, (directory / f"{name}.errors").open("wb") as errors:
                     command = [*cluster.network.place(node.number), "bash", "-c", script]
@@ -50,6 +51,9 @@ class Writers:
 
     def acknowledged(self) -> list[str]:
         return [line for file in self.files for line in file.read_text().split()]
+
+    def refused(self) -> list[str]:
+        return self._refused.read_text().split()
 
     def end(self) -> list[str]:
         self.stop.touch()
@@ -71,7 +75,7 @@ def first_commit(node: Node, repository: str) -> None:
 
 
 def test_no_acknowledged_change_of_a_ref_is_lost(cluster: Cluster, tmp_path: Path) -> None:
-    """Through another leader, and the death of a daemon under which a process has the ref's lock."""
+    """Through another leader, a partition, and the death of a daemon that holds the ref's lock."""
     first, second, third = cluster
     for node in cluster:
         node.extra = dict(PLAIN)
@@ -80,18 +84,23 @@ def test_no_acknowledged_change_of_a_ref_is_lost(cluster: Cluster, tmp_path: Pat
     writers = Writers(cluster, "race", tmp_path)
     try:
         grows(cluster, writers, 12)
-        leader = cluster.wait_leader()
-        leader.insist("leader", "transfer")
+        cluster.wait_leader().insist("leader", "transfer")
+        grows(cluster, writers, 6)
+        refused_without_fault = writers.refused()
+
+        cluster.isolate(cluster.wait_leader())
+        grows(cluster, writers, 6)
+        cluster.mend()
         grows(cluster, writers, 6)
 
-        # Another process has the lock on a host whose daemon dies: the others go on at once.
-        script = f"exec 9>{third.mountpoint}/forge/race.git/refs/heads/main.lock; sleep 60"
-        holder = subprocess.Popen([*cluster.network.place(third.number), "bash", "-c", script])
-        time.sleep(0.5)
-        os.kill(third.pid, signal.SIGKILL)
-        grows(cluster, writers, 6)
-        holder.kill()
-        holder.wait(timeout=20)
+        lock = f"{third.mountpoint}/forge/race.git/refs/heads/main.lock"
+        script = f"set -C; until exec 9>{lock}; do sleep 0.01; done 2>/dev/null; echo locked; read"
+        command = [*cluster.network.place(third.number), "bash", "-c", script]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+            assert holder.stdout is not None
+            assert holder.stdout.readline() == b"locked\n"
+            os.kill(third.pid, signal.SIGKILL)
+            grows(cluster, writers, 6)
         third.kill()
         third.start()
         cluster.wait_healthy()
@@ -99,7 +108,8 @@ def test_no_acknowledged_change_of_a_ref_is_lost(cluster: Cluster, tmp_path: Pat
         acknowledged = writers.end()
     chain = first.sh("git -C forge/race.git rev-list refs/heads/main").split()
     assert not set(acknowledged) - set(chain)
-    # A process whose daemon was killed may have changed the ref without having heard of it, once each.
+    assert not set(refused_without_fault) & set(chain)
+    # The one change that a host has under way when it is cut off may take effect after its time-out.
     assert len(acknowledged) <= len(chain) - 1 <= len(acknowledged) + 2
     for node in cluster:
         assert node.sh("git -C forge/race.git rev-list refs/heads/main").split() == chain

@@ -1,0 +1,46 @@
+"""The paths of a bare repository, and its configuration."""
+
+import re
+from typing import Final
+
+# warnAmbiguousRefs: git would look for six refs with the name of each object id that it is given.
+CONFIG: Final = b"""\
+# Made by aspenfs. `aspen forge set` changes what can be changed.
+[core]
+\trepositoryformatversion = 0
+\tfilemode = true
+\tbare = true
+\tlogAllRefUpdates = false
+\tcreateObject = rename
+\tcheckStat = default
+\ttrustctime = true
+\twarnAmbiguousRefs = false
+\thooksPath = /dev/null
+[gc]
+\tauto = 0
+\tpackRefs = false
+[maintenance]
+\tauto = false
+[receive]
+\tautogc = false
+\tunpackLimit = 1
+[fetch]
+\tunpackLimit = 1
+[uploadpack]
+\tallowFilter = true
+\tallowAnySHA1InWant = true
+[pack]
+\twriteReverseIndex = false
+"""
+PACK_FILE: Final = re.compile(rb"objects/pack/pack-([0-9a-f]{40})\.(pack|idx)")
+LOOSE_FILE: Final = re.compile(rb"objects/([0-9a-f]{2})/([0-9a-f]{38})")
+FAN_OUT: Final = re.compile(rb"objects/[0-9a-f]{2}")
+# What git looks for in each of its commands, and never finds: `arrivals.py` refuses it, or leaves it out.
+NEVER: Final = re.compile(
+    rb"\.git|commondir|config\.worktree|worktrees|shallow|logs|modules|info/.+|hooks/.+"
+    rb"|objects/info/(alternates|commit-graphs?)|objects/pack/(multi-pack-index|pack-.+\.(mtimes|rev|bitmap|promisor))"
+)
+LASTING_DIRECTORIES: Final = frozenset(
+    (b"", b"refs", b"refs/heads", b"refs/tags", b"objects", b"objects/info", b"info", b"hooks")
+)
+TOP: Final = (b"HEAD", b"config", b"description", b"hooks", b"info", b"objects", b"packed-refs", b"refs")
