@@ -1,18 +1,19 @@
 """`aspen forge`: make repositories, and say who may do what in them."""
 
 import os
-import subprocess
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import click
 
 from aspenfs.cli.aspen import LazyGroup, Settings
 from aspenfs.cli.kv import json_option
-from aspenfs.cli.output import EXIT_CODES_HELP, Failure, failures, local_time, print_json
+from aspenfs.cli.output import EXIT_CODES_HELP, Failure, failures, local_time, print_json, shown, size, span
 from aspenfs.cli.table import print_table
 
-LONG_S: Final = 3_600.0  # for work on all objects
+LONG_S: Final = 24 * 3_600.0  # for work on all objects
+_UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 COMMANDS: Final = {
     "create": (__name__, "create", "Make an empty repository."),
     "list": (__name__, "list_", "List repositories."),
@@ -20,9 +21,10 @@ COMMANDS: Final = {
     "set": (__name__, "set_", "Change description, default branch, readers, writers, rules."),
     "rename": (__name__, "rename", "Give a repository another name."),
     "delete": (__name__, "delete", "Delete a repository with its history."),
-    "gc": (__name__, "gc", "Make one pack of many."),
+    "gc": (__name__, "gc", "Repack a repository and drop old unreachable objects."),
     "fsck": (__name__, "fsck", "Verify every object of a repository."),
-    "import": (__name__, "import_", "Bring a repository in, from a path or URL."),
+    "import": ("aspenfs.cli.forge_remotes", "import_", "Bring a repository in, from a path or URL."),
+    "mirror": ("aspenfs.cli.forge_remotes", "mirror", "Follow another repository, or push to one."),
 }
 
 
@@ -47,11 +49,30 @@ def ask(settings: Settings, method: str, **params: Any) -> Any:
         return client.call(f"forge.{method}", **params).result
 
 
+def ask_patiently(settings: Settings, method: str, **params: Any) -> Any:
+    with failures(), settings.client(timeout_s=LONG_S) as client:
+        return client.call(f"forge.{method}", **params).result
+
+
 def path_of(settings: Settings, name: str) -> str:
     """Where a repository lies on this host."""
     with failures(), settings.client() as client:
         mountpoint = client.call("status").result["mountpoint"]
     return os.path.join(mountpoint, "forge", name.removesuffix(".git") + ".git")
+
+
+class Age(click.ParamType[int]):
+    """0, now, 30s, 15m, 12h, 3d or 2w as seconds. A bare number is refused: 14 may mean days."""
+
+    name = "age"
+
+    def convert(self, value: str | int, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        if value in ("0", "now"):
+            return 0
+        matched = re.fullmatch(r"([0-9]{1,7})([smhdw])", str(value))
+        if matched is None:
+            self.fail(f"{value!r} is not a time like 30s, 15m, 12h, 3d or 2w", param, ctx)
+        return int(matched[1]) * _UNITS_S[matched[2]]
 
 
 _description = click.option("--description", metavar="TEXT", help="What it is, in a line.")
@@ -64,9 +85,23 @@ _writer = click.option(
     "--writer", "writers", multiple=True, metavar="WHO",
     help="Who may push, alike. root always may.  [new repositories: who makes it]",
 )  # fmt: skip
+_fsck = click.option(
+    "--fsck", type=click.Choice(["hashes", "objects", "strict"]),
+    help="Verify new objects by hash, as `git fsck`, or as `git fsck --strict`.  [new repositories: hashes]",
+)  # fmt: skip
+_keep = click.option(
+    "--keep-unreachable", "keep_unreachable_s", type=Age(),
+    help="How long objects stay after the last ref to them is gone.  [new repositories: 2w]",
+)  # fmt: skip
 
 
-def _given(**values: Any) -> dict[str, Any]:
+def setting_options(command: Callable[..., None]) -> Callable[..., None]:
+    for option in reversed((_description, _branch, _reader, _writer, _fsck, _keep)):
+        command = option(command)
+    return command
+
+
+def given_options(**values: Any) -> dict[str, Any]:
     """Options that were given."""
     return {
         name: list(value) if isinstance(value, tuple) else value
@@ -77,15 +112,12 @@ def _given(**values: Any) -> dict[str, Any]:
 
 @click.command("create")
 @click.argument("name")
-@_description
-@_branch
-@_reader
-@_writer
+@setting_options
 @json_option
 @click.pass_obj
 def create(settings: Settings, /, name: str, as_json: bool, **given: Any) -> None:
     """Make the empty repository NAME, such as demo or team/demo."""
-    made = ask(settings, "create", name=name, **_given(**given))
+    made = ask(settings, "create", name=name, **given_options(**given))
     if as_json:
         print_json(made)
     else:
@@ -102,7 +134,8 @@ def list_(settings: Settings, folder: str, as_json: bool) -> None:
     if as_json:
         print_json(found)
         return
-    rows = [[one["name"], str(one["branches"]), str(one["tags"]), _size(one["bytes"]), one["description"]]
+    rows = [[one["name"], str(one["branches"]), str(one["tags"]), size(one["bytes"]),
+             shown(one["description"].encode())]
             for one in found]  # fmt: skip
     print_table(["NAME", "BRANCHES", "TAGS", "SIZE", "DESCRIPTION"], rows, empty="no repositories")
 
@@ -126,25 +159,53 @@ def _print(settings: Settings, found: Mapping[str, Any]) -> None:
         "description": found["description"] or "-",
         "default branch": found["branch"],
         "refs": f"{found['branches']} branches, {found['tags']} tags",
-        "size": f"{_size(found['bytes'])} in {found['packs']} packs",
+        "size": _space(found),
         "made": local_time(found["created_ns"]),
         "may clone": ", ".join(found["readers"]) or "who may push",
         "may push": ", ".join(found["writers"]) or "root",
+        "fsck": found["fsck"],
+        "unreachable": f"objects stay {span(found['keep_unreachable_s'])}",
+        "last gc": local_time(found["collected_ns"]) if found["collected_ns"] else "never",
+        **mirror_lines(found["mirror"]),
     }
     for rule in found["rules"]:
         who = f" by {', '.join(rule['who'])}" if rule["who"] else ""
         lines[rule["refs"]] = ("fast-forward only" if rule["fast_forward"] else "changes") + who
+    print_lines(lines)
+
+
+def print_lines(lines: Mapping[str, str]) -> None:
     width = max(map(len, lines))
     for label, text in lines.items():
-        click.echo(f"{label:<{width}}  {text}")
+        click.echo(shown(os.fsencode(f"{label:<{width}}  {text}")))
+
+
+def _space(found: Mapping[str, Any]) -> str:
+    text = f"{size(found['bytes'])} in {found['packs']} pack{'s' * (found['packs'] != 1)}"
+    if found["retired_bytes"]:
+        text += f"; {size(found['retired_bytes'])} in replaced packs, freed within a day"
+    return text
+
+
+def mirror_lines(mirror: Mapping[str, Any] | None) -> dict[str, str]:
+    if mirror is None:
+        return {}
+    when = f"every {span(mirror['every_s'])}" if mirror["every_s"] else "on request"
+    lines = {
+        "mirror to" if mirror["push"] else "mirror of": mirror["address"],
+        "mirror runs": f"{when}, on {mirror['host']}, {'with' if mirror['prune'] else 'without'} pruning",
+        "last success": "never",
+    }
+    if mirror["succeeded_ns"]:
+        lines["last success"] = f"{local_time(mirror['succeeded_ns'])}, refs changed: {mirror['changed']}"
+    if mirror["error"]:
+        lines["last failure"] = f"{local_time(mirror['tried_ns'])}, {mirror['error']}"
+    return lines
 
 
 @click.command("set")
 @click.argument("name")
-@_description
-@_branch
-@_reader
-@_writer
+@setting_options
 @click.option(
     "--protect",
     multiple=True,
@@ -164,7 +225,7 @@ def set_(
     **given: Any,
 ) -> None:
     """Change settings of the repository NAME."""
-    wanted = _given(**given)
+    wanted = given_options(**given)
     if protect or unprotect:
         rules = {rule["refs"]: rule for rule in ask(settings, "show", name=name)["rules"]}
         for branch in unprotect:
@@ -201,22 +262,36 @@ def delete(settings: Settings, name: str, yes: bool) -> None:
     found = ask(settings, "show", name=name)
     if not yes:
         click.confirm(
-            f"{found['name']}: {found['branches']} branches, {_size(found['bytes'])}. Delete it?", abort=True
+            f"{found['name']}: {found['branches']} branches, {size(found['bytes'])}. Delete it?", abort=True
         )
-    ask(settings, "delete", name=name)
+    ask_patiently(settings, "delete", name=name)
 
 
 @click.command("gc")
 @click.argument("name")
+@click.option(
+    "--prune", "keep_s", type=Age(),
+    help="Drop what has been unreachable that long, such as 3d or now.  [default: the repository's setting]",
+)  # fmt: skip
+@click.option(
+    "--force", is_flag=True,
+    help="Spare neither the last hour's objects nor replaced packs. Pushes and clones under way may fail.",
+)  # fmt: skip
+@json_option
 @click.pass_obj
-def gc(settings: Settings, name: str) -> None:
-    """Make one pack of the many that pushes have brought to the repository NAME. No object is lost.
+def gc(settings: Settings, name: str, keep_s: int | None, force: bool, as_json: bool) -> None:
+    """Repack the repository NAME, and drop objects that have long been unreachable.
 
-    It happens by itself when there are more than 50.
+    Pushes and clones go on meanwhile. It also happens in the background.
     """
-    with failures(), settings.client(timeout_s=LONG_S) as client:
-        found = client.call("forge.gc", name=name).result
-    _print(settings, found)
+    found = ask_patiently(settings, "gc", name=name, keep_s=keep_s, force=force)
+    if as_json:
+        print_json(found)
+        return
+    lines = {"objects dropped": str(found["dropped"]), "size": _space(found)}
+    if keep_s is not None and keep_s < _UNITS_S["h"] and not force:
+        lines["spared"] = "objects of the last hour, for pushes under way; --force drops them too"
+    print_lines(lines)
 
 
 @click.command("fsck")
@@ -224,55 +299,10 @@ def gc(settings: Settings, name: str) -> None:
 @click.pass_obj
 def fsck(settings: Settings, name: str) -> None:
     """Verify every object of the repository NAME, as this host has it."""
-    with failures(), settings.client(timeout_s=LONG_S) as client:
-        found = client.call("forge.fsck", name=name).result
-    click.echo(found["said"], nl=False)
+    found = ask_patiently(settings, "fsck", name=name)
+    for line in found["said"].splitlines():
+        click.echo(shown(line.encode()))
     if not found["clean"]:
-        raise Failure(f"{name} is damaged", advice="`aspen check` says which chunks are missing")
+        advice = "a malformed object was pushed like that; for damage on a disk, run `aspen check`"
+        raise Failure(f"git fsck has found errors in {name}", advice=advice)
     click.echo("clean")
-
-
-@click.command("import")
-@click.argument("source", metavar="PATH-OR-URL")
-@click.argument("name", required=False)
-@click.pass_obj
-def import_(settings: Settings, source: str, name: str | None) -> None:
-    """Bring all branches and tags of a repository in, as NAME or by the last part of its own name.
-
-    `git` fetches them, as whoever runs this, with his keys.
-    """
-    name = name or source.rstrip("/").removesuffix("/.git").rsplit("/", 1)[-1].rsplit(":", 1)[-1]
-    if os.path.isdir(source):
-        source = os.path.abspath(source)
-    made = ask(settings, "create", name=name)
-    path = path_of(settings, made["name"])
-    refs = ["+refs/heads/*:refs/heads/*", "+refs/tags/*:refs/tags/*", "+refs/notes/*:refs/notes/*"]
-    try:
-        done = subprocess.run(
-            ["git", "-C", path, "fetch", "--no-write-fetch-head", "--", source, *refs], check=False
-        )
-        if done.returncode:
-            raise Failure(f"git could not fetch {source}")
-    except BaseException:
-        ask(settings, "delete", name=name)
-        raise
-    _take_branch(settings, made["name"], source)
-    click.echo(path)
-
-
-def _take_branch(settings: Settings, name: str, source: str) -> None:
-    """The default branch of the source becomes that of the new repository."""
-    done = subprocess.run(
-        ["git", "ls-remote", "--symref", "--", source, "HEAD"], capture_output=True, text=True, check=False
-    )
-    for line in done.stdout.splitlines():
-        if line.startswith("ref: refs/heads/"):
-            ask(settings, "set", name=name, branch=line.split()[1].removeprefix("refs/heads/"))
-
-
-def _size(size: int) -> str:
-    for unit in ("B", "KiB", "MiB"):
-        if size < 1024:
-            return f"{size:.0f} {unit}"
-        size /= 1024  # type: ignore[assignment]
-    return f"{size:.1f} GiB"

@@ -1,25 +1,28 @@
 """One repository as this node has it: refs and packs in memory, kept up by the changes of the store."""
 
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from dataclasses import replace
 from typing import Final
 
 from sortedcontainers import SortedDict
 
 from aspenfs import errors
-from aspenfs.forge import packed, rows
+from aspenfs.forge import collection, packed, rows
 from aspenfs.forge.policy import Settings, read_settings
 from aspenfs.forge.ports import Chunks, Source
 from aspenfs.forge.reading import GitObject, Index, read_loose, read_packed
 from aspenfs.forge.rows import LOOSE, OBJECT_BYTES, PACK, Stored
-from aspenfs.forge.stored import Content, Shelf
+from aspenfs.forge.stored import ATTEMPTS, Content, Guard, Shelf
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import EQUAL, Compare, Event, compare_mod_revision, exists, prefix_end
 from aspenfs.limits import MIB
 
-INDEX_BYTES_MAX: Final = (
-    64 * MIB
-)  # of indexes in memory, of one repository; the one in use stays whatever it has
+INDEX_BYTES_MAX: Final = 64 * MIB  # of one repository's indexes in memory, besides the largest one
+
+Links = Callable[
+    [], Awaitable[Collection[bytes]]
+]  # finds the objects that an arrival names and does not have
 
 
 def pack_name(index: bytes) -> bytes:
@@ -75,6 +78,7 @@ class Repository:
         self.store, self.chunks, self.id = store, chunks, identity
         self.refs = Refs(store, identity)
         self.shelf = Shelf(store, chunks, identity, exists(rows.SETTINGS + identity))
+        self.collection = collection.Collection(store, identity)
         self.packs: dict[bytes, Stored] = {}
         start = PACK + identity
         for key, record in store.range(start, prefix_end(start)):
@@ -109,43 +113,41 @@ class Repository:
             name = event.key[len(PACK) + rows.ID_BYTES :]
             if event.record is None:
                 self.packs.pop(name, None)
-                self._indexes.pop(name, None)
             else:
                 self.packs[name] = rows.read_stored(event.record.value)
+            if event.record is None or self.packs[name].retired_ns:
+                self._indexes.pop(name, None)
 
     # --- objects ---
 
     async def index(self, name: bytes, stored: Stored) -> Index:
         found = self._indexes.get(name)
         if found is None:
-            found = self._indexes[name] = Index(await self.shelf.content(name, stored).index())
-            while (
-                len(self._indexes) > 1
-                and sum(len(one.data) for one in self._indexes.values()) > INDEX_BYTES_MAX
-            ):
-                self._indexes.popitem(last=False)
+            found = Index(await self.shelf.content(name, stored).index())
+            self._remember(name, found)
         elif len(self._indexes) > 1:
             self._indexes.move_to_end(name)
         return found
 
-    async def find(self, name: bytes) -> bytes | None:
-        """The key of the row that has an object; None if there is none."""
+    def _remember(self, name: bytes, index: Index) -> None:
+        self._indexes[name] = index
+        sizes = [len(one.data) for one in self._indexes.values()]
+        while sum(sizes) - max(sizes) > INDEX_BYTES_MAX:
+            self._indexes.popitem(last=False)
+            del sizes[0]
+
+    async def find(self, name: bytes, without: Collection[bytes] = ()) -> bytes | None:
+        """The key of the row that has an object; None if there is none. `without`: packs to leave out."""
         key = LOOSE + self.id + name
         if self.store.get(key) is not None:
             return key
         for pack, stored in reversed(list(self.packs.items())):
-            if not stored.retired_ns and (await self.index(pack, stored)).find(name) is not None:
+            if not stored.retired_ns and pack not in without and await self._has(pack, stored, name):
                 return PACK + self.id + pack
         return None
 
-    async def hold(self, name: bytes) -> Compare | None:
-        """For a transaction that makes a ref name an object: that it is still stored. None: it is not."""
-        key = await self.find(name)
-        return None if key is None else exists(key)
-
-    def still_has(self, key: bytes) -> Compare:
-        """That the objects of a row from `find` are still there."""
-        return exists(key)
+    async def _has(self, pack: bytes, stored: Stored, name: bytes) -> bool:
+        return (await self.index(pack, stored)).find(name) is not None
 
     async def read(self, name: bytes) -> GitObject:
         """NotFound."""
@@ -158,11 +160,15 @@ class Repository:
                 return await self.read(name)
             return await read_loose(self.shelf.content(name, stored))
         pack = key[-OBJECT_BYTES:]
-        stored = self.packs[pack]
+        stored = self.packs.get(pack)
+        if stored is None:
+            return await self.read(name)
         index = await self.index(pack, stored)
         place = index.find(name)
         assert place is not None
-        return await read_packed(self.shelf.content(pack, stored), index, index.offset(place), self.read)
+        return await read_packed(
+            self.shelf.content(pack, stored), index, index.offset(place), self.read, self.chunks.breathe
+        )
 
     def loose(self, first: bytes, limit: int = 0) -> list[bytes]:
         """Names of loose objects that begin with these bytes."""
@@ -170,35 +176,113 @@ class Repository:
         found = self.store.range(start, prefix_end(start), limit=limit, keys_only=True)
         return [key[len(LOOSE) + rows.ID_BYTES :] for key, _ in found]
 
-    async def add_pack(self, name: bytes, source: Source, index: bytes, now_ns: int) -> None:
-        """A pack that is verified, with its index. Returns when a majority has it."""
-        if name != pack_name(index):
-            cause = f"its checksum is {pack_name(index).hex()}"
-            raise errors.Corrupt(f"pack {name.hex()}", 0, cause, "nothing was stored; give it that name")
-        parsed = Index(index)
-        if await self._brings_nothing(parsed):
-            return
-        stored = await self.shelf.add(PACK, name, source, index, parsed.total, now_ns)
-        self.packs.setdefault(name, stored)
-        self._indexes[name] = parsed
-
-    async def _brings_nothing(self, index: Index) -> bool:
-        """Whether all its objects are here: a client has repacked what it sees, or pushes again."""
-        for place in range(index.total):
-            if not place & 1023:
-                await self.chunks.breathe()
-            if await self.find(index.name(place)) is None:
-                return False
-        return True
-
-    async def add_loose(self, name: bytes, source: Source, now_ns: int) -> None:
-        """A loose object that is verified."""
-        if await self.find(name) is None:
-            await self.shelf.add(LOOSE, name, source, b"", 1, now_ns)
-
     def content(self, kind: bytes, name: bytes) -> Content:
         """NotFound."""
         stored = self.shelf.find(kind, name)
         if stored is None:
             raise errors.NotFound(f"{name.hex()} is gone")
         return self.shelf.content(name, stored)
+
+    # --- relying on objects while they are collected (docs/design/forge-collection.md) ---
+
+    async def hold(self, name: bytes) -> Compare | None:
+        """For a transaction that makes a ref name an object: that it is still stored. None: it is not."""
+        same, missing = await self.rely_on([name])
+        return None if missing else same
+
+    async def rely_on(self, names: Collection[bytes]) -> tuple[Compare, list[bytes]]:
+        """A compare under which these objects stay with all they lead to, and those that are missing.
+
+        A collection that is dropping one of them, or was the last to drop any, is undone."""
+        for _ in range(ATTEMPTS):
+            state, same = self.collection.read()
+            keys, missing = set(), []
+            for count, name in enumerate(names, 1):
+                if (key := await self.find(name, state.leaving)) is None:
+                    missing.append(name)
+                else:
+                    keys.add(key)
+                if not count & 31:
+                    await self.chunks.breathe()
+            if missing and await self._undo_collection(state, same, missing):
+                continue
+            if all(map(self._is_in_use, keys)) and self.collection.read()[1] == same:
+                return same, missing
+        raise errors.Stale("the repository's packs keep changing: try again")
+
+    def _is_in_use(self, key: bytes) -> bool:
+        record = self.store.get(key)
+        return record is not None and not rows.read_stored(record.value).retired_ns
+
+    async def _undo_collection(self, state: collection.State, same: Compare, missing: list[bytes]) -> bool:
+        """Whether that would bring one of the missing objects back, and was tried."""
+        for group, left in ((state.leaving, state.left), (state.left, ())):
+            packs = {name: stored for name in group if (stored := self.shelf.find(PACK, name)) is not None}
+            if len(packs) < len(group):
+                continue  # an object must not come back without those that it leads to
+            compares, operations = self.shelf.retiring(packs, 0)
+            for pack, stored in packs.items():
+                index = await self.index(pack, stored)
+                if any(index.find(name) is not None for name in missing):
+                    await self.collection.write(
+                        replace(state, leaving=(), left=left), [same, *compares], operations
+                    )
+                    return True
+                await self.chunks.breathe()
+        return False
+
+    def _guard(self, name: bytes, links: Links | None, now_ns: int) -> Guard:
+        """Git has checked that an arrival is connected, but a collection may have dropped objects since."""
+
+        async def guard() -> Compare:
+            state, same = self.collection.read()
+            if links is not None and state.is_pruning(now_ns):
+                same, missing = await self.rely_on(await links())
+                if missing:
+                    raise errors.Stale(f"object {missing[0].hex()} is missing, perhaps collected: push again")
+                state, _ = self.collection.read()
+            if name in state.leaving:  # `same` fails after this, and the caller comes again
+                await self.collection.write(replace(state, leaving=()), [same])
+            return same
+
+        return guard
+
+    # --- arrivals ---
+
+    async def add_pack(
+        self, name: bytes, source: Source, index: bytes, now_ns: int, links: Links | None = None
+    ) -> None:
+        """A verified pack with its index; without `links` it names no other objects. Returns when a majority
+        has it. Stale."""
+        if name != pack_name(index):
+            cause = f"its checksum is {pack_name(index).hex()}"
+            raise errors.Corrupt(f"pack {name.hex()}", 0, cause, "nothing was stored; give it that name")
+        parsed = Index(index)
+        if parsed.total and not await self._is_repack(parsed):
+            await self.shelf.add(
+                PACK, name, source, index, parsed.total, now_ns, self._guard(name, links, now_ns)
+            )
+            self._remember(name, parsed)
+
+    async def _is_repack(self, index: Index) -> bool:
+        """Whether it has only stored objects, among them one that a ref names: a client's `git gc` made it.
+
+        Unreachable objects that are pushed again are stored again, so that they count as new."""
+        for place in range(index.total):
+            if await self.find(index.name(place)) is None:
+                return False
+            if place & 63 == 63:
+                await self.chunks.breathe()
+        for count, value in enumerate(set(self.refs.known.values()), 1):
+            if (
+                not value.startswith(packed.SYMBOLIC)
+                and index.find(bytes.fromhex(value.decode())) is not None
+            ):
+                return True
+            if not count & 255:
+                await self.chunks.breathe()
+        return False
+
+    async def add_loose(self, name: bytes, source: Source, now_ns: int, links: Links | None = None) -> None:
+        """A verified loose object, as `add_pack`."""
+        await self.shelf.add(LOOSE, name, source, b"", 1, now_ns, self._guard(name, links, now_ns))

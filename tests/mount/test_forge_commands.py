@@ -17,7 +17,7 @@ ALICE, BOB = 1234, 2345
 
 def says_no(mount: Mount, *arguments: str) -> str:
     done = subprocess.run([str(BIN / "aspen"), *arguments], env={**os.environ, **mount.environment},
-                          capture_output=True, timeout=30, check=False)  # fmt: skip
+                          input=b"", capture_output=True, timeout=60, check=False)  # fmt: skip
     assert done.returncode == 1, done
     return done.stderr.decode()
 
@@ -100,7 +100,7 @@ def test_rules_hold_where_the_ref_changes(mount: Mount) -> None:
     git(path, "update-ref", "refs/heads/main", "main~1")
 
 
-def test_many_packs_become_one_and_no_object_is_lost(mount: Mount) -> None:
+def test_many_packs_become_few_and_no_object_is_lost(mount: Mount) -> None:
     name = f"packs{next(_numbers)}"
     path = Path(mount.aspen("forge", "create", name).decode().strip())
     work = make(mount.base / name)
@@ -112,9 +112,9 @@ def test_many_packs_become_one_and_no_object_is_lost(mount: Mount) -> None:
     with next(path.glob("objects/pack/*.pack")).open("rb") as reader:
         assert json.loads(mount.aspen("forge", "show", name, "--json"))["packs"] == 6
         mount.aspen("forge", "gc", name)
-        assert json.loads(mount.aspen("forge", "show", name, "--json"))["packs"] == 1
+        assert json.loads(mount.aspen("forge", "show", name, "--json"))["packs"] == 2  # one for `loose`
         assert len(reader.read()) == os.fstat(reader.fileno()).st_size
-    assert len(list(path.glob("objects/pack/*.pack"))) == 1
+    assert len(list(path.glob("objects/pack/*.pack"))) == 2
     assert git(path, "cat-file", "-t", new) == "commit"
     assert git(path, "cat-file", "-p", loose) == "of nobody"
     assert mount.aspen("forge", "fsck", name) == b"clean\n"
@@ -128,3 +128,25 @@ def test_wrong_settings_are_refused_by_name(mount: Mount, option: list[str]) -> 
     said = says_no(mount, "forge", "create", "wrong", *option)
     assert option[1] in said
     assert "there is no repository" in says_no(mount, "forge", "show", "wrong")
+
+
+def test_an_import_that_cannot_be_whole_leaves_nothing(mount: Mount, tmp_path: Path) -> None:
+    git(tmp_path, "init", "--object-format=sha256", "sha256")
+    commit(tmp_path / "sha256", "f", "x")
+    git(tmp_path, "clone", "--depth=1", f"file://{make(tmp_path / 'deep', 2)}", "cut")
+    for name, cause in (("sha256", "SHA-256"), ("cut", "--unshallow")):
+        assert cause in says_no(mount, "forge", "import", str(tmp_path / name))
+        assert not (mount.mountpoint / f"forge/{name}.git").exists()
+
+
+def test_mirror_creates_updates_and_stops(mount: Mount, tmp_path: Path) -> None:
+    source, path = make(tmp_path / "source"), mount.mountpoint / "forge/mirrored.git"
+    mount.aspen("forge", "mirror", "mirrored", str(source), "--every", "2d")
+    new = commit(source, "f", "more")
+    mount.aspen("forge", "mirror", "mirrored")
+    assert git(path, "rev-parse", "main") == new
+    shown = mount.aspen("forge", "show", "mirrored").decode()
+    assert all(text in shown for text in (str(source), "every 2 d", "refs changed: 1"))
+    assert "own mount" in says_no(mount, "forge", "mirror", "other", str(path))
+    mount.aspen("forge", "mirror", "mirrored", "--stop")
+    assert "Replace the branches" in says_no(mount, "forge", "mirror", "mirrored", str(source))

@@ -14,7 +14,7 @@ import trio
 from aspenfs import errors
 from aspenfs.forge.loose import OBJECT_BYTES_MAX
 from aspenfs.limits import GIB, KIB, MIB
-from aspenfs.runtime.forge.copies import plain_environment
+from aspenfs.runtime.forge.processes import plain_environment
 
 MEMORY_BYTES_MAX: Final = 4 * GIB  # the largest object, its base and its delta; the input is added
 CPU_S: Final = 30  # for any input, and one more second for each

@@ -3,10 +3,11 @@
 import logging
 import os
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -14,7 +15,14 @@ from aspenfs import errors
 from aspenfs.forge import loose
 from aspenfs.forge.repository import Repository, pack_name
 from aspenfs.runtime.forge.copies import Copies
-from aspenfs.runtime.forge.indexing import DiskFile, index_pack, index_small_pack
+from aspenfs.runtime.forge.indexing import (
+    DiskFile,
+    File,
+    index_pack,
+    index_small_pack,
+    links_of_loose,
+    links_of_pack,
+)
 from aspenfs.runtime.forge.spool import FileSpool
 from aspenfs.runtime.forge.strictness import check_objects
 
@@ -31,6 +39,8 @@ class GitHost:
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir(mode=0o700)
         self.git = Copies(directory)
+        self.packing = trio.Lock()  # gc and fsck: each needs room for a copy of a repository
+        self.mirroring: WeakValueDictionary[bytes, trio.Lock] = WeakValueDictionary()  # by repository
         self._nursery: trio.Nursery | None = None
         self._limit = trio.CapacityLimiter(2)  # processes that index packs
 
@@ -60,7 +70,7 @@ class GitHost:
     ) -> None:
         """Stores a pack with its index from `begin_index`, if it passes the repository's fsck. Corrupt."""
         await self._check(repository, name, pack, index)
-        await repository.add_pack(name, pack, index, now_ns)
+        await repository.add_pack(name, pack, index, now_ns, partial(self._links, pack))
 
     async def take_pack(self, repository: Repository, path: Path, now_ns: int) -> None:
         """Verifies and stores a pack on the host's disk, which must not be thin. The file stays the caller's.
@@ -81,7 +91,11 @@ class GitHost:
         else:
             loose.verify(file, name.hex().encode())
         await self._check(repository, name, file, b"")
-        await repository.add_loose(name, file, now_ns)
+        await repository.add_loose(name, file, now_ns, partial(links_of_loose, file))
+
+    async def _links(self, pack: File) -> Collection[bytes]:
+        async with self._limit:
+            return await links_of_pack(pack, self.directory)
 
     async def _check(self, repository: Repository, name: bytes, file: Any, index: bytes) -> None:
         if repository.settings.fsck != "hashes":

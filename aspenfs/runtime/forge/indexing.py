@@ -7,6 +7,7 @@ dulwich does the same where there is no git. Both run in a process with bounds; 
 import os
 import re
 import sys
+import zlib
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,10 +17,10 @@ import trio
 
 from aspenfs import errors
 from aspenfs.forge import small_packs
-from aspenfs.forge.links import links_out_of
+from aspenfs.forge.links import links_of, links_out_of
 from aspenfs.forge.loose import OBJECT_BYTES_MAX
 from aspenfs.forge.ports import Source
-from aspenfs.forge.reading import Index, read_entry
+from aspenfs.forge.reading import TYPES, GitObject, Index, read_entry
 from aspenfs.forge.rows import OBJECT_BYTES
 from aspenfs.limits import GIB
 from aspenfs.runtime.forge.bounded import run_bounded
@@ -96,6 +97,18 @@ async def links_of_pack(pack: File, directory: Path) -> Collection[bytes]:
         await _run([*_READER, "links", path_of(pack), str(target)], pack, directory)
         names = await trio.Path(target).read_bytes()
     return [names[at : at + OBJECT_BYTES] for at in range(0, len(names), OBJECT_BYTES)]
+
+
+async def links_of_loose(file: Source) -> Collection[bytes]:
+    """The objects that a verified loose object names."""
+
+    def read() -> list[bytes]:
+        if zlib.decompressobj().decompress(file.read(0, 1024), 4) == b"blob":
+            return []
+        head, _, content = zlib.decompress(file.read(0, file.size)).partition(b"\0")
+        return links_of(GitObject(TYPES[head.split()[0]], content))
+
+    return await trio.to_thread.run_sync(read)
 
 
 def path_of(file: File) -> str:

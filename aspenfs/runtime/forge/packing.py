@@ -1,93 +1,103 @@
-"""One pack in place of many: each push brings one, and git opens all of them.
+"""One pack in place of many small ones: each push brings a pack, and git opens all of them.
 
-Nothing is lost by it. The new pack has all objects, also those that no ref leads to. Former packs are not
-listed any more, and stay for those who read them until `RETIRED_NS` is over.
+Merging drops no object and leaves large packs alone. `collecting.py` rewrites everything, with the steps
+that are defined here.
 """
 
 import logging
-from dataclasses import replace
+from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Final
+
+import trio
 
 from aspenfs import errors
 from aspenfs.forge import rows
+from aspenfs.forge.collection import Turn
 from aspenfs.forge.reading import Index
-from aspenfs.forge.repository import Repository
-from aspenfs.kv.types import EQUAL, compare_mod_revision, put
-from aspenfs.runtime.forge.copies import Copies, run_git
-from aspenfs.runtime.forge.indexing import DiskFile, index_pack
+from aspenfs.forge.repository import Repository, pack_name
+from aspenfs.forge.rows import Stored
+from aspenfs.runtime.forge.indexing import DiskFile
+from aspenfs.runtime.forge.scratch import Scratch, scratch_in
+from aspenfs.seams import Clock
 
 log = logging.getLogger(__name__)
 
-RETIRED_NS: Final = 24 * 3600 * 1_000_000_000
-PACKS_MAX: Final = 50  # packs, or hundreds of loose objects, after which it is done without being asked
-LOOSE_MAX: Final = 2_000
+PACKS_MAX: Final = 50  # more are merged in the background
+LOOSE_MAX: Final = 2_000  # likewise
+GROUP_MAX: Final = 60  # rows that one transaction retires: each may hold 16 KiB
+_UNMERGED_MAX: Final = 40  # packs
 
 
-def is_due(repository: Repository) -> bool:
+def is_merge_due(repository: Repository) -> bool:
     in_use = sum(not stored.retired_ns for stored in repository.packs.values())
     return in_use > PACKS_MAX or len(repository.loose(b"", limit=LOOSE_MAX)) == LOOSE_MAX
 
 
-async def pack_anew(repository: Repository, copies: Copies, now_ns: int) -> None:
-    """Also removes packs that were retired long ago. Corrupt: some object is missing or damaged."""
-    for name, stored in list(repository.packs.items()):
-        if stored.retired_ns and stored.retired_ns + RETIRED_NS < now_ns:
-            await repository.shelf.remove(rows.PACK, name)
-    await repository.shelf.remove_parts_without_pack(now_ns - RETIRED_NS)
-    former = [name for name, stored in repository.packs.items() if not stored.retired_ns]
-    loose = repository.loose(b"")
-    if len(former) + bool(loose) < 2:
+def choose_packs(packs: Mapping[bytes, Stored], collected_ns: int) -> dict[bytes, Stored]:
+    """The packs to merge. A pack stays if it is twice as large as all smaller ones together, so each byte is
+    rewritten only a logarithmic number of times.
+
+    The packs of the last collection stay too: merged with new ones, their objects would count as new."""
+    order = sorted(packs.items(), key=lambda item: (item[1].created_ns <= collected_ns, item[1].size))
+    smaller = sum(stored.size for stored in packs.values())
+    while order and len(packs) - len(order) < _UNMERGED_MAX:
+        last = order[-1][1]
+        smaller -= last.size
+        if last.created_ns > collected_ns and last.size < 2 * smaller:
+            break
+        order.pop()
+    return dict(order)
+
+
+async def merge(repository: Repository, turn: Turn, directory: Path, clock: Clock) -> None:
+    """Packs the loose objects, together with the small packs if there are too many. Corrupt, Conflict."""
+    packs, former = await repository.shelf.in_use(rows.PACK), await repository.shelf.in_use(rows.LOOSE)
+    packs = choose_packs(packs, turn.read()[0].collected_ns) if len(packs) > PACKS_MAX else {}
+    former |= packs
+    if not former:
         return
-    async with copies.of(repository) as path:
-        code, said = await run_git(path, "repack", "-a", "-d", "-k", "-q")
-        if code:
-            raise errors.Corrupt(repository.settings.name, 0, said.strip(), "run `aspen forge fsck`")
-        for made in (path / "objects/pack").glob("pack-*.pack"):
-            name = bytes.fromhex(made.stem.removeprefix("pack-"))
-            if name in former:
-                continue
-            with DiskFile(made) as pack:
-                index = await index_pack(pack, copies.directory)
-                await _check_complete(repository, Index(index), former, loose)
-                objects = Index(index).total
-                await repository.shelf.add(rows.PACK, name, pack, index, objects, now_ns)
-            await _retire(repository, former, loose, now_ns)
-            log.info(
-                "packed anew repository=%s packs=%d loose=%d",
-                repository.settings.name,
-                len(former),
-                len(loose),
-            )
+    async with scratch_in(directory) as scratch:
+        await scratch.copy(repository, former)
+        before = await scratch.count_objects()
+        try:
+            listed = "".join(f"{scratch.pack_path(name).name}\n" for name in packs).encode()
+            made = await scratch.pack("--stdin-packs", "--unpacked", stdin=listed)
+        except errors.Corrupt:  # git parses commits to find good deltas, and gives up on a malformed one
+            names = await scratch.git("cat-file", "--batch-all-objects", "--batch-check=%(objectname)")
+            made = await scratch.pack(stdin=names)
+        await scratch.remove(former)
+        if await scratch.count_objects() != before:
+            raise errors.Corrupt(repository.settings.name, 0, "git left objects out", "nothing was changed")
+        arrived_ns = max(stored.created_ns for stored in former.values())
+        for path in made:
+            former.pop(await store_made(repository, turn, scratch, path, arrived_ns), None)
+    await retire(repository, turn, former, clock.time_ns())
+    log.info("packs merged repository=%s replaced=%d", repository.settings.name, len(former))
 
 
-async def _check_complete(
-    repository: Repository, index: Index, former: list[bytes], loose: list[bytes]
-) -> None:
-    """Whatever git does with them, no object may get lost."""
-    for name in loose:
-        if index.find(name) is None:
-            raise errors.Corrupt(
-                repository.settings.name, 0, f"{name.hex()} was not packed", "nothing was changed"
-            )
-    for pack in former:
-        old = await repository.index(pack, repository.packs[pack])
-        for place in range(old.total):
-            if not place & 1023:
-                await repository.chunks.breathe()
-            if index.find(old.name(place)) is None:
-                shown = old.name(place).hex()
-                raise errors.Corrupt(
-                    repository.settings.name, 0, f"{shown} was not packed", "nothing was changed"
-                )
+async def store_made(
+    repository: Repository, turn: Turn, scratch: Scratch, path: Path, arrived_ns: int
+) -> bytes:
+    """Verifies and stores a pack that git has made; its name."""
+    await scratch.git("index-pack", "--verify", str(path))
+    index = await trio.Path(path.with_suffix(".idx")).read_bytes()
+    name = pack_name(index)
+    with DiskFile(path) as pack:
+        await repository.shelf.add(rows.PACK, name, pack, index, Index(index).total, arrived_ns, turn.guard)
+    return name
 
 
-async def _retire(repository: Repository, former: list[bytes], loose: list[bytes], now_ns: int) -> None:
-    for name in former:
-        key = rows.PACK + repository.id + name
-        record = repository.store.get(key)
-        if record is not None:
-            retired = replace(rows.read_stored(record.value), retired_ns=now_ns)
-            same = compare_mod_revision(key, EQUAL, record.mod_revision)
-            await repository.store.txn([same], [put(key, retired.pack())])
-    for name in loose:
-        await repository.shelf.remove(rows.LOOSE, name)
+async def retire(repository: Repository, turn: Turn, former: Mapping[bytes, Stored], now_ns: int) -> None:
+    """Of packs and loose objects whose objects are all in other packs. One that was pushed again stays."""
+    items = list(former.items())
+    for start in range(0, len(items), GROUP_MAX):
+        compares, operations = repository.shelf.retiring(dict(items[start : start + GROUP_MAX]), now_ns)
+        if operations:
+            await repository.store.txn([await turn.guard(), *compares], operations)
+        await repository.chunks.breathe()
+
+
+def as_lines(names: Iterable[bytes]) -> bytes:
+    """Object ids for git's standard input."""
+    return "".join(f"{name.hex()}\n" for name in names).encode()

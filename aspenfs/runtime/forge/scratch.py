@@ -1,13 +1,12 @@
 """A temporary bare repository on the host's disk, with exactly the objects that the caller puts there.
 
-Packing and fsck work in one, and not in the cached copies of `copies.py`: they must read the stored bytes,
-and often need only a few packs.
+Packing works in one, and not in the cached copies of `copies.py`: it must read the stored bytes, sets the
+times of files, and often needs only a few packs.
 """
 
 import errno
 import os
 import shutil
-import subprocess
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -19,15 +18,13 @@ from aspenfs import errors
 from aspenfs.forge.repository import Repository
 from aspenfs.forge.rows import Stored
 from aspenfs.forge.stored import Content
-from aspenfs.limits import MIB
-from aspenfs.runtime.forge.copies import plain_environment
+from aspenfs.limits import GIB, MIB
+from aspenfs.runtime.forge.processes import capture_git
 
 NO_GIT: Final = "this host has no git: install it, or use another host"
-# Replace refs would hide objects that the true history needs.
 _CONFIG: Final = """\
 [core]
 \tbare = true
-\tuseReplaceRefs = false
 \tfsync = none
 \tbigFileThreshold = 32m
 [pack]
@@ -44,32 +41,51 @@ class Scratch:
     def pack_path(self, name: bytes) -> Path:
         return self.packs / f"pack-{name.hex()}.pack"
 
-    def make_loose_path(self, name: bytes) -> Path:
-        directory = self.path / "objects" / name[:1].hex()
-        directory.mkdir(exist_ok=True)
-        return directory / name[1:].hex()
+    def loose_path(self, name: bytes) -> Path:
+        return self.path / "objects" / name[:1].hex() / name[1:].hex()
+
+    def path_of(self, name: bytes, stored: Stored) -> Path:
+        return self.pack_path(name) if stored.index_size else self.loose_path(name)
 
     async def copy(self, repository: Repository, items: Mapping[bytes, Stored]) -> None:
         """Packs and loose objects, by name. Each file has the time at which its objects arrived."""
         for name, stored in items.items():
             content = repository.shelf.content(name, stored)
-            path = self.pack_path(name) if stored.index_size else self.make_loose_path(name)
+            path = self.path_of(name, stored)
+            path.parent.mkdir(exist_ok=True)
             await _write(content, 0, stored.size, path)
             os.utime(path, ns=(stored.created_ns, stored.created_ns))
             if stored.index_size:
                 await _write(content, stored.size, stored.index_size, path.with_suffix(".idx"))
 
-    async def git(self, *arguments: str, stdin: bytes = b"") -> "subprocess.CompletedProcess[bytes]":
-        """Runs git at low priority. NotSupported: there is none. NoSpace."""
-        if shutil.which("git") is None:
-            raise errors.NotSupported(NO_GIT)
-        done = await trio.run_process(
-            ["nice", "git", *arguments], cwd=self.path, env=plain_environment(self.path), check=False,
-            stdin=stdin, capture_stdout=True, capture_stderr=True,
-        )  # fmt: skip
-        if done.returncode and (b"No space left" in done.stderr or b"Out of diskspace" in done.stderr):
+    async def remove(self, items: Mapping[bytes, Stored]) -> None:
+        def unlink() -> None:
+            for name, stored in items.items():
+                self.path_of(name, stored).unlink()
+                self.path_of(name, stored).with_suffix(".idx").unlink(missing_ok=True)
+
+        await trio.to_thread.run_sync(unlink)
+
+    async def git(self, *arguments: str, stdin: bytes = b"") -> bytes:
+        """The output of a command that must succeed. Corrupt, NoSpace. NotSupported: there is no git."""
+        done = await capture_git(self.path, *arguments, stdin=stdin, bytes_max=GIB)
+        if not done.code and not done.cut:
+            return done.stdout
+        if "No space left" in done.stderr or "Out of diskspace" in done.stderr:
             raise _no_room(self.path.parent)
-        return done
+        cause = f"git {arguments[0]} ended with {done.code}: {done.stderr.strip()[-300:]!a}"
+        raise errors.Corrupt("repository", 0, cause, "no object was dropped; run `aspen forge fsck`")
+
+    async def count_objects(self) -> int:
+        return len(await self.git("cat-file", "--batch-all-objects", "--buffer", "--batch-check=.")) // 2
+
+    async def pack(self, *options: str, stdin: bytes) -> list[Path]:
+        """The pack that `git pack-objects` adds to this repository; none if it would be empty."""
+        stem = self.packs / os.urandom(4).hex()
+        names = await self.git(
+            "pack-objects", "-q", "--non-empty", "--delta-base-offset", *options, str(stem), stdin=stdin
+        )
+        return [Path(f"{stem}-{name}.pack") for name in names.decode().split()]
 
 
 @asynccontextmanager

@@ -30,7 +30,8 @@ async def check_objects(
     settings = repository.settings
     command = ["git", "fsck", "--no-dangling", "--no-progress", *["--strict"] * (settings.fsck != "objects")]
     async with scratch_in(directory) as scratch:
-        path = scratch.pack_path(name) if index else scratch.make_loose_path(name)
+        path = scratch.pack_path(name) if index else scratch.loose_path(name)
+        path.parent.mkdir(exist_ok=True)
         path.symlink_to(path_of(file))
         if index:
             await trio.Path(path.with_suffix(".idx")).write_bytes(index)
@@ -58,6 +59,7 @@ async def _add_missing(repository: Repository, scratch: Scratch, faults: list[st
             kind, content = await repository.read(name)
             plain = b"%b %d\0%b" % (TYPE_NAMES[kind], len(content), content)
             data = await trio.to_thread.run_sync(zlib.compress, plain, 1)
-            await trio.Path(scratch.make_loose_path(name)).write_bytes(data)
+            scratch.loose_path(name).parent.mkdir(exist_ok=True)
+            await trio.Path(scratch.loose_path(name)).write_bytes(data)
             added = True
     return added

@@ -1,0 +1,175 @@
+"""`aspen forge import` and `aspen forge mirror`: history that comes from another repository, or goes to one.
+
+An import runs git as the caller, who can answer its prompts. A mirror is run by the daemon.
+"""
+
+import os
+import subprocess
+from contextlib import suppress
+from typing import Any, Final
+from urllib.parse import unquote
+
+import click
+
+from aspenfs.cli.aspen import Settings
+from aspenfs.cli.forge import (
+    Age,
+    ask,
+    ask_patiently,
+    given_options,
+    mirror_lines,
+    path_of,
+    print_lines,
+    setting_options,
+)
+from aspenfs.cli.kv import json_option
+from aspenfs.cli.output import Failure, failures, print_json, shown
+from aspenfs.forge import remotes
+
+# Set inside hooks, they would lead git to the caller's repository.
+_OF_A_REPOSITORY: Final = (
+    "GIT_DIR", "GIT_WORK_TREE", "GIT_COMMON_DIR", "GIT_OBJECT_DIRECTORY", "GIT_ALTERNATE_OBJECT_DIRECTORIES",
+    "GIT_QUARANTINE_PATH", "GIT_NAMESPACE",
+)  # fmt: skip
+
+
+@click.command("import")
+@click.argument("source", metavar="PATH-OR-URL")
+@click.argument("name", required=False)
+@setting_options
+@click.pass_obj
+def import_(settings: Settings, /, source: str, name: str | None, **given: Any) -> None:
+    """Bring the branches, tags and notes of a repository or bundle in, as NAME or under its own name.
+
+    git fetches them as you, with your keys. If that fails, no repository is left.
+    """
+    if os.path.exists(source):
+        source = os.path.abspath(source)
+    public = shown(os.fsencode(remotes.without_credentials(source)))
+    listed = _git("/", "ls-remote", "--symref", "--", source)
+    if listed is None:
+        raise Failure(f"git could not fetch {public}", advice="check the address with `git ls-remote`")
+    with failures():
+        theirs = remotes.read_listing(listed)
+    last = public.rstrip("/").removesuffix("/.git").replace(":", "/").rsplit("/", 1)[-1]
+    name = ask(settings, "create", name=name or last.removesuffix(".bundle"), **given_options(**given))[
+        "name"
+    ]
+    assert name is not None
+    try:
+        path = path_of(settings, name)
+        if theirs.refs:
+            _fetch(path, source, public, theirs)
+        if theirs.head is not None and given["branch"] is None:
+            _git(path, "symbolic-ref", "HEAD", os.fsdecode(theirs.head))
+    except BaseException:
+        with suppress(Failure):  # the first failure is the one to report
+            ask_patiently(settings, "delete", name=name)
+        raise
+    click.echo(path)
+
+
+def _fetch(path: str, source: str, public: str, theirs: remotes.Listing) -> None:
+    options = ["--quiet", "--no-write-fetch-head", "--no-tags", *["--progress"] * os.isatty(2)]
+    if _git(path, "--git-dir=.", "fetch", *options, "--", source, *remotes.REFSPECS) is None:
+        raise Failure(
+            f"git could not fetch {public}",
+            advice="if the forge refused an object, the reason is in the log that `aspen status` names; "
+            "a shallow clone needs `git fetch --unshallow` first",
+        )
+    missing = theirs.refs.keys() - remotes.read_listing(_git(path, "ls-remote", ".") or b"").refs.keys()
+    if missing:  # git only warns of refs whose history is cut off
+        raise Failure(
+            f"git left out {shown(min(missing))}", advice=f"it was just deleted, or {remotes.SHALLOW}"
+        )
+
+
+def _git(directory: str, *arguments: str) -> bytes | None:
+    """Its output; None if it fails. Its messages go to the terminal."""
+    environment = {name: value for name, value in os.environ.items() if name not in _OF_A_REPOSITORY}
+    try:
+        done = subprocess.run(
+            ["git", "-C", directory, *arguments], env=environment, stdout=subprocess.PIPE, check=False
+        )
+    except FileNotFoundError:
+        raise Failure("this host has no git", advice="install it, or import on another host") from None
+    return None if done.returncode else done.stdout
+
+
+@click.command(
+    "mirror",
+    epilog="""\b
+Examples:
+  aspen forge mirror lib https://example.org/lib.git --every 15m
+  aspen forge mirror lib                        update it now
+  aspen forge mirror app backup.example.org:app.git --push
+  aspen forge mirror lib --stop""",
+)
+@click.argument("name")
+@click.argument("address", metavar="[PATH-OR-URL]", required=False)
+@click.option("--every", "every_s", type=Age(), help="The interval; 0: only on request.  [new mirrors: 1h]")
+@click.option(
+    "--prune/--no-prune", default=None, help="Delete refs that the source lacks.  [new mirrors: prune]"
+)
+@click.option("--push", is_flag=True, help="Push NAME to the address instead of fetching from it.")
+@click.option("--stop", is_flag=True, help="End the mirroring. The repository stays.")
+@click.option("--yes", is_flag=True, help="Do not ask before refs are overwritten.")
+@json_option
+@click.pass_obj
+def mirror(
+    settings: Settings,
+    /,
+    name: str,
+    address: str | None,
+    push: bool,
+    stop: bool,
+    yes: bool,
+    as_json: bool,
+    **given: Any,
+) -> None:
+    """Make the repository NAME follow another one, now and at an interval. NAME is created if necessary.
+
+    This host's daemon runs git, with the SSH keys and credential helpers of its user.
+    """
+    wanted = given_options(**given)
+    if stop and (address or push or wanted):
+        raise click.UsageError("--stop takes no address and no settings")
+    if push and not address:
+        raise click.UsageError("--push needs an address")
+    if address:
+        wanted.update(address=_absolute(address), push=push)
+        if not yes:
+            _confirm(settings, name, wanted["address"], push)
+    found = ask_patiently(settings, "mirror", name=name, stop=stop, **wanted)
+    if found["mirror"] and found["mirror"]["error"]:
+        advice = f"`aspen forge mirror {name}` tries again; with --stop it ends the mirroring"
+        raise Failure(found["mirror"]["error"], advice=advice)
+    if as_json:
+        print_json(found)
+    else:
+        print_lines({"path": path_of(settings, name), **mirror_lines(found["mirror"])})
+
+
+def _absolute(address: str) -> str:
+    if address.startswith("file:///"):
+        address = unquote(address.removeprefix("file://"))
+    is_path = ":" not in address.partition("/")[0]  # as git decides
+    with failures():
+        return remotes.check_address(os.path.realpath(address) if is_path else address)
+
+
+def _confirm(settings: Settings, name: str, address: str, push: bool) -> None:
+    try:
+        found = ask(settings, "show", name=name)
+    except Failure as failure:
+        if push or failure.name != "NotFound":
+            raise
+        return
+    former = found["mirror"]
+    if former and (former["address"], former["push"]) == (address, push):
+        return
+    if push or found["branches"] or found["tags"]:
+        target, source = (address, name) if push else (name, address)
+        click.confirm(
+            f"Replace the branches and tags of {target} by those of {source}?", abort=True, err=True
+        )

@@ -1,0 +1,60 @@
+"""Other repositories that are imported or mirrored: their addresses, and their lists of refs."""
+
+import re
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+
+NAMESPACES: Final = (b"refs/heads/", b"refs/tags/", b"refs/notes/")
+REFSPECS: Final = tuple(f"+{one.decode()}*:{one.decode()}*" for one in NAMESPACES)
+PROTOCOLS: Final = ("file", "git", "http", "https", "ssh", "aspen")
+ADDRESS_CHARS_MAX: Final = 2_000
+SHALLOW: Final = "the source is a shallow clone: run `git fetch --unshallow` in it first"
+_CREDENTIALS: Final = re.compile(r"(?<=://)\S*@|\?\S+")
+_SSH: Final = re.compile(r"(ssh://)?(\w[\w.-]*@)?(\w[\w.-]*|\[[0-9a-fA-F:.]+\])(?(1)(:\d+)?/|:(?!:|//))[^@]+")
+
+
+class Listing(NamedTuple):
+    refs: dict[bytes, bytes]  # of `NAMESPACES`, with ids in hex
+    head: bytes | None  # the default branch's ref
+
+
+def read_listing(output: bytes) -> Listing:
+    """Of `git ls-remote --symref`. NotSupported: the repository uses SHA-256."""
+    refs, head = {}, None
+    for line in output.splitlines():
+        value, _, name = line.partition(b"\t")
+        if value.startswith(b"ref: "):
+            if name == b"HEAD" and value.startswith(b"ref: refs/heads/"):
+                head = value.removeprefix(b"ref: ")
+        elif len(value) == 64:
+            raise errors.NotSupported(
+                "that repository uses SHA-256, and the forge only SHA-1: "
+                "convert it with `git fast-export` and `git fast-import`, or keep it in files/"
+            )
+        elif name.startswith(NAMESPACES) and not name.endswith(b"^{}"):
+            refs[name] = value
+    return Listing(refs, head)
+
+
+def without_credentials(text: str) -> str:
+    """Hides user, password and query of each URL: any of them can be a token."""
+    return _CREDENTIALS.sub("", text)
+
+
+def check_address(address: object) -> str:
+    """An address that may be stored, shown and passed to git. InvalidArgument, which does not repeat it."""
+    if not isinstance(address, str) or len(address) > ADDRESS_CHARS_MAX or not address.isprintable():
+        raise errors.InvalidArgument(f"an address has up to {ADDRESS_CHARS_MAX} printable characters")
+    if address.startswith("/") or _SSH.fullmatch(address):
+        return address
+    if "@" in address or "?" in address:
+        raise errors.InvalidArgument(
+            "a mirror's address is stored and shown, so it cannot hold credentials: "
+            "give the daemon's user an SSH key or a git credential helper"
+        )
+    if not address.startswith(("git://", "http://", "https://", "aspen://")):
+        raise errors.InvalidArgument(
+            "an address is a path, host:path, or a URL of https, http, ssh, git or aspen"
+        )
+    return address
