@@ -15,6 +15,9 @@ from aspenfs.cli.table import print_table
 LONG_S: Final = 24 * 3_600.0  # for work on all objects
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 COMMANDS: Final = {
+    "policy": ("aspenfs.cli.forge_policy", "policy", "Print or replace the policy file."),
+    "check": ("aspenfs.cli.forge_policy", "check", "Report or list results of checks for a commit."),
+    "reflog": ("aspenfs.cli.forge_policy", "reflog", "List who changed which ref."),
     "create": (__name__, "create", "Make an empty repository."),
     "list": (__name__, "list_", "List repositories."),
     "show": (__name__, "show", "What a repository has, and who may do what."),

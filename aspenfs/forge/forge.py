@@ -15,6 +15,7 @@ from aspenfs.forge.ports import Chunks, Who
 from aspenfs.forge.repository import Repository
 from aspenfs.forge.texts import check_line
 from aspenfs.forge.tracker import Merger, Tracker
+from aspenfs.kv import levels
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import (
     Compare,
@@ -29,6 +30,8 @@ from aspenfs.kv.types import (
 from aspenfs.seams import Clock, Entropy
 
 DEFAULT_BRANCH: Final = "main"
+# Release 0.1.0 finds no row that names the chunks of packs, so its `aspen check --repair` would free them.
+LEVEL: Final = levels.FIRST + 1
 SWEPT_ROWS: Final = 200  # by one transaction
 
 
@@ -89,11 +92,12 @@ class Forge:
     # --- changing ---
 
     async def create(self, name: str, who: Who, **settings: Any) -> Repository:
-        """`settings` as in `change`, and `branch`, the default one. AlreadyExists."""
+        """`settings` as in `change`, and `branch`, the default one. AlreadyExists, UpgradeNeeded."""
         name = check_repository(name)
         head = _head(settings.pop("branch", DEFAULT_BRANCH))
         first = Settings(name, writers=(who.name,), admins=(who.name,), created_ns=self.clock.time_ns())
         wanted = changed(first, settings)
+        await self.store.require_level(LEVEL)
         identity = self._entropy.random_bytes(rows.ID_BYTES)
         result = await self.store.txn(
             [absent(rows.SETTINGS + identity), absent(rows.NAME + name.encode()), *self._apart(name)],

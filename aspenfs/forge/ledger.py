@@ -45,6 +45,11 @@ def read_item(value: bytes) -> Item:
     )
 
 
+def comment_ids(activity: bytes) -> list[bytes]:
+    starts = range(ACTIVITY.size, len(activity), COMMENT_ID_BYTES)
+    return [activity[at : at + COMMENT_ID_BYTES] for at in starts]
+
+
 def listing_of(kind: str, state: str) -> int:
     """From 1: the byte of a listing in keys, and the place of its count in the row of counts."""
     return 1 + KINDS.index(kind) * len(STATES) + STATES.index(state)
@@ -108,8 +113,8 @@ class Ledger:
         return [entry for _, entry in sorted(both, key=lambda pair: pair[0])]
 
     def comment_keys(self, number: int) -> list[bytes]:
-        ids, start = self._value(rows.ACTIVITY, number)[ACTIVITY.size :], self.key(rows.COMMENT, number)
-        return [start + ids[at : at + COMMENT_ID_BYTES] for at in range(0, len(ids), COMMENT_ID_BYTES)]
+        ids, start = comment_ids(self._value(rows.ACTIVITY, number)), self.key(rows.COMMENT, number)
+        return [start + one for one in ids]
 
     def comment_key(self, number: int, comment_number: int) -> bytes:
         keys = self.comment_keys(number)

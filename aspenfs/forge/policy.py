@@ -130,11 +130,6 @@ def _known(kind: type[Settings | Rule], given: Mapping[str, Any]) -> dict[str, A
     return {one.name: given[one.name] for one in fields(kind) if one.name in given}
 
 
-def people(who: Who) -> str:
-    """A user in a message."""
-    return who.name
-
-
 # --- values from users: each function raises InvalidArgument with the name of the field ---
 
 _Reader = Callable[[str, Any], Any]

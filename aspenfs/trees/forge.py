@@ -11,6 +11,7 @@ from aspenfs.trees.record import TreeRecord
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
 
+    from aspenfs.filesystem.check import Problem, Scannable
     from aspenfs.runtime.control_command import Command
     from aspenfs.runtime.forge.service import Service
     from aspenfs.views import Resources
@@ -55,8 +56,10 @@ def _service(resources: Resources, tree: ForgeTree) -> Service:
 
 def _control(resources: Resources, tree: ForgeTree) -> Mapping[str, Command]:
     from aspenfs.runtime.control_forge import forge_commands
+    from aspenfs.runtime.control_tracker import tracker_commands
 
-    return forge_commands(_service(resources, tree))
+    service = _service(resources, tree)
+    return {**forge_commands(service), **tracker_commands(service)}
 
 
 def _routes(resources: Resources, tree: ForgeTree) -> Sequence[BaseRoute]:
@@ -77,12 +80,32 @@ async def _run(resources: Resources, tree: ForgeTree) -> None:
         nursery.start_soon(upkeep.run, service)
 
 
+def _check(state: Scannable) -> list[Problem]:
+    from aspenfs.filesystem.check import Problem
+    from aspenfs.forge.checking import RowCheck
+
+    return [Problem(where, *fault) for where, fault in RowCheck(state.scan, state.get).faults()]
+
+
+def _figures(tree: ForgeTree) -> Mapping[str, int]:
+    from aspenfs.forge.checking import figures
+
+    return figures(tree.forge.store)
+
+
 TREE: Final = TreeRecord(
     name="forge",
     make=_make,
     chunks={KEYSPACE: chunks_of},
-    commands={"forge": ("aspenfs.cli.forge", "forge", "Git repositories: create, list, import.")},
+    commands={
+        "forge": ("aspenfs.cli.forge", "forge", "Git repositories: create, list, import."),
+        "issue": ("aspenfs.cli.forge_issue", "issue", "Issues of a repository: create, list, comment."),
+        "patch": ("aspenfs.cli.forge_patch", "patch", "Proposed commits: list, diff, merge."),
+        "review": ("aspenfs.cli.forge_patch", "review", "Verdicts on patches: approve, request changes."),
+    },
     control=_control,
     routes=_routes,
     run=_run,
+    check=_check,
+    figures=_figures,
 )

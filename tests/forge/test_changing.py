@@ -2,6 +2,7 @@
 
 import random
 import tempfile
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,13 +11,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.forge import rows
-from aspenfs.forge.changing import Change, change_refs, is_ancestor
+from aspenfs.forge import reflog, rows
+from aspenfs.forge.ancestry import is_ancestor
+from aspenfs.forge.changing import CHANGES_MAX, Change, change_refs
 from aspenfs.forge.ports import ROOT_USER, Who
 from aspenfs.forge.reading import name_of
-from aspenfs.kv.types import prefix_end
+from aspenfs.kv.types import add, merge, prefix_end
 from tests.forge.forges import Bytes, filled, forge, history
 from tests.forge.gits import git, make, run
+from tests.forge.teams import ANN, BOB, Team, in_team
 
 MAIN = b"refs/heads/main"
 ALICE = Who(1, frozenset(("alice", "*")))
@@ -168,3 +171,62 @@ def test_what_an_interrupted_push_has_left_is_removed_later_and_nothing_else(tmp
         assert await shelf.content(b"a" * 20, stored).read(101 << 20, 8) == (101 << 20).to_bytes(8, "big")
 
     trio.run(main)
+
+
+@in_team
+async def test_a_branch_names_a_commit_and_a_tag_anything(team: Team) -> None:
+    blob = await team.store_object(b"blob", b"key")
+    await team.push("refs/tags/key", blob)
+    for ref, value in (
+        ("refs/heads/key", blob),
+        ("HEAD", blob),
+        ("refs/tags/x", "1" * 40),
+        ("refs/tags/x", "z"),
+    ):
+        with pytest.raises(errors.InvalidArgument):
+            await team.push(ref, value)
+
+
+@pytest.mark.parametrize("count", [1, CHANGES_MAX])
+@in_team
+async def test_many_refs_change_as_one_or_not_at_all(team: Team, count: int) -> None:
+    changes = [Change(b"refs/heads/a/%d/b" % n, None, team.first.encode()) for n in range(CHANGES_MAX + 1)]
+    with pytest.raises(errors.TxnTooLarge, match=f"limit is {CHANGES_MAX}"):
+        await change_refs(team.repository, changes, ROOT_USER, 1)
+    for other in ("refs/heads/a/0/b", "refs/heads/a/0", "refs/heads/a/0/b/c"):
+        team.store.overtaking = partial(team.push, other, team.first)
+        with pytest.raises((errors.Stale, errors.AlreadyExists)):
+            await change_refs(team.repository, changes[:count], ROOT_USER, 1)
+        await team.push(other, "")
+    team.store.overtaking = partial(team.push, "refs/heads/unrelated", team.first)
+    await change_refs(team.repository, changes[:count], ROOT_USER, 1)
+    assert len(list(team.repository.refs.below(b"refs/heads/a/"))) == count
+
+
+@in_team
+async def test_the_reflog_has_each_of_concurrent_changes(team: Team) -> None:
+    team.store.overtaking = partial(team.push, "refs/tags/a", team.first, BOB._replace(token="accessor"))
+    await team.push("refs/tags/b", team.first)
+    assert await reflog.read(team.repository, limit=2) == [
+        (1, "ann", ANN.uid, "n1", "", (b"refs/tags/b", None, team.first.encode())),
+        (1, "bob", BOB.uid, "n1", "accessor", (b"refs/tags/a", None, team.first.encode())),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("changes", "days", "kept"),
+    [
+        (9_000, 15, True),
+        (reflog.CHANGES_KEPT, 13, True),
+        (reflog.CHANGES_KEPT, 15, False),
+        (reflog.CHANGES_MAX, 0, False),
+    ],
+)
+@in_team
+async def test_the_reflog_keeps_the_latest_and_the_young(
+    team: Team, changes: int, days: int, kept: bool
+) -> None:
+    await team.store.txn([], [merge(rows.CHANGES + team.repository.id, add(0, changes))])
+    tag = Change(b"refs/tags/a", None, team.first.encode())
+    await change_refs(team.repository, [tag], ANN, days * 86_400 * 10**9)
+    assert bool(await reflog.read(team.repository, [MAIN])) == kept
