@@ -21,11 +21,11 @@ from hypercorn.events import Closed, Event, RawData, Updated
 from hypercorn.protocol.h11 import H11Protocol
 from hypercorn.trio.task_group import TaskGroup
 from hypercorn.trio.worker_context import WorkerContext
-from hypercorn.typing import ASGIFramework, ConnectionState
+from hypercorn.typing import ASGIFramework, ASGIReceiveEvent, ConnectionState
 from starlette.responses import JSONResponse
 from starlette.routing import BaseRoute, Router
 
-from aspenfs.limits import HTTP_HEADER_BYTES_MAX, HTTP_IDLE_S, HTTP_PAUSE_S
+from aspenfs.limits import HTTP_HEADER_BYTES_MAX, HTTP_IDLE_S, HTTP_LINGER_S, HTTP_PAUSE_S
 from aspenfs.runtime.http.client import Client
 from aspenfs.runtime.http.pace import Pace
 
@@ -98,6 +98,20 @@ class _OnlyHttp1(H11Protocol):
         pass
 
 
+class _Requests(TaskGroup):
+    """hypercorn ends a request by a last message in the queue of its body. If a route has answered without
+    reading a long body, that queue is full, and the connection would keep its place for ever."""
+
+    async def spawn_app(self, *arguments: Any, **named: Any) -> Callable[[ASGIReceiveEvent], Awaitable[None]]:
+        put = await super().spawn_app(*arguments, **named)
+
+        async def put_in_time(event: ASGIReceiveEvent) -> None:
+            with trio.move_on_after(HTTP_LINGER_S if event["type"] == "http.disconnect" else inf):
+                await put(event)
+
+        return put_in_time
+
+
 class _Session:
     """One connection: what comes goes into hypercorn's protocol, which starts a task for each request."""
 
@@ -107,7 +121,7 @@ class _Session:
 
     async def run(self) -> None:
         worker, client = self._worker, self._client
-        async with TaskGroup() as requests:
+        async with _Requests() as requests:
             state = ConnectionState({"client": client})
             protocol = _OnlyHttp1(
                 worker.app, worker.config, worker.context, requests, state,
