@@ -22,6 +22,7 @@ COMMANDS: Final = {
     "list": (__name__, "list_", "List repositories."),
     "show": (__name__, "show", "What a repository has, and who may do what."),
     "set": (__name__, "set_", "Change description, default branch, readers, writers, rules."),
+    "token": ("aspenfs.cli.forge_token", "token", "Make a token for git over HTTPS and the web pages."),
     "rename": (__name__, "rename", "Give a repository another name."),
     "delete": (__name__, "delete", "Delete a repository with its history."),
     "gc": (__name__, "gc", "Repack a repository and drop old unreachable objects."),

@@ -27,6 +27,7 @@ LINKS: Final = {
     "sbin/mount.aspen": "mount.aspen",  # for mount -t aspen
     "sbin/mount.fuse.aspen": "mount.aspen",  # the type that a mount has: for mount -o remount
     "usr/local/bin/aspen": "aspen",
+    "usr/local/bin/git-remote-aspen": "git-remote-aspen",  # for git clone aspen://
 }
 
 
@@ -53,7 +54,9 @@ def copies() -> list[Copy]:
     ]
 
 
-@click.command("install-system", epilog=f"""\b
+@click.command(
+    "install-system",
+    epilog=f"""\b
 Examples:
   aspen install-system                     then mount -t aspen and /etc/fstab work
   aspen install-system --remove            before the package is uninstalled
@@ -67,7 +70,8 @@ It makes these links and files, and changes none that are not its own, or were e
 
 {EXIT_CODES_HELP}
 Here 1 also means: a file that is not its own stands in the way.
-""")
+""",
+)
 @click.option("--remove", is_flag=True, help="Take away what this command has made.")
 @click.option("--root", metavar="DIR", default="/", envvar="DESTDIR",
               type=click.Path(file_okay=False, path_type=Path),

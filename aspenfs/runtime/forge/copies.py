@@ -64,7 +64,7 @@ class Copies:
             return await capture_git(path, *arguments, stdin=stdin, bytes_max=bytes_max, timeout_s=RUN_S)
 
     @asynccontextmanager
-    async def scratch(self) -> AsyncIterator[Path]:
+    async def _place(self) -> AsyncIterator[Path]:
         """A path that does not exist yet; the directory that the caller makes there is removed at the end."""
         path = self.directory / f"copy-{os.urandom(8).hex()}"
         try:
@@ -84,7 +84,7 @@ class Copies:
             raise errors.Stale("the repository was deleted")
         texts, parts = _texts(repository), _parts(repository)  # no await between them: they fit together
         sources = await stack.enter_async_context(self.cache.hold(repository.store, parts)) if cached else []
-        path = await stack.enter_async_context(self.scratch())
+        path = await stack.enter_async_context(self._place())
         await trio.to_thread.run_sync(_lay_out, path, texts, [part.place for part in parts], sources)
         if not cached:
             for part in parts:

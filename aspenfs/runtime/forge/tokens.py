@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
-from aspenfs.forge.ports import NO_UID, ROOT_USER, Who
+from aspenfs.forge.ports import ANONYMOUS, NO_UID, ROOT_USER, Who
 from aspenfs.forge.repository import Repository
 from aspenfs.runtime.forge.service import Service
 from aspenfs.runtime.http.client import Peer
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from starlette.datastructures import Headers
     from starlette.requests import HTTPConnection
 
-ANONYMOUS: Final = "anonymous"  # as a reader: opens a repository to clients without a token
 POLICY_GROUP: Final = "@policy:"  # and a policy's name: all tokens that have it
 _PATH: Final = "forge"
+_CHECKS_PATH: Final = "forge-checks"
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,14 +72,19 @@ class Visitor:
             "and that the token's policy allows read on forge/<repository>"
         )
 
-    def changer(self, repository: Repository, below: str = "") -> Who:
-        """The `Who` for a change, which the forge then checks against the repository's settings. `below`: a
-        path under the repository's on which `update` suffices too. AccessDenied: no token. NotPermitted."""
+    def changer(self, repository: Repository) -> Who:
+        """The `Who` for a change, which the forge then checks against the repository's settings.
+
+        AccessDenied: there is no token. NotPermitted."""
         self._require_credentials()
-        path = _path(repository)
-        if not (self.allows(Operation.UPDATE, path) or self.allows(Operation.UPDATE, path + below)):
-            raise errors.NotPermitted(f"no policy of this token allows update on {path}{below}")
+        if not self.allows(Operation.UPDATE, _path(repository)):
+            raise errors.NotPermitted(f"no policy of this token allows update on {_path(repository)}")
         return self.who
+
+    def checker(self, repository: Repository) -> Who:
+        """`changer` for results of checks, which have a path of their own for tokens that must not push."""
+        path = f"{_CHECKS_PATH}/{repository.settings.name}"
+        return self.who if self.allows(Operation.UPDATE, path) else self.changer(repository)
 
     def author(self, repository: Repository) -> Who:
         """`changer` for issues, patches and reviews. They need a name: else one person could open a patch

@@ -40,9 +40,12 @@ _REPEATED: Final = frozenset({
 })  # fmt: skip
 
 
+def status_of(error: errors.AspenError) -> int:
+    return next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
+
+
 def of_error(error: errors.AspenError) -> HTTPResponse:
-    status = next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
-    return of_refusal(status, str(error))
+    return of_refusal(status_of(error), str(error))
 
 
 def of_refusal(status: int, *texts: str) -> HTTPResponse:

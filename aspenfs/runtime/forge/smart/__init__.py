@@ -1,9 +1,14 @@
-"""Git's smart protocol."""
+"""Git's smart protocol over HTTP, below /forge/<repo>.git/ (docs/design/forge-http.md).
 
-from starlette.routing import BaseRoute
+routing.py     the routes: who asks, which repository, and errors as statuses
+exchange.py    a request's body and its answer as streams
+fetching.py    clone and fetch, by `git upload-pack`
+pushing.py     a push, from its commands to its report
+commands.py    the lines before the pack of a push
+quarantine.py  the pack of a push, until it is stored
+checks.py      results of checks from CI systems
+"""
 
-from aspenfs.runtime.forge.service import Service
+from aspenfs.runtime.forge.smart.routing import routes
 
-
-def routes(service: Service) -> list[BaseRoute]:
-    return []
+__all__ = ["routes"]

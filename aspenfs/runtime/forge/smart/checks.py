@@ -1,0 +1,36 @@
+"""Results of checks: CI systems POST one for a commit, and GET lists them."""
+
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.forge.repository import Repository
+from aspenfs.limits import HTTP_SMALL_BODY_BYTES
+from aspenfs.runtime.forge.smart.exchange import Exchange
+from aspenfs.runtime.forge.tokens import Visitor
+from aspenfs.runtime.http.body import parse
+
+_FIELDS: Final = ("name", "state", "url", "description")
+
+
+async def answer(exchange: Exchange, visitor: Visitor, repository: Repository) -> None:
+    tracker, commit = visitor.service.forge.tracker(repository), exchange.request.path_params["commit"]
+    result: Mapping[str, Any]
+    if exchange.request.scope["method"] == "POST":
+        who = visitor.checker(repository)
+        fields = _fields(parse(await exchange.read_all(HTTP_SMALL_BODY_BYTES)))
+        status, result = 201, (await tracker.report(commit, who, **fields))._asdict()
+    else:
+        status, result = 200, {"checks": [check._asdict() for check in tracker.checks(commit)]}
+    await exchange.begin("application/json", status)
+    await exchange.end(json.dumps(result).encode() + b"\n")
+
+
+def _fields(given: Mapping[str, Any]) -> dict[str, str]:
+    for name, value in given.items():
+        if name not in _FIELDS:
+            raise errors.InvalidArgument(f"{name[:40]!r} is unknown; the fields are {', '.join(_FIELDS)}")
+        if not isinstance(value, str | None):
+            raise errors.InvalidArgument(f"{name}: must be a string")
+    return {name: given.get(name) or "" for name in _FIELDS}

@@ -1,0 +1,229 @@
+"""A push, from its commands to its report. This stands in for `git receive-pack`, whose refs are files."""
+
+import logging
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.forge import pkt_line
+from aspenfs.forge.changing import CHANGES_MAX, change_refs
+from aspenfs.forge.items import Pushed
+from aspenfs.forge.names import FOR, PATCHES, check_ref, shown
+from aspenfs.forge.packed import SYMBOLIC
+from aspenfs.forge.ports import Change, Who
+from aspenfs.forge.repository import Repository
+from aspenfs.forge.requirements import rules_of
+from aspenfs.runtime.forge.processes import Turns
+from aspenfs.runtime.forge.service import Service
+from aspenfs.runtime.forge.smart.commands import Commands
+from aspenfs.runtime.forge.smart.exchange import Exchange, reason
+from aspenfs.runtime.forge.smart.quarantine import PACK_BYTES_MAX, Quarantine
+from aspenfs.runtime.forge.tokens import Visitor
+
+log = logging.getLogger(__name__)
+
+SERVICE: Final = "git-receive-pack"
+PUSHES_MAX: Final = 8
+KEEPALIVE_S: Final = 5  # proxies close a silent connection
+_LINES_AT_ONCE: Final = 1_000
+_CAPABILITIES: Final = (
+    b"report-status delete-refs side-band-64k quiet atomic ofs-delta push-options object-format=sha1 "
+    b"agent=aspenfs"
+)
+_UNCERTAIN: Final = (errors.ClusterError, errors.StorageError)  # not the fault of one ref
+
+
+class Pushing:
+    def __init__(self, service: Service) -> None:
+        self._service, self._turns = service, Turns(PUSHES_MAX, "pushes")
+
+    async def advertise(self, exchange: Exchange, visitor: Visitor, repository: Repository) -> None:
+        _pusher(visitor, repository)
+        # Refs of patches appear without names, so that `git push --mirror` does not try to delete them.
+        refs = [
+            b"%b %b" % (value, b".have" if name.startswith(PATCHES) else name)
+            for name, value in repository.refs.known.items()
+            if name != b"HEAD" and not value.startswith(SYMBOLIC)
+        ] or [pkt_line.NO_OBJECT + b" capabilities^{}"]
+        refs[0] += b"\0" + _CAPABILITIES
+        await exchange.begin(f"application/x-{SERVICE}-advertisement")
+        await exchange.write(pkt_line.line(f"# service={SERVICE}\n".encode()) + pkt_line.FLUSH)
+        for at in range(0, len(refs), _LINES_AT_ONCE):
+            await exchange.write(_lines(refs[at : at + _LINES_AT_ONCE]))
+            await trio.lowlevel.checkpoint()
+        await exchange.end(pkt_line.FLUSH)
+
+    async def answer(self, exchange: Exchange, visitor: Visitor, repository: Repository) -> None:
+        push = _Push(self._service, exchange, visitor, repository)
+        async with self._turns.take():
+            await push.run()
+
+
+def _pusher(visitor: Visitor, repository: Repository) -> Who:
+    who, settings = visitor.changer(repository), repository.settings
+    if not settings.may_push(who):
+        raise errors.NotPermitted(
+            f"{settings.name}: {who.name} is neither a writer nor a contributor: see `aspen forge set`"
+        )
+    return who
+
+
+class _Push:
+    def __init__(
+        self, service: Service, exchange: Exchange, visitor: Visitor, repository: Repository
+    ) -> None:
+        self._service, self._exchange, self._visitor = service, exchange, visitor
+        self._repository, self._name = repository, repository.settings.name
+        self._who = _pusher(visitor, repository)
+        self._commands = Commands()
+        self._results: dict[bytes, str] = {}  # by ref: the reason of its refusal; "" once it is committed
+        self._patches: list[Pushed] = []
+        self._is_received = False
+
+    async def run(self) -> None:
+        done = trio.Event()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_alive, done)
+            failure = await self._attempt()
+            done.set()
+        if failure is not None:
+            if not self._has(b"report-status"):
+                raise failure
+            self._refuse(self._undecided(), failure)
+        if refused := [(name, cause) for name, cause in self._results.items() if cause]:
+            log.info("push refused repository=%s who=%s refs=%d first=%s: %s", self._name, self._who.name,
+                     len(refused), reason(shown(refused[0][0])), refused[0][1])  # fmt: skip
+        await self._exchange.drop_rest(PACK_BYTES_MAX)
+        await self._report()
+
+    async def _attempt(self) -> errors.AspenError | None:
+        """The error that refuses all refs without a result."""
+        try:
+            await self._commands.read(self._exchange)
+            await self._screen()
+            changes = self._undecided()
+            if tips := {change.new for change in changes if change.new is not None}:
+                await self._take_objects(tips)
+            # Deletions come first: refs/heads/a may make way for refs/heads/a/b.
+            changes.sort(key=lambda change: change.new is not None)
+            for at in range(0, len(changes), CHANGES_MAX):
+                await self._change(changes[at : at + CHANGES_MAX])
+        except errors.AspenError as error:
+            return error
+        return None
+
+    async def _screen(self) -> None:
+        """Refuses what can be refused before any object is stored. `change_refs` has the last word."""
+        changes = self._undecided()
+        if self._has(b"atomic") and len(changes) > CHANGES_MAX:
+            raise errors.TxnTooLarge(f"--atomic takes {CHANGES_MAX} refs at most: push fewer, or without it")
+        for change in changes:
+            try:
+                self._check(change)
+            except errors.AspenError as error:
+                self._refuse([change], error)
+            await self._repository.chunks.breathe()
+        if self._results and self._has(b"atomic"):
+            raise errors.NotPermitted("another ref of this atomic push was refused")
+
+    def _check(self, change: Change) -> None:
+        repository, name = self._repository, check_ref(change.name)
+        if name == b"HEAD" or (change.new is None and repository.refs.get(b"HEAD") == SYMBOLIC + name):
+            raise errors.NotPermitted(
+                "this is the default branch: `aspen forge set --branch` chooses another"
+            )
+        if name.startswith(FOR):
+            self._visitor.author(repository)
+        else:
+            settings = repository.settings
+            settings.check_change(name, self._who, rules_of(repository, settings, name))
+
+    async def _take_objects(self, tips: set[bytes]) -> None:
+        host = self._service.host
+        async with host.git.of(self._repository) as copy:
+            quarantine = Quarantine(copy)
+            await quarantine.receive(self._exchange)
+            self._is_received = True
+            pack = await quarantine.complete()
+            await quarantine.check_connected(tips, self._commands.is_shallow)
+            if pack is not None:
+                await host.take_pack(self._repository, pack, self._service.forge.clock.time_ns())
+
+    async def _change(self, changes: Sequence[Change]) -> None:
+        """Tries one transaction for all; if it is refused, each ref gets its own answer."""
+        forge, options = self._service.forge, self._commands.options
+        try:
+            changed = await change_refs(self._repository, changes, self._who, forge.clock.time_ns(), options)
+            await forge.store.committed()
+        except _UNCERTAIN as error:
+            self._refuse(changes, f"{error}; `git ls-remote` shows whether the ref has changed")
+            raise
+        except errors.AspenError as error:
+            if len(changes) == 1 or self._has(b"atomic"):
+                self._refuse(changes, f"{error}: fetch first" if isinstance(error, errors.Stale) else error)
+            else:
+                for change in changes:
+                    await self._change([change])
+                    await forge.chunks.breathe()
+        else:
+            self._results.update({change.name: "" for change in changes})
+            self._patches += changed.patches
+
+    def _has(self, capability: bytes) -> bool:
+        return capability in self._commands.capabilities
+
+    def _undecided(self) -> list[Change]:
+        return [change for name, change in self._commands.changes.items() if name not in self._results]
+
+    def _refuse(self, changes: Iterable[Change], cause: object) -> None:
+        self._results.update(dict.fromkeys((change.name for change in changes), reason(cause)))
+
+    # --- the answer ---
+
+    async def _keep_alive(self, done: trio.Event) -> None:
+        """Ends by an event: a cancelled write would break the stream."""
+        while True:
+            with trio.move_on_after(KEEPALIVE_S):
+                await done.wait()
+                return
+            if self._is_received and self._has(b"side-band-64k"):
+                await self._write(pkt_line.line(pkt_line.DATA))
+
+    async def _report(self) -> None:
+        has_bands = self._has(b"side-band-64k")
+
+        async def status(data: bytes) -> None:
+            await self._write(pkt_line.band(pkt_line.DATA, data) if has_bands else data)
+            await trio.lowlevel.checkpoint()
+
+        notes = "".join(map(self._note, self._patches)) if has_bands else ""
+        await self._write(pkt_line.band(pkt_line.PROGRESS, notes.encode()))
+        if self._has(b"report-status"):
+            await status(_lines([b"unpack ok"]))  # a bad pack is each ref's reason
+            results = list(self._results.items())
+            for at in range(0, len(results), _LINES_AT_ONCE):
+                await status(_lines(_status(*result) for result in results[at : at + _LINES_AT_ONCE]))
+            await status(pkt_line.FLUSH)
+        await self._exchange.end(pkt_line.FLUSH if has_bands else b"")
+
+    def _note(self, pushed: Pushed) -> str:
+        request = self._exchange.request
+        note = f"patch {pushed.number} {pushed.action} (revision {pushed.revision})"
+        if request.client and request.client.host and (host := request.headers.get("host")):
+            note += f": {request.scope['scheme']}://{host}/forge/{self._name}/-/patches/{pushed.number}"
+        return reason(note) + "\n"
+
+    async def _write(self, data: bytes) -> None:
+        if not self._exchange.is_begun:
+            await self._exchange.begin(f"application/x-{SERVICE}-result")
+        await self._exchange.write(data)
+
+
+def _status(name: bytes, cause: str) -> bytes:
+    return b"ng %b %b" % (name, cause.encode()) if cause else b"ok " + name
+
+
+def _lines(texts: Iterable[bytes]) -> bytes:
+    return b"".join(pkt_line.line(text + b"\n") for text in texts)

@@ -1,0 +1,289 @@
+"""Stock git over HTTPS and over the daemon's socket, with real tokens."""
+
+import gzip
+import json
+import os
+import pwd
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from aspenfs.forge.pkt_line import FLUSH, NO_OBJECT, line
+from tests.forge.gits import commit, git, make, run
+from tests.mount.clusters import Cluster
+from tests.mount.mounting import Mount, wait_for
+from tests.mount.networks import ProxyNetwork
+from tests.mount.smart_http import Server
+
+pytestmark = pytest.mark.timeout(300)
+FETCH, PUSH = ".git/info/refs?service=git-upload-pack", ".git/info/refs?service=git-receive-pack"
+PROTECTED = [{"refs": "refs/heads/main", "fast_forward": True}]
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[tuple[Server, str]]:
+    with closing(Mount(deadline_s=280)) as mount:
+        server = Server(mount)
+        mount.start(server.options)
+        yield server, server.init_secrets()
+
+
+@pytest.fixture
+def server(shared: tuple[Server, str]) -> Iterator[Server]:
+    mount = shared[0].mount
+    mount.extend()
+    yield shared[0]
+    mount.rest()
+    mount.assert_healthy()
+
+
+@pytest.fixture
+def ann(server: Server) -> str:
+    return server.token("ann")
+
+
+@pytest.fixture
+def work(tmp_path: Path) -> Path:
+    return make(tmp_path / "work", 3)
+
+
+def refs(server: Server, url: str) -> dict[str, str]:
+    printed = server.git(server.mount.base, "ls-remote", "--refs", url)
+    return {name: value for value, name in map(str.split, printed.splitlines())}
+
+
+# --- clone, fetch and push ---
+
+
+@pytest.mark.parametrize("way", ["version 0", "version 2", "socket"])
+def test_whole_shallow_and_partial_clones_fetch_and_push(
+    server: Server, ann: str, work: Path, way: str
+) -> None:
+    name, top = server.create(), work.parent
+    url = f"aspen://{name}" if way == "socket" else server.url(name, ann)
+
+    def do(directory: Path, *arguments: str) -> str:
+        return server.git(directory, "-c", f"protocol.version={0 if way == 'version 0' else 2}", *arguments)
+
+    assert "empty repository" in do(top, "clone", url.removesuffix(".git"), "whole")
+    text = os.urandom(20_000).hex()
+    commit(work, "long", text)
+    git(work, "tag", "-m", "one", "v1")
+    do(work, "push", url, "main", "v1", "main:refs/heads/caf\udce9")
+    do(top, "clone", "--depth=1", url, "shallow")
+    assert git(top / "shallow", "rev-list", "--count", "HEAD") == "1"
+    tip = commit(top / "shallow", "long", text + "more")
+    assert "(delta 1)" in do(top / "shallow", "push", "--progress", "-o", "ci.skip")  # a thin pack
+    do(top / "shallow", "fetch", "--unshallow")
+    assert git(top / "shallow", "rev-list", "--count", "HEAD") == "5"
+    do(top, "clone", "--filter=blob:none", url, "partial")
+    assert "?" in git(top / "partial", "rev-list", "--objects", "--missing=print", "HEAD")
+    assert do(top / "partial", "show", "v1:long") == text
+    do(work, "pull", "--ff-only", url, "main")
+    assert git(work, "rev-parse", "HEAD") == tip
+    do(work, "push", url, ":refs/heads/caf\udce9")
+    assert refs(server, url).keys() == {"refs/heads/main", "refs/tags/v1"}
+    assert "failed" not in (server.mount.state / "daemon.log").read_text()[server.mount.log_seen :]
+    git(server.mount.mountpoint / f"forge/{name}.git", "fsck", "--full")
+
+
+def test_each_ref_gets_its_reason_and_an_atomic_push_changes_all_or_none(
+    server: Server, ann: str, work: Path
+) -> None:
+    url = server.url(server.create(rules=[*PROTECTED, {"refs": "refs/tags/*", "who": ["bob"]}]), ann)
+    server.git(work, "push", url, "main")
+    for bad, cause in (("+main~:main", "fast-forwarded"), ("main:refs/tags/v", "ann may not change")):
+        assert cause in server.git(work, "push", "--atomic", url, bad, "main:side", fails=True)
+        assert "refs/heads/side" not in refs(server, url)
+        assert cause in server.git(work, "push", url, bad, "main:side", fails=True)
+        assert refs(server, url).keys() == {"refs/heads/main", "refs/heads/side"}
+        server.git(work, "push", url, ":side")
+    assert "default branch" in server.git(work, "push", url, ":main", fails=True)
+
+
+def test_many_refs(server: Server, ann: str, work: Path) -> None:
+    url = server.url(server.create(), ann)
+    many = [f"main:refs/heads/a/b{number}" for number in range(350)]
+    assert "100 refs at most" in server.git(work, "push", "--atomic", url, *many, fails=True)
+    server.git(work, "push", "--atomic", url, *many[:100])
+    server.git(work, "push", url, *many)
+    assert len(refs(server, url)) == 350
+
+
+def test_a_shallow_clone_cannot_push_a_history_with_a_hole(server: Server, ann: str, work: Path) -> None:
+    name = server.create()
+    git(work, "clone", "--depth=1", f"file://{work}", "cut")
+    assert "--unshallow" in server.git(work / "cut", "push", server.url(name, ann), "main", fails=True)
+    assert not server.call("forge.show", name=name)["packs"]
+
+
+def test_a_contributor_is_told_the_number_of_the_patch(server: Server, ann: str, work: Path) -> None:
+    name = server.create(contributors=["*"])
+    server.git(work, "push", server.url(name, ann), "main~:refs/heads/main")
+    url = server.url(name, server.token("bob"))
+    assert "refs/for/" in server.git(work, "push", url, "main", fails=True)
+    assert server.call("forge.show", name=name)["packs"] == 1
+    nobody = server.url(name, server.token(""))
+    assert "belongs to nobody" in server.git(work, "push", nobody, "main:refs/for/main", fails=True)
+    assert f"/forge/{name}/-/patches/1" in server.git(work, "push", url, "main:refs/for/main")
+    git(work, "reset", "--hard", "main~")
+    tip = commit(work, "other", "text")
+    assert "patch 1 updated" in server.git(work, "push", "-o", "patch=1", url, "main:refs/for/main")
+    assert "patch 1 merged" in server.git(work, "push", "--mirror", server.url(name, ann))
+    assert refs(server, url)["refs/patches/1/head"] == tip
+
+
+def test_over_100_mb_go_both_ways_and_a_client_that_leaves_frees_its_copy(
+    server: Server, ann: str, work: Path
+) -> None:
+    name = server.create()
+    (work / "large").write_bytes(os.urandom(101 << 20))
+    git(work, "config", "core.compression", "0")
+    tip = commit(work, "f", "large")
+    server.git(work, "push", server.url(name, ann), "main")
+    server.git(work, "clone", "--bare", server.url(name, ann), "back")
+    assert git(work / "back", "rev-parse", "main") == tip
+    with closing(server.connect()) as connection:
+        body = line(f"want {tip}\n".encode()) + FLUSH + line(b"done\n")
+        connection.request("POST", f"/forge/{name}.git/git-upload-pack", body, {"X-Vault-Token": ann})
+        with connection.getresponse() as answer:
+            assert b"PACK" in answer.read(100)
+            assert list(server.mount.state.glob("forge/copy-*"))  # git waits for this reader
+    assert wait_for(lambda: not list(server.mount.state.glob("forge/copy-*")), 60)
+
+
+def test_broken_requests_are_refused_with_their_cause(server: Server, ann: str, work: Path) -> None:
+    name, zipped = server.create(), {"Content-Encoding": "gzip"}
+    push, fetch = f"{name}.git/git-receive-pack", f"{name}.git/git-upload-pack"
+    tip = git(work, "rev-parse", "main").encode()
+    command = line(b"%b %b refs/heads/main\0report-status" % (NO_OBJECT, tip))
+    pack = run(work, "git", "pack-objects", "-q", "--stdout", "--revs", stdin=b"main\n").stdout
+    only_commit = run(work, "git", "pack-objects", "-q", "--stdout", stdin=tip + b"\n").stdout
+    head = command + FLUSH
+    for path, body, headers, cause in (
+        (push, b"nonsense", {}, "not git's protocol"),
+        (push, command + head, {}, "twice"),
+        (push, head, {}, "pack of the push is missing"),
+        (push, head + pack[:-30], {}, "was not stored"),
+        (push, head + only_commit, {}, "objects are missing"),
+        (push, head.replace(b"heads/main", b"heads/../x") + pack, {}, "not the name of a ref"),
+        (push, head + pack, {"Origin": "https://example.org"}, "web pages"),
+        (push, head + pack, zipped, "not gzip"),
+        (push, gzip.compress(head + pack)[:-20], zipped, "ends within"),
+        (fetch, gzip.compress(bytes(11 << 20)), zipped, "ERR this request may have"),
+        (fetch, b"nonsense", {}, "ERR git upload-pack"),
+    ):
+        assert cause in server.ask(path, ann, body, headers)[1]
+    assert not server.call("forge.show", name=name)["packs"]
+    assert "ok refs/heads/main" in server.ask(push, ann, gzip.compress(head + pack), zipped)[1]
+    assert "fetch first" in server.ask(push, ann, head + pack)[1]
+
+
+# --- who may ---
+
+
+def test_only_the_reader_anonymous_opens_a_repository_without_a_token(server: Server) -> None:
+    usual, public = (
+        server.create(readers=["*"]),
+        server.create(readers=["anonymous"], writers=["*", "anonymous"]),
+    )
+    assert server.ask(usual + FETCH)[0] == 401
+    assert server.ask(usual + FETCH) == server.ask("missing" + FETCH)
+    assert server.ask(public + FETCH)[0] == 200
+    assert server.ask(public + PUSH)[0] == 401
+    assert server.ask(f"{public}.git/git-receive-pack", body=FLUSH)[0] == 401
+    assert server.ask(public + FETCH, headers={"Authorization": "Basic ?"})[0] == 401
+
+
+def test_the_policy_and_the_repository_must_both_allow(server: Server, ann: str) -> None:
+    one, other = server.create(readers=["bob"]), server.create(writers=["@policy:shared"])
+    narrow = server.token("ann", f'path "forge/{one}" {{ capabilities = ["read"] }}')
+    for token, name, statuses in (
+        (ann, one, [200, 200]),
+        (narrow, one, [200, 403]),
+        (narrow, other, [404, 404]),
+        (server.token("bob"), one, [200, 403]),
+        (server.token("eve"), one, [404, 404]),
+        (server.token(""), other, [200, 200]),
+    ):
+        assert [server.ask(name + path, token)[0] for path in (FETCH, PUSH)] == statuses
+
+
+def test_the_maker_of_a_token_gains_no_other_name(server: Server) -> None:
+    name = server.create(writers=["root", "1234", "@staff", "zoe"])
+    server.write("auth/unix/users/second-name", uid=pwd.getpwnam("daemon").pw_uid)
+    for alias in ("", "root", "ROOT", "1234", "@staff", "second-name"):
+        token = server.token(alias, display_name="zoe", meta={"user": "zoe"})
+        assert server.ask(name + PUSH, token)[1].startswith(f"{name}: token ")
+    assert server.ask(name + PUSH, server.token("Bob"))[1].startswith(f"{name}: bob is")
+    assert server.ask(server.create(writers=["@daemon"]) + PUSH, server.token("daemon"))[0] == 200
+
+
+def test_the_command_makes_a_token_that_is_logged_by_its_accessor(server: Server, work: Path) -> None:
+    name = server.create()
+    made = json.loads(server.mount.aspen("forge", "token", "ann", "--write=team/*", "--read", name, "--json"))
+    server.git(work, "push", server.url(name, made["token"]), "main")
+    reflog = server.mount.aspen("forge", "reflog", name, "--json").decode()
+    assert made["accessor"] in reflog
+    assert made["token"] not in reflog
+    server.write("auth/token/revoke-accessor", accessor=made["accessor"])
+    assert "revoked" in server.git(work, "ls-remote", server.url(name, made["token"]), fails=True)
+
+
+def test_sealed_secrets_are_named_as_the_cause(
+    shared: tuple[Server, str], server: Server, ann: str, tmp_path: Path
+) -> None:
+    name = server.create()
+    server.write("sys/seal")
+    try:
+        assert "aspen secrets unseal" in server.git(tmp_path, "ls-remote", server.url(name, ann), fails=True)
+        server.git(tmp_path, "ls-remote", f"aspen://{name}")
+    finally:
+        server.write("sys/unseal", key=shared[1])
+
+
+def test_a_ci_system_reports_the_check_that_a_branch_requires(server: Server, ann: str, work: Path) -> None:
+    name = server.create(
+        reporters=["ci"], writers=["*"], rules=[{"refs": "refs/heads/main", "checks": ["unit"]}]
+    )
+    url, path = server.url(name, ann), f"{name}.git/checks/{git(work, 'rev-parse', 'main')}"
+    ci = server.mount.aspen("forge", "token", "ci", "--checks", name).decode().strip()
+    server.git(work, "push", url, "main:side")
+    assert "unit" in server.git(work, "push", url, "main", fails=True)
+    good = b'{"name": "unit", "state": "success"}'
+    reader = server.token("ci", 'path "forge/*" { capabilities = ["read"] }')
+    assert [server.ask(path, token, good)[0] for token in ("", ann, reader, ci)] == [401, 403, 403, 201]
+    for bad in (b"{}", b"[", b'{"name": 1}', good.replace(b"success", b"fine"), good[:-1] + b', "x": ""}'):
+        assert server.ask(path, ci, bad)[0] == 400
+    assert [one["author"] for one in json.loads(server.ask(path, ann)[1])["checks"]] == ["ci"]
+    assert server.ask(name + PUSH, ci)[0] == 403
+    server.git(work, "push", url, "main")
+
+
+# --- other hosts ---
+
+
+def test_the_remote_helper_names_what_is_missing(server: Server, tmp_path: Path) -> None:
+    assert "no repository 'missing'" in server.git(tmp_path, "clone", "aspen://missing", fails=True)
+    path = server.mount.environment["PATH"]
+    done = run(tmp_path, "git", "clone", "aspen://r", PATH=path, ASPEN_STATE_DIR=str(server.mount.base))
+    assert b"cannot reach a daemon" in done.stdout
+
+
+def test_leader_and_follower_of_another_cluster_serve_each_others_pushes(work: Path) -> None:
+    with Cluster(2, network=ProxyNetwork(2), deadline_s=280) as cluster:
+        servers = [Server(node) for node in cluster]
+        for one in servers:
+            one.mount.options = one.options
+        cluster.start()
+        key = servers[0].init_secrets()
+        name, token = servers[0].create(), servers[0].token("ann")
+        servers[1].call("forge.show", name=name)  # a barrier
+        servers[1].write("sys/unseal", key=key)
+        for writer, reader in (servers, servers[::-1]):
+            tip = commit(work, "f", os.urandom(100_000).hex())
+            writer.git(work, "push", f"aspen://git:{token}@localhost:{writer.port}/{name}", "main")
+            reader.git(work.parent, "clone", reader.url(name, token), tip)
+            assert git(work.parent / tip, "rev-parse", "HEAD") == tip
