@@ -166,16 +166,24 @@ def _print(settings: Settings, found: Mapping[str, Any]) -> None:
         "size": _space(found),
         "made": local_time(found["created_ns"]),
         "may clone": ", ".join(found["readers"]) or "who may push",
-        "may push": ", ".join(found["writers"]) or "root",
+        "may push": ", ".join(found["writers"]) or "admins",
+        "admins": ", ".join(found["admins"]) or "root",
         "fsck": found["fsck"],
         "unreachable": f"objects stay {span(found['keep_unreachable_s'])}",
         "last gc": local_time(found["collected_ns"]) if found["collected_ns"] else "never",
         **mirror_lines(found["mirror"]),
     }
-    for rule in found["rules"]:
-        who = f" by {', '.join(rule['who'])}" if rule["who"] else ""
-        lines[rule["refs"]] = ("fast-forward only" if rule["fast_forward"] else "changes") + who
+    for number, rule in enumerate(found["rules"], 1):
+        lines[f"rule {number}"] = _rule(rule)
     print_lines(lines)
+
+
+def _rule(rule: Mapping[str, Any]) -> str:
+    text = "fast-forward only" if rule["fast_forward"] or rule["approvals"] or rule["checks"] else "changes"
+    text += f" by {', '.join(rule['who'])}" if rule["who"] else ""
+    text += f"; approvals: {rule['approvals']}" if rule["approvals"] else ""
+    text += f"; checks: {', '.join(rule['checks'])}" if rule["checks"] else ""
+    return f"{rule['refs']}: {text}"
 
 
 def print_lines(lines: Mapping[str, str]) -> None:
@@ -216,7 +224,7 @@ def mirror_lines(mirror: Mapping[str, Any] | None) -> dict[str, str]:
     metavar="BRANCH[=WHO,...]",
     help="Nothing of its history can be lost, and only WHO may push to it. 'release-*' is several branches.",
 )
-@click.option("--unprotect", multiple=True, metavar="BRANCH", help="End that.")
+@click.option("--unprotect", multiple=True, metavar="BRANCH", help="Remove all rules for that branch.")
 @json_option
 @click.pass_obj
 def set_(
@@ -231,15 +239,20 @@ def set_(
     """Change settings of the repository NAME."""
     wanted = given_options(**given)
     if protect or unprotect:
-        rules = {rule["refs"]: rule for rule in ask(settings, "show", name=name)["rules"]}
+        rules = ask(settings, "show", name=name)["rules"]
         for branch in unprotect:
-            if rules.pop(f"refs/heads/{branch}", None) is None:
+            kept = [rule for rule in rules if rule["refs"] != f"refs/heads/{branch}"]
+            if kept == rules:
                 raise Failure(f"{branch} is not protected", advice=f"`aspen forge show {name}` lists what is")
+            rules = kept
         for text in protect:
             branch, _, who = text.partition("=")
             refs = f"refs/heads/{branch}"
-            rules[refs] = {"refs": refs, "who": who.split(",") if who else [], "fast_forward": True}
-        wanted["rules"] = list(rules.values())
+            if all(rule["refs"] != refs for rule in rules):
+                rules.append({"refs": refs})
+            rule = next(rule for rule in rules if rule["refs"] == refs)  # its approvals and checks stay
+            rule.update(who=who.split(",") if who else [], fast_forward=True)
+        wanted["rules"] = rules
     found = ask(settings, "set", name=name, **wanted)
     if as_json:
         print_json(found)

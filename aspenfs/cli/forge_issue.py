@@ -35,7 +35,7 @@ def create(asking: Asking, /, text: str | None, **given: Any) -> None:
 @click.option("--before", type=NUMBER, metavar="N", help="Only those with a lower number: the next page.")
 @click.option("--limit", type=NUMBER, metavar="N", default=50, show_default=True, help="How many at most.")
 def list_(asking: Asking, /, state: str, limit: int, **given: Any) -> None:
-    """List them, newest first."""
+    """List by state, label or person, newest first."""
     found = asking.ask("list", state=None if state == "all" else state, limit=limit + 1, **given).items
     if asking.as_json:
         print_json(found[:limit])
@@ -58,7 +58,7 @@ def list_(asking: Asking, /, state: str, limit: int, **given: Any) -> None:
 @click.command()
 @on_item
 def show(asking: Asking, number: int) -> None:
-    """Show one with its comments and events."""
+    """Show description, comments and events."""
     item, timeline = asking.ask("show", number=number)
     facts = [(name, _cell(item[name])) for name in ("state", "author", "labels", "assignees") if item[name]]
     if item["kind"] == "patch":
@@ -133,14 +133,14 @@ def edit(asking: Asking, number: int, title: str | None, text: str | None, if_ti
 @click.command()
 @on_item
 def close(asking: Asking, number: int) -> None:
-    """Close one; it stays readable."""
+    """Set the state to closed."""
     _change(asking, "edit", "state", number=number, state="closed")
 
 
 @click.command()
 @on_item
 def reopen(asking: Asking, number: int) -> None:
-    """Open a closed one again."""
+    """Set the state to open again."""
     _change(asking, "edit", "state", number=number, state="open")
 
 

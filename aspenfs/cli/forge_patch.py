@@ -24,7 +24,7 @@ _head = click.option("--head", metavar="COMMIT", help="Do nothing unless this is
 @_head
 @with_text("The message of the new commit.")
 def merge(asking: Asking, number: int, method: str, head: str | None, text: str | None) -> None:
-    """Merge one into its branch, if the policy allows it."""
+    """Merge a patch into its branch, if the policy allows it."""
     item = asking.ask("merge", patience_s=GIT_S, number=number, how=method, head=head, message=text).result
     asking.print(item, f"patch {number}: merged; {item['branch']} is at {item['merged_as'][:12]}")
 
@@ -33,7 +33,7 @@ def merge(asking: Asking, number: int, method: str, head: str | None, text: str 
 @on_item
 @click.option("--revision", type=NUMBER, metavar="N", help="Of this revision, not of the latest.")
 def diff(asking: Asking, number: int, revision: int | None) -> None:
-    """Print the changes of one, for reading or for `git apply`."""
+    """Print the changes of a patch as a unified diff."""
     result, parts = asking.ask("diff", patience_s=GIT_S, number=number, revision=revision)
     if result["cut"]:
         raise Failure(

@@ -1,15 +1,13 @@
 """The forge: git repositories as rows and chunks, with refs that are decided once for all hosts.
 
-Pure rules over the ports of `ports.py`. Who shows them as files is `views/forge/`, who runs git
-`runtime/forge/`.
+Pure rules over the ports of `ports.py` and `git.py`. `views/forge/` shows them as files, and
+`runtime/forge/` runs git.
 
-    names.py        what a ref and a repository may be called
-    rows.py         keys and values, byte by byte (docs/design/forge.md)
-    packed.py       refs as git's packed-refs, both ways
-    policy.py       who may read, write, and change which ref how
-    repository.py   one repository: its refs and objects as this node has them
-    changing.py     the one way in which refs change
-    stored.py       packs and loose objects in chunks
-    reading.py      objects out of packs
-    forge.py        all repositories: making, renaming, deleting, settings
+    repositories    forge.py (all of them), repository.py (one), names.py, rows.py, checking.py, remotes.py
+    refs            changing.py (the one way in which they change), plan.py, ancestry.py, reflog.py, packed.py
+    policy          policy.py, policy_file.py, requirements.py (approvals and checks)
+    collaboration   items.py (the nouns), ledger.py (their rows), tracker.py (the verbs), proposing.py,
+                    texts.py
+    storing objects stored.py, loose.py, small_packs.py, links.py, collection.py
+    reading objects reading.py, objects.py, large.py, history.py, recent.py
 """

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.forge import reflog, rows
-from aspenfs.forge.ancestry import check_commit, commit_time, commits_between, is_ancestor, parents
+from aspenfs.forge.ancestry import check_commit, commits_between, is_ancestor
 from aspenfs.forge.items import MERGED, OPEN, Event, Item, Pushed
 from aspenfs.forge.ledger import Ledger, head_mark
 from aspenfs.forge.names import FOR, HEADS, OBJECT_ID, PATCHES, TAGS, check_ref, shown
@@ -25,9 +25,10 @@ from aspenfs.forge.requirements import checks_key, followed, lacking, read_check
 from aspenfs.kv.types import EQUAL, Compare, absent, compare_value, delete, prefix_end, put, range_empty
 from aspenfs.limits import TXN_OPS_MAX
 
-__all__ = ["CHANGES_MAX", "Change", "Changed", "change_refs", "commit_time", "is_ancestor", "parents"]
+__all__ = ["CHANGES_MAX", "Change", "Changed", "change_refs"]
 
 CHANGES_MAX: Final = 100  # refs that change as one: each is an operation of the transaction
+SYMBOLIC_REFS_MAX: Final = 200  # each change under a policy with rules follows all of them
 
 
 class Changed(NamedTuple):
@@ -58,7 +59,9 @@ async def change_refs(
     }
     for _ in attempts("a ref"):
         attempt = _Attempt(repository, who, now_ns, after)
-        for change in changes:
+        for count, change in enumerate(changes, 1):
+            if not count % 16:
+                await repository.chunks.breathe()
             if change.name in proposals:
                 await attempt.propose(change, proposals[change.name])
             else:
@@ -132,6 +135,10 @@ class _Attempt:
         elif new.startswith(SYMBOLIC):
             if check_ref(new.removeprefix(SYMBOLIC)) == name == b"HEAD":
                 raise errors.InvalidArgument("HEAD must point below refs/")
+            if name != b"HEAD" and len(repository.refs.symbolic - {name}) >= SYMBOLIC_REFS_MAX:
+                raise errors.TooLarge(
+                    f"{self._settings.name} has {SYMBOLIC_REFS_MAX} symbolic refs: delete one"
+                )
         else:
             held = await repository.hold(bytes.fromhex(new.decode())) if OBJECT_ID.fullmatch(new) else None
             if held is None:

@@ -76,7 +76,9 @@ def lacking(
             found += [f"{one.author} requests changes" for one in reviews if one.verdict != APPROVE]
             if (count := sum(one.verdict == APPROVE for one in reviews)) < rule.approvals:
                 by = ", ".join(rule.reviewers) or "writers"
-                found.append(f"{count} of {rule.approvals} required approvals (by {by}, except its authors)")
+                found.append(
+                    f"{count} of {rule.approvals} required approvals (by {by}; authors do not count)"
+                )
         found += [
             f"check {name}: {states.get(name, 'no result')}"
             for name in rule.checks

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from aspenfs import errors
 from aspenfs.forge import reflog, rows
 from aspenfs.forge.ancestry import is_ancestor
-from aspenfs.forge.changing import CHANGES_MAX, Change, change_refs
+from aspenfs.forge.changing import CHANGES_MAX, SYMBOLIC_REFS_MAX, Change, change_refs
 from aspenfs.forge.ports import ROOT_USER, Who
 from aspenfs.forge.reading import name_of
 from aspenfs.kv.types import add, merge, prefix_end
@@ -185,6 +185,15 @@ async def test_a_branch_names_a_commit_and_a_tag_anything(team: Team) -> None:
     ):
         with pytest.raises(errors.InvalidArgument):
             await team.push(ref, value)
+
+
+@in_team
+async def test_symbolic_refs_have_a_limit(team: Team) -> None:
+    for number in range(1, SYMBOLIC_REFS_MAX):
+        await team.push(f"refs/heads/{number}", "ref: refs/heads/main")
+    await team.push("refs/heads/1", "ref: refs/heads/other")
+    with pytest.raises(errors.TooLarge):
+        await team.push("refs/heads/more", "ref: refs/heads/main")
 
 
 @pytest.mark.parametrize("count", [1, CHANGES_MAX])

@@ -67,6 +67,7 @@ def test_a_patch_from_its_push_by_path_to_its_merge(mount: Mount) -> None:
     policy = f'{POLICY}checks = ["tests"]\n'.encode()
     assert "admin" in says(mount, f"forge policy reviewed - --as {ANN}", stdin=policy, code=1)
     says(mount, "forge policy reviewed -", stdin=policy)
+    assert "approvals: 1; checks: tests" in says(mount, "forge set reviewed --protect main")
     heads = []
     for number, ref in enumerate(("main/topic", "main", "main%patch=1,title=Add+g")):
         heads.append(commit(work, "g", f"{number}\n", uid=ANN))
