@@ -10,6 +10,7 @@ import pytest
 from tests.forge.gits import commit, git, make, run
 from tests.mount.mounting import Mount
 
+NOBODY = 65534
 _numbers = itertools.count(1)
 
 
@@ -31,7 +32,7 @@ def pushed(mount: Mount) -> tuple[Path, Path]:
 
 def test_a_branch_is_its_files(pushed: tuple[Path, Path]) -> None:
     shown, work = pushed
-    for name in ("branches/main", "tags/v1"):
+    for name in ("branches/main", "tags/v1", "HEAD"):
         assert run(work, "diff", "-r", "--exclude=.git", str(work), f"{shown / name}/").stdout == b""
     assert run(shown, "grep", "-rl", "needle", "branches/main/").stdout == b"branches/main/last\n"
     files = shown / "branches/main"
@@ -62,3 +63,61 @@ def test_a_branch_follows_pushes_and_takes_no_writes(pushed: tuple[Path, Path]) 
     for path in ("new", "branches/main/last", "branches/main/new", "commits/x"):
         with pytest.raises(OSError, match=r"Errno (13|1|30)\]"):
             (shown / path).write_text("x")
+
+
+def test_logs_diffs_blame_and_objects_are_those_of_git(pushed: tuple[Path, Path]) -> None:
+    shown, work = pushed
+    ids = git(work, "rev-list", "main").split()
+    assert sorted(os.listdir(shown / "log/main")) == [f"{at:04}-{one[:7]}" for at, one in enumerate(ids)]
+    for path, command in {
+        f"log/team/old/0001-{ids[2][:7]}/diff": "show --format= main~2",
+        f"commits/{ids[0]}/stat": "show --format= --stat main",
+        "diff/team%2Fold..v1": "diff --binary main~1 main",
+        "diff/main...main~2": "diff main...main~2",
+        "blame/team/old/f": "blame main~1 f",
+        "blame/v1/bin/run": "blame v1 bin/run",
+        "objects/" + git(work, "rev-parse", "--short", "v1"): "cat-file tag v1",
+    }.items():
+        expected = run(work, "git", "-c", "core.quotePath=false", *command.split()).stdout
+        assert run(shown, "cat", path).stdout == expected, path
+    for path in ("diff/main", "diff/main..", "diff/--output=x..main", "blame/main/none", "log/none"):
+        assert not (shown / path).exists()
+
+
+def test_submodules_and_tags_of_files(pushed: tuple[Path, Path]) -> None:
+    shown, work = pushed
+    assert os.listdir(shown / "tags") == ["v1"]
+    git(work, "update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},module")
+    git(work, "commit", "-qm", "a submodule")
+    git(work, "push", "-q", f"{shown}.git", "main", git(work, "rev-parse", "main:f") + ":refs/tags/key")
+    assert os.listdir(shown / "HEAD/module") == []
+    assert os.getxattr(shown / "HEAD/module", "user.git.submodule") == b"1" * 40
+    assert sorted(os.listdir(shown / "tags")) == ["key", "v1"]
+    assert (shown / "tags/key").read_text() == "1\n"
+
+
+def test_find_and_grep_end(pushed: tuple[Path, Path]) -> None:
+    shown, work = pushed
+    head = git(work, "rev-parse", "main")
+    assert run(shown, "find", "-name", "last").stdout.decode() == f"./commits/{head}/tree/last\n"
+    found = run(shown, "grep", "-rl", "^needle")
+    assert (found.returncode, found.stdout.decode()) == (0, f"commits/{head}/tree/last\n")
+
+
+def test_what_a_reader_has_cached_is_closed_to_others(mount: Mount, pushed: tuple[Path, Path]) -> None:
+    shown, _ = pushed
+    files = (shown / "HEAD").resolve()
+    assert run(mount.base, "cat", f"{files}/last", uid=NOBODY).stdout == b"needle\n"
+    mount.aspen("forge", "set", shown.name, "--reader", "4711")
+    inside = (shown / "branches/team/old").resolve()
+    for directory, *command in (
+        (mount.base, "cat", f"{files}/last"),
+        (mount.base, "ls", str(files)),
+        (mount.base, "stat", f"{files}/last"),
+        (mount.base, "ls", str(shown)),
+        (files, "cat", "last"),  # the working directory is inherited from root
+        (inside, "ls"),
+        (inside, "stat", "f"),
+    ):
+        assert run(directory, *command, uid=4711).returncode == 0
+        assert b"Permission denied" in run(directory, *command, uid=NOBODY).stdout, command

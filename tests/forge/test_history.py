@@ -1,0 +1,116 @@
+"""Objects and revisions as `History` reads them, compared with git."""
+
+import random
+import tracemalloc
+from pathlib import Path
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.forge.changing import Change, change_refs
+from aspenfs.forge.history import History
+from aspenfs.forge.ports import ROOT_USER
+from aspenfs.limits import MIB
+from aspenfs.runtime.forge.copies import Copies
+from tests.forge.forges import Bytes, filled, forge, history
+from tests.forge.gits import git, make
+from tests.runtime.peers.nodes import in_trio
+
+
+def versions(directory: Path, size: int, count: int) -> dict[bytes, bytes]:
+    """Commits versions of one file, each with a part moved and a part replaced; their bytes by id."""
+    chance, found = random.Random(size), {}
+    content = chance.randbytes(size)
+    for _ in range(count):
+        cut = chance.randrange(len(content))
+        content = content[cut + size // 100 :] + chance.randbytes(size // 200) + content[:cut]
+        (directory / "f").write_bytes(content)
+        git(directory, "-c", "core.compression=0", "commit", "-qam", "next")
+        found[git(directory, "rev-parse", "HEAD:f").encode()] = content
+    return found
+
+
+@pytest.mark.parametrize(("size", "by_offset"), [(9_000, True), (MIB + 10_000, False), (3 * MIB, True)])
+@in_trio
+async def test_any_part_of_a_file_is_read_through_deltas(tmp_path: Path, size: int, by_offset: bool) -> None:
+    work = make(tmp_path / "work")
+    git(work, "config", "repack.useDeltaBaseOffset", str(by_offset))
+    wanted = versions(work, size, 5)
+    shown = History(await filled(forge(), work), Copies(tmp_path))
+    assert "chain length = 2" in git(
+        work, "verify-pack", "-s", *map(str, work.glob(".git/objects/pack/*.idx"))
+    )
+    chance = random.Random(1)
+    for identity, content in wanted.items():
+        reader = await shown.open(identity)
+        assert await shown.size(identity) == reader.size == len(content)
+        for offset in (len(content) + 1, len(content) - 1, *chance.sample(range(size), 5), 0):
+            is_same = await reader.read(offset, size) == content[offset:]
+            assert is_same, offset
+
+
+@in_trio
+async def test_readers_of_a_large_file_hold_little_memory(tmp_path: Path) -> None:
+    work, line = make(tmp_path / "work"), b"fifteen letters\n"
+    identity = git(work, "hash-object", "-w", "--stdin", stdin=line * (101 * MIB // 16))
+    repository = await forge().create("large", ROOT_USER)
+    loose = (work / ".git/objects" / identity[:2] / identity[2:]).read_bytes()
+    await repository.add_loose(bytes.fromhex(identity), Bytes(loose), 1)
+
+    async def read(offset: int) -> None:
+        reader = await History(repository, Copies(tmp_path)).open(identity.encode())
+        assert (reader.size, await reader.read(offset - 16, 32)) == (101 * MIB, 2 * line)
+
+    tracemalloc.start()
+    try:
+        async with trio.open_nursery() as nursery:
+            for number in range(100, 80, -1):
+                nursery.start_soon(read, number * MIB)
+        assert tracemalloc.get_traced_memory()[1] < 40 * MIB
+    finally:
+        tracemalloc.stop()
+
+
+@in_trio
+async def test_revisions_and_logs_are_those_of_git(tmp_path: Path) -> None:
+    (work := tmp_path / "work").mkdir()
+    ids = history(work, [[], [0], [0], [1, 2], [2], [3, 4], [5]])
+    repository = await filled(forge(), work)
+    await change_refs(repository, [Change(b"refs/tags/c6", None, ids[6])], ROOT_USER, 1)
+    shown = History(repository, Copies(tmp_path))
+    for revision in ("c6", "tags/c6^0", "refs/tags/c6~2", "c6^^2~", ids[3][:7].decode() + "^2"):
+        assert (await shown.resolve(revision.encode())).id.decode() == git(work, "rev-parse", revision)
+    for unknown in (b"", b"HEAD", b"c6^2", b"c6~9", b"--all", b"\xff", b"0" * 40, ids[0][:6]):
+        with pytest.raises(errors.NotFound):
+            await shown.resolve(unknown)
+    head = await shown.commit(ids[6])
+    log = await shown.log(head, 5, skip=1)
+    assert [one.id.decode() for one in log] == git(work, "rev-list", "-5", "--skip=1", "c6").split()
+    assert [one.id for one in await shown.log(head, 5, path=b"f1")] == [ids[1]]
+    assert await shown.log(head, 5, path=b":(glob)f*") == []
+    assert await shown.blame(head, b"f1") == [(ids[1], b"1")]
+
+
+@in_trio
+async def test_odd_commits_and_trees_are_shown_safely(tmp_path: Path) -> None:
+    work, made = make(tmp_path / "work"), forge()
+    repository = await made.create("odd", ROOT_USER)
+
+    async def store(kind: str, content: bytes) -> bytes:
+        identity = git(work, "hash-object", "-w", "--literally", "-t", kind, "--stdin", stdin=content)
+        loose = (work / ".git/objects" / identity[:2] / identity[2:]).read_bytes()
+        await repository.add_loose(bytes.fromhex(identity), Bytes(loose), 1)
+        return identity.encode()
+
+    names = (b"..", b".git", b".GIT", b"a/b", b"fine")
+    tree = await store("tree", b"".join(b"100644 %b\0%b" % (name, bytes(20)) for name in names))
+    head = b"tree %b\nauthor nobody\ncommitter Ren\xe9 <r@x> %d +0100\n" % (tree, 10**19)
+    identity = await store("commit", head + b"encoding latin1\ngpgsig one\n \n two\n\ncaf\xe9\n")
+    shown = History(repository, Copies(tmp_path))
+    commit = await shown.commit(identity)
+    assert list(await shown.entries(commit.tree)) == [b"fine"]
+    assert (commit.subject, commit.committer.name, commit.signature) == ("café", "René", b"one\n\ntwo")
+    assert commit.committer.time_s * 10**9 < 2**63
+    with pytest.raises(errors.NotFound):  # though it is cached
+        await History(await made.create("other", ROOT_USER), Copies(tmp_path)).commit(identity)
