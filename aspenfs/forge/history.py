@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.forge.git import Git, Output
-from aspenfs.forge.names import OBJECT_ID
+from aspenfs.forge.names import HEADS, OBJECT_ID, TAGS
 from aspenfs.forge.objects import Located, Reader, locate
 from aspenfs.forge.packed import SYMBOLIC
 from aspenfs.forge.reading import COMMIT, TAG, TREE, TYPE_NAMES
@@ -21,8 +21,6 @@ from aspenfs.forge.recent import Recent
 from aspenfs.forge.repository import Repository
 from aspenfs.limits import MIB
 
-HEADS: Final = b"refs/heads/"
-TAGS: Final = b"refs/tags/"
 EMPTY_TREE: Final = b"4b825dc642cb6eb9a060e54bf8d69288fbee4904"
 SUBMODULE: Final = 0o160000
 ID_PREFIX: Final = re.compile(rb"[0-9a-f]{7,40}")
@@ -245,12 +243,9 @@ class History:
 
     # --- by git ---
 
-    async def diff(
-        self, old: bytes | None, new: bytes, *, binary: bool = False, bytes_max: int = OUTPUT_BYTES_MAX
-    ) -> Output:
-        """A unified diff between two commits. `old` None: what `new` changes against its first parent.
-        `binary`: with the changes of binary files, for `git apply`."""
-        return await self._compare(old, new, "--binary" if binary else "--patch", bytes_max)
+    async def diff(self, old: bytes | None, new: bytes, *, bytes_max: int = OUTPUT_BYTES_MAX) -> Output:
+        """A unified diff between two commits. `old` None: what `new` changes against its first parent."""
+        return await self._compare(old, new, "--patch", bytes_max)
 
     async def stat(self, old: bytes | None, new: bytes) -> Output:
         """As `diff`, in the form of `git diff --stat`."""
@@ -259,8 +254,13 @@ class History:
     async def _compare(self, old: bytes | None, new: bytes, form: str, bytes_max: int) -> Output:
         commit = await self.commit(new)
         old = old or next(iter(commit.parents), None)
-        base = (await self.commit(old)).id if old else EMPTY_TREE
+        base = (await self.commit(old)).id if old and old != EMPTY_TREE else EMPTY_TREE
         return await self._run("diff", "--find-renames", form, base, commit.id, bytes_max=bytes_max)
+
+    async def range_diff(self, old: tuple[bytes, bytes], new: tuple[bytes, bytes]) -> Output:
+        """How two versions of a series differ; each is given as its base and its head."""
+        ids = [(await self.commit(identity)).id for identity in (*old, *new)]
+        return await self._run("range-diff", b"..".join(ids[:2]), b"..".join(ids[2:]))
 
     async def merge_base(self, one: Commit, other: Commit) -> bytes:
         """The newest common ancestor; the empty id if there is none."""

@@ -72,7 +72,7 @@ def test_logs_diffs_blame_and_objects_are_those_of_git(pushed: tuple[Path, Path]
     for path, command in {
         f"log/team/old/0001-{ids[2][:7]}/diff": "show --format= main~2",
         f"commits/{ids[0]}/stat": "show --format= --stat main",
-        "diff/team%2Fold..v1": "diff --binary main~1 main",
+        "diff/team%2Fold..v1": "diff main~1 main",
         "diff/main...main~2": "diff main...main~2",
         "blame/team/old/f": "blame main~1 f",
         "blame/v1/bin/run": "blame v1 bin/run",

@@ -29,9 +29,7 @@ async def printed(running: Awaitable[Output]) -> bytes:
 
 
 def diff_file(view: View, old: bytes | None, new: bytes, time_ns: int) -> Computed:
-    return Computed(
-        view, ("diff", old, new), lambda: printed(view.history.diff(old, new, binary=True)), time_ns
-    )
+    return Computed(view, ("diff", old, new), lambda: printed(view.history.diff(old, new)), time_ns)
 
 
 class Immutable(Shown):
@@ -159,7 +157,7 @@ class Blob(Shown):
     def size(self) -> int:
         return self._size
 
-    async def reader(self) -> OpenFile:
+    async def reader(self, caller: Caller) -> OpenFile:
         opened: Reader | None = None
 
         async def read(offset: int, size: int) -> bytes:

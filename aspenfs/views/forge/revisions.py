@@ -11,7 +11,8 @@ from typing import Final
 from urllib.parse import unquote_to_bytes
 
 from aspenfs import errors
-from aspenfs.forge.history import HEADS, TAGS, Commit
+from aspenfs.forge.history import Commit
+from aspenfs.forge.names import HEADS, TAGS
 from aspenfs.forge.reading import COMMIT
 from aspenfs.vfs.tree import Caller
 from aspenfs.views.forge.commits import BlamedFiles, Blob, CommitDirectory, diff_file, time_of

@@ -7,20 +7,26 @@ read the attributes of directories expire at once, and GETATTR refuses those who
 
 import os
 import stat
-from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Final
 
 from aspenfs import errors
 from aspenfs.forge.history import History
+from aspenfs.forge.policy import Settings
 from aspenfs.forge.ports import NO_UID, Who
+from aspenfs.forge.texts import CONTROLS
+from aspenfs.forge.tracker import Tracker
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
 from aspenfs.views.forge.area import Area, User
 from aspenfs.views.forge.nodes import Bytes, Kept, Node
+from aspenfs.views.forge.workspace import workspace_of
 
 FOR_EVER_S: Final = 365 * 86400.0
 IMMUTABLE: Final = Kept(FOR_EVER_S, FOR_EVER_S)
 # Its attributes expire, so that a former reader loses the cached names in it.
 IMMUTABLE_DIRECTORY: Final = Kept(FOR_EVER_S, 5.0)
+UNCACHED: Final = Kept(0.0, 0.0)
 ANYBODY: Final = Who(NO_UID, frozenset(("*",)))
 _READ_ONLY: Final = "this part of a repository is read-only: clone it, and push"
 
@@ -31,10 +37,19 @@ class View:
     def __init__(self, area: Area) -> None:
         self.area = area
         self.key = area.id, "view"
+        self.workspace = workspace_of(area.forge)
+
+    @property
+    def settings(self) -> Settings:
+        return self.area.repository.settings
+
+    @property
+    def tracker(self) -> Tracker:
+        return self.area.forge.tracker(self.area.repository)
 
     @property
     def is_public(self) -> bool:
-        return self.area.repository.settings.may_read(ANYBODY)
+        return self.settings.may_read(ANYBODY)
 
     @property
     def history(self) -> History:
@@ -45,9 +60,26 @@ class View:
 
     def admit(self, caller: Caller | None = None) -> None:
         """AccessDenied. Stale: the repository was deleted."""
-        settings = self.area.repository.settings
+        settings = self.settings
         if caller is not None and not settings.may_read(self.who(caller)):
             raise errors.AccessDenied(f"{settings.name}: not a reader")
+
+    @contextmanager
+    def explaining(self, uid: int) -> Iterator[None]:
+        """Keeps the message of an error for the file `error`: the kernel passes on only its number."""
+        try:
+            yield
+        except errors.AspenError as error:
+            reason = CONTROLS.sub(" ", str(error)) or os.strerror(error.errno)
+            self.workspace.note_refusal(self.area.id, uid, reason + "\n")
+            raise
+
+    @contextmanager
+    def changing(self, uid: int) -> Iterator[None]:
+        """As `explaining`; a change that succeeds empties the file."""
+        with self.explaining(uid):
+            yield
+        self.workspace.note_refusal(self.area.id, uid, "")
 
 
 class Shown(Node):
@@ -65,10 +97,14 @@ class Shown(Node):
     def size(self) -> int:
         return 0
 
+    @property
+    def modified_ns(self) -> int:
+        return self.time_ns
+
     def attr(self, ino: int) -> Attr:
         size = self.size
         # One link, also for a directory: find(1) takes two for "no subdirectories".
-        return Attr(ino, self.mode, 1, *self.owner, 0, size, -(-size // 512), *(self.time_ns,) * 3)
+        return Attr(ino, self.mode, 1, *self.owner, 0, size, -(-size // 512), *(self.modified_ns,) * 3)
 
     def timeouts(self) -> Kept:
         if stat.S_ISDIR(self.mode) and not self.view.is_public:
@@ -113,9 +149,10 @@ class Shown(Node):
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         if flags & (os.O_ACCMODE | os.O_TRUNC):
             raise errors.ReadOnly(_READ_ONLY)
-        return await self.reader()
+        with self.view.explaining(caller.uid):
+            return await self.reader(caller)
 
-    async def reader(self) -> OpenFile:
+    async def reader(self, caller: Caller) -> OpenFile:
         raise errors.InvalidArgument("not a file")
 
     async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
@@ -149,7 +186,7 @@ class Text(Shown):
     def size(self) -> int:
         return len(self.content)
 
-    async def reader(self) -> OpenFile:
+    async def reader(self, caller: Caller) -> OpenFile:
         return Bytes(self.content)
 
 
@@ -183,5 +220,17 @@ class Computed(Shown):
         super().__init__(view, key, time_ns)
         self._make = make
 
-    async def reader(self) -> OpenFile:
+    async def reader(self, caller: Caller) -> OpenFile:
         return Snapshot(await self._make())
+
+
+class Refusal(Shown):
+    """The file `error`: each user reads why their last change of the repository on this host was refused."""
+
+    mode = stat.S_IFREG | 0o444
+
+    def __init__(self, view: View) -> None:
+        super().__init__(view, "error", view.area.time_ns)
+
+    async def reader(self, caller: Caller) -> OpenFile:
+        return Snapshot(self.view.workspace.refusal(self.view.area.id, caller.uid).encode())
