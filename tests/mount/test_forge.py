@@ -150,3 +150,22 @@ def test_a_pack_cannot_change_once_it_is_verified(bare: Path, disk: Path) -> Non
 def test_a_quarantine_ends_with_its_process(bare: Path, disk: Path) -> None:
     assert not run(bare, "mkdir", "-p", "objects/tmp_objdir-incoming-1/pack").returncode
     assert wait_for(lambda: sorted(os.listdir(bare / "objects")) == ["info", "pack"], 30)
+
+
+def test_a_branch_is_renamed_but_config_stays(bare: Path, disk: Path) -> None:
+    git(make(disk / "work"), "push", str(bare), "main:old")
+    git(bare, "branch", "-m", "old", "new")
+    assert git(bare, "branch") == "new"
+    refused(bare, "config", "core.hooksPath", "/tmp")
+    assert git(bare, "config", "core.hooksPath") == "/dev/null"
+
+
+def test_a_contributor_proposes_and_changes_no_branch(mount: Mount, bare: Path, disk: Path) -> None:
+    git(make(disk / "work"), "push", str(bare), "main")
+    policy = b'readers = ["*"]\ncontributors = ["*"]\nwriters = []\nadmins = []'
+    mount.aspen("forge", "policy", bare.name, "-", stdin=policy)
+    git(disk, "clone", str(bare), "clone", uid=NOBODY)
+    head = commit(disk / "clone", "g", "proposed", uid=NOBODY)
+    refused(disk / "clone", "push", uid=NOBODY)
+    git(disk / "clone", "push", "origin", "HEAD:refs/for/main", uid=NOBODY)
+    assert git(bare, "rev-parse", "refs/patches/1/head") == head

@@ -66,7 +66,7 @@ def test_a_lock_without_a_ref_changes_nothing_and_stays(bare: Path, content: byt
 
 def test_a_ref_to_a_missing_object_is_refused(bare: Path) -> None:
     locked = lock(bare / "refs/heads/new", b"1" * 40 + b"\n")
-    fails_with(errno.ENOENT, locked, bare / "refs/heads/new")
+    fails_with(errno.EINVAL, locked, bare / "refs/heads/new")
     locked.unlink()
     assert git(bare, "for-each-ref", "refs/heads/new") == ""
 
@@ -240,7 +240,7 @@ def test_what_git_does_not_make_cannot_be_made(bare: Path) -> None:
     for name in (
         "x",
         "hooks/update",
-        "config.lock",
+        "description.lock",
         "objects/pack/x",
         "refs/heads/direct",
         "objects/info/alternates",

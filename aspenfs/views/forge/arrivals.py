@@ -13,24 +13,24 @@ from collections.abc import Sequence
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.forge.changing import Change, change_refs
+from aspenfs.forge.changing import CHANGES_MAX, Change, change_refs
 from aspenfs.forge.names import check_ref
 from aspenfs.forge.packed import SYMBOLIC, parse, read_ref
 from aspenfs.vfs.tree import Caller
 from aspenfs.views.forge.area import Area, User
-from aspenfs.views.forge.layout import FAN_OUT, LASTING_DIRECTORIES, LOOSE_FILE
+from aspenfs.views.forge.layout import CONFIG, FAN_OUT, LASTING_DIRECTORIES, LOOSE_FILE
 from aspenfs.views.forge.local import Local, LocalDirectory, LocalFile
 
 log = logging.getLogger(__name__)
 
 REF_FILE_BYTES_MAX: Final = 4_096
 PACKED_REFS_BYTES_MAX: Final = 256 << 20
-BATCH: Final = 50  # refs that one transaction changes, when packed-refs is replaced
 _QUARANTINE: Final = re.compile(rb"objects/(tmp_objdir-|incoming-)[^/]+(/.*)?")
 _PACK: Final = re.compile(rb"(.*/)pack-([0-9a-f]{40})\.(pack|idx)")
 # Files that a process has for itself, or for the next one on this host.
 _OWN: Final = re.compile(
-    rb"(refs/.+|HEAD|packed-refs|gc\.(pid|log)|shallow|objects/.+)\.lock|packed-refs\.new|gc\.(pid|log)"
+    rb"(refs/.+|HEAD|config|packed-refs|gc\.(pid|log)|shallow|objects/.+)\.lock"
+    rb"|packed-refs\.new|gc\.(pid|log)"
     rb"|FETCH_HEAD|objects/(pack|info|[0-9a-f]{2})/(\.?tmp[_-][^/]+|pack-[0-9a-f]{40}\.(keep|promisor|pack))"
     rb"|objects/tmp_obj[^/]+|info/refs_[^/]+|objects/info/(packs|commit-graphs?)_[^/]+"
 )
@@ -48,7 +48,7 @@ class Arrivals:
         self.area, self.local = area, area.local
         self._user, self._pid = User(caller.uid, caller.gid), caller.pid
         self._who, settings = area.who(self._user), area.repository.settings
-        if not settings.may_write(self._who):
+        if not settings.may_push(self._who):
             raise errors.AccessDenied(f"{settings.name}: not a writer")
 
     def _check_own(self, local: Local) -> None:
@@ -177,6 +177,10 @@ class Arrivals:
         if new_path == b"packed-refs":
             await self._replace_packed(file)
             return True
+        if new_path == b"config":  # `git branch -m` and `-d` write it again as it was
+            if file.spool.read(0, len(CONFIG) + 1) != CONFIG:
+                raise errors.NotPermitted("config cannot be changed; see `aspen forge set`")
+            return True
         if _DERIVED.fullmatch(new_path):
             return True
         if _QUARANTINE.fullmatch(new_path) or _OWN.fullmatch(new_path):
@@ -216,8 +220,8 @@ class Arrivals:
             if own is not None and own.pid == file.pid:
                 old = own.base  # what git has compared
             changes.append(Change(name, old, new))
-        for start in range(0, len(changes), BATCH):
-            await self._change(changes[start : start + BATCH])
+        for start in range(0, len(changes), CHANGES_MAX):
+            await self._change(changes[start : start + CHANGES_MAX])
 
     # --- objects ---
 
