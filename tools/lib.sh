@@ -21,6 +21,8 @@ DEBIAN_DEV=(
     "iproute2       command -v ip"
     "age            command -v age"
     "gnupg          command -v gpg-agent"
+    "curl           command -v curl"
+    "procps         command -v pgrep"
     "darcs          command -v darcs"
     "chromium       command -v chromium"
     "chromium-driver command -v chromedriver"

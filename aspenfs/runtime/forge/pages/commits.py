@@ -1,0 +1,116 @@
+"""A repository's history: logs, single commits, comparisons, branches and tags."""
+
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+from starlette.responses import PlainTextResponse, Response
+
+from aspenfs import errors
+from aspenfs.forge.history import HEADS
+from aspenfs.forge.texts import TEXT_BYTES_MAX
+from aspenfs.limits import MIB
+from aspenfs.runtime.forge.pages.files import INERT, located
+from aspenfs.runtime.forge.pages.place import ROWS, Place, summary
+from aspenfs.runtime.pages.visit import Page
+
+DIFF_BYTES_MAX: Final = MIB  # on a page
+RANGE_COMMITS_MAX: Final = 250  # listed for a patch or a comparison
+
+
+async def log(place: Place) -> Page:
+    if unborn := place.unborn("log"):
+        return unborn
+    at, page = await place.position(), place.visit.page_number
+    found = await place.history.log(at.commit, ROWS + 1, skip=(page - 1) * ROWS, path=at.path)
+    shown = [summary(one) for one in found[:ROWS]]
+    return place.page(
+        "log.html", "log", commits=shown, page=page, has_more=len(found) > ROWS, **located(place, at)
+    )
+
+
+async def commit(place: Place) -> Page | Response:
+    found = await place.history.resolve(place.rest)
+    if "raw" in place.visit.query:
+        return await raw_diff(place, None, found.id)
+    return place.page(
+        "commit.html",
+        "log",
+        commit=summary(found),
+        body=found.message[:TEXT_BYTES_MAX].strip().partition("\n")[2].strip("\n"),
+        author=found.author._asdict(),
+        committer=found.committer._asdict(),
+        parents=[parent.decode() for parent in found.parents[:ROWS]],
+        checks=[check._asdict() for check in place.tracker.checks(found.id.decode())],
+        diff=await diff(place, None, found.id),
+    )
+
+
+async def compare(place: Place) -> Page | Response:
+    """What `to` has added since it left `from`."""
+    query, default = place.visit.query, place.revision_of(place.default_ref)
+    names = [query.get(field, "").strip().encode() or default for field in ("from", "to")]
+    try:
+        old, new = [(await place.history.resolve(name)).id for name in names]
+    except errors.NotFound as error:
+        return place.page("compare.html", "branches", names=names).refused(error)
+    fork = await fork_of(place, old, new)
+    if "raw" in query:
+        return await raw_diff(place, fork, new)
+    added = await between(place, old, new)
+    return place.page("compare.html", "branches", names=names, added=added, diff=await diff(place, fork, new))
+
+
+async def fork_of(place: Place, old: bytes, new: bytes) -> bytes:
+    """The newest common ancestor; `old` for unrelated histories."""
+    history = place.history
+    return await history.merge_base(await history.commit(old), await history.commit(new)) or old
+
+
+async def between(place: Place, old: bytes, new: bytes) -> dict[str, Any]:
+    """The commits that `new` has and `old` lacks."""
+    git = place.visitor.service.host.git
+    listed = await git.run(place.repository, "rev-list", f"-{RANGE_COMMITS_MAX + 1}", new, b"^" + old)
+    if listed.code:
+        raise errors.Unavailable(f"git rev-list failed: {listed.stderr.strip()[:200]!r}")
+    identities, found = listed.stdout.split(), []
+    for identity in identities[:RANGE_COMMITS_MAX]:
+        found.append(summary(await place.history.commit(identity)))
+        await trio.lowlevel.checkpoint()
+    return {"commits": found, "is_cut": len(identities) > len(found)}
+
+
+async def diff(place: Place, old: bytes | None, new: bytes) -> dict[str, Any]:
+    """A host without git still shows the rest of the page."""
+    try:
+        output = await place.history.diff(old, new, bytes_max=DIFF_BYTES_MAX)
+    except errors.NotSupported as error:
+        return {"failure": str(error)}
+    return {"text": output.stdout, "is_cut": output.cut, "commit": new.decode()}
+
+
+async def raw_diff(place: Place, old: bytes | None, new: bytes) -> Response:
+    """For `git apply`, so whole or not at all."""
+    output = await place.history.diff(old, new, binary=True)
+    if output.cut:
+        raise errors.TooLarge("this diff is too large to download: clone the repository, and use git diff")
+    return PlainTextResponse(output.stdout, headers=INERT)
+
+
+async def refs(prefix: bytes, place: Place) -> Page:
+    """Branches or tags by name, the default branch first."""
+    wanted, page = place.visit.query.get("q", "").strip().encode().lower(), place.visit.page_number
+    names, default = list(place.repository.refs.below(prefix)), place.default_ref
+    if wanted:
+        names = [name for name in names if wanted in name[len(prefix) :].lower()]
+    if default in names:
+        names.insert(0, names.pop(names.index(default)))
+    found = []
+    for name in names[(page - 1) * ROWS : page * ROWS]:
+        tip = None
+        with suppress(errors.NotFound, errors.TooLarge):  # a tag may name any object
+            tip = summary(await place.history.resolve(name))
+        found.append((name[len(prefix) :], place.revision_of(name), tip))
+        await trio.lowlevel.checkpoint()
+    tab = "branches" if prefix == HEADS else "tags"
+    return place.page("refs.html", tab, found=found, page=page, has_more=len(names) > page * ROWS)

@@ -1,0 +1,223 @@
+"""Users' text as HTML: highlighted code, and Markdown without raw HTML.
+
+Both can take any time on unlucky input. A page has a budget of processor time for them; what does not fit is
+shown as plain text. The budget uses a signal, so this runs in the main thread of a rendering process only.
+"""
+
+import re
+import signal
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import cache, lru_cache
+from html import escape
+from typing import Any, Final, NamedTuple, TypeVar
+from urllib.parse import urljoin
+
+from markdown_it import MarkdownIt
+from markdown_it.token import Token
+from markupsafe import Markup
+from pygments import lexers, token
+from pygments.util import ClassNotFound
+
+BUDGET_S: Final = 2.0
+_CLASSES: Final = (
+    (token.Comment.Preproc, "k"), (token.Comment, "c"), (token.Keyword, "k"), (token.Operator.Word, "k"),
+    (token.String, "s"), (token.Number, "n"), (token.Name.Builtin, "n"), (token.Name.Constant, "n"),
+    (token.Name.Attribute, "n"), (token.Name.Function, "f"), (token.Name.Class, "f"),
+    (token.Name.Decorator, "f"), (token.Name.Tag, "t"), (token.Generic.Inserted, "t"),
+    (token.Generic.Deleted, "k"), (token.Generic.Heading, "n"), (token.Generic.Subheading, "n"),
+    (token.Generic.Prompt, "c"),
+)  # fmt: skip
+# They could mislead a reviewer: control characters, and marks that reorder text or have no width.
+_HIDDEN: Final = re.compile("[\0-\x08\x0b\r-\x1f\x7f\u200b\u2028-\u202e\u2066-\u2069\ufeff]")
+_SCHEME: Final = re.compile(r"([^/?#]*):")
+_TASKS: Final = {"[ ] ": "☐ ", "[x] ": "☑ ", "[X] ": "☑ "}
+_ANCHOR: Final = "text-"  # before the ids of headings, which must not take those of the page
+
+T = TypeVar("T")
+
+
+class _Spent(BaseException):
+    """No `except Exception` of a library catches it."""
+
+
+class Budget:
+    """Of one page."""
+
+    def __init__(self, seconds: float = BUDGET_S) -> None:
+        self._left_s, self._is_running = seconds, False
+
+    def run(self, work: Callable[[], T]) -> T | None:
+        """None if time or memory ran out, or a lexer failed."""
+        if self._left_s <= 0:
+            return None
+        began_s, result = time.process_time(), None
+        signal.signal(signal.SIGPROF, self._interrupt)
+        with suppress(_Spent, Exception):
+            try:
+                self._is_running = True
+                signal.setitimer(signal.ITIMER_PROF, self._left_s, 0.1)
+                result = work()
+            finally:
+                self._is_running = False
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        self._left_s -= time.process_time() - began_s
+        return result
+
+    def _interrupt(self, *_: object) -> None:
+        if self._is_running:
+            self._left_s = 0
+            raise _Spent
+
+
+# --- code ---
+
+
+def highlight(code: str, name: str, budget: Budget) -> Sequence[Markup]:
+    """One item for each line, as git counts them. `name`: of the file, which selects the language."""
+    code = code.replace("\r\n", "\n")
+    if code and not code.endswith("\n"):
+        code += "\n"
+    html = budget.run(lambda: _coloured(code, _lexer_of(name.rpartition("/")[2]))) or escape(code)
+    html = _HIDDEN.sub(lambda found: f"<mark>U+{ord(found[0]):04X}</mark>", html)
+    return [Markup(line) for line in html.split("\n")[:-1]]
+
+
+@lru_cache(1024)
+def _lexer_of(name: str) -> Any:
+    return lexers.find_lexer_class_for_filename(name)
+
+
+@cache
+def _class_of(kind: Any) -> str:
+    return next((name for above, name in _CLASSES if kind in above), "")
+
+
+@lru_cache(32)
+def _coloured(code: str, lexer: Any) -> str:
+    """No element spans lines. Empty if there is no lexer, or if it does not give the text back unchanged."""
+    pieces = list(lexer().get_tokens_unprocessed(code)) if lexer else []
+    if "".join(text for _, _, text in pieces) != code:
+        return ""
+    return "".join(_spans(escape(text), _class_of(kind)) for _, kind, text in pieces)
+
+
+def _spans(html: str, name: str) -> str:
+    if not name:
+        return html
+    return "\n".join(line and f'<span class="{name}">{line}</span>' for line in html.split("\n"))
+
+
+# --- Markdown ---
+
+
+class Links(NamedTuple):
+    """Where relative addresses lead. `pages` and `images` are prefixes for the root of the files, `source` is
+    the quoted path of the text below it. `numbers`: the prefix for #12."""
+
+    pages: str = ""
+    images: str = ""
+    source: str = ""
+    numbers: str = ""
+
+
+class _Parser(MarkdownIt):
+    def validateLink(self, url: str) -> bool:
+        scheme = _SCHEME.match(url)
+        return scheme is None or scheme[1].lower() in ("http", "https", "mailto")
+
+
+def markdown(text: str, budget: Budget, **links: str) -> Markup:
+    """`links`: the fields of `Links`."""
+    html = budget.run(lambda: _markdown(text, Links(**links)))
+    return Markup('<pre class="wrap">{}</pre>').format(text) if html is None else Markup(html)
+
+
+@cache
+def _parser(breaks: bool) -> MarkdownIt:
+    options = {"html": False, "breaks": breaks, "highlight": _fenced}
+    return _Parser("commonmark", options).enable(["table", "strikethrough"])
+
+
+def _fenced(code: str, language: str, _: str) -> str:
+    try:
+        return _coloured(code, lexers.find_lexer_class_by_name(language))
+    except ClassNotFound:
+        return ""
+
+
+@lru_cache(64)
+def _markdown(text: str, links: Links) -> str:
+    parser = _parser(not links.source)  # in a comment, a new line is meant as one
+    blocks, headings = parser.parse(text), Counter[str]()
+    for at, block in enumerate(blocks):
+        if block.type == "heading_open":
+            slug = re.sub(r"[^\w-]", "", blocks[at + 1].content.lower().replace(" ", "-"))
+            block.attrSet("id", _ANCHOR + slug + (f"-{headings[slug]}" if headings[slug] else ""))
+            headings[slug] += 1
+        if style := block.attrs.pop("style", ""):  # of a table's cell; the CSP allows no inline styles
+            block.attrSet("class", str(style).removeprefix("text-align:"))
+        if block.children:
+            first = block.children[0]
+            if (
+                blocks[at - 2].type == "list_item_open"
+                and block.content[:4] in _TASKS
+                and first.type == "text"
+            ):
+                first.content = _TASKS[block.content[:4]] + first.content[4:]
+            block.children = list(_linked(block.children, links))
+    return str(parser.renderer.render(blocks, parser.options, {}))
+
+
+def _linked(inlines: Sequence[Token], links: Links) -> Iterator[Token]:
+    depth = 0  # of links
+    for one in inlines:
+        if one.tag == "a":
+            depth += one.nesting
+        if one.type == "link_open":
+            one.attrs.update(href=_resolve(str(one.attrs["href"]), links.pages, links), rel="nofollow")
+        if one.type == "image":
+            address = str(one.attrs["src"])
+            if _is_absolute(address):  # loading it would report each reader to that site
+                words = one.content or address
+                yield from [_words(words)] if depth else _link(address, words)
+                continue
+            one.attrs["src"] = _resolve(address, links.images, links)
+        if one.type == "text" and not depth:
+            yield from _bare_links(one.content, links)
+        else:
+            yield one
+
+
+def _bare_links(text: str, links: Links) -> Iterator[Token]:
+    for at, part in enumerate(re.split(r"(\bhttps?://[^\s<>]*[\w/=]|(?<![\w&])#[0-9]{1,9}\b)", text)):
+        if at % 2 and not part.startswith("#"):
+            yield from _link(part, part)
+        elif at % 2 and links.numbers:
+            yield from _link(links.numbers + part[1:], part)
+        else:
+            yield _words(part)
+
+
+def _words(text: str) -> Token:
+    return Token("text", "", 0, content=text)
+
+
+def _link(address: str, text: str) -> list[Token]:
+    opening = Token("link_open", "a", 1, attrs={"href": address, "rel": "nofollow"})
+    return [opening, _words(text), Token("link_close", "a", -1)]
+
+
+def _is_absolute(address: str) -> bool:
+    return address.startswith("//") or _SCHEME.match(address) is not None
+
+
+def _resolve(address: str, root: str, links: Links) -> str:
+    if _is_absolute(address) or not links.source:
+        return address
+    path, _, fragment = address.partition("#")
+    if fragment:
+        fragment = "#" + ("" if re.fullmatch(r"L\d+", fragment) else _ANCHOR) + fragment
+    return (path and f"{root}/{urljoin('/' + links.source, path).lstrip('/')}") + fragment

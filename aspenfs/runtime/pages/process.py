@@ -1,0 +1,57 @@
+"""A process that renders pages for the daemon (`renderers.py`). Its arguments are packages with templates."""
+
+import importlib
+import os
+import pickle
+import resource
+import select
+import struct
+import sys
+import traceback
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+import jinja2
+
+from aspenfs.limits import MIB
+from aspenfs.runtime.pages.markup import Budget
+
+IDLE_S: Final = 600  # then the host gets its memory back
+MEMORY_BYTES_MAX: Final = 1024 * MIB
+_HEAD: Final = struct.Struct(">?I")
+
+
+def environment(packages: Sequence[str]) -> jinja2.Environment:
+    made = jinja2.Environment(
+        loader=jinja2.ChoiceLoader([jinja2.PackageLoader(package) for package in packages]),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        auto_reload=False,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    for package in packages:
+        made.filters.update(importlib.import_module(f"{package}.filters").FILTERS)
+    return made
+
+
+def main() -> None:
+    os.nice(5)
+    with suppress(ValueError):  # the limit is lower already
+        resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    templates = environment(sys.argv[1:])
+    with suppress(EOFError, BrokenPipeError, pickle.UnpicklingError):  # the daemon has ended
+        while select.select([sys.stdin], [], [], IDLE_S)[0]:
+            name, values = pickle.load(sys.stdin.buffer)
+            try:
+                succeeded, text = True, templates.get_template(name).render(values, budget=Budget())
+            except Exception:
+                succeeded, text = False, traceback.format_exc()
+            answer = text.encode(errors="replace")
+            sys.stdout.buffer.write(_HEAD.pack(succeeded, len(answer)) + answer)
+            sys.stdout.buffer.flush()
+
+
+if __name__ == "__main__":
+    main()

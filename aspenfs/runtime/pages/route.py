@@ -1,0 +1,25 @@
+"""The route to the pages. It is cheap to import, for clients of the APIs load it too."""
+
+from collections.abc import Callable
+
+import trio
+from starlette.routing import BaseRoute, Match
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+
+class PagesRoute(BaseRoute):
+    """Takes the paths that no other route takes. `load` runs once, in a thread."""
+
+    def __init__(self, load: Callable[[], ASGIApp]) -> None:
+        self._load, self._loading = load, trio.Lock()
+        self._site: ASGIApp | None = None
+
+    def matches(self, scope: Scope) -> tuple[Match, Scope]:
+        # A partial match gives way to a full one of any other route, whatever their order.
+        return Match.NONE if scope["path"] == "/v1" else Match.PARTIAL, {}
+
+    async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async with self._loading:
+            if self._site is None:
+                self._site = await trio.to_thread.run_sync(self._load)
+        await self._site(scope, receive, send)

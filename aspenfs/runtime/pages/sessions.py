@@ -1,0 +1,49 @@
+"""The cookie of a signed-in browser: its token, sealed with a key from the cluster's keyring.
+
+Browsers send a cookie to every port of a host, and a token may open secrets. Sealed, it is good for the pages
+only. Every unsealed node can open it, so nothing is stored, and a session outlives restarts.
+"""
+
+import base64
+import hmac
+import struct
+from typing import Final
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from aspenfs import errors
+from aspenfs.seams import Clock, Entropy
+from aspenfs.secrets.keyring import SALT_BYTES, RowKeys
+
+SESSION_S: Final = 7 * 24 * 3600  # unless the token ends earlier
+_HEAD: Final = struct.Struct(f">I{SALT_BYTES}sQ")  # term, salt, end in seconds since 1970
+_PURPOSE: Final = b"aspenfs pages session 1"
+_NONCE: Final = bytes(12)  # each key seals one text
+
+
+class Sessions:
+    def __init__(self, keys: RowKeys, clock: Clock, entropy: Entropy) -> None:
+        self._keys, self._clock, self._entropy = keys, clock, entropy
+
+    async def seal(self, token: str) -> str:
+        """The cookie's value. Sealed."""
+        term, salt = self._keys.term, self._entropy.random_bytes(SALT_BYTES)
+        head = _HEAD.pack(term, salt, self._clock.time_ns() // 10**9 + SESSION_S)
+        sealed = (await self._cipher(term, salt)).encrypt(_NONCE, token.encode(), head)
+        return base64.urlsafe_b64encode(head + sealed).decode().rstrip("=")
+
+    async def open(self, cookie: str) -> str | None:
+        """The token; None if the cookie has expired, or is not this cluster's. Sealed."""
+        try:
+            data = base64.urlsafe_b64decode(cookie + "==")
+            term, salt, end_s = _HEAD.unpack_from(data)
+            await self._keys.refresh()
+            token = (await self._cipher(term, salt)).decrypt(_NONCE, data[_HEAD.size :], data[: _HEAD.size])
+        except (ValueError, struct.error, InvalidTag, errors.Corrupt):
+            return None
+        return token.decode() if self._clock.time_ns() < end_s * 10**9 else None
+
+    async def _cipher(self, term: int, salt: bytes) -> AESGCM:
+        (key,) = await self._keys.derive([(term, salt)])
+        return AESGCM(hmac.digest(key, _PURPOSE, "sha256"))  # never the key of a row, whatever the salt

@@ -1,0 +1,375 @@
+"""The web pages of a real mount: by plain HTTP, and in Chromium."""
+
+import itertools
+import json
+import os
+import signal
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+from aspenfs.cli.client import Client
+from tests.browser import ENTER, TAB, Browser, chromium
+from tests.forge.gits import commit, git, make, run
+from tests.mount.mounting import Mount
+from tests.mount.test_http import free_port
+from tests.mount.visitors import Document, Visitor
+
+pytestmark = pytest.mark.timeout(240)
+MARKUP: Final = "\"'><i id=leak onclick=x>&"
+LARGE: Final = bytes(range(256)) * 9000
+FILES: Final = {
+    "README.md": b"# Demo\n\nSee [the guide](docs/guide.md#use). ![logo](logo.svg) " + MARKUP.encode(),
+    "docs/guide.md": b"## Use\n\n[app](../src/app.py)\n",
+    "src/app.py": b"def main():\n    return 1\n",
+    "logo.svg": b'<svg xmlns="http://www.w3.org/2000/svg" width="9" height="9"><script>run()</script></svg>',
+    "page.html": b"<script>run()</script>",
+    "large.bin": LARGE,
+    "odd.git/info/refs": b"not for git",
+    os.fsdecode(b"caf\xe9 #?%41\n.txt"): b"caf\xe9\r\n",
+    MARKUP: MARKUP.encode() * 20,
+}
+_numbers: Final = itertools.count()
+
+
+class Site:
+    """A mount with an HTTP address. ann is a writer of all repositories, bob a reader."""
+
+    def __init__(self, mount: Mount, url: str) -> None:
+        self.mount, self.url = mount, url
+        mount.aspen("secrets", "init")
+        self.token = self.new_token("ann")["token"]
+        self.ann = Visitor(url).sign_in(self.token)
+        self.bob = Visitor(url).sign_in(self.new_token("bob")["token"])
+
+    def new_token(self, *arguments: str) -> Any:
+        return json.loads(self.mount.aspen("forge", "token", "--json", *arguments))
+
+    def create(
+        self, name: str = "", files: Mapping[str, bytes] | None = None, **settings: Any
+    ) -> tuple[str, Path]:
+        """The address of a new repository, and a work tree for it."""
+        name = name or f"r{next(_numbers)}"
+        with Client(str(self.mount.state / "ctl.sock"), timeout_s=60) as client:
+            client.call("forge.create", name=name, **{"writers": ["ann"], **settings})
+        work = make(self.mount.base / name.replace("/", "-"), 0)
+        git(work, "remote", "add", "origin", str(self.mount.mountpoint / f"forge/{name}.git"))
+        for path, content in (files or {}).items():
+            (work / path).parent.mkdir(parents=True, exist_ok=True)
+            (work / path).write_bytes(content)
+        if files is not None:
+            commit(work, "first", "1\n")
+            git(work, "push", "origin", "main")
+        return f"/forge/{name}", work
+
+    def patch(self, **rule: Any) -> tuple[str, Path]:
+        """The address of a patch of root's in a new repository, and its work tree."""
+        address, work = self.create(files={})
+        with Client(str(self.mount.state / "ctl.sock"), timeout_s=60) as client:
+            client.call("forge.set", name=work.name, rules=[{"refs": "refs/heads/main", **rule}])
+        propose(work, "first")
+        return f"{address}/-/patches/1", work
+
+
+def propose(work: Path, name: str) -> str:
+    head = commit(work, name, "proposed\n")
+    git(work, "push", "origin", "HEAD:refs/for/main")
+    return head
+
+
+def alert(page: Document) -> str:
+    return page.text("*[@role='alert']")
+
+
+@pytest.fixture(scope="module")
+def shared_site() -> Iterator[Site]:
+    address = f"127.0.0.1:{free_port()}"
+    mount = Mount(f"http={address}", deadline_s=230)
+    try:
+        site = Site(mount.start(), f"http://{address}")
+        _, work = site.create("team/demo", FILES, description=MARKUP)
+        git(work, "tag", "-am", "one", "both")
+        git(work, "tag", "of-a-tree", "HEAD^{tree}")
+        (work / "src/app.py").write_text("def main():\n    return 2\n")
+        (work / "link").symlink_to("README.md")
+        git(work, "add", ".")
+        git(work, "update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},module")
+        git(work, "commit", "-m", f"Second {MARKUP}")
+        git(work, "push", "origin", "--tags", "main", "main:refs/heads/both", 'main~:refs/heads/old/"<é>#')
+        yield site
+    finally:
+        mount.close()
+
+
+@pytest.fixture
+def site(shared_site: Site) -> Iterator[Site]:
+    shared_site.mount.extend()
+    yield shared_site
+    shared_site.mount.rest()
+    shared_site.mount.assert_healthy()
+
+
+@pytest.fixture(scope="module")
+def browser(shared_site: Site) -> Iterator[Browser]:
+    shared_site.mount.extend()
+    with chromium() as started:
+        started.sign_in(shared_site.url, shared_site.token)
+        yield started
+
+
+DEMO: Final = "/forge/team/demo"
+
+# --- who may see and send what ---
+
+
+def test_sign_in_leads_back_and_the_cookie_hides_the_token(site: Site) -> None:
+    visitor = Visitor(site.url)
+    refused = visitor.submit(visitor.get(f"{DEMO}/-/tags?q=b", 401), "Sign in", 401, token="hvs.wrong")
+    assert "not valid" in alert(refused)
+    assert "hvs.wrong" not in refused.response.text
+    page = visitor.submit(refused, "Sign in", token=f" {site.token} ")
+    assert (page.response.url, page.text("#user")) == (f"{site.url}{DEMO}/-/tags?q=b", "ann")
+    cookie = page.response.history[0].headers["set-cookie"]
+    assert {"HttpOnly", "SameSite=lax"} <= set(cookie.split("; "))
+    assert site.token not in cookie
+    assert page.response.headers["content-security-policy"].startswith("default-src 'none'")
+    assert visitor.get("/cluster").text("#health")
+    visitor.submit(page, "Sign out")
+    visitor.get(DEMO, 401)
+    visitor.get("/cluster", 401)
+
+
+def test_a_revoked_token_ends_its_session_and_the_typed_text_is_kept(site: Site) -> None:
+    made = site.new_token("cid")
+    visitor = Visitor(site.url).sign_in(made["token"])
+    form, cookies = visitor.get(f"{DEMO}/-/issues/new"), dict(visitor.cookies)
+    site.mount.aspen("secrets", "write", "auth/token/revoke-accessor", f"accessor={made['accessor']}")
+    page = visitor.submit(form, "Open issue", 401, title="Lost?", body="An hour of work")
+    assert page.text("textarea") == "Lost? An hour of work"
+    visitor.get("/cluster", 401, cookies=cookies)
+
+
+def test_the_user_of_the_unix_socket_is_not_signed_in(site: Site) -> None:
+    done = run(site.mount.state, "curl", "-si", "--unix-socket", "http.sock", f"http://localhost{DEMO}")
+    assert done.stdout.startswith(b"HTTP/1.1 401")
+
+
+def test_an_unreadable_repository_looks_like_a_missing_one(site: Site) -> None:
+    site.create("hidden/plans", readers=["ann"])
+    public, _ = site.create(readers=["anonymous"])
+    assert "hidden/plans" in site.ann.get("/forge/hidden").text()
+    for visitor, status in ((site.bob, 404), (Visitor(site.url), 401)):
+        assert "hidden" not in visitor.get("/").text()
+        assert "This repository is empty" in visitor.get(public).text()
+        for below in ("", "/plans", "/plans/-/issues", "/plans/-/raw/main/x"):
+            hidden, absent = (visitor.get(f"/forge/{one}{below}", status) for one in ("hidden", "absent"))
+            assert hidden.text("html").replace("hidden", "absent") == absent.text("html")
+
+
+def test_a_token_that_only_reads_cannot_send_a_form(site: Site) -> None:
+    address, _ = site.patch()
+    reader = Visitor(site.url).sign_in(site.new_token("ann", "--read", "*")["token"])
+    assert not reader.get(address).all("main//form")
+    for button in ("comment", "approve", "merge"):
+        assert reader.submit(site.ann.get(address), button, 403, body="mine").text("textarea") == "mine"
+
+
+@pytest.mark.parametrize(
+    "headers", [{}, {"origin": "null"}, {"origin": "http://127.0.0.1"}, {"sec-fetch-site": "same-site"}]
+)
+def test_forms_from_elsewhere_are_refused(site: Site, headers: dict[str, str]) -> None:
+    for address in (f"{DEMO}/-/issues/new", "/sign-in", "/sign-out"):
+        fields = {"title": "x", "token": site.token}
+        assert site.ann.request("POST", address, data=fields, headers=headers).status == 403
+    assert "No issues yet" in site.ann.get(f"{DEMO}/-/issues").text()
+
+
+def test_bad_addresses_get_an_error_page(site: Site) -> None:
+    missing = (
+        "x tree/nope tree/main/%00 raw/main/src blame/main commit/--all issues/0 issues/x compare?to=%00"
+    )
+    wrong = "log?page=0 log?page=x log?page=99999 issues?state=x issues?before=-1 tags?q=%ff"
+    for status, addresses in ((404, missing), (400, wrong)):
+        for below in addresses.split():
+            assert alert(site.ann.get(f"{DEMO}/-/{below}", status))
+    for address in ("/x", "/forge/%ff", "/static/site.py"):
+        assert alert(site.ann.get(address, 404))
+    assert site.ann.request("DELETE", DEMO).status == 405
+
+
+def test_a_killed_rendering_process_is_replaced(site: Site) -> None:
+    site.ann.get(DEMO)
+    found = run(Path("/"), "pgrep", "-P", str(site.mount.pid), "-f", "pages.process").stdout.split()
+    assert found
+    for pid in found:
+        os.kill(int(pid), signal.SIGKILL)
+    site.ann.get(DEMO)
+
+
+# --- code ---
+
+
+def test_every_entry_of_a_directory_opens_and_names_stay_text(site: Site) -> None:
+    home = site.ann.get(DEMO)
+    names = home.texts("#entries//a")
+    assert names[:4] == ["docs", "odd.git", "src", MARKUP]
+    pages = {name: site.ann.get(home.link(name)) for name in names}
+    assert pages["caf\\xe9 #?%41 .txt"].text("#L1/td") == "café"
+    assert pages[MARKUP].text("#L1/td") == MARKUP * 20
+    assert "too large" in pages["large.bin"].text()
+    assert "1" * 40 in pages["module"].text()
+    assert "Symbolic link" in pages["link"].text()
+
+
+def test_links_of_a_readme_lead_to_highlighted_files_with_blame_and_history(site: Site) -> None:
+    guide = site.ann.get(site.ann.get(DEMO).link("the guide"))
+    assert guide.text("#" + guide.response.url.partition("#")[2]) == "Use"
+    file = site.ann.get(guide.link("app"))
+    assert file.text("#L2//span[@class='k']") == "return"
+    blame = site.ann.get(file.link("Blame"))
+    assert "first: 1" in blame.text("#L1")
+    assert "Second" in blame.text("#L2")
+    assert site.ann.get(guide.link("History")).texts("a[@class='subject']") == ["first: 1"]
+
+
+def test_downloads_are_exact_and_never_active(site: Site) -> None:
+    kinds = dict.fromkeys(("page.html", "logo.svg"), "text/plain; charset=utf-8")
+    for name, kind in (kinds | {"large.bin": "application/octet-stream"}).items():
+        got = Visitor(site.url).get(f"{DEMO}/-/raw/main/{name}", auth=("", site.token)).response
+        assert (got.content, got.headers["content-type"]) == (FILES[name], kind)
+        assert got.headers["x-content-type-options"] == "nosniff"
+        assert "sandbox" in got.headers["content-security-policy"]
+
+
+def test_a_branch_and_a_tag_of_one_name_lead_to_their_own_commits(site: Site) -> None:
+    branches, tags = site.ann.get(f"{DEMO}/-/branches"), site.ann.get(f"{DEMO}/-/tags")
+    assert branches.texts("a[@class='subject']") == ["main", "both", 'old/"<é>#']
+    assert "of-a-tree names no commit" in tags.text()
+    for page, name, value in ((branches, "both", 2), (tags, "both", 1), (branches, 'old/"<é>#', 1)):
+        assert site.ann.get(page.link(name) + "/src/app.py").text("#L2/td") == f"return {value}"
+
+
+def test_commits_and_comparisons_show_their_diffs(site: Site) -> None:
+    second = site.ann.get(site.ann.get(f"{DEMO}/-/log").link(f"Second {MARKUP}"))
+    for page in (second, site.ann.get(site.ann.get(f"{DEMO}/-/tags").link("Compare"))):
+        assert (page.text("#F3L2/td"), page.text("#F3R2/td")) == ("return 1", "return 2")
+        assert "\n+    return 2\n" in site.ann.get(page.link("Raw diff")).response.text
+    assert MARKUP in site.ann.get(f"{DEMO}/-/commit/main~1").texts("summary/strong")
+
+
+def test_long_logs_have_pages_and_a_cut_diff_says_so(site: Site) -> None:
+    address, work = site.create(files={"wide": b"x" * 2_000_000})
+    one = b"commit refs/heads/long\ncommitter a <a@example.org> %d +0000\ndata 2\n%d\n"
+    git(work, "fast-import", "--quiet", stdin=b"".join(one % (count, count) for count in range(10, 62)))
+    git(work, "push", "origin", "long")
+    second = site.ann.get(site.ann.get(f"{address}/-/log/long").link("Next"))
+    assert second.texts("a[@class='subject']") == ["11", "10"]
+    assert "is not shown" in site.ann.get(f"{address}/-/commit/main").text()
+
+
+# --- issues and patches ---
+
+
+def test_an_issue_is_opened_discussed_labelled_found_and_closed(site: Site) -> None:
+    issues, ann, bob = site.create()[0] + "/-/issues", site.ann, site.bob
+    refused = bob.submit(bob.get(f"{issues}/new"), "Open issue", 400, body=f"**é** </textarea>{MARKUP}")
+    assert "title" in alert(refused)
+    page = bob.submit(refused, "Open issue", title=MARKUP)
+    assert page.text("#description//p") == f"é </textarea>{MARKUP}"
+    ann.submit(ann.get(f"{issues}/new"), "Open issue", title="Another one", labels="idea")
+    page = ann.submit(ann.get(f"{issues}/1"), "labels", labels="idea, old")
+    page = ann.submit(ann.submit(page, "labels", labels=f"bug, {MARKUP}"), "assignees", assignees="ann")
+    bob.submit(page, "labels", 403, labels="mine")
+    page = ann.submit(ann.submit(page, "comment", body="typo"), "edit-comment", body="See #2")
+    assert "Another one" in ann.get(page.link("#2")).text("h1")
+
+    def listed(query: str) -> list[str]:
+        return bob.get(f"{issues}?{query}").texts("a[@class='subject']")
+
+    assert listed("label=bug") == listed("author=bob") == listed("assignee=ann") == [MARKUP]
+    assert listed("q=another") == listed("label=idea") == ["Another one"]
+    page = ann.submit(page, "close", body="Done")
+    assert (page.text("#comment-2//p"), listed("state=closed")) == ("Done", [MARKUP])
+    ann.submit(page, "reopen")
+    assert listed("") == ["Another one", MARKUP]
+
+
+def test_an_edit_does_not_overwrite_one_that_it_has_not_seen(site: Site) -> None:
+    form = site.ann.get(site.create()[0] + "/-/issues/new")
+    page = site.ann.submit(form, "Open issue", title="t", body="\none\ntwo")
+    site.ann.submit(page, "edit", title="new", body="theirs")
+    refused = site.ann.submit(page, "edit", 409, body="mine")
+    assert refused.text("#description//p") == "theirs"
+    assert site.ann.submit(refused, "edit").text("#description//p") == "mine"
+
+
+def test_a_patch_shows_what_blocks_it_until_it_is_merged(site: Site) -> None:
+    address, work = site.patch(approvals=1, checks=["tests"])
+    page = site.bob.submit(site.bob.get(address), "approve")
+    assert "bob does not count" in page.text("#merge")
+    assert "0 of 1 required approvals" in page.text("#obstacles")
+    page = site.ann.submit(site.ann.get(address), "request-changes", body="No")
+    assert "ann requests changes" in alert(site.ann.submit(page, "merge", 403))
+    page = site.ann.submit(page, "approve")
+    assert page.texts("#obstacles/li") == ["check tests: no result"]
+    head = git(work, "rev-parse", "HEAD")
+    site.mount.aspen("forge", "check", work.name, head, "tests", "success", "--description", MARKUP)
+    page = site.ann.submit(page, "merge", method="squash", body="Squashed")
+    assert f"success tests {MARKUP}" in page.text("#merge")
+    git(work, "fetch")
+    assert git(work, "log", "-1", "--format=%s", "origin/main") == "Squashed"
+
+
+def test_review_and_merge_are_bound_to_the_head_that_was_shown(site: Site) -> None:
+    (address, work), ann = site.patch(), site.ann
+    conversation, changes = ann.get(address), ann.get(f"{address}/changes")
+    head = propose(work, "later")
+    refused = ann.submit(changes, "approve", 409, body="Fine")
+    assert (refused.text("textarea"), refused.texts("summary/strong")) == ("Fine", ["first", "later"])
+    assert head[:12] in alert(ann.submit(conversation, "merge", 409))
+    ann.submit(conversation, "merge", 400, head="")
+    assert "Approve" not in ann.get(f"{address}/changes?revision=1").texts("button")
+    assert ann.get(f"{address}/changes?since=1").texts("summary/strong") == ["later"]
+
+
+def test_a_patch_shows_its_own_changes_only_and_a_conflict_names_the_file(site: Site) -> None:
+    address, work = site.create(files={})
+    commit(work, "first", "on main\n")
+    git(work, "push", "origin", "main")
+    git(work, "reset", "--hard", "HEAD~")
+    propose(work, "first")
+    page = site.ann.get(f"{address}/-/issues/1")
+    assert site.ann.get(page.link("Changes")).texts("tr[@class='removed']/td") == ["1"]
+    assert "first" in alert(site.ann.submit(page, "merge", 400))
+
+
+# --- Chromium ---
+
+
+def test_a_patch_is_reviewed_by_keyboard_and_merged_in_the_browser(site: Site, browser: Browser) -> None:
+    address, work = site.patch(approvals=1)
+    browser.open(site.url + address)
+    browser.follow("Changes")
+    with browser.next_page():
+        browser.type("#reply textarea", f"Très *bien*{TAB}{TAB}{ENTER}")
+    assert browser.text("#comment-1 p") == "Très bien"
+    browser.follow("Merge")
+    assert git(work, "ls-remote", "origin", "main").startswith(git(work, "rev-parse", "HEAD"))
+
+
+def test_pictures_are_shown_and_no_script_of_a_repository_runs(site: Site, browser: Browser) -> None:
+    browser.open(site.url + DEMO)
+    assert browser.evaluate("document.querySelector('#readme img').naturalWidth") == 9
+    for name in ("page.html", "logo.svg"):
+        browser.open(f"{site.url}{DEMO}/-/raw/main/{name}")
+        assert browser.text() == FILES[name].decode()
+
+
+def test_pages_fit_a_phone(site: Site, browser: Browser) -> None:
+    browser.emulate(360, scheme="dark")
+    for address in (DEMO, f"{DEMO}/-/commit/main~1", f"{DEMO}/-/blame/main/logo.svg", "/cluster"):
+        browser.open(site.url + address)
+        assert browser.evaluate("document.documentElement.scrollWidth") == 360, address
+    browser.emulate(1280)

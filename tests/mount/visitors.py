@@ -1,0 +1,83 @@
+"""A visitor of the web pages by plain HTTP, who reads their HTML and sends their forms as a browser does."""
+
+from html.parser import HTMLParser
+from typing import Any
+from urllib.parse import urljoin
+from xml.etree.ElementTree import Element, SubElement
+
+import requests
+
+
+class Document(HTMLParser):
+    """Paths are ElementTree's, or #id. Fails on elements that are not closed in order, and on scripts."""
+
+    def __init__(self, response: requests.Response) -> None:
+        super().__init__()
+        self.response, self.status, self._open = response, response.status_code, [Element("root")]
+        if response.headers.get("content-type", "").startswith("text/html"):
+            self.feed(response.text)
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        assert tag != "script"
+        assert not any(name.startswith(("on", "style")) for name, _ in attrs)
+        element = SubElement(self._open[-1], tag, {name: value or "" for name, value in attrs})
+        if tag not in ("meta", "link", "img", "input", "br", "hr"):
+            self._open.append(element)
+
+    def handle_endtag(self, tag: str) -> None:
+        if tag not in ("img", "br", "hr"):
+            assert self._open.pop().tag == tag
+
+    def handle_data(self, data: str) -> None:
+        SubElement(self._open[-1], "text").text = data
+
+    def all(self, path: str) -> list[Element]:
+        if path.startswith("#"):
+            name, slash, rest = path[1:].partition("/")
+            path = f"*[@id='{name}']{slash}{rest}"
+        return self._open[0].findall(f".//{path}")
+
+    def texts(self, path: str) -> list[str]:
+        return [" ".join("".join(one.itertext()).split()) for one in self.all(path)]
+
+    def text(self, path: str = "main") -> str:
+        return " ".join(self.texts(path))
+
+    def link(self, words: str) -> str:
+        return urljoin(self.response.url, self.all("a")[self.texts("a").index(words)].attrib["href"])
+
+    def form(self, button: str) -> tuple[str, dict[str, str]]:
+        """Address and fields of the first form that has a button with this value or text."""
+        for form in self.all("form"):
+            if any(button in (one.get("value"), *one.itertext()) for one in form.iter("button")):
+                fields = {one.attrib["name"]: one.get("value", "") for one in form.iter("input")}
+                for one in form.iter("textarea"):
+                    fields[one.attrib["name"]] = "".join(one.itertext()).removeprefix("\n")
+                return urljoin(self.response.url, form.get("action", "")), fields | {"action": button}
+        raise AssertionError(f"no button {button} in: {self.text()}")
+
+
+class Visitor:
+    def __init__(self, url: str) -> None:
+        self.url, self.cookies = url, requests.cookies.RequestsCookieJar()
+
+    def request(self, method: str, address: str, **options: Any) -> Document:
+        with requests.Session() as session:
+            session.cookies, session.trust_env = self.cookies, False
+            return Document(session.request(method, urljoin(self.url, address), timeout=90, **options))
+
+    def get(self, address: str, status: int = 200, **options: Any) -> Document:
+        page = self.request("GET", address, **options)
+        assert page.status == status, (address, page.text() or page.response.text)
+        return page
+
+    def submit(self, page: Document, button: str, status: int = 200, **typed: str) -> Document:
+        address, fields = page.form(button)
+        data = {name: text.replace("\n", "\r\n") for name, text in (fields | typed).items()}
+        page = self.request("POST", address, data=data, headers={"origin": self.url})
+        assert page.status == status, page.text() or page.response.text
+        return page
+
+    def sign_in(self, token: str) -> "Visitor":
+        self.submit(self.get("/sign-in"), "Sign in", token=token)
+        return self

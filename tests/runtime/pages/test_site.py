@@ -1,0 +1,49 @@
+"""Cookies, redirects, and what the daemon imports."""
+
+import subprocess
+import sys
+
+import pytest
+import trio
+
+from aspenfs.runtime.pages.sessions import SESSION_S, Sessions
+from aspenfs.runtime.pages.visit import local_address
+from aspenfs.runtime.system import SystemClock, SystemEntropy
+from aspenfs.secrets.keyring import Keyring
+
+
+class Later(SystemClock):
+    def time_ns(self) -> int:
+        return super().time_ns() + (SESSION_S + 60) * 10**9
+
+
+def test_a_cookie_opens_only_unchanged_in_time_and_in_its_cluster() -> None:
+    entropy, clock = SystemEntropy(), SystemClock()
+    keys = Keyring.new(entropy)
+    cookie = trio.run(Sessions(keys, clock, entropy).seal, "token")
+    rotated = Sessions(keys.rotated(entropy), clock, entropy)
+    assert trio.run(rotated.open, cookie) == "token"
+    assert trio.run(Sessions(keys, Later(), entropy).open, cookie) is None
+    assert trio.run(Sessions(Keyring.new(entropy), clock, entropy).open, cookie) is None
+    changed = [cookie[:at] + "AB"[one == "A"] + cookie[at + 1 :] for at, one in enumerate(cookie[:-1])]
+    for other in ("", "é", "token", cookie[:50], *changed):
+        assert trio.run(rotated.open, other) is None
+
+
+@pytest.mark.parametrize(
+    "address", ["//example.org", "/\\example.org", "/\t/example.org", "https://a", "/a\n"]
+)
+def test_redirects_stay_on_the_site(address: str) -> None:
+    assert local_address(address) == "/"
+
+
+def test_routes_import_no_pages_and_the_daemon_no_renderer() -> None:
+    script = """
+import sys
+from aspenfs.runtime.forge import pages
+pages.routes(None)
+assert "aspenfs.runtime.pages.site" not in sys.modules
+import aspenfs.runtime.forge.pages.section
+assert not {"jinja2", "pygments", "markdown_it"} & set(sys.modules)
+"""
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=100)
