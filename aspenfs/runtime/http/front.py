@@ -37,7 +37,7 @@ _STARTED: Final[Any] = trio.TASK_STATUS_IGNORED
 
 
 class Front:
-    """`routes` is called once, when the first client comes."""
+    """`routes` is called once, when the first client comes; in a thread, for it imports much."""
 
     def __init__(self, routes: Callable[[], Sequence["BaseRoute"]]) -> None:
         self._routes = routes
@@ -122,7 +122,7 @@ class Front:
             if self._worker is None:
                 # Beside the loop, which would stand still for a while.
                 module = await trio.to_thread.run_sync(importlib.import_module, f"{__package__}.worker")
-                self._worker = module.Worker(self._routes())
+                self._worker = module.Worker(await trio.to_thread.run_sync(self._routes))
             return self._worker
 
 
