@@ -16,6 +16,7 @@ from aspenfs.cli.kv import json_option
 from aspenfs.cli.output import EXIT_CODES_HELP, failures, print_json
 from aspenfs.cli.secrets import ask
 from aspenfs.forge.names import check_repository
+from aspenfs.secrets.fields import show_duration
 
 _NAME: Final = re.compile(r"(?!(root|anonymous|\d+)$)[a-z0-9_][a-z0-9_.@-]{0,99}")
 _READ, _UPDATE = "read", "update"
@@ -69,7 +70,7 @@ def token(
         return
     click.echo(secret)
     click.echo(
-        f"Valid for {ttl_s / 3600:.3g} h, and shown only now. To revoke it:\n"
+        f"Valid for {show_duration(ttl_s)}, and shown only now. To revoke it:\n"
         f"  aspen secrets write auth/token/revoke-accessor accessor={accessor}",
         err=True,
     )

@@ -10,6 +10,7 @@ import trio
 import trio.testing
 
 from aspenfs import errors
+from aspenfs.forge import rows
 from aspenfs.forge.ports import ROOT_USER
 from aspenfs.runtime.forge.copies import Copies
 from aspenfs.runtime.forge.processes import WAITING_MAX, Turns, capture_git, stream_git
@@ -82,6 +83,21 @@ async def test_a_deleted_repository_stays_in_its_copy_and_leaves_the_cache(
     assert not names_in(tmp_path)
     with pytest.raises(errors.Stale):
         await copies.run(repository, "version")
+
+
+@in_trio
+async def test_a_copy_starts_again_when_a_pack_goes_while_it_is_read(
+    source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repository = await filled(forge(), source)
+
+    async def collected(digest: bytes, offset: int, size: int) -> bytes:
+        await repository.shelf.remove(rows.PACK, next(iter(repository.packs)))
+        raise errors.Unavailable("the chunk was collected")
+
+    monkeypatch.setattr(repository.chunks, "read", collected)
+    async with Copies(tmp_path).of(repository) as path:
+        assert not names_in(path / "objects/pack")
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ import os
 import pwd
 from collections.abc import Iterator
 from contextlib import closing
+from http.client import IncompleteRead
 from pathlib import Path
 
 import pytest
@@ -177,6 +178,8 @@ def test_broken_requests_are_refused_with_their_cause(server: Server, ann: str, 
     ):
         assert cause in server.ask(path, ann, body, headers)[1]
     assert not server.call("forge.show", name=name)["packs"]
+    with pytest.raises(IncompleteRead):  # git fails after its first byte
+        server.ask(fetch, ann, line(b"want %b\n" % tip) + FLUSH + line(b"done\n"))
     assert "ok refs/heads/main" in server.ask(push, ann, gzip.compress(head + pack), zipped)[1]
     assert "fetch first" in server.ask(push, ann, head + pack)[1]
 

@@ -4,6 +4,7 @@ A copy is cheap: its packs and loose objects are hard links into the cache (`pac
 and unlink files, but never writes into one.
 """
 
+import logging
 import os
 import shutil
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -22,7 +23,8 @@ from aspenfs.kv.types import prefix_end
 from aspenfs.limits import MIB
 from aspenfs.runtime.forge.pack_cache import BYTES_MAX, PackCache, Part, disk_errors, write_part
 from aspenfs.runtime.forge.processes import Turns, capture_git, stream_git
-from aspenfs.runtime.forge.processes import plain_environment as plain_environment
+
+log = logging.getLogger(__name__)
 
 CONFIG: Final = b"[core]\n\trepositoryformatversion = 0\n\tbare = true\n\tfsync = none\n"
 RUNS_MAX: Final = 4  # of `Copies.run` at once
@@ -77,7 +79,10 @@ class Copies:
         """Until cancelled."""
         while True:
             await trio.sleep(TIDY_S)
-            await self.cache.tidy()
+            try:
+                await self.cache.tidy()
+            except (OSError, errors.AspenError) as error:
+                log.warning("the cache of packs cannot be tidied: %s", error)
 
     async def _copy(self, stack: AsyncExitStack, repository: Repository, cached: bool) -> Path:
         if repository.settings.deleted:

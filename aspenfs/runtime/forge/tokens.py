@@ -31,17 +31,19 @@ _CHECKS_PATH: Final = "forge-checks"
 
 @dataclass(frozen=True, slots=True)
 class Visitor:
-    """Valid for one request. `is_named`: false without a token, and for a token that belongs to nobody.
-    `asker`: the token's policies; None without a token."""
+    """Valid for one request. `asker`: the token's policies; None without a token."""
 
     service: Service
     who: Who
-    is_named: bool
     asker: Asker | None = None
 
     @property
     def is_anonymous(self) -> bool:
         return self.asker is None and self.who.uid == NO_UID
+
+    @property
+    def is_named(self) -> bool:
+        return self.who.is_named
 
     def allows(self, operation: Operation, path: str) -> bool:
         """Whether the token's policies allow it. A user on the daemon's socket has no such limit."""
@@ -120,8 +122,8 @@ async def identify(service: Service, peer: Peer, token: str | None) -> Visitor:
     host = service.forge.host()
     if token is None:
         if peer.uid is not None:
-            return Visitor(service, service.people.who(peer.uid, peer.gid), True)
-        return Visitor(service, Who(NO_UID, frozenset((ANONYMOUS,)), host), False)
+            return Visitor(service, service.people.who(peer.uid, peer.gid))
+        return Visitor(service, Who(NO_UID, frozenset((ANONYMOUS,)), host))
     seal = service.secrets.seal
     if seal.config is None:
         raise errors.Sealed("this cluster has no tokens yet: run `aspen secrets init` on one of its hosts")
@@ -134,10 +136,10 @@ async def identify(service: Service, peer: Peer, token: str | None) -> Visitor:
     identity = asker.identity
     accessor = identity.token or "batch"  # batch tokens have none
     if "root" in identity.policies:
-        return Visitor(service, ROOT_USER._replace(host=host, token=accessor), True, asker)
+        return Visitor(service, ROOT_USER._replace(host=host, token=accessor), asker)
     own = await _holder(service, identity)
     names = own | {"*", *(POLICY_GROUP + policy for policy in identity.policies)}
-    return Visitor(service, Who(NO_UID, names, host, accessor), bool(own), asker)
+    return Visitor(service, Who(NO_UID, names, host, accessor), asker)
 
 
 async def _holder(service: Service, identity: Identity) -> frozenset[str]:

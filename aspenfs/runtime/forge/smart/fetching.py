@@ -81,11 +81,14 @@ class Fetching:
         except* errors.AspenError as group:
             cause = reason(group.exceptions[0])
             log.info("fetch failed repository=%s: %s", exchange.request.path_params["name"], cause)
+            # An answer that has begun gets no end: its connection closes, so no client waits for the rest.
             if not exchange.is_begun:  # git prints this line, but not the body of an error status
                 await exchange.drop_rest()
                 await write(pkt_line.line(f"ERR {cause}".encode()))
-        if exchange.is_begun:
-            await exchange.end()
+                await exchange.end()
+        else:
+            if exchange.is_begun:
+                await exchange.end()
 
     def _turn(self, visitor: Visitor) -> AbstractAsyncContextManager[None]:
         return (self._anonymous_turns if visitor.is_anonymous else self._turns).take()
