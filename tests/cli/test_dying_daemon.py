@@ -44,14 +44,27 @@ def test_killed_daemon_whose_thread_waits_for_a_directory_that_its_client_holds_
             toy.ask("entry known")  # a thread now waits for the directory
             assert wait_until(lambda: waits_for_a_directory(pid))
             os.kill(pid, signal.SIGKILL)
-            assert wait_until(lambda: is_dying(pid))
-            assert mounts.probe(toy.mountpoint, timeout_s=1) is mounts.State.HUNG
+            # Linux 6.18 keeps the thread waiting; on 7.3 SIGKILL ends that wait.
+            assert wait_until(lambda: is_dying(pid) or client.poll() is not None)
             begun = time.monotonic()
             free_dying(str(toy.mountpoint), directory)
             assert time.monotonic() - begun < QUICK_S
             assert not is_dying(pid)
             assert client.wait(SECONDS)
         assert mounts.is_stale(toy.mountpoint)
+
+
+def test_daemon_without_its_main_thread_loses_its_connection(tmp_path: Path) -> None:
+    """The same state on any kernel: the main thread has ended, and the last one ends with the connection."""
+    directory = StateDirectory(tmp_path / "state")
+    directory.path.mkdir()
+    with ToyDaemon(tmp_path / "mnt") as toy:
+        directory.pid.write_text(f"{toy.process.pid}\n")
+        toy.tell("linger")
+        assert wait_until(lambda: is_dying(toy.process.pid))
+        assert mounts.probe(toy.mountpoint, timeout_s=1) is mounts.State.HUNG
+        free_dying(str(toy.mountpoint), directory)
+        assert toy.ends() == 0
 
 
 def waits_for_a_directory(pid: int) -> bool:

@@ -46,7 +46,10 @@ def check_written(toy: ToyDaemon) -> None:
         assert sum(size for size, flag in found if flag == synced) == sum(SIZES), found
 
 
-def test_the_flags_of_a_write_are_seen_whatever_its_size(tmp_path: Path) -> None:
+def test_the_flags_of_a_write_are_seen_whatever_its_size(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("LD_PRELOAD", raising=False)  # the whole suite may run with `small_writes.c`
     with ToyDaemon(tmp_path / "mount", "--idle") as toy:
         check_written(toy)
         assert max(size for size, _ in toy.ask("writes")["writes"]) > 512 << 10

@@ -15,15 +15,18 @@ from aspenfs.fuse import tap  # must come before pyfuse3
 
 # isort: split
 import argparse
+import ctypes
 import errno
 import faulthandler
 import json
 import os
+import select
 import signal
 import socket
 import stat
 import struct
 import sys
+import threading
 import time
 from collections.abc import Sequence
 from typing import Any, cast
@@ -241,6 +244,13 @@ def _waited_for_cpu_s() -> float:
         return int(file.read().split()[1]) / 1e9
 
 
+def _end_with_connection(device: int) -> None:
+    errors_only = select.poll()
+    errors_only.register(device, 0)
+    errors_only.poll()
+    os._exit(0)
+
+
 def _answer(**values: object) -> None:
     print(json.dumps(values), flush=True)
 
@@ -309,6 +319,9 @@ def _command(operations: ToyOperations, notifier: Notifier, command: Sequence[by
             notifier.invalidate_entry(pyfuse3.ROOT_INODE, name)
         case [b"doubt", name]:
             notifier.expire_entry(pyfuse3.ROOT_INODE, name)
+        case [b"linger"]:
+            threading.Thread(target=_end_with_connection, args=mounts.dev_fuse_fds()).start()
+            ctypes.CDLL(None).pthread_exit(None)
         case [b"everything"]:
             notifier.invalidate_all()
         case [b"ino", name]:
