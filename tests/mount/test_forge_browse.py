@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import shutil
 import stat
 from pathlib import Path
 
@@ -79,6 +80,7 @@ def test_logs_diffs_blame_and_objects_are_those_of_git(pushed: tuple[Path, Path]
         "objects/" + git(work, "rev-parse", "--short", "v1"): "cat-file tag v1",
     }.items():
         expected = run(work, "git", "-c", "core.quotePath=false", *command.split()).stdout
+        assert shutil.copyfile(shown / path, work / "copy").read_bytes() == expected, path  # by sendfile(2)
         assert run(shown, "cat", path).stdout == expected, path
     for path in ("diff/main", "diff/main..", "diff/--output=x..main", "blame/main/none", "log/none"):
         assert not (shown / path).exists()

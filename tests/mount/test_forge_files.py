@@ -165,7 +165,8 @@ def test_hosts_see_each_others_changes_at_once() -> None:
         assert (three / "commits" / git(work, "rev-parse", "HEAD") / "tree/g").read_text() == "first\n"
         assert sh(two, "echo branches/* patches/*") == "branches/main patches/1-g-first\n"
 
-        script = "for n in 1 2 3 4; do echo $n > comments/new; sed -i '$a x' body.md 2>&- && echo x; done; :"
+        edit = "sed -i '$a x' body.md 2> /dev/null && echo x"
+        script = f"for n in 1 2 3 4; do echo $n > comments/new; {edit}; done; true"
         sh(one, "echo old > patches/1/body.md; : > patches/1/body.md; echo start >> patches/1/body.md")
         with ThreadPoolExecutor() as pool:
             saved = "".join(pool.map(lambda top: sh(top / "patches/1", script), tops))

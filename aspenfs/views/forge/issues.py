@@ -13,7 +13,7 @@ from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
 from aspenfs.views.forge.desk import Desk
 from aspenfs.views.forge.fields import CommentText, Field, NewComment, NewIssue, Part
 from aspenfs.views.forge.nodes import Node
-from aspenfs.views.forge.shown import UNCACHED, Computed, Link, Refusal, Shown, Snapshot, Text, View
+from aspenfs.views.forge.shown import UNCACHED, Link, Refusal, Shown, Snapshot, Text, View
 from aspenfs.views.forge.spelling import file_name, slug, timestamp
 
 LISTED_MAX: Final = 1_000  # of each state
@@ -103,7 +103,7 @@ class ItemDirectory(OfItem, Desk):
             b"author": lambda: self.line("author", self.item.author),
             b"comments": lambda: Comments(view, number),
             b"error": lambda: Refusal(view),
-            b"events.jsonl": lambda: Computed(view, (self.key, "events"), self._events, self.modified_ns),
+            b"events.jsonl": self._events,
             b"labels": lambda: Labels(view, number),
         }
 
@@ -115,12 +115,14 @@ class ItemDirectory(OfItem, Desk):
     async def names(self) -> Sequence[bytes]:
         return [*self.fields(), *self.others()]
 
-    async def _events(self) -> bytes:
+    def _events(self) -> Node:
+        stored = self.view.tracker.events(self.number)
         events = (
             {"time": timestamp(one.created_ns), "author": one.author, "action": one.action, **one.details}
-            for one in self.view.tracker.events(self.number)
+            for one in stored
         )
-        return "".join(json.dumps(event, ensure_ascii=False) + "\n" for event in events).encode()
+        text = "".join(json.dumps(event, ensure_ascii=False) + "\n" for event in events)
+        return Text(self.view, (self.key, self.item.event_count), text.encode(), stored[-1].created_ns)
 
 
 def _comment_name(comment: Comment) -> bytes:

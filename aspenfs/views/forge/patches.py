@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from aspenfs import errors
-from aspenfs.forge.history import EMPTY_TREE
+from aspenfs.forge.history import EMPTY_TREE, Commit
 from aspenfs.forge.items import PATCH, Revision
 from aspenfs.limits import NAME_BYTES_MAX
 from aspenfs.vfs.tree import Caller
@@ -13,7 +13,7 @@ from aspenfs.views.forge.desk import Desk
 from aspenfs.views.forge.fields import Control, Field, Result, Verdict
 from aspenfs.views.forge.issues import ItemDirectory, Items, OfItem
 from aspenfs.views.forge.nodes import Node
-from aspenfs.views.forge.revisions import Section
+from aspenfs.views.forge.revisions import ByCommit
 from aspenfs.views.forge.shown import Computed, Link, View
 from aspenfs.views.forge.spelling import file_name, from_file_name
 
@@ -128,15 +128,9 @@ class ReviewDirectory(OfItem, Desk):
         return b"commit", b"verdict"
 
 
-class Checks(Section):
-    """checks/ID/ for any commit; none is listed."""
-
-    async def find(self, name: bytes, caller: Caller | None) -> Node:
-        history = self.view.history
-        commit = await history.commit(await history.expand(name))
-        if name == commit.id:
-            return Results(self.view, name.decode(), time_of(commit))
-        return Link(self.view, (self.key, name), commit.id, time_of(commit))
+class Checks(ByCommit):
+    def directory(self, commit: Commit) -> Node:
+        return Results(self.view, commit.id.decode(), time_of(commit))
 
 
 class Results(Desk):

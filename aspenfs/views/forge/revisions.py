@@ -124,15 +124,25 @@ class Blames(Branches):
         return Link(view, (self.key, name), self._top.removeprefix(b"../") + commit.id, time_of(commit))
 
 
-class Commits(Section):
-    """It lists the heads of branches, the default one first: each adds a whole tree to a `grep -r`."""
+class ByCommit(Section):
+    """A directory for the id of each commit; a shorter id is a link to it."""
+
+    def directory(self, commit: Commit) -> Node:
+        raise NotImplementedError
 
     async def find(self, name: bytes, caller: Caller | None) -> Node:
         history = self.view.history
         commit = await history.commit(await history.expand(name))
         if name == commit.id:
-            return CommitDirectory(self.view, commit)
+            return self.directory(commit)
         return Link(self.view, (self.key, name), commit.id, time_of(commit))
+
+
+class Commits(ByCommit):
+    """It lists the heads of branches, the default one first: each adds a whole tree to a `grep -r`."""
+
+    def directory(self, commit: Commit) -> Node:
+        return CommitDirectory(self.view, commit)
 
     async def _gather(self) -> Sequence[bytes]:
         history, found = self.view.history, set[bytes]()

@@ -212,16 +212,23 @@ class Snapshot(Bytes):
 
 
 class Computed(Shown):
-    """A file that is made when it is opened. Its size is 0, as in /proc."""
+    """A file that is made when it is opened. Until then its size is 0; sendfile(2) needs the true one."""
 
     mode = stat.S_IFREG | 0o444
+    kept = UNCACHED
 
     def __init__(self, view: View, key: Hashable, make: Callable[[], Awaitable[bytes]], time_ns: int) -> None:
         super().__init__(view, key, time_ns)
-        self._make = make
+        self._make, self._size = make, 0
+
+    @property
+    def size(self) -> int:
+        return self.view.workspace.shared(self)._size
 
     async def reader(self, caller: Caller) -> OpenFile:
-        return Snapshot(await self._make())
+        content = await self._make()
+        self.view.workspace.shared(self)._size = len(content)
+        return Snapshot(content)
 
 
 class Refusal(Shown):

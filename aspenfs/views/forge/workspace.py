@@ -39,7 +39,7 @@ class Workspace:
         self._open = Counter[int]()
 
     def shared(self, node: SomeNode) -> SomeNode:
-        """The node in use with the same key, if there is one: it knows its open files."""
+        """The node in use with the same key, if there is one: a lookup makes a new one, without state."""
         return cast(SomeNode, self._nodes.setdefault(node.key, node))
 
     def opened(self, uid: int) -> None:
