@@ -243,9 +243,12 @@ class History:
 
     # --- by git ---
 
-    async def diff(self, old: bytes | None, new: bytes, *, bytes_max: int = OUTPUT_BYTES_MAX) -> Output:
-        """A unified diff between two commits. `old` None: what `new` changes against its first parent."""
-        return await self._compare(old, new, "--patch", bytes_max)
+    async def diff(
+        self, old: bytes | None, new: bytes, *, binary: bool = False, bytes_max: int = OUTPUT_BYTES_MAX
+    ) -> Output:
+        """A unified diff between two commits. `old` None: what `new` changes against its first parent.
+        `binary`: with the changes of binary files, for `git apply`."""
+        return await self._compare(old, new, "--binary" if binary else "--patch", bytes_max)
 
     async def stat(self, old: bytes | None, new: bytes) -> Output:
         """As `diff`, in the form of `git diff --stat`."""
