@@ -184,6 +184,14 @@ def test_broken_requests_are_refused_with_their_cause(server: Server, ann: str, 
     assert "fetch first" in server.ask(push, ann, head + pack)[1]
 
 
+def test_a_file_with_the_name_of_a_route_keeps_its_page(server: Server, ann: str, work: Path) -> None:
+    name = server.create()
+    (work / "odd.git/info").mkdir(parents=True)
+    commit(work, "odd.git/info/refs", "text")
+    server.git(work, "push", server.url(name, ann), "main")
+    assert server.ask(f"{name}/-/raw/main/odd.git/info/refs", ann) == (200, "text")
+
+
 # --- who may ---
 
 

@@ -17,7 +17,7 @@ from aspenfs.runtime.http.worker import Receive, Scope, Send
 
 Handler = Callable[[Exchange, tokens.Visitor, Repository], Awaitable[None]]
 
-_BASE: Final = "/forge/{name:path}"
+_BASE: Final = "/forge/{name:path}"  # with ".git" or without
 _CHALLENGE: Final = (b"www-authenticate", b'Basic realm="aspenfs: a token is the password"')
 # Where it differs from Vault's API. Git forgets a stored password after a 401, so only a bad token gets one.
 _STATUS: Final = (
@@ -43,22 +43,20 @@ def routes(service: Service) -> list[BaseRoute]:
         await server.advertise(exchange, visitor, repository)
 
     return [
-        _Discovery(f"{_BASE}/info/refs", _Endpoint(service, advertise), methods=["GET"]),
+        _Route(f"{_BASE}/info/refs", _Endpoint(service, advertise), methods=["GET"]),
         *(
-            Route(f"{_BASE}/{name}", _Endpoint(service, server.answer), methods=["POST"])
+            _Route(f"{_BASE}/{name}", _Endpoint(service, server.answer), methods=["POST"])
             for name, server in servers.items()
         ),
-        Route(_BASE + ".git/checks/{commit}", _Endpoint(service, checks.answer), methods=["GET", "POST"]),
+        _Route(_BASE + ".git/checks/{commit}", _Endpoint(service, checks.answer), methods=["GET", "POST"]),
     ]
 
 
-class _Discovery(Route):
-    """Git may leave out ".git". Without it and without git's query, the URL is the page of a file."""
+class _Route(Route):
+    """Leaves the pages of files to the web pages, whatever the files are called."""
 
     def matches(self, scope: Scope) -> tuple[Match, Scope]:
-        if scope["path"].endswith(".git/info/refs") or scope["query_string"].startswith(b"service=git-"):
-            return super().matches(scope)
-        return Match.NONE, {}
+        return (Match.NONE, {}) if "/-/" in scope["path"] else super().matches(scope)
 
 
 class _Endpoint:
