@@ -13,7 +13,9 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.forge.git import Git, Output
-from aspenfs.forge.names import HEADS, OBJECT_ID, TAGS
+from aspenfs.forge.names import HEADS as HEADS
+from aspenfs.forge.names import OBJECT_ID
+from aspenfs.forge.names import TAGS as TAGS
 from aspenfs.forge.objects import Located, Reader, locate
 from aspenfs.forge.packed import SYMBOLIC
 from aspenfs.forge.reading import COMMIT, TAG, TREE, TYPE_NAMES
