@@ -231,7 +231,7 @@ class Repository:
                 await self.chunks.breathe()
         return False
 
-    def _guard(self, name: bytes, links: Links | None, now_ns: int) -> Guard:
+    def _guard(self, links: Links | None, now_ns: int) -> Guard:
         """Git has checked that an arrival is connected, but a collection may have dropped objects since."""
 
         async def guard() -> Compare:
@@ -240,9 +240,6 @@ class Repository:
                 same, missing = await self.rely_on(await links())
                 if missing:
                     raise errors.Stale(f"object {missing[0].hex()} is missing, perhaps collected: push again")
-                state, _ = self.collection.read()
-            if name in state.leaving:  # `same` fails after this, and the caller comes again
-                await self.collection.write(replace(state, leaving=()), [same])
             return same
 
         return guard
@@ -259,9 +256,7 @@ class Repository:
             raise errors.Corrupt(f"pack {name.hex()}", 0, cause, "nothing was stored; give it that name")
         parsed = Index(index)
         if parsed.total and not await self._is_repack(parsed):
-            await self.shelf.add(
-                PACK, name, source, index, parsed.total, now_ns, self._guard(name, links, now_ns)
-            )
+            await self.shelf.add(PACK, name, source, index, parsed.total, now_ns, self._guard(links, now_ns))
             self._remember(name, parsed)
 
     async def _is_repack(self, index: Index) -> bool:
@@ -285,4 +280,4 @@ class Repository:
 
     async def add_loose(self, name: bytes, source: Source, now_ns: int, links: Links | None = None) -> None:
         """A verified loose object, as `add_pack`."""
-        await self.shelf.add(LOOSE, name, source, b"", 1, now_ns, self._guard(name, links, now_ns))
+        await self.shelf.add(LOOSE, name, source, b"", 1, now_ns, self._guard(links, now_ns))

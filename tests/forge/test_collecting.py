@@ -17,6 +17,7 @@ from aspenfs.forge.reading import BLOB, COMMIT, GitObject, name_of
 from aspenfs.runtime.forge.collecting import is_collection_due
 from aspenfs.runtime.forge.packing import PACKS_MAX
 from aspenfs.runtime.forge.upkeep import take_turn
+from tests.forge.forges import Bytes
 from tests.forge.hosted import Hosted, in_trio
 from tests.forge.packs import commit_of, loose_of, pack_of
 
@@ -201,3 +202,26 @@ async def test_a_turn_merges_small_packs_only_and_goes_on_after_a_broken_reposit
     assert large < hosted.packs()
     assert len(hosted.packs()) == 2
     assert await hosted.has(small)
+
+
+@pytest.mark.parametrize("step", range(3))
+@in_trio
+async def test_a_large_pack_is_never_published_without_its_parts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
+) -> None:
+    monkeypatch.setattr("aspenfs.forge.stored.DIGESTS_MAX", 1)  # a part for each MiB
+    hosted, name, data = await Hosted(tmp_path).create(), b"1" * 20, random.Random(1).randbytes(3_000_000)
+    shelf = hosted.repository.shelf
+    add = partial(shelf.add, rows.PACK, name, Bytes(data), b"index", 1, 1)
+    await add()
+
+    async def push_again() -> None:
+        before_transaction(hosted, 2, partial(shelf.remove_parts_without_pack, 2))
+        with suppress(errors.Stale):
+            await add()
+        await add()
+
+    before_transaction(hosted, step, push_again)
+    await shelf.remove(rows.PACK, name)
+    assert await hosted.repository.content(rows.PACK, name).read(0, len(data)) == data
+    assert hosted.chunks() == 3

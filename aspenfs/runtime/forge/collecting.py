@@ -164,6 +164,7 @@ class _Attempt:
                 needed.update(await self._links(name, stored))
         await repository.rely_on(needed)
         (state, same), now_ns = self._turn.read(), self._clock.time_ns()
+        # A pack that was pushed again meanwhile is left out; that push has checked its links.
         unchanged, retiring = repository.shelf.retiring(former, now_ns)
         pruned = replace(state, leaving=(), left=state.leaving, pruned_ns=now_ns)
         return bool(state.leaving) and await collection.write(pruned, [same, *unchanged], retiring)

@@ -51,9 +51,6 @@ class GitHost:
         """0: a process of another PID namespace, which nobody here can see."""
         return not pid or os.path.exists(f"/proc/{pid}")
 
-    async def in_thread(self, work: Callable[[], object]) -> object:
-        return await trio.to_thread.run_sync(work)
-
     def begin_index(self, pack: Any) -> Callable[[], Awaitable[bytes]]:
         index = index_small_pack(pack)
         if index is not None:
