@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from aspenfs.views import Resources
     from aspenfs.views.forge.tree import ForgeTree
 
+TIDY_S: Final = 60  # between two looks for what killed pushes have left
+
 
 def _make(resources: Resources) -> ForgeTree:
     from pathlib import Path
@@ -78,6 +80,9 @@ async def _run(resources: Resources, tree: ForgeTree) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(service.host.run)
         nursery.start_soon(upkeep.run, service)
+        while True:
+            await trio.sleep(TIDY_S)
+            tree.drop_abandoned()
 
 
 def _check(state: Scannable) -> list[Problem]:

@@ -4,6 +4,7 @@ import re
 from typing import Final
 
 # warnAmbiguousRefs: git would look for six refs with the name of each object id that it is given.
+# The timeouts, in ms: a lock is held during a commit, and all patches for a branch take the same one.
 CONFIG: Final = b"""\
 # Made by aspenfs. `aspen forge set` changes what can be changed.
 [core]
@@ -15,6 +16,8 @@ CONFIG: Final = b"""\
 \tcheckStat = default
 \ttrustctime = true
 \twarnAmbiguousRefs = false
+\tfilesRefLockTimeout = 2000
+\tpackedRefsTimeout = 2000
 \thooksPath = /dev/null
 [gc]
 \tauto = 0
