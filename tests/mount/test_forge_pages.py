@@ -137,7 +137,8 @@ def test_sign_in_leads_back_and_the_cookie_hides_the_token(site: Site) -> None:
     assert page.response.headers["content-security-policy"].startswith("default-src 'none'")
     assert visitor.get("/cluster").text("#health")
     visitor.submit(page, "Sign out")
-    visitor.get(DEMO, 401)
+    for damaged in ("", "x", "A" * 99, "_" * 99):
+        visitor.get(DEMO, 401, cookies={"aspen": damaged})
     visitor.get("/cluster", 401)
 
 
@@ -229,13 +230,12 @@ def test_links_of_a_readme_lead_to_highlighted_files_with_blame_and_history(site
     file = site.ann.get(guide.link("app"))
     assert file.text("#L2//span[@class='k']") == "return"
     blame = site.ann.get(file.link("Blame"))
-    assert "first: 1" in blame.text("#L1")
-    assert "Second" in blame.text("#L2")
+    assert [one.get("title") for one in blame.all("td/span[@title]")] == ["first: 1", f"Second {MARKUP}"]
     assert site.ann.get(guide.link("History")).texts("a[@class='subject']") == ["first: 1"]
 
 
 def test_downloads_are_exact_and_never_active(site: Site) -> None:
-    kinds = dict.fromkeys(("page.html", "logo.svg"), "text/plain; charset=utf-8")
+    kinds = dict.fromkeys(("page.html", "logo.svg", "odd.git/info/refs"), "text/plain; charset=utf-8")
     for name, kind in (kinds | {"large.bin": "application/octet-stream"}).items():
         got = Visitor(site.url).get(f"{DEMO}/-/raw/main/{name}", auth=("", site.token)).response
         assert (got.content, got.headers["content-type"]) == (FILES[name], kind)

@@ -7,7 +7,7 @@ shown as plain text. The budget uses a signal, so this runs in the main thread o
 import re
 import signal
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache
@@ -22,6 +22,7 @@ from pygments import lexers, token
 from pygments.util import ClassNotFound
 
 BUDGET_S: Final = 2.0
+_GROWTH_MAX: Final = 20  # of Markdown as HTML: each use of a reference repeats its whole address
 _CLASSES: Final = (
     (token.Comment.Preproc, "k"), (token.Comment, "c"), (token.Keyword, "k"), (token.Operator.Word, "k"),
     (token.String, "s"), (token.Number, "n"), (token.Name.Builtin, "n"), (token.Name.Constant, "n"),
@@ -37,6 +38,7 @@ _TASKS: Final = {"[ ] ": "☐ ", "[x] ": "☑ ", "[X] ": "☑ "}
 _ANCHOR: Final = "text-"  # before the ids of headings, which must not take those of the page
 
 T = TypeVar("T")
+_too_slow: Final = deque[int](maxlen=256)  # hashes of texts that are not tried again
 
 
 class _Spent(BaseException):
@@ -47,13 +49,15 @@ class Budget:
     """Of one page."""
 
     def __init__(self, seconds: float = BUDGET_S) -> None:
-        self._left_s, self._is_running = seconds, False
+        self._whole_s = self._left_s = seconds
+        self._is_running = False
 
-    def run(self, work: Callable[[], T]) -> T | None:
-        """None if time or memory ran out, or a lexer failed."""
-        if self._left_s <= 0:
+    def run(self, text: str, work: Callable[[], T]) -> T | None:
+        """The result of `work` on `text`; None if time or memory ran out, or a lexer failed."""
+        if self._left_s <= 0 or hash(text) in _too_slow:
             return None
         began_s, result = time.process_time(), None
+        had_enough = self._left_s > self._whole_s / 2
         signal.signal(signal.SIGPROF, self._interrupt)
         with suppress(_Spent, Exception):
             try:
@@ -64,6 +68,8 @@ class Budget:
                 self._is_running = False
         signal.setitimer(signal.ITIMER_PROF, 0)
         self._left_s -= time.process_time() - began_s
+        if result is None and had_enough:
+            _too_slow.append(hash(text))
         return result
 
     def _interrupt(self, *_: object) -> None:
@@ -80,7 +86,7 @@ def highlight(code: str, name: str, budget: Budget) -> Sequence[Markup]:
     code = code.replace("\r\n", "\n")
     if code and not code.endswith("\n"):
         code += "\n"
-    html = budget.run(lambda: _coloured(code, _lexer_of(name.rpartition("/")[2]))) or escape(code)
+    html = budget.run(code, lambda: _coloured(code, _lexer_of(name.rpartition("/")[2]))) or escape(code)
     html = _HIDDEN.sub(lambda found: f"<mark>U+{ord(found[0]):04X}</mark>", html)
     return [Markup(line) for line in html.split("\n")[:-1]]
 
@@ -131,7 +137,7 @@ class _Parser(MarkdownIt):
 
 def markdown(text: str, budget: Budget, **links: str) -> Markup:
     """`links`: the fields of `Links`."""
-    html = budget.run(lambda: _markdown(text, Links(**links)))
+    html = budget.run(text, lambda: _markdown(text, Links(**links)))
     return Markup('<pre class="wrap">{}</pre>').format(text) if html is None else Markup(html)
 
 
@@ -149,7 +155,7 @@ def _fenced(code: str, language: str, _: str) -> str:
 
 
 @lru_cache(64)
-def _markdown(text: str, links: Links) -> str:
+def _markdown(text: str, links: Links) -> str | None:
     parser = _parser(not links.source)  # in a comment, a new line is meant as one
     blocks, headings = parser.parse(text), Counter[str]()
     for at, block in enumerate(blocks):
@@ -168,7 +174,8 @@ def _markdown(text: str, links: Links) -> str:
             ):
                 first.content = _TASKS[block.content[:4]] + first.content[4:]
             block.children = list(_linked(block.children, links))
-    return str(parser.renderer.render(blocks, parser.options, {}))
+    html = str(parser.renderer.render(blocks, parser.options, {}))
+    return html if len(html) <= _GROWTH_MAX * len(text) + 4096 else None
 
 
 def _linked(inlines: Sequence[Token], links: Links) -> Iterator[Token]:

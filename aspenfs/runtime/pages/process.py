@@ -19,6 +19,8 @@ from aspenfs.runtime.pages.markup import Budget
 
 IDLE_S: Final = 600  # then the host gets its memory back
 MEMORY_BYTES_MAX: Final = 1024 * MIB
+PAGE_BYTES_MAX: Final = 32 * MIB  # the daemon holds a page until its client has read it
+_TOO_LARGE: Final = b"<!doctype html><p>This page is too large to show. Read it in the mount, or in a clone."
 _HEAD: Final = struct.Struct(">?I")
 
 
@@ -49,6 +51,8 @@ def main() -> None:
             except Exception:
                 succeeded, text = False, traceback.format_exc()
             answer = text.encode(errors="replace")
+            if len(answer) > PAGE_BYTES_MAX:
+                answer = _TOO_LARGE
             sys.stdout.buffer.write(_HEAD.pack(succeeded, len(answer)) + answer)
             sys.stdout.buffer.flush()
 

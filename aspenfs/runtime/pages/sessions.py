@@ -12,7 +12,6 @@ from typing import Final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from aspenfs import errors
 from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets.keyring import SALT_BYTES, RowKeys
 
@@ -34,16 +33,19 @@ class Sessions:
         return base64.urlsafe_b64encode(head + sealed).decode().rstrip("=")
 
     async def open(self, cookie: str) -> str | None:
-        """The token; None if the cookie has expired, or is not this cluster's. Sealed."""
+        """The token; None if the cookie has expired, or was not sealed with the current key. Sealed."""
         try:
             data = base64.urlsafe_b64decode(cookie + "==")
             term, salt, end_s = _HEAD.unpack_from(data)
             await self._keys.refresh()
+            if term != self._keys.term:
+                return None
             token = (await self._cipher(term, salt)).decrypt(_NONCE, data[_HEAD.size :], data[: _HEAD.size])
-        except (ValueError, struct.error, InvalidTag, errors.Corrupt):
+        except (ValueError, struct.error, InvalidTag):
             return None
         return token.decode() if self._clock.time_ns() < end_s * 10**9 else None
 
     async def _cipher(self, term: int, salt: bytes) -> AESGCM:
-        (key,) = await self._keys.derive([(term, salt)])
-        return AESGCM(hmac.digest(key, _PURPOSE, "sha256"))  # never the key of a row, whatever the salt
+        # A fixed salt, so that made-up cookies do not push the keys of rows out of their cache.
+        (key,) = await self._keys.derive([(term, bytes(SALT_BYTES))])
+        return AESGCM(hmac.digest(key, _PURPOSE + salt, "sha256"))

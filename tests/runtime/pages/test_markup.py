@@ -53,12 +53,17 @@ def test_highlighting_keeps_every_line_as_it_is(name: str) -> None:
     assert all(line.count("<") == 2 * line.count("</span>") for line in shown)
 
 
+def test_markdown_that_would_grow_out_of_bounds_stays_text() -> None:
+    assert rendered(f"[a]: /{'x' * 2000}\n\n" + "[a] " * 100).startswith("<pre")
+
+
 def test_characters_that_reorder_code_are_made_visible() -> None:
     assert highlight("a\u202eb\rc", "a", Budget()) == ["a<mark>U+202E</mark>b<mark>U+000D</mark>c"]
 
 
 def test_an_endless_match_is_ended_and_the_rest_of_the_page_is_plain_text() -> None:
     budget = Budget(0.05)
-    assert budget.run(lambda: [re.match("(a+)+b", "a" * 80)]) is None
+    assert budget.run("slow", lambda: [re.match("(a+)+b", "a" * 80)]) is None
+    assert Budget().run("slow", lambda: "tried again") is None
     assert highlight("def <", "a.py", budget) == ["def &lt;"]
     assert markdown("*<*", budget) == '<pre class="wrap">*&lt;*</pre>'

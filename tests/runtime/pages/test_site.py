@@ -21,13 +21,14 @@ def test_a_cookie_opens_only_unchanged_in_time_and_in_its_cluster() -> None:
     entropy, clock = SystemEntropy(), SystemClock()
     keys = Keyring.new(entropy)
     cookie = trio.run(Sessions(keys, clock, entropy).seal, "token")
-    rotated = Sessions(keys.rotated(entropy), clock, entropy)
-    assert trio.run(rotated.open, cookie) == "token"
+    same = Sessions(keys, clock, entropy)
+    assert trio.run(Sessions(keys.rotated(entropy), clock, entropy).open, cookie) is None
+    assert trio.run(same.open, cookie) == "token"
     assert trio.run(Sessions(keys, Later(), entropy).open, cookie) is None
     assert trio.run(Sessions(Keyring.new(entropy), clock, entropy).open, cookie) is None
     changed = [cookie[:at] + "AB"[one == "A"] + cookie[at + 1 :] for at, one in enumerate(cookie[:-1])]
     for other in ("", "é", "token", cookie[:50], *changed):
-        assert trio.run(rotated.open, other) is None
+        assert trio.run(same.open, other) is None
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import trio
 from starlette.responses import PlainTextResponse, Response
 
 from aspenfs import errors
-from aspenfs.forge.history import HEADS
+from aspenfs.forge.names import HEADS
 from aspenfs.forge.texts import TEXT_BYTES_MAX
 from aspenfs.limits import MIB
 from aspenfs.runtime.forge.pages.files import INERT, located

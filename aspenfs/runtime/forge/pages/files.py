@@ -11,7 +11,8 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from aspenfs import errors
-from aspenfs.forge.history import HEADS, TAGS, Entry
+from aspenfs.forge.history import Entry
+from aspenfs.forge.names import HEADS, TAGS
 from aspenfs.forge.objects import Reader
 from aspenfs.limits import KIB, MIB
 from aspenfs.runtime.forge.pages.place import Place, Position, summary

@@ -3,9 +3,9 @@
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
-from aspenfs.forge.history import HEADS, TAGS, Commit, History
+from aspenfs.forge.history import Commit, History
 from aspenfs.forge.items import KINDS, OPEN
-from aspenfs.forge.names import OBJECT_ID, REF_BYTES_MAX
+from aspenfs.forge.names import HEADS, OBJECT_ID, REF_BYTES_MAX, TAGS
 from aspenfs.forge.packed import SYMBOLIC
 from aspenfs.forge.repository import Repository
 from aspenfs.runtime.forge.tokens import Visitor

@@ -12,9 +12,8 @@ import trio
 from starlette.responses import Response
 
 from aspenfs import errors
-from aspenfs.forge.history import HEADS, TAGS
 from aspenfs.forge.items import ISSUE, PATCH
-from aspenfs.forge.names import check_repository
+from aspenfs.forge.names import HEADS, TAGS, check_repository
 from aspenfs.runtime.forge import tokens
 from aspenfs.runtime.forge.pages import commits, files, items
 from aspenfs.runtime.forge.pages.place import ROWS, Place
