@@ -60,6 +60,7 @@ class Area:
         self.local = Locals()
         self.time_ns = forge.clock.time_ns()  # of the last change of a ref, as far as this mount has seen
         self._refs_version = -1
+        self._any_loose = -1, False  # as of that version of the objects
 
     @property
     def repository(self) -> Repository:
@@ -85,6 +86,13 @@ class Area:
 
     def ref_below(self, path: bytes) -> bool:
         return next(self.repository.refs.below(path + b"/"), None) is not None
+
+    def has_loose(self, first: bytes) -> bool:
+        """Whether a loose object begins with this byte. A push asks for all 256, and mostly there is none."""
+        repository = self.repository
+        if self._any_loose[0] != repository.objects_version:
+            self._any_loose = repository.objects_version, bool(repository.loose(b"", limit=1))
+        return self._any_loose[1] and bool(repository.loose(first, limit=1))
 
     def drop_abandoned(self) -> None:
         """Removes what ended processes have left on this host."""

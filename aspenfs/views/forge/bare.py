@@ -167,7 +167,7 @@ class Directory(Bare):
         if path == b"objects/pack":
             return Directory(area, path, repository.objects_version)
         if FAN_OUT.fullmatch(path):
-            if path in area.local.made or repository.loose(bytes.fromhex(path[-2:].decode()), limit=1):
+            if path in area.local.made or area.has_loose(bytes.fromhex(path[-2:].decode())):
                 return Directory(area, path)
         elif matched := LOOSE_FILE.fullmatch(path):
             content = repository.content(rows.LOOSE, bytes.fromhex((matched[1] + matched[2]).decode()))
@@ -217,8 +217,8 @@ class Directory(Bare):
 
     async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[Node, OpenFile]:
         file = await Arrivals(self.area, caller).create(self._below + name, mode, flags)
-        # Past the page cache, a write takes one request instead of two.
-        return OwnFile(self.area, file), LocalOpen(file, direct_io=name.endswith(b".lock"))
+        # Past the page cache, a write takes one request instead of three. Git opens a pack again to read it.
+        return OwnFile(self.area, file), LocalOpen(file, direct_io=True)
 
     async def mkdir(self, name: bytes, caller: Caller) -> Node:
         Arrivals(self.area, caller).make_directory(self._below + name)
@@ -255,6 +255,11 @@ class OwnDirectory(Directory):
     def attr(self, ino: int) -> Attr:
         local = self._local
         return directory_attr(ino, 0o755, local.uid, local.gid, local.time_ns)
+
+    async def find(self, name: bytes, caller: Caller | None) -> Node:
+        if self.area.local.get(self._below + name) is None:
+            raise NeverThere(name)  # unless this kernel makes it
+        return await super().find(name, caller)
 
 
 class GitDirectory(Directory):

@@ -108,6 +108,7 @@ class LocalOpen(OpenFile):
 
     def __init__(self, file: LocalFile, *, direct_io: bool = False) -> None:
         self.file, self.direct_io = file, direct_io
+        self.keep_cache = False  # a writer has bypassed the pages
         file.open += 1
 
     async def read(self, offset: int, size: int) -> bytes:
