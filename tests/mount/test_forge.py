@@ -169,3 +169,11 @@ def test_a_contributor_proposes_and_changes_no_branch(mount: Mount, bare: Path, 
     refused(disk / "clone", "push", uid=NOBODY)
     git(disk / "clone", "push", "origin", "HEAD:refs/for/main", uid=NOBODY)
     assert git(bare, "rev-parse", "refs/patches/1/head") == head
+
+
+def test_a_shallow_clone_pushes(bare: Path, disk: Path) -> None:
+    git(make(disk / "work", 3), "push", str(bare), "main")
+    git(disk, "clone", "--depth=1", f"file://{bare}", "shallow")
+    commit(disk / "shallow", "g", "more")
+    git(disk / "shallow", "push")
+    assert git(bare, "rev-list", "--count", "main") == "4"

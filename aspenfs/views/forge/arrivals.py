@@ -30,7 +30,7 @@ _PACK: Final = re.compile(rb"(.*/)pack-([0-9a-f]{40})\.(pack|idx)")
 # Files that a process has for itself, or for the next one on this host.
 _OWN: Final = re.compile(
     rb"(refs/.+|HEAD|config|packed-refs|gc\.(pid|log)|shallow|objects/.+)\.lock"
-    rb"|packed-refs\.new|gc\.(pid|log)"
+    rb"|packed-refs\.new|shallow_[^/]+|gc\.(pid|log)"
     rb"|FETCH_HEAD|objects/(pack|info|[0-9a-f]{2})/(\.?tmp[_-][^/]+|pack-[0-9a-f]{40}\.(keep|promisor|pack))"
     rb"|objects/tmp_obj[^/]+|info/refs_[^/]+|objects/info/(packs|commit-graphs?)_[^/]+"
 )
