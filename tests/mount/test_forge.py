@@ -177,3 +177,11 @@ def test_a_shallow_clone_pushes(bare: Path, disk: Path) -> None:
     commit(disk / "shallow", "g", "more")
     git(disk / "shallow", "push")
     assert git(bare, "rev-list", "--count", "main") == "4"
+
+
+def test_a_mirror_push_leaves_patches_alone(bare: Path, disk: Path) -> None:
+    work = make(disk / "work", 2)
+    git(work, "push", str(bare), "main~:refs/heads/main")
+    git(work, "push", str(bare), "main:refs/for/main")
+    git(work, "push", "--mirror", str(bare))
+    assert git(bare, "rev-parse", "refs/patches/1/head") == git(bare, "rev-parse", "main")

@@ -26,6 +26,7 @@ CONFIG: Final = b"""\
 \tauto = false
 [receive]
 \tautogc = false
+\thideRefs = refs/patches
 \tunpackLimit = 1
 [fetch]
 \tunpackLimit = 1
