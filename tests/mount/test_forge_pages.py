@@ -21,8 +21,8 @@ pytestmark = pytest.mark.timeout(240)
 MARKUP: Final = "\"'><i id=leak onclick=x>&"
 LARGE: Final = bytes(range(256)) * 9000
 FILES: Final = {
-    "README.md": b"# Demo\n\nSee [the guide](docs/guide.md#use). ![logo](logo.svg) " + MARKUP.encode(),
-    "docs/guide.md": b"## Use\n\n[app](../src/app.py)\n",
+    "README.md": b"# Demo\n\nSee [the guide](guides/use.md#use). ![logo](logo.svg) " + MARKUP.encode(),
+    "guides/use.md": b"## Use\n\n[app](../src/app.py)\n",
     "src/app.py": b"def main():\n    return 1\n",
     "logo.svg": b'<svg xmlns="http://www.w3.org/2000/svg" width="9" height="9"><script>run()</script></svg>',
     "page.html": b"<script>run()</script>",
@@ -215,7 +215,7 @@ def test_a_killed_rendering_process_is_replaced(site: Site) -> None:
 def test_every_entry_of_a_directory_opens_and_names_stay_text(site: Site) -> None:
     home = site.ann.get(DEMO)
     names = home.texts("#entries//a")
-    assert names[:4] == ["docs", "odd.git", "src", MARKUP]
+    assert names[:4] == ["guides", "odd.git", "src", MARKUP]
     pages = {name: site.ann.get(home.link(name)) for name in names}
     assert pages["caf\\xe9 #?%41 .txt"].text("#L1/td") == "café"
     assert pages[MARKUP].text("#L1/td") == MARKUP * 20

@@ -9,7 +9,7 @@ from aspenfs.runtime.pages.markup import Budget, highlight, markdown
 
 
 def rendered(text: str) -> str:
-    return markdown(text, Budget(60), pages="/tree", images="/raw", source="docs/a.md", numbers="/issues/")
+    return markdown(text, Budget(60), pages="/tree", images="/raw", source="guides/a.md", numbers="/issues/")
 
 
 @pytest.mark.parametrize(
@@ -29,7 +29,7 @@ def test_markdown_has_no_raw_html_and_no_script_addresses(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "html"),
     [
-        ("[x](b.md#use)", 'href="/tree/docs/b.md#text-use"'),
+        ("[x](b.md#use)", 'href="/tree/guides/b.md#text-use"'),
         ("[x](../../../b.py#L3)", 'href="/tree/b.py#L3"'),
         ("![x](/b.png)", 'src="/raw/b.png"'),
         ("![x](//example.org/b.png)", '<a href="//example.org/b.png" rel="nofollow">x</a>'),
