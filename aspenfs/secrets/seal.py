@@ -178,11 +178,12 @@ class Seal:
         kept = self._row_keys
         if len(kept) + len(wanted) > ROW_KEYS_KEPT:
             kept.clear()
-        missing = [each for each in wanted if each not in kept]
+        found = {each: kept[each] for each in wanted if each in kept}  # others may clear `kept` meanwhile
+        missing = [each for each in wanted if each not in found]
         if missing:
             for each, key in zip(missing, await self.keys.ask("derive", missing), strict=True):
-                kept[each] = key
-        return [kept[each] for each in wanted]
+                kept[each] = found[each] = key
+        return [found[each] for each in wanted]
 
     # --- changing keys ---
 

@@ -129,3 +129,15 @@ def test_an_error_there_shows_no_key_and_seals_at_worst(
 
     trio.run(main)
     assert share not in caplog.text
+
+
+def test_a_term_that_the_keyring_lacks_is_reported_as_damage() -> None:
+    async def main() -> None:
+        keys, _ = await founded()
+        try:
+            with pytest.raises(errors.Corrupt):
+                await keys.ask("derive", [(99, bytes(16))])
+        finally:
+            await keys.end()
+
+    trio.run(main)

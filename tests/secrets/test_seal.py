@@ -8,7 +8,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.kv.types import prefix_end
 from aspenfs.runtime.system import SystemEntropy
-from aspenfs.secrets.seal import Seal
+from aspenfs.secrets.seal import ROW_KEYS_KEPT, Seal
 from aspenfs.secrets.storage import ENTRIES, SealedStorage, term_of
 from tests.secrets.cores import KeysHere, Secrets
 from tests.secrets.engines import run
@@ -149,5 +149,24 @@ def test_storage_of_a_sealed_node_answers_nothing() -> None:
             with pytest.raises(errors.Sealed):
                 await call
         assert first.core.seal.is_open
+
+    run(main)
+
+
+def test_keys_are_derived_while_another_request_empties_the_cache() -> None:
+    async def main() -> None:
+        first, second, *many = ((1, number.to_bytes(16)) for number in range(ROW_KEYS_KEPT + 2))
+
+        class Overtaken(KeysHere):
+            async def ask(self, method: str, *arguments: Any) -> Any:
+                if arguments == ([second],):
+                    await seal.derive(many)
+                return await super().ask(method, *arguments)
+
+        secrets = Secrets()
+        seal = Seal(secrets.store, Overtaken(), secrets.clock, SystemEntropy())
+        await seal.init(1, 1)
+        (key,) = await seal.derive([first])
+        assert (await seal.derive([first, second]))[0] == key
 
     run(main)

@@ -10,6 +10,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
+from aspenfs.runtime.control_protocol import decode_error
 from aspenfs.runtime.keyholder import frames
 
 log = logging.getLogger(__name__)
@@ -66,7 +67,7 @@ class KeyProcess:
         body = await self._received(frames.length(await self._received(frames.LENGTH_BYTES)))
         error, message, result, self.term, self.progress = frames.unpacked(body)
         if error:
-            raise getattr(errors, error)(message)
+            raise decode_error({"name": error, "message": message})
         return result
 
     async def _received(self, size: int) -> bytes:
