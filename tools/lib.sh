@@ -21,6 +21,7 @@ DEBIAN_DEV=(
     "iproute2       command -v ip"
     "age            command -v age"
     "gnupg          command -v gpg-agent"
+    "gnutls-bin     command -v certtool"
     "curl           command -v curl"
     "procps         command -v pgrep"
     "darcs          command -v darcs"

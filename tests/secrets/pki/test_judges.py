@@ -1,7 +1,9 @@
-"""What others say of what is signed here: openssl, and the path validation of `cryptography`."""
+"""What others say of what is signed here: openssl, certtool, and the path validation of `cryptography`."""
 
 import base64
+import subprocess
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -166,5 +168,69 @@ def test_openssl_accepts_ocsp_answers(openssl: Openssl, method: str) -> None:
         assert "leaf.pem: good" in await verdict()
         await place.write("revoke", serial_number=leaf["serial_number"])
         assert "leaf.pem: revoked" in await verdict()
+
+    run(main)
+
+
+def _certtool_faults(directory: Path, root: str, *chain: str, name: str, crl: bytes = b"") -> str:
+    """What GnuTLS has against `chain` (leaf first) for a server called `name`; "" if it trusts it."""
+    command = ["certtool", "--verify", f"--verify-hostname={name}", "--load-ca-certificate=root.pem"]
+    command.append(f"--verify-purpose={x509.ExtendedKeyUsageOID.SERVER_AUTH.dotted_string}")
+    (directory / "root.pem").write_text(root)
+    if crl:
+        (directory / "crl.pem").write_bytes(crl)
+        command.append("--load-crl=crl.pem")
+    done = subprocess.run(
+        ["env", "LC_ALL=C", *command], input="\n".join(chain), cwd=directory, capture_output=True,
+        text=True, timeout=30, check=False,
+    )  # fmt: skip
+    verdict = done.stdout.partition("Chain verification output:")[2]
+    assert verdict, done
+    return verdict if done.returncode else ""
+
+
+@pytest.mark.parametrize(("key_type", "bits"), KINDS)
+def test_certtool_verifies_a_certificate_until_it_is_revoked(
+    tmp_path: Path, key_type: str, bits: int
+) -> None:
+    async def main() -> None:
+        place, name = Place(), "www.example.com"
+        root = (await place.with_root(key_type=key_type, key_bits=bits))["certificate"]
+        leaf, other = [await place.write("issue/web", common_name=name) for _ in range(2)]
+        crl = await place.body("crl/pem")
+        assert not _certtool_faults(tmp_path, root, leaf["certificate"], name=name, crl=crl)
+        await place.write("revoke", serial_number=leaf["serial_number"])
+        crl = await place.body("crl/pem")
+        assert "is revoked" in _certtool_faults(tmp_path, root, leaf["certificate"], name=name, crl=crl)
+        assert not _certtool_faults(tmp_path, root, other["certificate"], name=name, crl=crl)
+
+    run(main)
+
+
+def test_certtool_accepts_the_whole_chain_for_the_right_name_alone(tmp_path: Path) -> None:
+    async def main() -> None:
+        below, intermediate, _, root = await _chain(Place())
+        name = "www.example.com"
+        leaf = (await below.write("issue/web", common_name=name))["certificate"]
+        assert not _certtool_faults(tmp_path, root, leaf, intermediate, name=name)
+        assert "issuer is unknown" in _certtool_faults(tmp_path, root, leaf, name=name)
+        assert "does not match" in _certtool_faults(tmp_path, root, leaf, intermediate, name="a.example.com")
+
+    run(main)
+
+
+@pytest.mark.parametrize(
+    ("name", "is_permitted"),
+    [("www.example.com", True), ("www.example.org", False), ("a.secret.example.com", False)],
+)
+def test_certtool_enforces_the_name_constraints(tmp_path: Path, name: str, is_permitted: bool) -> None:
+    async def main() -> None:
+        limits = {"permitted_dns_domains": "example.com", "excluded_dns_domains": ["secret.example.com"]}
+        below, intermediate, twin, root = await _chain(Place(), **limits)
+        await below.role("any", allow_any_name=True)
+        leaf = (await below.write("issue/any", common_name=name))["certificate"]
+        assert not _certtool_faults(tmp_path, root, leaf, intermediate, name=name)
+        objection = _certtool_faults(tmp_path, root, leaf, twin, name=name)
+        assert not objection if is_permitted else "violates the signer's constraints" in objection
 
     run(main)
