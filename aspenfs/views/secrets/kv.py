@@ -19,6 +19,7 @@ from aspenfs.secrets.kv.versions import CAS_MISMATCH
 from aspenfs.secrets.request import Operation
 from aspenfs.secrets.storage import VALUE_BYTES_MAX
 from aspenfs.vfs.tree import OpenFile
+from aspenfs.views.secrets.draft import Draft
 from aspenfs.views.secrets.places import (
     VALUE_NAME,
     Area,
@@ -173,11 +174,11 @@ class KvArea(Area):
         """Of the open file of the same user, if he has one: ftruncate(2) comes without saying which it is."""
         for open_writer in reversed(self._writers.get(secret_of(path), ())):
             if open_writer.uid == who.identity.uid:
-                open_writer.cut(size)
+                open_writer.resize(size)
                 return
         writer = await self.open(who, path, os.O_RDWR)
         assert isinstance(writer, Writer)
-        writer.cut(size)
+        writer.resize(size)
         await writer.release()
 
     def opened(self, secret: str, writer: "Writer") -> None:
@@ -231,54 +232,24 @@ class KvArea(Area):
         await self.versions.delete(secret)
 
 
-class Writer(OpenFile):
+class Writer(Draft):
     """A secret that is open for writing. `seen`: the number of the version that its bytes come from; if that
     is not the newest one any more at the end, nobody's work is overwritten: Conflict. None: whatever there
     is gets a new version."""
 
-    direct_io = True
-    keep_cache = False
-    needs_flush = True
-
     def __init__(self, area: KvArea, secret: str, who: Asker, content: bytes, seen: int | None) -> None:
-        self._area, self._secret, self._who = area, secret, who
-        self._content, self._seen = bytearray(content), seen
+        super().__init__(content, SECRET_BYTES_MAX)
+        self._area, self._secret, self._who, self._seen = area, secret, who, seen
         self.uid = who.identity.uid
         area.opened(secret, self)
-        self._written = self._closing = self._committing = False
+        self._closing = self._committing = False
         self._emptied = not content  # which is a change by itself, if nothing follows
-
-    @property
-    def size(self) -> int:
-        return len(self._content)
-
-    async def read(self, offset: int, size: int) -> bytes:
-        return bytes(self._content[offset : offset + size])
-
-    async def write(
-        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
-    ) -> int:
-        start = len(self._content) if self.appends else offset
-        if start + len(data) > SECRET_BYTES_MAX:
-            raise errors.TooLarge(f"a secret has {SECRET_BYTES_MAX} bytes at most")
-        if start > len(self._content):
-            self._content.extend(bytes(start - len(self._content)))
-        self._content[start : start + len(data)] = data
-        self._written = True
-        return len(data)
-
-    def cut(self, size: int) -> None:
-        if size > SECRET_BYTES_MAX:
-            raise errors.TooLarge(f"a secret has {SECRET_BYTES_MAX} bytes at most")
-        del self._content[size:]
-        self._content.extend(bytes(size - len(self._content)))
-        self._written = True
 
     async def commit(self) -> None:
         """Conflict; then the bytes are lost with this open file, and no others."""
-        if not self._written:
+        if not self._changed:
             return
-        self._written = self._emptied = False
+        self._changed = self._emptied = False
         self._committing = True
         value = Value.of_file(bytes(self._content))
         try:
@@ -309,14 +280,14 @@ class Writer(OpenFile):
         """Somebody opens the secret. If it was only emptied, and perhaps closed, it is empty from now on. A
         shell closes a copy of the descriptor before it writes, so close(2) alone does not tell."""
         if self._closing and self._emptied:
-            self._written = True
+            self._changed = True
             await self.commit()
 
     async def sync(self, data_only: bool) -> None:
         await self.commit()
 
     async def release(self) -> None:
-        self._written = self._written or self._emptied
+        self._changed = self._changed or self._emptied
         try:
             await self.commit()
         finally:

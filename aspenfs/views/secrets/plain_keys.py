@@ -8,6 +8,7 @@ from aspenfs.secrets.core import Asker
 from aspenfs.secrets.plain_keys import PlainKeys
 from aspenfs.secrets.request import Operation
 from aspenfs.vfs.tree import OpenFile
+from aspenfs.views.secrets.draft import Draft
 from aspenfs.views.secrets.places import (
     VALUE_NAME,
     Area,
@@ -79,50 +80,26 @@ class PlainKeysArea(Area):
     async def truncate(self, who: Asker, path: str, size: int) -> None:
         file = await self.open(who, path, os.O_RDWR)
         assert isinstance(file, KeyWriter)
-        file.cut(size)
+        file.resize(size)
         await file.release()
 
 
-class KeyWriter(OpenFile):
+class KeyWriter(Draft):
     """A key that is open for writing: its value is written when the program that opened it closes it."""
 
-    direct_io = True
-    keep_cache = False
-    needs_flush = True
-
     def __init__(self, area: PlainKeysArea, who: Asker, key: str, value: bytes) -> None:
-        self._area, self._who, self._key, self._value = area, who, key, bytearray(value)
+        super().__init__(value, limits.VALUE_BYTES_MAX)
+        self._area, self._who, self._key = area, who, key
         self._changed = not value
 
-    async def read(self, offset: int, size: int) -> bytes:
-        return bytes(self._value[offset : offset + size])
-
-    async def write(
-        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
-    ) -> int:
-        start = len(self._value) if self.appends else offset
-        if start + len(data) > limits.VALUE_BYTES_MAX:
-            raise errors.TooLarge(f"a key has {limits.VALUE_BYTES_MAX} bytes at most")
-        self._value.extend(bytes(max(0, start - len(self._value))))
-        self._value[start : start + len(data)] = data
-        self._changed = True
-        return len(data)
-
-    def cut(self, size: int) -> None:
-        if size > limits.VALUE_BYTES_MAX:
-            raise errors.TooLarge(f"a key has {limits.VALUE_BYTES_MAX} bytes at most")
-        del self._value[size:]
-        self._value.extend(bytes(size - len(self._value)))
-        self._changed = True
-
     async def flush(self, thread: int = 0) -> None:
-        if self._value and same_process(thread, self._who.identity.pid or 0):
+        if self._content and same_process(thread, self._who.identity.pid or 0):
             await self.sync(True)
 
     async def sync(self, data_only: bool) -> None:
         if self._changed:
             self._changed = False
-            await self._area.keys.write(self._key, bytes(self._value))
+            await self._area.keys.write(self._key, bytes(self._content))
 
     async def release(self) -> None:
         await self.sync(True)
