@@ -9,13 +9,13 @@ from typing import Final
 
 from aspenfs import errors, limits
 from aspenfs.kv.store import Store
-from aspenfs.kv.types import Record, delete, prefix_end, put
+from aspenfs.kv.types import Record, delete, put
 from aspenfs.secrets import fields
 from aspenfs.secrets.kv.rows import RAW, Value
+from aspenfs.secrets.listing import names_below
 from aspenfs.secrets.request import DONE, Operation, Request, Response
 
 KEYS: Final = b"k/"
-_PAGE: Final = 256
 
 
 class PlainKeys:
@@ -31,27 +31,7 @@ class PlainKeys:
         """What lies directly below `path`, directories with '/' at the end. Names that are no text are left
         out."""
         parent = KEYS + (path.encode() + b"/" if path else b"")
-        start, end = parent, prefix_end(parent)
-        if after:
-            behind = parent + after.encode()
-            start = prefix_end(behind) if after.endswith("/") else behind + b"\0"
-        found: list[str] = []
-        while not limit or len(found) < limit:
-            page = self._store.range(start, end, limit=1 if limit == 1 else _PAGE, keys_only=True)
-            for key, _ in page:
-                if key < start:
-                    continue
-                name, slash, _ = key[len(parent) :].partition(b"/")
-                start = prefix_end(parent + name + b"/") if slash else key + b"\0"
-                try:
-                    found.append((name + slash).decode())
-                except UnicodeDecodeError:
-                    continue
-                if limit and len(found) == limit:
-                    break
-            if not page:
-                break
-        return found
+        return names_below(self._store, parent, after, limit)
 
     async def write(self, path: str, value: bytes) -> None:
         if len(value) > limits.VALUE_BYTES_MAX:

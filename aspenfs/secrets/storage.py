@@ -20,6 +20,7 @@ from aspenfs.kv.store import Store
 from aspenfs.kv.types import EQUAL, Operation, Record, compare_mod_revision, delete, prefix_end, put
 from aspenfs.seams import Entropy
 from aspenfs.secrets.keyring import SALT_BYTES, Derivation, RowKeys
+from aspenfs.secrets.listing import names_below
 
 ENTRIES: Final = b"s/e/"
 PATH_BYTES_MAX: Final = limits.KEY_BYTES_MAX
@@ -127,22 +128,7 @@ class SealedStorage:
     def names(self, prefix: str = "", *, after: str = "", limit: int = 0) -> list[str]:
         self._check_open()
         assert not prefix or prefix.endswith("/")
-        parent = self._key(prefix)
-        start, end = _behind(parent, after), prefix_end(parent)
-        found: list[str] = []
-        while not limit or len(found) < limit:
-            page = self._store.range(start, end, limit=_PAGE, keys_only=True)
-            for key, _ in page:
-                if key < start:
-                    continue  # below the directory that was found last
-                name, slash, _ = key[len(parent) :].partition(b"/")
-                found.append((name + slash).decode())
-                start = prefix_end(parent + name + b"/") if slash else key + b"\0"
-                if limit and len(found) == limit:
-                    break
-            if len(page) < _PAGE:
-                break
-        return found
+        return names_below(self._store, self._key(prefix), after, limit)
 
     def walk(self, prefix: str = "", *, after: str = "") -> Iterator[str]:
         self._check_open()
@@ -186,13 +172,6 @@ class SealedStorage:
 def term_of(value: bytes) -> int:
     """By which term a row is sealed."""
     return _derivation_of(value)[0]
-
-
-def _behind(parent: bytes, after: str) -> bytes:
-    """Where the names behind `after` begin: behind all that lies below it, if it ends with '/'."""
-    if not after:
-        return parent
-    return prefix_end(parent + after.encode()) if after.endswith("/") else parent + after.encode() + b"\0"
 
 
 def _derivation_of(value: bytes) -> Derivation:
