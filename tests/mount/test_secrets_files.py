@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -290,3 +291,43 @@ def test_a_guarded_directory_of_kv_is_open_by_policy_alone(mount: Mount, here: P
     assert sh(here, f"cat {plain}", uid=NOBODY).returncode
     mount.aspen("secrets", "guard", "guarded/", "--remove")
     assert sh(here, f"cat {plain}", uid=NOBODY).stdout == "db2"
+
+
+@pytest.mark.parametrize("name", ["secret/edited", "keys/edited"])
+def test_an_open_file_is_cut_and_extended_within_its_bound(here: Path, name: str) -> None:
+    path = here / name
+    path.write_bytes(b"a long value")
+    with path.open("r+b", buffering=0) as file:
+        file.write(b"short")
+        file.truncate()
+        os.pwrite(file.fileno(), b"!", 7)
+        with pytest.raises(OSError, match="too large"):
+            os.pwrite(file.fileno(), b"x", 1 << 30)
+    assert path.read_bytes() == b"short\0\0!"
+    assert not sh(here, f"truncate -s 0 {name}").returncode
+    assert path.read_bytes() == b""
+
+
+def test_a_working_directory_stays_usable_while_other_users_come_by(mount: Mount, here: Path) -> None:
+    mount.aspen("secrets", "put", "secret/visited/key", "value=v")
+    mount.aspen("secrets", "allow", "nobody", "secret/visited/")
+    inside = here / "secret/visited"
+    visits = "".join(
+        f"setpriv --reuid={uid} --regid={uid} --clear-groups cat {inside}/key; " for uid in (NOBODY, 4321)
+    )
+    assert sh(inside, visits + "cat key; ls; realpath key").stdout == f"vvkey\n{inside}/key\n"
+
+
+def test_removing_and_renaming_ask_the_policy_of_the_caller(mount: Mount, here: Path) -> None:
+    """Not that of the process that has entered the directory."""
+    mount.aspen("secrets", "put", "secret/inherited/key", "value=v")
+    mount.aspen("secrets", "allow", "@40", "secret/inherited/", "--write")
+    mount.aspen("secrets", "allow", "@41", "secret/inherited/")
+    for change in ("os.unlink('key')", "os.rename('key', 'other')"):
+        script = (
+            "import os; os.setresgid(40, 40, 41); os.setuid(1234); os.chdir('secret/inherited'); "
+            f"os.setresgid(41, 41, 41); print(open('key').read()); {change}"
+        )
+        said = sh(here, f'{sys.executable} -c "{script}"')
+        assert said.stdout == "v\n"
+        assert "PermissionError" in said.stderr

@@ -178,8 +178,10 @@ class KvArea(Area):
                 return
         writer = await self.open(who, path, os.O_RDWR)
         assert isinstance(writer, Writer)
-        writer.resize(size)
-        await writer.release()
+        try:
+            writer.resize(size)
+        finally:
+            await writer.release()
 
     def opened(self, secret: str, writer: "Writer") -> None:
         self._writers.setdefault(secret, []).append(writer)

@@ -25,6 +25,7 @@ class PlainKeysArea(Area):
     def __init__(self, place: Place) -> None:
         assert isinstance(place.engine, PlainKeys)
         self.mount, self.keys = place.mount, place.engine
+        self.writers: list[KeyWriter] = []  # open files, oldest first
 
     def _policy_path(self, path: str) -> str:
         return f"{self.mount}/{path}"
@@ -78,10 +79,17 @@ class PlainKeysArea(Area):
         await self.keys.delete(key)
 
     async def truncate(self, who: Asker, path: str, size: int) -> None:
+        """Of the caller's open file, if there is one: ftruncate(2) comes without saying which it is."""
+        for writer in reversed(self.writers):
+            if writer.is_of(who, path.removesuffix(f"/{VALUE_NAME}")):
+                writer.resize(size)
+                return
         file = await self.open(who, path, os.O_RDWR)
         assert isinstance(file, KeyWriter)
-        file.resize(size)
-        await file.release()
+        try:
+            file.resize(size)
+        finally:
+            await file.release()
 
 
 class KeyWriter(Draft):
@@ -90,16 +98,22 @@ class KeyWriter(Draft):
     def __init__(self, area: PlainKeysArea, who: Asker, key: str, value: bytes) -> None:
         super().__init__(value, limits.VALUE_BYTES_MAX)
         self._area, self._who, self._key = area, who, key
-        self._changed = not value
+        self._emptied = not value  # not stored by `flush`: a shell closes a copy before it writes
+        area.writers.append(self)
+
+    def is_of(self, who: Asker, key: str) -> bool:
+        own, other = self._who.identity, who.identity
+        return (key, other.uid) == (self._key, own.uid) and same_process(other.pid or 0, own.pid or 0)
 
     async def flush(self, thread: int = 0) -> None:
-        if self._content and same_process(thread, self._who.identity.pid or 0):
+        if self._changed and same_process(thread, self._who.identity.pid or 0):
             await self.sync(True)
 
     async def sync(self, data_only: bool) -> None:
-        if self._changed:
-            self._changed = False
+        if self._changed or self._emptied:
+            self._changed = self._emptied = False
             await self._area.keys.write(self._key, bytes(self._content))
 
     async def release(self) -> None:
+        self._area.writers.remove(self)
         await self.sync(True)

@@ -62,6 +62,12 @@ class SecretsTree(Tree):
             raise errors.Stale(f"inode {ino} is forgotten")
         return place
 
+    def _child(self, parent: int, name: bytes, caller: Caller | None) -> Place:
+        """As the caller sees it, who may have inherited the directory from a process with other rights."""
+        above = self._place(parent)
+        uid, gid = (caller.uid, caller.gid) if caller is not None else above[1:]
+        return Place(_below(above.path, name), uid, gid)
+
     async def _at(self, place: Place, pid: int = 0) -> tuple[Area, Asker, str]:
         """What answers for a place, who asks, and the rest of the path there."""
         area, below = await self._area(place.path)
@@ -127,10 +133,8 @@ class SecretsTree(Tree):
     # --- looking ---
 
     async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
-        above = self._place(parent)
-        uid, gid = (caller.uid, caller.gid) if caller is not None else above[1:]
-        place = Place(_below(above.path, name), uid, gid)
-        return self._attr(place, await self._find(place, caller.pid if caller is not None else 0))
+        place = self._child(parent, name, caller)
+        return self._attr(place, await self._find(place, _pid(caller)))
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         return await self.lookup_by(parent, name, None)
@@ -174,13 +178,10 @@ class SecretsTree(Tree):
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
     ) -> tuple[Attr, OpenFile]:
-        place = self._new(parent, name, caller)
+        place = self._child(parent, name, caller)
         area, who, below = await self._at(place, caller.pid)
         file = await area.create(who, below, flags)
         return self._attr(place, await area.find(who, below)), file
-
-    def _new(self, parent: int, name: bytes, caller: Caller) -> Place:
-        return Place(_below(self._place(parent).path, name), caller.uid, caller.gid)
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
         place = self._place(ino)
@@ -199,25 +200,18 @@ class SecretsTree(Tree):
     # --- names ---
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
-        place = self._new(parent, name, caller)
+        place = self._child(parent, name, caller)
         area, who, below = await self._at(place, caller.pid)
         await area.make_directory(who, below)
         return await self.lookup_by(parent, name, caller)
 
-    async def unlink(self, parent: int, name: bytes) -> None:
-        place = self._beside(parent, name)
-        area, who, below = await self._at(place)
+    async def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
+        area, who, below = await self._at(self._child(parent, name, caller), _pid(caller))
         await area.remove(who, below)
 
-    async def rmdir(self, parent: int, name: bytes) -> None:
-        place = self._beside(parent, name)
-        area, who, below = await self._at(place)
+    async def rmdir_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
+        area, who, below = await self._at(self._child(parent, name, caller), _pid(caller))
         await area.remove_directory(who, below)
-
-    def _beside(self, parent: int, name: bytes) -> Place:
-        """What the user of a directory, who has looked it up just now, names in it."""
-        above = self._place(parent)
-        return above._replace(path=_below(above.path, name))
 
     async def rename(
         self,
@@ -228,8 +222,8 @@ class SecretsTree(Tree):
         flags: int,
         caller: Caller | None = None,
     ) -> None:
-        old, new = self._beside(parent, name), self._beside(new_parent, new_name)
-        area, who, below = await self._at(old)
+        old, new = self._child(parent, name, caller), self._child(new_parent, new_name, caller)
+        area, who, below = await self._at(old, _pid(caller))
         target, new_below = await self._area(new.path)
         if target is not area:
             raise errors.CrossTree("a rename cannot cross mounts of engines")
@@ -245,6 +239,10 @@ class SecretsTree(Tree):
         """Nothing is cached but listings, and the kernel keeps these as long as a directory's times stand."""
         self._changed_ns = self.core.clock.time_ns()
         return ()
+
+
+def _pid(caller: Caller | None) -> int:
+    return caller.pid if caller is not None else 0
 
 
 def _below(path: str, name: bytes) -> str:
