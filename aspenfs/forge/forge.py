@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from aspenfs import errors
 from aspenfs.forge import policy_file, rows
@@ -59,7 +60,13 @@ class Forge:
                         found.apply(event, revision)
 
     def forget(self) -> None:
+        """Repositories that a task holds, as a push or a mirror does, are brought up to date."""
+        held = WeakValueDictionary(self._open)
         self._open.clear()
+        for identity, repository in held.items():
+            if self.store.get(rows.SETTINGS + identity) is not None:
+                self._open[identity] = repository
+                _reload(repository)
 
     # --- finding ---
 
@@ -208,6 +215,16 @@ class Forge:
         for key, record in self.store.range(rows.SETTINGS, prefix_end(rows.SETTINGS)):
             if read_settings(record.value).deleted and self.store.get(key) is not None:
                 await self.sweep(self.by_id(key[len(rows.SETTINGS) :]))
+
+
+def _reload(repository: Repository) -> None:
+    store = repository.store
+    for kind, names in ((rows.REF, repository.refs.known), (rows.PACK, repository.packs)):
+        start = kind + repository.id
+        found = dict.fromkeys(start + name for name in names) | dict(store.range(start, prefix_end(start)))
+        for key, record in found.items():
+            repository.apply(Event(key, record, None), store.revision)
+    repository.objects_version = store.revision
 
 
 def _administered(repository: Repository, who: Who, action: str) -> tuple[Compare, Settings]:

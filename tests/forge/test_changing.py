@@ -14,11 +14,15 @@ from aspenfs import errors
 from aspenfs.forge import reflog, rows
 from aspenfs.forge.ancestry import is_ancestor
 from aspenfs.forge.changing import CHANGES_MAX, SYMBOLIC_REFS_MAX, Change, change_refs
+from aspenfs.forge.forge import Forge
 from aspenfs.forge.ports import ROOT_USER, Who
 from aspenfs.forge.reading import name_of
 from aspenfs.kv.types import add, merge, prefix_end
+from aspenfs.runtime.system import SystemEntropy
 from tests.forge.forges import Bytes, filled, forge, history
 from tests.forge.gits import git, make, run
+from tests.forge.hosted import Hosted, in_trio
+from tests.forge.packs import commit_of, hex_of
 from tests.forge.teams import ANN, BOB, Team, in_team
 
 MAIN = b"refs/heads/main"
@@ -239,3 +243,20 @@ async def test_the_reflog_keeps_the_latest_and_the_young(
     tag = Change(b"refs/tags/a", None, team.first.encode())
     await change_refs(team.repository, [tag], ANN, days * 86_400 * 10**9)
     assert bool(await reflog.read(team.repository, [MAIN])) == kept
+
+
+@in_trio
+async def test_a_repository_in_use_follows_a_snapshot(tmp_path: Path) -> None:
+    ahead = await Hosted(tmp_path).create()
+    await ahead.push("gone", commit_of(b"old"))
+    store = ahead.forge.store
+    behind = Forge(store, ahead.forge.chunks, ahead.clock, SystemEntropy(), lambda: "n2")
+    held, new = behind.find("r"), commit_of(b"new")
+    await ahead.point("gone", None)
+    await ahead.push("main", new)
+    await ahead.gc(0, force=True)
+    behind.forget()
+    store.observe(behind.apply, (rows.KEYSPACE,))
+    await ahead.point("later", new[0])
+    assert held.refs.get(MAIN) == hex_of(new[0])
+    assert (held.refs.known, held.packs) == (ahead.repository.refs.known, ahead.repository.packs)
