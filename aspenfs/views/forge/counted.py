@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
+from aspenfs import errors
 from aspenfs.filesystem import references
 from aspenfs.filesystem.references import References
 from aspenfs.filesystem.volume import Volume
@@ -30,7 +31,11 @@ class CountedChunks:
     async def read(self, digest: bytes, offset: int, size: int) -> bytes:
         volume = self._volume
         if volume.blobs.has(digest):
-            return bytes(volume.blobs.get(digest, offset, size))
+            try:
+                return bytes(volume.blobs.get(digest, offset, size))
+            except errors.Corrupt:
+                if not volume.replicas.shared:
+                    raise
         return (await volume.replicas.fetch(digest))[offset : offset + size]
 
     async def txn(
