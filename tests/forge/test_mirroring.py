@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -111,3 +112,27 @@ def test_credentials_and_commands_are_refused_and_not_repeated(address: str) -> 
 
 def test_messages_lose_their_credentials() -> None:
     assert remotes.without_credentials("no https://u:p/@x@h/a?t=1 here") == "no https://h/a here"
+
+
+@in_trio
+async def test_a_slow_transfer_does_not_build_on_what_gc_has_dropped_meanwhile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hosted, source = await Hosted(tmp_path).create(), make(tmp_path / "source")
+    await update(hosted, source)
+    git(source, "checkout", "-b", "side")
+    commit(source, "g", "more")
+    run_git = mirroring._git
+
+    async def slow(path: Path, *arguments: str, **options: Any) -> bytes:
+        if arguments[0] == "fetch":
+            await hosted.point("main", None)
+            await hosted.gc(0, force=True)
+            hosted.wait(0.1)
+        return await run_git(path, *arguments, **options)
+
+    monkeypatch.setattr(mirroring, "_git", slow)
+    await update(hosted, source)
+    await hosted.fsck()
+    monkeypatch.setattr(mirroring, "_git", run_git)
+    assert not (await update(hosted, source)).error

@@ -144,13 +144,14 @@ class _Update:
 
     async def _fetch(self) -> dict[bytes, bytes]:
         """Stores the remote's new objects; the refs as they should be."""
+        copied_ns = self._forge.clock.time_ns()
         async with self._host.git.of(self._repository) as path:
             known = set((path / "objects/pack").glob("*.pack"))
             await _git(path, "fetch", "--no-tags", "--update-shallow", *self._transfer, *remotes.REFSPECS)
             if (path / "shallow").exists():
                 raise errors.NotSupported(remotes.SHALLOW)
             for pack in set((path / "objects/pack").glob("*.pack")) - known:
-                await self._host.take_pack(self._repository, pack, self._forge.clock.time_ns())
+                await self._host.take_pack(self._repository, pack, copied_ns)
             return (await _list(path, ".")).refs
 
     async def _change(self, changes: list[Change]) -> list[str]:

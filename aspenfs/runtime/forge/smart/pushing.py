@@ -141,7 +141,7 @@ class _Push:
             settings.check_change(name, self._who, rules_of(repository, settings, name))
 
     async def _take_objects(self, tips: set[bytes]) -> None:
-        host = self._service.host
+        host, copied_ns = self._service.host, self._service.forge.clock.time_ns()
         async with host.git.of(self._repository) as copy:
             quarantine = Quarantine(copy)
             await quarantine.receive(self._exchange)
@@ -149,7 +149,7 @@ class _Push:
             pack = await quarantine.complete()
             await quarantine.check_connected(tips, self._commands.is_shallow)
             if pack is not None:
-                await host.take_pack(self._repository, pack, self._service.forge.clock.time_ns())
+                await host.take_pack(self._repository, pack, copied_ns)
 
     async def _change(self, changes: Sequence[Change]) -> None:
         """Tries one transaction for all; if it is refused, each ref gets its own answer."""
