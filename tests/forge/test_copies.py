@@ -3,6 +3,7 @@
 import os
 import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,10 +13,16 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.forge import rows
 from aspenfs.forge.ports import ROOT_USER
+from aspenfs.limits import MIB
 from aspenfs.runtime.forge.copies import Copies
+from aspenfs.runtime.forge.host import GitHost
+from aspenfs.runtime.forge.pack_cache import FREE_BYTES_MIN
 from aspenfs.runtime.forge.processes import WAITING_MAX, Turns, capture_git, stream_git
+from aspenfs.runtime.forge.spool import FileSpool
 from tests.forge.forges import filled, forge
 from tests.forge.gits import commit, git, make
+from tests.forge.hosted import Hosted
+from tests.forge.packs import commit_of
 from tests.mount.mounting import alive, wait_for
 from tests.runtime.peers.nodes import in_trio
 
@@ -107,11 +114,37 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "-l", tmp_path], check=True)
 
 
+@pytest.mark.mount
 @in_trio
 async def test_a_copy_leaves_the_last_room_of_a_disk_to_the_state(source: Path, small_disk: Path) -> None:
     with pytest.raises(errors.NoSpace, match="free some space"):
         await Copies(small_disk).run(await filled(forge(), source), "version")
     assert not names_in(small_disk)
+
+
+@pytest.mark.mount
+@in_trio
+async def test_gc_does_not_begin_without_room_for_all_of_its_steps(small_disk: Path) -> None:
+    await trio.run_process(["mount", "-o", f"remount,size={FREE_BYTES_MIN + 5 * MIB}", small_disk])
+    hosted = await Hosted(small_disk).create()
+    await hosted.push("main", commit_of(os.urandom(2 * MIB)))
+    with pytest.raises(errors.NoSpace, match="free some space"):
+        await hosted.gc()
+
+
+@pytest.mark.mount
+def test_a_push_by_path_leaves_the_last_room_to_the_state(small_disk: Path) -> None:
+    with closing(FileSpool(small_disk)) as spool:
+        spool.write(0, bytes(MIB - 1))
+        with pytest.raises(errors.NoSpace):
+            spool.write(spool.size, b"more")
+
+
+@pytest.mark.mount
+def test_the_host_starts_though_its_directory_cannot_be_removed(small_disk: Path) -> None:
+    """As when the git of a killed daemon still writes there."""
+    (small_disk / "copy-1").mkdir()
+    assert not names_in(GitHost(small_disk).directory)
 
 
 @in_trio

@@ -21,7 +21,14 @@ from aspenfs.forge.repository import Repository
 from aspenfs.forge.rows import Stored
 from aspenfs.kv.types import prefix_end
 from aspenfs.runtime.forge.indexing import DiskFile, links_of_loose, links_of_pack
-from aspenfs.runtime.forge.packing import GROUP_MAX, as_lines, merge, retire, store_made
+from aspenfs.runtime.forge.packing import (
+    GROUP_MAX,
+    as_lines,
+    check_room_to_rewrite,
+    merge,
+    retire,
+    store_made,
+)
 from aspenfs.runtime.forge.scratch import Scratch, scratch_in
 from aspenfs.seams import Clock
 
@@ -65,6 +72,8 @@ async def collect(
     keep_ns = max(keep_s * SECOND_NS, 0 if force else GRACE_NS)
     turn = await repository.collection.begin(clock.time_ns())
     await remove_leftovers(repository, clock.time_ns())
+    if not force:  # which may be meant to drop most of it from a disk that is nearly full
+        check_room_to_rewrite(directory, await repository.shelf.in_use(rows.PACK))
     for _ in range(ATTEMPTS):
         await merge(repository, turn, directory, clock)
         began_ns = clock.time_ns()
@@ -80,8 +89,6 @@ async def collect(
 
 
 class _Attempt:
-    """It reads refs and packs from the store: those in memory stop following it when a snapshot arrives."""
-
     def __init__(
         self, repository: Repository, turn: Turn, scratch: Scratch, clock: Clock, keep_ns: int
     ) -> None:

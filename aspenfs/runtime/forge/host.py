@@ -37,7 +37,7 @@ class GitHost:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         shutil.rmtree(directory, ignore_errors=True)
-        directory.mkdir(mode=0o700)
+        directory.mkdir(mode=0o700, exist_ok=True)  # the git of a killed daemon may still write there
         self.git = Copies(directory)
         self.packing = trio.Lock()  # gc and fsck: each needs room for a copy of a repository
         self.mirroring: WeakValueDictionary[bytes, trio.Lock] = WeakValueDictionary()  # by repository
@@ -69,14 +69,15 @@ class GitHost:
         await self._check(repository, name, pack, index)
         await repository.add_pack(name, pack, index, now_ns, partial(self._links, pack))
 
-    async def take_pack(self, repository: Repository, path: Path, now_ns: int) -> None:
+    async def take_pack(self, repository: Repository, path: Path, copied_ns: int) -> None:
         """Verifies and stores a pack on the host's disk, which must not be thin. The file stays the caller's.
 
+        `copied_ns`: the time of the copy that the pack builds on; gc may have dropped objects since.
         Returns when a majority has it. Corrupt, NoSpace, Stale."""
         try:
             with DiskFile(path) as pack:
                 index = await self.begin_index(pack)()
-                await self.store_pack(repository, pack_name(index), pack, index, now_ns)
+                await self.store_pack(repository, pack_name(index), pack, index, copied_ns)
         except errors.Corrupt as error:
             log.info("pack refused repository=%s: %s", repository.settings.name, error)
             raise

@@ -18,6 +18,7 @@ from aspenfs.forge.reading import Index
 from aspenfs.forge.repository import Repository, pack_name
 from aspenfs.forge.rows import Stored
 from aspenfs.runtime.forge.indexing import DiskFile
+from aspenfs.runtime.forge.pack_cache import check_room
 from aspenfs.runtime.forge.scratch import Scratch, scratch_in
 from aspenfs.seams import Clock
 
@@ -57,6 +58,7 @@ async def merge(repository: Repository, turn: Turn, directory: Path, clock: Cloc
     former |= packs
     if not former:
         return
+    check_room_to_rewrite(directory, former)
     async with scratch_in(directory) as scratch:
         await scratch.copy(repository, former)
         before = await scratch.count_objects()
@@ -74,6 +76,11 @@ async def merge(repository: Repository, turn: Turn, directory: Path, clock: Cloc
             former.pop(await store_made(repository, turn, scratch, path, arrived_ns), None)
     await retire(repository, turn, former, clock.time_ns())
     log.info("packs merged repository=%s replaced=%d", repository.settings.name, len(former))
+
+
+def check_room_to_rewrite(directory: Path, items: Mapping[bytes, Stored]) -> None:
+    """NoSpace unless a copy, the new pack and its chunks fit: git would fill the disk of the node's state."""
+    check_room(directory, 3 * sum(stored.size + stored.index_size for stored in items.values()))
 
 
 async def store_made(

@@ -19,6 +19,7 @@ from aspenfs.forge.repository import Repository
 from aspenfs.forge.rows import Stored
 from aspenfs.forge.stored import Content
 from aspenfs.limits import GIB, MIB
+from aspenfs.runtime.forge.pack_cache import check_room
 from aspenfs.runtime.forge.processes import capture_git
 
 NO_GIT: Final = "this host has no git: install it, or use another host"
@@ -53,6 +54,7 @@ class Scratch:
             content = repository.shelf.content(name, stored)
             path = self.path_of(name, stored)
             path.parent.mkdir(exist_ok=True)
+            check_room(self.path, stored.size + stored.index_size)
             await _write(content, 0, stored.size, path)
             os.utime(path, ns=(stored.created_ns, stored.created_ns))
             if stored.index_size:

@@ -1,12 +1,12 @@
 """Bytes of a file that belongs to one host: in memory while they are few, else in a file without a name."""
 
-import errno
 import os
 import tempfile
 from pathlib import Path
 from typing import Final
 
-from aspenfs import errors
+from aspenfs.limits import MIB
+from aspenfs.runtime.forge.pack_cache import check_room, disk_errors
 
 MEMORY_BYTES_MAX: Final = 64 * 1024
 
@@ -27,6 +27,8 @@ class FileSpool:
 
     def write(self, offset: int, data: bytes) -> None:
         end = offset + len(data)
+        if offset // MIB != end // MIB:
+            check_room(self._directory, MIB)
         if self._file is None and end > MEMORY_BYTES_MAX:
             self.descriptor()
         if self._file is None:
@@ -50,7 +52,8 @@ class FileSpool:
     def descriptor(self) -> int:
         """Of a file with all that was written up to now. It is this object's."""
         if self._file is None:
-            handle, path = tempfile.mkstemp(dir=self._directory)
+            with disk_errors():
+                handle, path = tempfile.mkstemp(dir=self._directory)
             os.unlink(path)
             try:
                 _write(handle, 0, self._bytes)
@@ -71,11 +74,7 @@ class FileSpool:
 def _write(file: int, offset: int, data: bytes | bytearray) -> None:
     """NoSpace."""
     view = memoryview(data)
-    try:
+    with disk_errors():
         while view:
             written = os.pwrite(file, view, offset)
             view, offset = view[written:], offset + written
-    except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise errors.NoSpace("no room for an unfinished file of git") from None
-        raise
