@@ -108,7 +108,7 @@ class _Attempt:
         rules = rules_of(repository, settings, name)
         settings.check_change(name, self._who, rules)
         if name.startswith(PATCHES):
-            raise self._refusal(change, "it belongs to a patch: push to refs/for/<branch>")
+            self._check_patch_ref(change)
         found = repository.refs.get(name)
         if found != old:
             values = [shown(value or b"absent") for value in (found, old)]
@@ -126,6 +126,15 @@ class _Attempt:
             self._admit(change, new.decode(), rules, merging)
         if old != new:
             self._written.append(change)
+
+    def _check_patch_ref(self, change: Change) -> None:
+        """Without a way to delete them, anybody's secret or broken history would stay for ever."""
+        if change.new is not None or change.name not in self._repository.refs.known:
+            raise self._refusal(change, "it belongs to a patch: push to refs/for/<branch>")
+        patch = self._ledger.item(int(change.name.split(b"/")[2]))
+        if patch.state == OPEN or not self._settings.may_administer(self._who):
+            raise self._refusal(change, "it belongs to a patch: an admin can delete it once that is closed")
+        self._plan.compares.append(self._ledger.same(patch))
 
     async def _check_value(self, change: Change) -> None:
         repository, (name, _, new) = self._repository, change

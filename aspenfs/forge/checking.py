@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.forge import rows
 from aspenfs.forge.items import ISSUE, KINDS, OPEN, PATCH, STATES, Item
 from aspenfs.forge.ledger import ACTIVITY, comment_ids, index_keys, listing_of, read_item
-from aspenfs.forge.names import PATCHES, check_ref, shown
+from aspenfs.forge.names import check_ref, shown
 from aspenfs.forge.packed import read_ref
 from aspenfs.forge.policy import read_settings
 from aspenfs.kv.store import Store
@@ -113,7 +113,6 @@ class RowCheck:
             yield f"{what} has lost the list of its comments", None
         elif sorted(comment_ids(activity.value)) != [key for key, _ in self._below(rows.COMMENT + suffix)]:
             yield f"{what} has other comments than it lists", None
-        if item.kind == PATCH:
-            for end, commit in [("head", item.head), *((one.number, one.commit) for one in item.revisions)]:
-                ref = PATCHES + f"{item.number}/{end}".encode()
-                yield from self._expect(rows.REF + identity + ref, commit.encode(), shown(ref))
+        if item.state == OPEN:  # afterwards an admin may delete them
+            for ref, commit in item.own_refs.items():
+                yield from self._expect(rows.REF + identity + ref, commit, shown(ref))

@@ -8,6 +8,7 @@ An *item* is an issue or a patch; both take their numbers from one sequence per 
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from aspenfs.forge.names import HEADS, PATCHES
 from aspenfs.forge.ports import Who
 
 ISSUE: Final = "issue"
@@ -89,7 +90,13 @@ class Item(NamedTuple):
     @property
     def ref(self) -> bytes:
         """The ref of the branch that the patch is for."""
-        return b"refs/heads/" + self.branch.encode()
+        return HEADS + self.branch.encode()
+
+    @property
+    def own_refs(self) -> dict[bytes, bytes]:
+        """The refs that keep a patch's commits, with their values."""
+        ends = {end: one.commit for one in self.revisions for end in (b"%d" % one.number, b"head")}
+        return {b"%b%d/%b" % (PATCHES, self.number, end): commit.encode() for end, commit in ends.items()}
 
 
 class Comment(NamedTuple):

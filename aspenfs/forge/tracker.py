@@ -124,12 +124,19 @@ class Tracker(Ledger):
             if item.state != former.state:
                 if former.state == MERGED:
                     raise errors.InvalidArgument(f"patch {number} is merged, and stays so")
+                if item.kind == PATCH and state == OPEN:
+                    self._require_refs(plan, item)
                 events.append(self._event("closed" if state == CLOSED else "reopened", who))
             if events:
                 self.write(plan, former, item, events, body)
 
         await self._commit(who, build)
         return self.item(number)
+
+    def _require_refs(self, plan: Plan, patch: Item) -> None:
+        if not all(map(self.repository.refs.get, patch.own_refs)):
+            raise errors.InvalidArgument(f"the refs of patch {patch.number} were deleted: push a new patch")
+        plan.compares.append(unchanged(self.store, rows.CHANGES + self.repository.id))
 
     async def label(self, number: int, who: Who, add: Sequence[str] = (), remove: Sequence[str] = ()) -> Item:
         return await self._triage(

@@ -91,6 +91,10 @@ def test_a_patch_from_its_push_by_path_to_its_merge(mount: Mount) -> None:
     newest, oldest = json.loads(says(mount, "forge reflog reviewed main --json"))
     assert (newest["uid"], newest["old"]) == (ANN, oldest["new"])
     assert f"merged (commit: {newest['new'][:12]})" in says(mount, "patch show reviewed 1")
+    deletions = git(Path(bare), "for-each-ref", "--format=delete %(refname)", "refs/patches/1/")
+    git(Path(bare), "update-ref", "--stdin", stdin=f"{deletions}\n".encode())
+    says(mount, "forge gc reviewed --prune now --force")
+    refused(Path(bare), "cat-file", "-e", heads[0])
 
 
 @pytest.fixture(scope="module")
