@@ -5,17 +5,17 @@ barrier first, and checks who may read. Diffs, blame and the log of a path need 
 (NotSupported); git gets only object ids and literal paths.
 """
 
+import codecs
 import re
 import stat
 from collections.abc import Mapping
+from contextlib import suppress
 from heapq import heappop, heappush
 from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.forge.git import Git, Output
-from aspenfs.forge.names import HEADS as HEADS
-from aspenfs.forge.names import OBJECT_ID
-from aspenfs.forge.names import TAGS as TAGS
+from aspenfs.forge.names import HEADS, OBJECT_ID, TAGS
 from aspenfs.forge.objects import Located, Reader, locate
 from aspenfs.forge.packed import SYMBOLIC
 from aspenfs.forge.reading import COMMIT, TAG, TREE, TYPE_NAMES
@@ -188,7 +188,7 @@ class History:
         key = self._repository.id, identity
         found = _commits.get(key)
         if found is None:
-            found = _parse_commit(identity, await self._whole(identity, COMMIT))
+            found = parse_commit(identity, await self._whole(identity, COMMIT))
             _commits.keep(key, found, 2 * len(found.raw) + 800)
         return found
 
@@ -327,9 +327,18 @@ def header(raw: bytes, name: bytes) -> bytes:
     return matched[1].replace(b"\n ", b"\n") if matched else b""
 
 
-def _parse_commit(identity: bytes, raw: bytes) -> Commit:
+def _codec(head: bytes) -> str:
+    """Of a commit. Python's codecs for domain names take quadratic time."""
+    with suppress(LookupError, ValueError):
+        name = codecs.lookup(header(head, b"encoding")[:40].decode()).name
+        if name not in ("idna", "punycode"):
+            return name
+    return "utf-8"
+
+
+def parse_commit(identity: bytes, raw: bytes) -> Commit:
     head, _, message = raw.partition(b"\n\n")
-    encoding = header(head, b"encoding").decode(errors="replace") or "utf-8"
+    encoding = _codec(head)
 
     def text(data: bytes) -> str:
         try:

@@ -11,6 +11,7 @@ from urllib.parse import unquote_plus
 
 from aspenfs import errors
 from aspenfs.forge.ancestry import commits_between, is_ancestor, read_commit
+from aspenfs.forge.history import parse_commit
 from aspenfs.forge.items import OPEN, PATCH, Event, Item, Pushed, Revision
 from aspenfs.forge.ledger import Ledger, head_mark
 from aspenfs.forge.names import FOR, HEADS, PATCHES
@@ -33,7 +34,6 @@ SEARCHED_COMMITS_MAX: Final = 1_000  # of a push, for the heads of open patches
 OPTIONS: Final = ("patch", "topic", "title", "description")
 _CHANGE_ID: Final = re.compile(r"^Change-Id: *(\S{1,100}) *$", re.MULTILINE | re.IGNORECASE)
 _AUTHOR: Final = re.compile(rb"^author .*", re.MULTILINE)
-_ENCODING: Final = re.compile(rb"^encoding ([\w-]{1,40})$", re.MULTILINE)
 
 
 class Proposal:
@@ -64,7 +64,7 @@ class Proposal:
         content = await read_commit(repository, self._commit)
         if await is_ancestor(repository, self._commit, base):
             raise errors.InvalidArgument(f"no new commits: {self._branch} contains {commit[:12]} already")
-        subject, description = _message(content)
+        subject, description = _message(parse_commit(self._commit, content).message)
         marks = self._marks(content, subject, description)
         former = await self._find(plan, base, marks)
         title, body = self._options.get("title"), self._options.get("description")
@@ -159,14 +159,8 @@ def _branch(repository: Repository, path: str) -> tuple[bytes, str]:
     raise errors.InvalidArgument(f"refs/for/{path}: {repository.settings.name} has no such branch")
 
 
-def _message(commit: bytes) -> tuple[str, str]:
-    """A commit's message as a title and a body, whatever its encoding and size."""
-    header, _, message = commit.partition(b"\n\n")
-    named, message = _ENCODING.search(header), message[:TEXT_BYTES_MAX]
-    try:
-        text = message.decode(named[1].decode() if named else "utf-8", "replace")
-    except (LookupError, ValueError):
-        text = message.decode(errors="replace")
+def _message(text: str) -> tuple[str, str]:
+    """A commit's message as a title and a body, whatever its size."""
     text = text.encode(errors="replace")[: TEXT_BYTES_MAX - 1].decode(errors="ignore").replace("\0", "")
     subject, _, body = check_text("message", text).strip().partition("\n")
     body = body.strip("\n")

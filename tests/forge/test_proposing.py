@@ -1,5 +1,7 @@
 """Pushes to refs/for/: which patch they mean, and how a patch ends."""
 
+from functools import partial
+
 import pytest
 import trio
 
@@ -100,8 +102,9 @@ async def test_contributors_push_only_patches_of_their_own(team: Team) -> None:
 @pytest.mark.parametrize(
     ("headers", "message", "title"),
     [(b"encoding ISO-8859-1\n", b"caf\xe9", "café"), (b"encoding zlib\n", b"caf\xe9\x1b\0", "caf\ufffd"),
-     (b"", b"x" * 300 + b"\n" + b"\xff" * 100_000, "x" * 250), (b"", b"", "")],
-    ids=["latin-1", "no text", "long", "empty"],
+     (b"", b"x" * 300 + b"\n" + b"\xff" * 100_000, "x" * 250), (b"", b"", ""),
+     (b"encoding PunyCode\n", b"caf-dma", "caf-dma")],
+    ids=["latin-1", "no text", "long", "empty", "quadratic codec"],
 )  # fmt: skip
 @in_team
 async def test_any_message_gives_a_title(team: Team, headers: bytes, message: bytes, title: str) -> None:
@@ -127,3 +130,22 @@ async def test_merging_a_patch_that_the_branch_contains_only_marks_it(team: Team
     await team.push(MAIN, tip)
     await team.tracker.edit(1, ANN, state="open")
     assert (await team.tracker.merge(1, ANN)).merged_as == team.ref(MAIN) == tip
+
+
+@in_team
+async def test_an_admin_deletes_the_refs_of_a_closed_patch_for_good(team: Team) -> None:
+    await team.propose()
+    ref = "refs/patches/1/1"
+    close, reopen = (partial(team.tracker.edit, 1, ANN, state=state) for state in ("closed", "open"))
+    await close()
+    for value, who in (("", ANN), (team.first, ADMIN)):
+        with pytest.raises(errors.NotPermitted):
+            await team.push(ref, value, who)
+    team.store.overtaking = reopen
+    with pytest.raises(errors.NotPermitted):
+        await team.push(ref, "", ADMIN)
+    await close()
+    team.store.overtaking = partial(team.push, ref, "", ADMIN)
+    with pytest.raises(errors.InvalidArgument, match="were deleted"):
+        await reopen()
+    assert not team.ref(ref)

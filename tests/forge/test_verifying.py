@@ -131,3 +131,12 @@ async def test_the_links_of_a_pack_are_the_objects_that_it_lacks(tmp_path: Path,
     (tmp_path / "p").write_bytes(pack_of(*brought, *(GitObject(BLOB, b"%d" % n) for n in range(filling))))
     with DiskFile(tmp_path / "p") as pack:
         assert set(await links_of_pack(pack, tmp_path)) == {name_of(parent), name_of(blob)}
+
+
+@in_trio
+async def test_a_large_stored_file_is_not_inflated_as_gitmodules(tmp_path: Path) -> None:
+    hosted = await Hosted(tmp_path).create(fsck="objects")
+    _, tree, blob = commit_of(b"\n" * (2 << 20), name=b".gitmodules")
+    await hosted.take_loose(blob)
+    with pytest.raises(errors.Corrupt, match="gitmodulesMissing"):
+        await hosted.take_loose(tree)

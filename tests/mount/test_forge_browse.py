@@ -4,12 +4,13 @@ import itertools
 import os
 import shutil
 import stat
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from tests.forge.gits import commit, git, make, run
-from tests.mount.mounting import Mount
+from tests.mount.mounting import Mount, wait_for
 
 NOBODY = 65534
 _numbers = itertools.count(1)
@@ -123,3 +124,16 @@ def test_what_a_reader_has_cached_is_closed_to_others(mount: Mount, pushed: tupl
     ):
         assert run(directory, *command, uid=4711).returncode == 0
         assert b"Permission denied" in run(directory, *command, uid=NOBODY).stdout, command
+
+
+def test_the_open_diffs_of_one_user_have_a_bound(pushed: tuple[Path, Path]) -> None:
+    shown, work = pushed
+    diff = shown / "commits" / commit(work, "wide", "x" * (4 << 20)) / "diff"
+    git(work, "push", "-q", f"{shown}.git", "main")
+    with ExitStack() as files:
+        for _ in range(63):
+            files.enter_context(diff.open())
+        assert run(shown, "head", "-c1", str(diff)).returncode
+        assert "close some" in (shown / "error").read_text()
+        assert run(shown, "head", "-c1", str(diff), uid=NOBODY).stdout == b"d"
+    assert wait_for(lambda: run(shown, "head", "-c1", str(diff)).stdout == b"d", 60)

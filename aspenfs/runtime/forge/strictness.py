@@ -13,6 +13,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
+from aspenfs.forge.objects import WHOLE_BYTES_MAX, locate
 from aspenfs.forge.reading import TYPE_NAMES
 from aspenfs.forge.repository import Repository
 from aspenfs.runtime.forge.bounded import run_bounded
@@ -51,11 +52,13 @@ async def check_objects(
 
 
 async def _add_missing(repository: Repository, scratch: Scratch, faults: list[str]) -> bool:
-    """A new tree may name a stored blob .gitmodules, which git has to read. Whether there was one."""
+    """A new tree may name a stored blob .gitmodules, which git has to read. Whether there was one.
+
+    A large one stays missing: inflating it would hold the loop."""
     added = False
     for matched in filter(None, map(_MISSING.match, faults)):
         name = bytes.fromhex(matched[1])
-        if await repository.find(name) is not None:
+        if await repository.find(name) and await (await locate(repository, name)).size() <= WHOLE_BYTES_MAX:
             kind, content = await repository.read(name)
             plain = b"%b %d\0%b" % (TYPE_NAMES[kind], len(content), content)
             data = await trio.to_thread.run_sync(zlib.compress, plain, 1)

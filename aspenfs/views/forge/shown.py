@@ -7,7 +7,7 @@ read the attributes of directories expire at once, and GETATTR refuses those who
 
 import os
 import stat
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
@@ -17,10 +17,10 @@ from aspenfs.forge.policy import Settings
 from aspenfs.forge.ports import NO_UID, Who
 from aspenfs.forge.texts import CONTROLS
 from aspenfs.forge.tracker import Tracker
-from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
+from aspenfs.vfs.tree import Attr, Caller, OpenFile
 from aspenfs.views.forge.area import Area, User
 from aspenfs.views.forge.nodes import Bytes, Kept, Node
-from aspenfs.views.forge.workspace import workspace_of
+from aspenfs.views.forge.workspace import Workspace, workspace_of
 
 FOR_EVER_S: Final = 365 * 86400.0
 IMMUTABLE: Final = Kept(FOR_EVER_S, FOR_EVER_S)
@@ -28,7 +28,6 @@ IMMUTABLE: Final = Kept(FOR_EVER_S, FOR_EVER_S)
 IMMUTABLE_DIRECTORY: Final = Kept(FOR_EVER_S, 5.0)
 UNCACHED: Final = Kept(0.0, 0.0)
 ANYBODY: Final = Who(NO_UID, frozenset(("*",)))
-_READ_ONLY: Final = "this part of a repository is read-only: clone it, and push"
 
 
 class View:
@@ -88,7 +87,6 @@ class Shown(Node):
     mode = stat.S_IFDIR | 0o555
     owner = 0, 0
     is_live = False  # other hosts change it: a lookup or listing waits for a barrier
-    listing_version: int | None = None  # 0: the names never change
 
     def __init__(self, view: View, key: Hashable, time_ns: int) -> None:
         self.view, self.key, self.time_ns = view, (view.key, key), time_ns
@@ -121,54 +119,23 @@ class Shown(Node):
             await self.view.area.fresh()
         self.view.admit(caller)
 
-    async def find(self, name: bytes, caller: Caller | None) -> Node:
-        """`caller` None: for a listing. NotFound."""
-        raise errors.NotFound(name)
-
     async def find_all(self, names: Sequence[bytes]) -> list[Node | None]:
         """For a page of a listing; None for names that are gone."""
         found: list[Node | None] = []
-        for name in names:
-            try:
-                found.append(await self.find(name, None))
-            except errors.NotFound:
-                found.append(None)
-            if not len(found) & 31:
+        for at in range(0, len(names), 32):
+            if at:
                 await self.view.area.forge.chunks.breathe()
+            found += await super().find_all(names[at : at + 32])
         return found
-
-    async def names(self) -> Sequence[bytes]:
-        return ()
-
-    async def readlink(self) -> bytes:
-        raise errors.InvalidArgument("not a symbolic link")
-
-    def xattrs(self) -> Mapping[bytes, bytes]:
-        return {}
 
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         if flags & (os.O_ACCMODE | os.O_TRUNC):
-            raise errors.ReadOnly(_READ_ONLY)
+            raise self.refusal()
         with self.view.explaining(caller.uid):
             return await self.reader(caller)
 
     async def reader(self, caller: Caller) -> OpenFile:
         raise errors.InvalidArgument("not a file")
-
-    async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
-        raise errors.ReadOnly(_READ_ONLY)
-
-    async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[Node, OpenFile]:
-        raise errors.ReadOnly(_READ_ONLY)
-
-    async def mkdir(self, name: bytes, caller: Caller) -> Node:
-        raise errors.ReadOnly(_READ_ONLY)
-
-    async def unlink(self, name: bytes, caller: Caller) -> None:
-        raise errors.ReadOnly(_READ_ONLY)
-
-    async def rename(self, name: bytes, target: Node, new_name: bytes, flags: int, caller: Caller) -> None:
-        raise errors.ReadOnly(_READ_ONLY)
 
 
 class Text(Shown):
@@ -211,6 +178,18 @@ class Snapshot(Bytes):
     keep_cache = False
 
 
+class _Held(Snapshot):
+    """One whose bytes count against its user's bound."""
+
+    def __init__(self, content: bytes, workspace: Workspace, uid: int) -> None:
+        super().__init__(content)
+        self._workspace, self._uid = workspace, uid
+        workspace.hold(uid, len(content))
+
+    async def release(self) -> None:
+        self._workspace.hold(self._uid, -len(self._content))
+
+
 class Computed(Shown):
     """A file that is made when it is opened. Until then its size is 0; sendfile(2) needs the true one."""
 
@@ -228,7 +207,7 @@ class Computed(Shown):
     async def reader(self, caller: Caller) -> OpenFile:
         content = await self._make()
         self.view.workspace.shared(self)._size = len(content)
-        return Snapshot(content)
+        return _Held(content, self.view.workspace, caller.uid)
 
 
 class Refusal(Shown):

@@ -14,6 +14,7 @@ from aspenfs.views.forge.nodes import Node
 DRAFTS_MAX: Final = 32  # of one user; then the oldest one goes
 DRAFT_BYTES_MAX: Final = MIB
 OPEN_FILES_MAX: Final = 256  # of one user: each has its text in memory
+HELD_BYTES_MAX: Final = 256 * MIB  # of one user's open diffs and blames
 REFUSALS_MAX: Final = 1_000
 SomeNode = TypeVar("SomeNode", bound=Node)
 
@@ -37,6 +38,7 @@ class Workspace:
         self._refusals: dict[tuple[bytes, int], str] = {}
         self._nodes = WeakValueDictionary[Hashable, Node]()
         self._open = Counter[int]()
+        self._held_bytes = Counter[int]()
 
     def shared(self, node: SomeNode) -> SomeNode:
         """The node in use with the same key, if there is one: a lookup makes a new one, without state."""
@@ -49,6 +51,12 @@ class Workspace:
 
     def closed(self, uid: int) -> None:
         self._open[uid] -= 1
+
+    def hold(self, uid: int, size: int) -> None:
+        """A negative size gives bytes back."""
+        if self._held_bytes[uid] + size > HELD_BYTES_MAX:
+            raise errors.Overloaded(f"you have {HELD_BYTES_MAX // MIB} MiB of diffs open: close some")
+        self._held_bytes[uid] += size
 
     def draft(self, uid: int, place: Hashable) -> Draft | None:
         return self._drafts.get(uid, {}).get(place)
