@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from aspenfs import errors
 from aspenfs.forge import policy_file, reflog
-from aspenfs.forge.history import History
+from aspenfs.forge.history import EMPTY_TREE, History
 from aspenfs.forge.items import KINDS, MERGE, PATCH, Comment, Item
 from aspenfs.forge.names import HEADS, TAGS, shown
 from aspenfs.forge.texts import check_choice
@@ -164,7 +164,7 @@ async def _diff(request: _Request) -> dict[str, bool]:
         raise errors.NotFound(f"patch {patch.number} has the revisions 1 to {len(patch.revisions)}")
     revision, history = patch.revisions[wanted - 1], request.history
     base, commit = [await history.commit(one.encode()) for one in (revision.base, revision.commit)]
-    output = await history.diff(await history.merge_base(base, commit) or None, commit.id)
+    output = await history.diff(await history.merge_base(base, commit) or EMPTY_TREE, commit.id)
     starts = range(0, len(output.stdout), CONTROL_PAGE_BYTES)
     await request.send(output.stdout[at : at + CONTROL_PAGE_BYTES] for at in starts)
     return {"cut": output.cut}
