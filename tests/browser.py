@@ -108,7 +108,8 @@ class Browser:
 def chromium() -> Iterator[Browser]:
     binary = shutil.which("chromium")
     assert binary, "no chromium: tools/test installs it"
-    with tempfile.TemporaryDirectory(prefix="aspen-browser-", ignore_cleanup_errors=True) as home:
+    # Not in TMPDIR: Chromium ends if the path of its socket there exceeds 107 bytes.
+    with tempfile.TemporaryDirectory(prefix="aspen-browser-", dir="/tmp", ignore_cleanup_errors=True) as home:
         flags = [*_FLAGS, f"--user-data-dir={home}/profile", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
         wanted = {"acceptInsecureCerts": True, "goog:chromeOptions": {"binary": binary, "args": flags}}
         with _driver(home) as url:

@@ -1,6 +1,7 @@
 """A mount that serves git over HTTPS, for tests and benchmarks."""
 
 import itertools
+import re
 import ssl
 from collections.abc import Mapping
 from contextlib import closing
@@ -61,7 +62,8 @@ class Server:
     def git(self, directory: Path, *arguments: str, fails: bool = False) -> str:
         environment: dict[str, Any] = {**self.mount.environment, "GIT_SSL_CAINFO": self.certificate}
         done = run(directory, "git", *arguments, timeout_s=150, **environment)
-        printed = done.stdout.decode(errors="replace").strip()
+        # Newer gits report a redirect for a URL with a password, though the server sends none.
+        printed = re.sub("warning: redirecting to .*\n", "", done.stdout.decode(errors="replace")).strip()
         assert bool(done.returncode) == fails, (arguments, printed)
         return printed
 

@@ -78,7 +78,7 @@ def test_a_file_of_more_than_a_hundred_chunks(mount: Mount, bare: Path, disk: Pa
     with (work / "large").open("wb") as file:
         for number in range(104):
             file.write(number.to_bytes(2, "big") + block[number:])
-    git(work, "add", "large")
+    git(work, "-c", "core.compression=0", "add", "large")
     git(work, "-c", "core.compression=0", "commit", "-q", "-m", "large")
     git(work, "-c", "core.compression=0", "push", "-q", str(bare), "main")
     git(disk, "clone", "-q", "--no-local", str(bare), "clone")

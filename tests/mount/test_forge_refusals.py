@@ -204,10 +204,11 @@ def bomb(size: int) -> bytes:
         head.append(byte | 0x80)
         byte, left = left & 0x7F, left >> 7
     head.append(byte)
-    stream = zlib.compressobj(1)
-    pieces: list[bytes] = []
-    pieces += [stream.compress(bytes(1 << 20)) for _ in range(size >> 20)]
-    body = b"PACK" + struct.pack(">II", 2, 1) + bytes(head) + b"".join([*pieces, stream.flush()])
+    stream = zlib.compressobj(wbits=-zlib.MAX_WBITS)
+    block = stream.compress(bytes(1 << 20)) + stream.flush(zlib.Z_FULL_FLUSH)
+    adler = struct.pack(">HH", size % 65521, 1)
+    data = b"\x78\x9c" + block * (size >> 20) + stream.flush() + adler
+    body = b"PACK" + struct.pack(">II", 2, 1) + bytes(head) + data
     return body + hashlib.sha1(body).digest()
 
 

@@ -109,8 +109,8 @@ def test_no_acknowledged_change_of_a_ref_is_lost(cluster: Cluster, tmp_path: Pat
     chain = first.sh("git -C forge/race.git rev-list refs/heads/main").split()
     assert not set(acknowledged) - set(chain)
     assert not set(refused_without_fault) & set(chain)
-    # The one change that a host has under way when it is cut off may take effect after its time-out.
-    assert len(acknowledged) <= len(chain) - 1 <= len(acknowledged) + 2
+    # The change that each host has under way when a leader is lost may take effect after its time-out.
+    assert len(acknowledged) <= len(chain) - 1 <= len(acknowledged) + 2 * len(cluster)
     for node in cluster:
         assert node.sh("git -C forge/race.git rev-list refs/heads/main").split() == chain
         node.extra = {}
