@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import pytest
 from cryptography import x509
+from cryptography.x509.oid import ExtendedKeyUsageOID
 from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
 
 from tests.secrets.engines import run
@@ -175,7 +176,7 @@ def test_openssl_accepts_ocsp_answers(openssl: Openssl, method: str) -> None:
 def _certtool_faults(directory: Path, root: str, *chain: str, name: str, crl: bytes = b"") -> str:
     """What GnuTLS has against `chain` (leaf first) for a server called `name`; "" if it trusts it."""
     command = ["certtool", "--verify", f"--verify-hostname={name}", "--load-ca-certificate=root.pem"]
-    command.append(f"--verify-purpose={x509.ExtendedKeyUsageOID.SERVER_AUTH.dotted_string}")
+    command.append(f"--verify-purpose={ExtendedKeyUsageOID.SERVER_AUTH.dotted_string}")
     (directory / "root.pem").write_text(root)
     if crl:
         (directory / "crl.pem").write_bytes(crl)
