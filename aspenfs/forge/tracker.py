@@ -42,6 +42,9 @@ MERGE_ATTEMPTS_MAX: Final = 20  # each runs git and stores a pack
 
 
 class Merger(Protocol):
+    async def check_whole(self, repository: Repository, tip: str, head: str) -> None:
+        """InvalidArgument if `tip..head` lacks an object. A host without git cannot tell."""
+
     async def merge(
         self, repository: Repository, tip: str, head: str, message: str, who: Who, *, squash: bool
     ) -> str:
@@ -331,6 +334,8 @@ class Tracker(Ledger):
             return tip
         if reasons := self.obstacles(patch):  # spares the work; `change_refs` decides
             raise errors.NotPermitted(f"patch {patch.number} cannot be merged: {'; '.join(reasons)}")
+        if self._merger is not None:  # by path only the contributor's own git has checked that
+            await self._merger.check_whole(repository, tip.decode(), patch.head)
         if not squash and await is_ancestor(repository, tip, head):
             return head
         if method == items.FAST_FORWARD:

@@ -10,6 +10,7 @@ from aspenfs import errors
 from aspenfs.runtime.forge.host import GitHost
 from aspenfs.runtime.forge.merging import GitMerger
 from tests.forge.gits import git
+from tests.forge.hosted import in_trio
 from tests.forge.teams import BOB, FOR_MAIN, MAIN, Team
 from tests.kv.subject import FakeClock
 
@@ -61,3 +62,16 @@ def test_conflicts_are_named_and_change_nothing(tmp_path: Path) -> None:
             assert team.tracker.item(number).state == "open"
 
     assert after(tmp_path, work, "show", "main:a") == ["2"]
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+@in_trio
+async def test_a_patch_with_a_hole_in_its_history_is_not_merged(tmp_path: Path, has_moved: bool) -> None:
+    team = await Team(GitMerger(GitHost(tmp_path / "forge"), FakeClock())).start()
+    people = "author A <a@b> 1 +0000\ncommitter A <a@b> 1 +0000\n"
+    hole = await team.store_object(b"commit", f"tree {'1' * 40}\nparent {team.first}\n{people}\n".encode())
+    await team.push(FOR_MAIN, await team.commit(hole))
+    if has_moved:
+        await team.push(MAIN, await team.commit(team.first))
+    with pytest.raises(errors.InvalidArgument, match="lacks objects"):
+        await team.tracker.merge(1, BOB)

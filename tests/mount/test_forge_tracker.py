@@ -176,3 +176,11 @@ def test_three_hosts_push_and_merge_the_same_patches_at_once(three: Cluster) -> 
     assert git(bare, "ls-tree", "--name-only", "main").split() == ["f", "n1", "n2", "n3"]
     assert git(bare, "rev-list", "--count", "--merges", "main") == "2"
     git(bare, "fsck", "--full")
+
+
+def test_the_diff_of_an_unrelated_history_has_all_of_it(mount: Mount, tmp_path: Path) -> None:
+    bare, other = says(mount, "forge create unrelated").strip(), make(tmp_path / "other", name="early")
+    git(make(tmp_path / "work"), "push", bare, "main")
+    commit(other, "late", "x")
+    git(other, "push", bare, "HEAD:refs/for/main")
+    assert "+++ b/early" in says(mount, "patch diff unrelated 1")

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +23,13 @@ _CONFLICTED, _USAGE = 1, 129  # exit codes of git merge-tree
 class GitMerger:
     def __init__(self, host: GitHost, clock: Clock) -> None:
         self._host, self._clock, self._turns = host, clock, Turns(MERGES_MAX, "merges")
+
+    async def check_whole(self, repository: Repository, tip: str, head: str) -> None:
+        with suppress(errors.NotSupported):
+            output = await self._host.git.run(repository, "rev-list", "--objects", "--quiet", head, f"^{tip}")
+            if output.code:
+                cause = output.stderr.strip()[-200:]
+                raise errors.InvalidArgument(f"the patch lacks objects ({cause!r}): close it, and push again")
 
     async def merge(
         self, repository: Repository, tip: str, head: str, message: str, who: Who, *, squash: bool
