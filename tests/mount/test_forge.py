@@ -185,3 +185,26 @@ def test_a_mirror_push_leaves_patches_alone(bare: Path, disk: Path) -> None:
     git(work, "push", str(bare), "main:refs/for/main")
     git(work, "push", "--mirror", str(bare))
     assert git(bare, "rev-parse", "refs/patches/1/head") == git(bare, "rev-parse", "main")
+
+
+def test_a_replaced_pack_stays_for_readers_and_not_for_a_push(mount: Mount, bare: Path, disk: Path) -> None:
+    work = make(disk / "work")
+    git(work, "push", str(bare), "main")
+    (pack,) = (bare / "objects/pack").glob("*.pack")
+    commit(work, "g", "more")
+    git(work, "push", str(bare), "main")
+    mount.aspen("forge", "gc", bare.name)
+    assert pack.read_bytes().startswith(b"PACK")
+    (bare / "objects/tmp_objdir-incoming-1").mkdir()
+    assert not pack.exists()
+
+
+def test_unfinished_files_are_limited(bare: Path) -> None:
+    with pytest.raises(OSError, match="File too large"):
+        (bare / "refs/heads/a.lock").write_bytes(bytes(5_000))
+    for number in range(512):
+        (bare / f"objects/tmp_obj{number}").touch()
+    with pytest.raises(OSError, match="No space"):
+        (bare / "objects/tmp_obj_more").touch()
+    (bare / "objects/tmp_obj0").unlink()
+    (bare / "objects/tmp_obj_more").touch()

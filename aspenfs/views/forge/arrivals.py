@@ -19,11 +19,10 @@ from aspenfs.forge.packed import SYMBOLIC, parse, read_ref
 from aspenfs.vfs.tree import Caller
 from aspenfs.views.forge.area import Area, User
 from aspenfs.views.forge.layout import CONFIG, FAN_OUT, LASTING_DIRECTORIES, LOOSE_FILE
-from aspenfs.views.forge.local import Local, LocalDirectory, LocalFile
+from aspenfs.views.forge.local import FILE_BYTES_MAX, REF_FILE_BYTES_MAX, Local, LocalDirectory, LocalFile
 
 log = logging.getLogger(__name__)
 
-REF_FILE_BYTES_MAX: Final = 4_096
 PACKED_REFS_BYTES_MAX: Final = 256 << 20
 _QUARANTINE: Final = re.compile(rb"objects/(tmp_objdir-|incoming-)[^/]+(/.*)?")
 _PACK: Final = re.compile(rb"(.*/)pack-([0-9a-f]{40})\.(pack|idx)")
@@ -70,7 +69,11 @@ class Arrivals:
                 raise errors.AlreadyExists(path)
             self._check_own(there)
             return there
-        file = LocalFile(area.host.spool(), mode & 0o755, *self._user, self._pid, area.forge.clock.time_ns())
+        self.local.check_room(self._user.uid)
+        bytes_max = REF_FILE_BYTES_MAX if path.startswith(b"refs/") else FILE_BYTES_MAX
+        file = LocalFile(
+            area.host.spool(), mode & 0o755, *self._user, self._pid, area.forge.clock.time_ns(), bytes_max
+        )
         self.local.add(path, file)  # at once: whoever comes while we wait finds it
         if path.endswith(b".lock"):
             try:
@@ -83,18 +86,19 @@ class Arrivals:
 
     async def _look(self, path: bytes, lock: LocalFile) -> None:
         """What is locked, as it is now. Git reads it after this, so it never sees anything older."""
-        refs = self.area.repository.refs
         if path == b"packed-refs.lock":
             await self.area.fresh()
+            refs = self.area.repository.refs
             lock.refs, lock.packed = dict(refs.known), refs.packed
         elif path.startswith((b"refs/", b"HEAD")):
             await self.area.fresh()
-            lock.base = refs.get(path.removesuffix(b".lock"))
+            lock.base = self.area.repository.refs.get(path.removesuffix(b".lock"))
 
     def make_directory(self, path: bytes) -> None:
         area = self.area
         if path in LASTING_DIRECTORIES or path in self.local.made or self.local.get(path) is not None:
             raise errors.AlreadyExists(path)
+        self.local.check_room(self._user.uid)
         if _QUARANTINE.fullmatch(path):
             now_ns = area.forge.clock.time_ns()
             self.local.add(path, LocalDirectory(*self._user, self._pid, now_ns))
@@ -147,6 +151,7 @@ class Arrivals:
         if not await self._arrives(file, b"", new_path):
             if self.local.get(new_path) is not None:
                 raise errors.AlreadyExists(new_path)
+            self.local.check_room(self._user.uid)
             self.local.add(new_path, file)
 
     async def _arrives(self, file: LocalFile, path: bytes, new_path: bytes) -> bool:

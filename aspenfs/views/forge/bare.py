@@ -61,7 +61,7 @@ class StoredFile(Bare):
 
     def __init__(self, area: Area, path: bytes, content: Content, kept: Kept) -> None:
         stored = content.stored
-        self.area, self.key, self.kept = area, (area.id, path, stored.created_ns), kept
+        self.area, self.key, self.kept = area, (area.id, path, stored.created_ns, stored.retired_ns), kept
         self._content = content
         self._start, self._size = (
             (stored.size, stored.index_size) if path.endswith(b".idx") else (0, stored.size)
@@ -143,7 +143,7 @@ class Directory(Bare):
         if path == b"description":
             text = area.repository.settings.description.encode() + b"\n"
             return Fixed(area, (path, text), text)
-        return self._object(path)
+        return self._object(path, caller)
 
     def _packed(self, caller: Caller | None) -> Node:
         """The process that has locked it has it as it was then: what it writes is compared with that."""
@@ -162,7 +162,7 @@ class Directory(Bare):
             return Directory(area, path)
         raise errors.NotFound(path)
 
-    def _object(self, path: bytes) -> Node:
+    def _object(self, path: bytes, caller: Caller | None) -> Node:
         area, repository = self.area, self.area.repository
         if path == b"objects/pack":
             return Directory(area, path, repository.objects_version)
@@ -174,8 +174,12 @@ class Directory(Bare):
             return StoredFile(area, path, content, Node.kept)
         elif matched := PACK_FILE.fullmatch(path):
             name = bytes.fromhex(matched[1].decode())
-            if (stored := repository.packs.get(name)) is not None:
-                return StoredFile(area, path, repository.shelf.content(name, stored), LASTING)
+            stored = repository.packs.get(name)
+            # A retired pack stays for readers. A push that found it would discard its own copy.
+            is_pushing = caller is not None and area.local.unfinished[caller.uid]
+            if stored is not None and not (stored.retired_ns and is_pushing):
+                kept = Node.kept if stored.retired_ns else LASTING
+                return StoredFile(area, path, repository.shelf.content(name, stored), kept)
         raise errors.NotFound(path)
 
     async def names(self) -> Sequence[bytes]:

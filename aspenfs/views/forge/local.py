@@ -6,6 +6,7 @@ opened, never to its name: another process may have a new lock by then.
 """
 
 import posixpath
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
@@ -15,6 +16,9 @@ from aspenfs.forge.repository import Repository
 from aspenfs.vfs.tree import OpenFile
 
 FILE_BYTES_MAX: Final = 64 << 30
+REF_FILE_BYTES_MAX: Final = 1_024  # "ref: " and the longest name
+UNFINISHED_MAX: Final = 512  # of one user in one repository; each may take a descriptor of the daemon
+NAMES_MAX: Final = 200_000  # of one repository, with the locks of refs and their directories
 ABANDONED_NS: Final = 24 * 3600 * 1_000_000_000
 
 
@@ -56,7 +60,10 @@ class Host(Protocol):
 class LocalFile:
     """A file of this host. `base`: of a lock, what the ref said when it was locked."""
 
-    def __init__(self, spool: Spool, mode: int, uid: int, gid: int, pid: int, now_ns: int) -> None:
+    def __init__(
+        self, spool: Spool, mode: int, uid: int, gid: int, pid: int, now_ns: int, bytes_max: int
+    ) -> None:
+        self._bytes_max = bytes_max
         self.spool, self.mode, self.uid, self.gid, self.pid = spool, mode, uid, gid, pid
         self.time_ns = now_ns
         self.names = 0
@@ -80,8 +87,8 @@ class LocalFile:
     def check_change(self, size: int) -> None:
         if self.is_sealed:
             raise errors.NotPermitted("an object cannot change once it has its name")
-        if size > FILE_BYTES_MAX:
-            raise errors.TooLarge(f"{FILE_BYTES_MAX} bytes are the most")
+        if size > self._bytes_max:
+            raise errors.TooLarge(f"{self._bytes_max} bytes are the most")
 
     def truncate(self, size: int) -> None:
         self.check_change(size)
@@ -137,6 +144,11 @@ class Locals:
         self._below: dict[bytes, set[bytes]] = {}  # names by directory
         self.made: set[bytes] = set()  # directories for everybody: refs/heads/team, objects/ab
         self.changes = 0
+        self.unfinished: Counter[int] = Counter()  # by uid: all but the locks of refs
+
+    def check_room(self, uid: int) -> None:
+        if self.unfinished[uid] >= UNFINISHED_MAX or len(self._known) + len(self.made) >= NAMES_MAX:
+            raise errors.NoSpace("too many unfinished files in this repository: remove them")
 
     def get(self, path: bytes) -> Local | None:
         return self._known.get(path)
@@ -159,6 +171,7 @@ class Locals:
     def add(self, path: bytes, local: Local) -> None:
         self.drop(path)
         self._known[path] = local
+        self.unfinished[local.uid] += not path.startswith(b"refs/")
         above, name = posixpath.split(path)
         self._below.setdefault(above, set()).add(name)
         self.changes += 1
@@ -169,6 +182,7 @@ class Locals:
         local = self._known.pop(path, None)
         if local is None:
             return
+        self.unfinished[local.uid] -= not path.startswith(b"refs/")
         above, name = posixpath.split(path)
         names = self._below[above]
         names.discard(name)
