@@ -1,0 +1,136 @@
+"""Claims to a lock or an election: keys with a lease, served in the order of their creation.
+
+Belongs here: the keys (docs/events/locks.md), following them, and renewing the lease. Not here: signals and
+the command that runs under a claim (`holding.py`), arguments (`lock.py`).
+"""
+
+import contextlib
+import os
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.cli.aspen import Settings
+from aspenfs.cli.client import Client, Record
+from aspenfs.kv.types import prefix_end
+
+RENEWALS_PER_TTL: Final = 5
+_RETRY_S: Final = 0.2
+_RELEASE_S: Final = 5.0
+_LEASE_BYTES: Final = 6
+_TRANSIENT: Final = (errors.ClusterError, errors.Unreachable, errors.Overloaded, errors.Closed)
+
+
+def now_s() -> float:
+    """Counts while the host is suspended, as a lease does."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def in_order(prefix: bytes, records: Iterable[Record]) -> list[Record]:
+    """The claims among the keys below `prefix`, the holder's first. Other keys block nobody."""
+    claims = (record for record in records if record.lease and record.key == b"%s%d" % (prefix, record.lease))
+    return sorted(claims, key=lambda record: record.create_revision)
+
+
+def follow(client: Client, prefix: bytes) -> Iterator[list[Record]]:
+    """The claims now and after each change, for ever. Once it has answered, it waits through outages."""
+    end, has_answered = prefix_end(prefix), False
+    while True:
+        try:
+            revision = client.call("kv.range", start=prefix, end=end, limit=1).result["revision"]
+            records = {record.key: record for record in client.range(prefix, end, revision=revision)}
+            has_answered = True
+            yield in_order(prefix, records.values())
+            for _, events in client.watch(prefix, end, from_revision=revision + 1):
+                for key, record in events:
+                    if record is None:
+                        records.pop(key, None)
+                    else:
+                        records[key] = record
+                yield in_order(prefix, records.values())
+        except (*_TRANSIENT, errors.Compacted):
+            if not has_answered:
+                raise
+            client.close()
+            time.sleep(_RETRY_S)
+
+
+class Claim:
+    """One place in the queue. Two threads keep it, so its owner never waits for the daemon."""
+
+    def __init__(self, settings: Settings, prefix: bytes, value: bytes, ttl_ms: int) -> None:
+        self._settings, self._prefix, self._value, self._ttl_ms = settings, prefix, value, ttl_ms
+        self.ttl_s = ttl_ms / 1000
+        self.lease = int.from_bytes(os.urandom(_LEASE_BYTES), "big") or 1
+        self.key = b"%s%d" % (prefix, self.lease)
+        self.holder: Record | None = None  # None until the queue has been read
+        self.failure: Exception | None = None  # why the claim has ended
+        self._is_granted = False
+        self._renewed_s = now_s()
+
+    @property
+    def spent(self) -> float:
+        """The part of the lease that may have passed; counted from before the last renewal was sent."""
+        return (now_s() - self._renewed_s) / self.ttl_s
+
+    def start(self, changed: Callable[[], None]) -> None:
+        def run(work: Callable[[], None]) -> None:
+            try:
+                work()
+            except Exception as error:  # the owner reports it
+                self.failure = self.failure or error
+                changed()
+
+        def queue() -> None:
+            with self._settings.client() as client:
+                self._enter(client)
+                threading.Thread(target=run, args=[self._renew], daemon=True).start()
+                for claims in follow(client, self._prefix):
+                    if all(claim.key != self.key for claim in claims):
+                        raise errors.LockLost("its key was deleted, or its lease has ended")
+                    self.holder = claims[0]
+                    changed()
+
+        threading.Thread(target=run, args=[queue], daemon=True).start()
+
+    def release(self) -> bool:
+        """False: the key may stay until the lease ends."""
+        if not self._is_granted:
+            return True
+        try:
+            with self._settings.client(timeout_s=min(_RELEASE_S, self.ttl_s)) as client:
+                client.call("lease.revoke", lease=self.lease)
+        except errors.AspenError as error:
+            return isinstance(error, errors.LeaseNotFound)
+        return True
+
+    def _enter(self, client: Client) -> None:
+        """Both steps can be repeated: the lease's id is chosen here, and a second put keeps the place."""
+        is_repeated = False
+        deadline_s = now_s() + self._settings.timeout_s
+        while True:
+            try:
+                try:
+                    client.call("lease.grant", ttl_ms=self._ttl_ms, lease=self.lease)
+                except errors.AlreadyExists:
+                    if not (is_repeated or client.repeated):
+                        raise
+                self._is_granted = True
+                client.txn([], [{"op": "put", "key": self.key, "value": self._value, "lease": self.lease}])
+                return
+            except (errors.OutcomeUnknown, errors.NotLeader, errors.LeaseNotFound):
+                if now_s() > deadline_s:
+                    raise
+                is_repeated = True
+                time.sleep(_RETRY_S)
+
+    def _renew(self) -> None:
+        while True:
+            time.sleep(max(_RETRY_S, (1 / RENEWALS_PER_TTL - self.spent) * self.ttl_s))
+            sent_s = now_s()
+            # A new connection each time: the daemon reserves some for short requests.
+            with contextlib.suppress(*_TRANSIENT, errors.NoSpace), self._settings.client() as client:
+                client.call("lease.keepalive", lease=self.lease)
+                self._renewed_s = sent_s

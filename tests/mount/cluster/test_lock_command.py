@@ -1,0 +1,103 @@
+"""`aspen lock` and `aspen election` on three nodes."""
+
+import json
+import os
+import signal
+import subprocess
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from tests.mount.clusters import Cluster, Node
+from tests.mount.mounting import BIN, alive
+
+Start = Callable[..., Any]
+HOLD = ("--", "sh", "-c", "echo $ASPEN_LOCK_TOKEN; read line; exit 7")
+
+
+@pytest.fixture
+def start(cluster: Cluster) -> Iterator[Start]:
+    processes = []
+
+    def start(node: Node, *arguments: str) -> Any:
+        pipes: Any = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+        environment = {**os.environ, **node.environment}
+        processes.append(subprocess.Popen([BIN / "aspen", *arguments], env=environment, text=True, **pipes))
+        return processes[-1]
+
+    yield start
+    for process in processes:
+        with process:
+            process.kill()
+
+
+def claims(node: Node, prefix: bytes = b"locks/") -> Any:
+    return node.call("kv.range", start=prefix, end=prefix + b"\xff", timeout_s=30)["count"]
+
+
+def test_waiters_are_served_in_order_across_the_death_of_the_leader(cluster: Cluster, start: Start) -> None:
+    leader = cluster.wait_leader()
+    one, other = (node for node in cluster if node is not leader)
+    queue = []
+    for node in (leader, one, other, one):
+        queue.append(start(node, "lock", "job", "--ttl", "5m", *HOLD))
+        cluster.wait_for(lambda: claims(one) == len(queue))
+    impatient = queue.pop(1)
+    impatient.terminate()
+    assert impatient.wait(60) == 128 + signal.SIGTERM
+    leader.kill()
+    cluster.wait_leader(but=leader)
+    cluster.revive()
+    cluster.wait_healthy()
+    tokens = []
+    for holder in queue:
+        tokens.append(int(holder.stdout.readline()))
+        refused = start(other, "lock", "job", "--timeout", "0", "--", "echo", "ran")
+        out, err = refused.communicate(timeout=60)
+        assert (refused.returncode, out) == (124, "")
+        assert f"held by pid {holder.pid} " in err
+        holder.communicate("\n", timeout=60)
+        assert holder.returncode == 7
+    assert tokens == sorted(set(tokens))
+    assert claims(one) == 0
+
+
+def test_signals_reach_the_command_and_longer_names_are_other_locks(cluster: Cluster, start: Start) -> None:
+    holder = start(cluster[1], "lock", "db/a", "--ttl", "5m", *HOLD)
+    holder.stdout.readline()
+    assert start(cluster[2], "lock", "db", "--timeout", "0", "--", "/no/such").wait(60) == 127
+    holder.send_signal(signal.SIGUSR1)
+    assert holder.wait(60) == 128 + signal.SIGUSR1
+    assert claims(cluster[2]) == 0
+
+
+def test_a_holder_without_its_daemon_ends_even_detached_and_stubborn_processes(
+    cluster: Cluster, start: Start
+) -> None:
+    script = "trap '' TERM; (setsid sleep 100 & echo $!); read line"
+    holder = start(cluster[1], "lock", "job", "--ttl", "4s", "--", "sh", "-c", script)
+    detached = int(holder.stdout.readline())
+    cluster[1].kill()
+    assert holder.wait(60) == 125
+    cluster.wait_for(lambda: not alive(detached))
+    assert "lost the lock job" in holder.stderr.read()
+    assert cluster[2].aspen("lock", "job", "--", "echo", "next") == b"next\n"
+
+
+def test_observers_see_each_leader(cluster: Cluster, start: Start) -> None:
+    observer = start(cluster[3], "election", "observe", "web")
+    assert observer.stdout.readline() == "\n"
+    first = start(cluster[1], "election", "campaign", "web", "a:80", "--ttl", "5m", *HOLD)
+    token = int(first.stdout.readline())
+    second = start(cluster[2], "election", "campaign", "web", "b:80", "--ttl", "5m")
+    cluster.wait_for(lambda: claims(cluster[3], b"elections/") == 2)
+    leader = json.loads(cluster[3].aspen("election", "leader", "web", "--json"))
+    assert (leader["value"], leader["token"]) == ("a:80", token)
+    cluster[3].call("lease.revoke", lease=leader["lease"], timeout_s=30)
+    assert first.wait(60) == 125
+    assert int(second.stdout.readline()) > token
+    second.terminate()
+    assert second.wait(60) == 0
+    assert [observer.stdout.readline() for _ in range(3)] == ["a:80\n", "b:80\n", "\n"]
+    assert "no leader" in cluster[1].refused("election", "leader", "web")
