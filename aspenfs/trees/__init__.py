@@ -18,6 +18,7 @@ MODULES: Final = (
     "aspenfs.trees.kv",
     "aspenfs.trees.secrets",
     "aspenfs.trees.forge",
+    "aspenfs.trees.topics",
     "aspenfs.trees.cluster",
 )
 

@@ -130,7 +130,7 @@ def test_after_a_lazy_umount_open_files_work_until_the_last_is_closed(own_mount:
 def test_systemd_is_told_ready_when_the_mount_answers_and_stopping_at_the_end(unmounted: Mount) -> None:
     service = Service(unmounted)
     assert service.hear() == {"READY": "1", "STATUS": "mounted"}
-    assert sorted(os.listdir(unmounted.mountpoint)) == ["cluster", "files", "forge", "kv", "secrets"]
+    assert set(os.listdir(unmounted.mountpoint)) == {"cluster", "files", "forge", "kv", "secrets", "topics"}
     service.process.send_signal(signal.SIGTERM)
     assert service.hear() == {"STOPPING": "1"}
     assert service.wait()[0] == 0

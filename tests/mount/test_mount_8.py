@@ -92,4 +92,4 @@ def test_mount_enters_the_namespace_that_it_is_asked_for(shell: Shell) -> None:
         echo 'ls $M; umount $M; echo end' >&${COPROC[1]}
         while read -r line <&${COPROC[0]} && [ $line != end ]; do echo $line; done
     """)
-    assert told.split() == ["there", "0", "cluster", "files", "forge", "kv", "secrets"]
+    assert told.split() == ["there", "0", "cluster", "files", "forge", "kv", "secrets", "topics"]

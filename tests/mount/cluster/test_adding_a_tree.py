@@ -53,7 +53,7 @@ def test_a_tree_in_one_module_and_one_line(cluster: Cluster) -> None:
     # 4. What is there now
     first.aspen("notes", "put", "key", stdin=b"the key is under the mat\n")
     for node in cluster:
-        assert node.sh("ls") == "cluster\nfiles\nforge\nkv\nnotes\nsecrets\n"
+        assert node.sh("ls") == "cluster\nfiles\nforge\nkv\nnotes\nsecrets\ntopics\n"
         assert read(node, "key") == b"the key is under the mat\n"
     assert b"Write the note NAME" in first.aspen("notes", "put", "--help")
     assert b"Texts for everybody: put." in first.aspen("--help")

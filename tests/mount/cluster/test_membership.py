@@ -176,7 +176,7 @@ def test_state_directory_that_holds_a_node_is_not_joined_or_founded_anew(cluster
         assert f"of the cluster '{NAME}' already: nothing was changed" in said
         assert f" {NAME} {elsewhere} mounts it" in said
     assert {path.name for path in node.state.iterdir()} == before
-    assert node.sh("ls") == "cluster\nfiles\nforge\nkv\nsecrets\n"
+    assert node.sh("ls") == "cluster\nfiles\nforge\nkv\nsecrets\ntopics\n"
 
 
 def test_address_that_is_taken_is_refused_before_anything_is_made(cluster: Cluster, stranger: Node) -> None:

@@ -1,0 +1,1 @@
+"""Events: following committed changes, acting on them, and queueing messages."""

@@ -1,0 +1,201 @@
+"""What each request does to a draft. A request is the name of a function here and its arguments.
+
+`service.py` has checked the arguments. A function that raises leaves the draft consistent: it refuses before
+its first change. Results are plain data, because they are stored and sent to other nodes.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Final
+from zlib import crc32
+
+from aspenfs import errors
+from aspenfs.events.topics import model, retention, rows
+from aspenfs.events.topics.draft import Draft
+from aspenfs.events.topics.group import Group, Lane, Receipt
+from aspenfs.events.topics.model import GroupSettings, Message, Partition, Settings, Topic
+from aspenfs.kv.keys import number
+from aspenfs.kv.types import prefix_end
+
+_BURIED_MAX: Final = 100  # dead letters that one request copies
+
+
+def _topic(draft: Draft, name: str) -> Topic:
+    topic = draft.topic(rows.topic_key(name))
+    if topic is None:
+        raise rows.no_topic(name)
+    return topic
+
+
+def create(draft: Draft, name: str, partitions: int, settings: Mapping[str, Any]) -> None:
+    if draft.topic(rows.topic_key(name)):
+        raise errors.AlreadyExists(f"topic {name} exists: `aspen topic set` changes its settings")
+    if (
+        sum(not key.endswith(model.DEAD_SUFFIX.encode()) for key in draft.keys(rows.TOPIC))
+        >= model.TOPICS_MAX
+    ):
+        raise errors.TooLarge(f"a cluster has at most {model.TOPICS_MAX} topics: delete one")
+    topic = Topic(draft.new_token(), Settings(**settings), [Partition() for _ in range(partitions)])
+    draft.set(rows.topic_key(name), topic)
+
+
+def configure(draft: Draft, name: str, settings: Mapping[str, Any]) -> None:
+    topic = _topic(draft, name)
+    topic.settings = topic.settings._replace(**settings)
+
+
+def delete(draft: Draft, name: str) -> None:
+    topic = _topic(draft, name)
+    draft.set(rows.topic_key(name), None)
+    draft.set(rows.DELETED + number(topic.id), topic)
+    draft.drop(rows.group_key(topic.id), prefix_end(rows.group_key(topic.id)))
+
+
+def publish(draft: Draft, name: str, messages: Sequence[Any], producer: bytes, sequence: int) -> list[Any]:
+    topic = _topic(draft, name)
+    if not producer:
+        return _append(draft, topic, messages)
+    day = draft.now_ms // rows.DAY_MS
+    today, yesterday = (rows.PRODUCER + number(one) + number(topic.id) + producer for one in (day + 1, day))
+    row = draft.get(today) or draft.get(yesterday)
+    begin, known = rows.unpack(row) if row else (0, ())
+    repeated = range(sequence, min(begin + len(known), sequence + len(messages)))
+    places = [known[one - begin] if one >= begin else None for one in repeated]
+    if len(places) < len(messages):
+        places += _append(draft, topic, messages[len(places) :])
+        draft.set(today, rows.pack(sequence, places))
+    return places
+
+
+def _append(draft: Draft, topic: Topic, fields: Sequence[Any]) -> list[tuple[int, int]]:
+    messages, count, places = list(map(Message._make, fields)), len(topic.partitions), []
+    if any(one.upload and draft.get(rows.UPLOAD + one.upload) is None for one in messages):
+        raise errors.NotFound("the upload of a payload has expired: publish the message again")
+    for message in messages:
+        if message.key:
+            index = crc32(message.key) % count
+        else:
+            index, topic.turn = topic.turn, (topic.turn + 1) % count
+        places.append((index, draft.append(topic, index, message)))
+    return places
+
+
+# --- groups ---
+
+
+def create_group(draft: Draft, topic: str, name: str, from_end: bool, settings: Mapping[str, Any]) -> None:
+    found = _topic(draft, topic)
+    if draft.group(rows.group_key(found.id, name)):
+        raise errors.AlreadyExists(f"topic {topic} has a group {name}: `aspen topic group set` changes it")
+    if len(draft.keys(rows.group_key(found.id))) >= model.GROUPS_MAX:
+        raise errors.TooLarge(f"a topic has at most {model.GROUPS_MAX} groups: delete one")
+    dead = _dead(draft, topic, name)  # of a former group of that name
+    redriven = dead.partitions[0].end if dead else 0
+    lanes = [*(Lane(one.end if from_end else one.first) for one in found.partitions), Lane(redriven)]
+    group = Group(GroupSettings(**settings), lanes, draft.new_token(), redriven=redriven)
+    draft.set(rows.group_key(found.id, name), group)
+
+
+def _dead(draft: Draft, topic: str, name: str) -> Topic | None:
+    return draft.topic(rows.topic_key(model.dead_topic(topic, name)))
+
+
+def _group(draft: Draft, topic: str, name: str) -> tuple[Group, Sequence[rows.Span]]:
+    """The group as of now, and its lanes."""
+    found = _topic(draft, topic)
+    group = draft.group(rows.group_key(found.id, name))
+    if group is None:
+        raise rows.no_group(topic, name)
+    lanes = rows.lanes(found, group, _dead(draft, topic, name))
+    group.advance(draft.now_ms, [lane.first for lane in lanes])
+    return group, lanes
+
+
+def configure_group(draft: Draft, topic: str, name: str, settings: Mapping[str, Any]) -> None:
+    group, _ = _group(draft, topic, name)
+    if settings.get("mode", group.settings.mode) != group.settings.mode:
+        raise errors.InvalidArgument(f"group {name} is {group.settings.mode} for good: create another group")
+    group.settings = group.settings._replace(**settings)
+
+
+def delete_group(draft: Draft, topic: str, name: str) -> None:
+    _group(draft, topic, name)
+    draft.set(rows.group_key(_topic(draft, topic).id, name), None)
+
+
+def join(draft: Draft, topic: str, name: str, member: str) -> int:
+    return _group(draft, topic, name)[0].join(member, draft.now_ms)
+
+
+def heartbeat(draft: Draft, topic: str, name: str, member: int) -> int:
+    group, _ = _group(draft, topic, name)
+    group.heartbeat(member, draft.now_ms)
+    return group.generation
+
+
+def release(draft: Draft, topic: str, name: str, member: int) -> None:
+    _group(draft, topic, name)[0].release(member)
+
+
+def leave(draft: Draft, topic: str, name: str, member: int) -> None:
+    _group(draft, topic, name)[0].leave(member)
+
+
+def lease(draft: Draft, topic: str, name: str, limit: int) -> list[tuple[Receipt, int]]:
+    group, lanes = _group(draft, topic, name)
+
+    def keys(lane: int, offset: int) -> Iterator[int]:
+        for message in rows.messages(draft.state, lanes[lane], offset):
+            yield crc32(message.key) + 1 if message.key else 0
+
+    return [] if group.is_partitioned else group.lease(limit, draft.now_ms, keys)
+
+
+def decide(
+    draft: Draft, topic: str, name: str, verdict: str, receipts: Sequence[Any], delay_ms: int
+) -> list[bool]:
+    """For each receipt, whether it was valid."""
+    group, lanes = _group(draft, topic, name)
+
+    def is_taken(receipt: Receipt) -> bool:
+        if receipt.lane >= len(lanes) or receipt.offset >= lanes[receipt.lane].end:
+            return False
+        if verdict == "nack":
+            return group.nack(receipt, delay_ms and draft.now_ms + delay_ms)
+        return group.ack(receipt) if verdict == "ack" else group.extend(receipt, draft.now_ms)
+
+    taken = [is_taken(Receipt(*fields)) for fields in receipts]
+    if verdict == "nack":
+        tend(draft, topic, name)
+    return taken
+
+
+def tend(draft: Draft, topic: str, name: str) -> None:
+    """Ends what is overdue in a group, and moves some of its exhausted messages to the dead letters."""
+    group, lanes = _group(draft, topic, name)
+    size = 0
+    for lane, offset in group.exhausted()[:_BURIED_MAX]:
+        message = next(rows.messages(draft.state, lanes[lane], offset), None)
+        if message is None or size > model.INLINE_BYTES_MAX:
+            return
+        size += model.weight(message)
+        dead = _dead(draft, topic, name)
+        if dead is None:  # offsets continue after those of a deleted one, so the last lane never goes back
+            dead = Topic(draft.new_token(), Settings(), [Partition(group.redriven, group.redriven)])
+            draft.set(rows.topic_key(model.dead_topic(topic, name)), dead)
+        headers = {**message.headers, "aspen-deliveries": b"%d" % group.bury((lane, offset))}
+        if lane < len(lanes) - 1:
+            headers["aspen-origin"] = f"{topic}/{lane}/{offset}".encode()
+        draft.append(dead, 0, Message(message.inline, message.key, headers, message.upload))
+
+
+def redrive(draft: Draft, topic: str, name: str) -> int:
+    group, _ = _group(draft, topic, name)
+    dead = _dead(draft, topic, name)
+    return group.redrive(dead.partitions[0].first, dead.partitions[0].end) if dead else 0
+
+
+_ALL: Final[Sequence[Callable[..., Any]]] = (
+    create, configure, delete, publish, create_group, configure_group, delete_group, join, heartbeat, release,
+    leave, lease, decide, tend, redrive, retention.trim, retention.sweep,
+)  # fmt: skip
+BY_NAME: Final = {function.__name__: function for function in _ALL}

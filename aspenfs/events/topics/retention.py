@@ -1,0 +1,90 @@
+"""Removing what is no longer kept: messages, unused uploads, the rows of former producers.
+
+Each request removes a bounded part and returns whether it stopped at that bound. Not here: who sends these
+requests (`upkeep.py`).
+"""
+
+from itertools import islice
+from typing import Final
+
+from aspenfs.events.topics import rows
+from aspenfs.events.topics.draft import Draft
+from aspenfs.events.topics.group import NEVER
+from aspenfs.events.topics.model import Partition, Settings, Stored, Topic, weight
+from aspenfs.kv.keys import number
+from aspenfs.limits import MIB
+
+_REMOVED_MAX: Final = 2_000  # messages or rows, by one request
+_REMOVED_BYTES_MAX: Final = 2 * MIB  # by `weight`, which also bounds the uploads among them
+_SWEEP_OPS_MAX: Final = 100  # of a transaction's operations; the largest upload takes 66
+
+
+def _expiry_ms(settings: Settings, partition: Partition, oldest: Stored) -> int:
+    count = partition.end - partition.first
+    if 0 < settings.max_messages < count or (0 < settings.max_bytes < partition.size and count > 1):
+        return 0
+    return oldest.log_ms + settings.max_age_ms if settings.max_age_ms else NEVER
+
+
+def trim_due_ms(state: rows.Readable, topic: Topic) -> int:
+    settings, due_ms = topic.settings, NEVER
+    if settings.max_age_ms or settings.max_messages or settings.max_bytes:
+        for partition, span in zip(topic.partitions, rows.spans(topic), strict=True):
+            for oldest in islice(rows.messages(state, span), 1):
+                due_ms = min(due_ms, _expiry_ms(settings, partition, oldest))
+    return due_ms
+
+
+def trim(draft: Draft, key: bytes) -> bool:
+    """Removes the oldest messages of the topic in row `key`, as far as they are due."""
+    topic, deleted = draft.topic(key), key.startswith(rows.DELETED)
+    if topic is None:
+        return False
+    count = size = 0
+    for partition, span in zip(topic.partitions, rows.spans(topic), strict=True):
+        for message in rows.messages(draft.state, span):
+            is_kept = not deleted and _expiry_ms(topic.settings, partition, message) > draft.now_ms
+            if is_kept or count >= _REMOVED_MAX or size >= _REMOVED_BYTES_MAX:
+                break
+            count, size = count + 1, size + weight(message)
+            partition.first += 1
+            partition.size -= message.size
+            if message.upload:
+                draft.name_upload(message.upload, -1)
+        if partition.first > span.first:
+            draft.drop(rows.segment_key(*span[:3]), rows.segment_key(*span[:2], partition.first))
+    if deleted and all(one.first == one.end for one in topic.partitions):
+        draft.set(key, None)
+    return count >= _REMOVED_MAX or size >= _REMOVED_BYTES_MAX
+
+
+def sweep_due_ms(state: rows.Readable) -> int:
+    times = [rows.unpack(row.value)[0] for _, row in islice(rows.under(state, rows.UNUSED), _REMOVED_MAX)]
+    return min(times, default=NEVER)
+
+
+def has_old_producers(state: rows.Readable, now_ms: int) -> bool:
+    return any(state.scan(rows.PRODUCER, _producers_end(now_ms)))
+
+
+def _producers_end(now_ms: int) -> bytes:
+    return rows.PRODUCER + number(now_ms // rows.DAY_MS)
+
+
+def sweep(draft: Draft) -> bool:
+    """Removes some producers that were silent for a whole day, and some unused uploads that are due."""
+    old = list(islice(draft.state.scan(rows.PRODUCER, _producers_end(draft.now_ms)), _REMOVED_MAX))
+    if old:
+        draft.drop(rows.PRODUCER, old[-1][0] + b"\0")
+    operations = 0
+    for key, _ in islice(rows.under(draft.state, rows.UNUSED), _REMOVED_MAX):
+        mark, upload = draft.get(key), rows.UPLOAD + key.removeprefix(rows.UNUSED)
+        if mark is not None and rows.unpack(mark)[0] <= draft.now_ms:
+            digests = rows.digests(draft.get(upload) or b"")
+            operations += 2 + len(digests)
+            if operations > _SWEEP_OPS_MAX:
+                return True
+            draft.chunks.subtract(digests)
+            draft.set(key, None)
+            draft.set(upload, None)
+    return len(old) == _REMOVED_MAX

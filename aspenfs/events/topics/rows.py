@@ -1,0 +1,169 @@
+"""The rows of the keyspace `q/`: their keys, their values, and reading them (docs/design/topics.md).
+
+Not here: what changes them (`requests.py`).
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from struct import Struct
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.events.topics.group import Group, Lane, Member, Pending
+from aspenfs.events.topics.model import GroupSettings, Partition, Settings, Stored, Topic
+from aspenfs.kv.keys import number
+from aspenfs.kv.types import Record, prefix_end
+
+KEYSPACE: Final = b"q/"
+CLOCK: Final = b"q/c"  # log time, last token; every transaction of the sequencer compares and writes it
+TOPIC: Final = b"q/t"  # name
+DELETED: Final = b"q/x"  # topic id: a deleted topic whose messages are still to be removed
+GROUP: Final = b"q/g"  # topic id, name
+SEGMENT: Final = b"q/m"  # topic id, partition, offset of the last message
+PRODUCER: Final = b"q/p"  # day of log time, topic id, name
+NODE: Final = b"q/n"  # node id: the results of its last envelope
+UPLOAD: Final = b"q/b"  # upload id: UPLOAD_HEAD, then the digests of the chunks
+UNUSED: Final = b"q/u"  # upload id: no message names it; the log time at which it is removed
+
+FORMAT: Final = 1
+UPLOAD_HEAD: Final = Struct("<qq")  # messages that name it, bytes
+DAY_MS: Final = 86_400_000
+_DIGEST_BYTES: Final = 32
+
+_Value = TypeVar("_Value")
+_packer = msgpack.Packer()
+
+
+class Readable(Protocol):
+    def get(self, key: bytes) -> Record | None: ...
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]: ...
+
+
+class Span(NamedTuple):
+    """The messages [first, end) of one partition."""
+
+    topic_id: int
+    partition: int
+    first: int
+    end: int
+
+
+def _name(name: str) -> bytes:
+    """Any text gives a key; a name that is not valid gives one that no row has."""
+    return name[:256].encode("ascii", "replace")
+
+
+def topic_key(name: str) -> bytes:
+    return TOPIC + _name(name)
+
+
+def group_key(topic_id: int, name: str = "") -> bytes:
+    return GROUP + number(topic_id) + _name(name)
+
+
+def segment_key(topic_id: int, partition: int, last: int) -> bytes:
+    return SEGMENT + number(topic_id) + partition.to_bytes(2, "big") + number(last)
+
+
+def under(state: Readable, prefix: bytes) -> Iterator[tuple[bytes, Record]]:
+    return state.scan(prefix, prefix_end(prefix))
+
+
+def pack(*fields: Any) -> bytes:
+    packed: bytes = _packer.pack((FORMAT, *fields))
+    return packed
+
+
+def _decoded(value: bytes, make: Callable[..., _Value]) -> _Value:
+    try:
+        form, *fields = msgpack.unpackb(value, use_list=False)
+        if form != FORMAT:
+            raise ValueError(f"format {form!r:.20}")
+        return make(*fields)
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise damaged(f"a row cannot be decoded ({error})") from None
+
+
+def damaged(what: str) -> errors.Corrupt:
+    return errors.Corrupt("topics", 0, what, "run `aspen check`")
+
+
+def unpack(value: bytes) -> tuple[Any, ...]:
+    return _decoded(value, lambda *fields: fields)
+
+
+def pack_topic(topic: Topic) -> bytes:
+    return pack(topic.id, topic.settings, [(p.first, p.end, p.size) for p in topic.partitions], topic.turn)
+
+
+def unpack_topic(value: bytes) -> Topic:
+    def make(topic_id: int, settings: Any, partitions: Any, turn: int) -> Topic:
+        return Topic(topic_id, Settings(*settings), [Partition(*one) for one in partitions], turn)
+
+    return _decoded(value, make)
+
+
+def pack_group(group: Group) -> bytes:
+    lanes = [(one.next, one.owner, one.target, one.token, one.failures, one.due_ms) for one in group.lanes]
+    counters = group.token, group.generation, group.redriven, group.skipped, group.turn
+    return pack(group.settings, lanes, counters, list(group.members.items()), list(group.pending.items()))
+
+
+def unpack_group(value: bytes) -> Group:
+    def make(
+        settings: Any, lanes: Any, counters: tuple[int, int, int, int, int], members: Any, pending: Any
+    ) -> Group:
+        return Group(
+            GroupSettings(*settings),
+            [Lane(*lane) for lane in lanes],
+            *counters,
+            {token: Member._make(member) for token, member in members},
+            {place: Pending._make(one) for place, one in pending},
+        )
+
+    return _decoded(value, make)
+
+
+def digests(upload: bytes) -> list[bytes]:
+    return [upload[at : at + _DIGEST_BYTES] for at in range(UPLOAD_HEAD.size, len(upload), _DIGEST_BYTES)]
+
+
+def spans(topic: Topic) -> list[Span]:
+    return [Span(topic.id, index, one.first, one.end) for index, one in enumerate(topic.partitions)]
+
+
+def lanes(topic: Topic, group: Group, dead: Topic | None) -> Sequence[Span]:
+    """The messages of each lane of a group."""
+    first = min(dead.partitions[0].first, group.redriven) if dead else group.redriven
+    return [*spans(topic), Span(dead.id if dead else 0, 0, first, group.redriven)]
+
+
+def messages(state: Readable, span: Span, offset: int = 0) -> Iterator[Stored]:
+    """The stored messages of `span` from `offset` on, lazily. Corrupt if one is missing before another."""
+    topic_id, partition, first, end = span
+    offset = max(offset, first)
+    if offset >= end:
+        return
+    for key, record in state.scan(
+        segment_key(topic_id, partition, offset), segment_key(topic_id, partition + 1, 0)
+    ):
+        time_ns, log_ms, entries = unpack(record.value)
+        begin = int.from_bytes(key[-8:], "big") + 1 - len(entries)
+        if begin > offset:
+            raise damaged(f"offsets {offset} to {begin - 1} of partition {partition} are missing")
+        for entry in entries[offset - begin :]:
+            yield Stored(partition, offset, time_ns, log_ms, *entry)
+            offset += 1
+            if offset == end:
+                return
+
+
+def no_topic(name: str) -> errors.NotFound:
+    return errors.NotFound(
+        f"no topic {name!r:.260}: `aspen topic list` shows all, `aspen topic create` makes one"
+    )
+
+
+def no_group(topic: str, name: str) -> errors.NotFound:
+    return errors.NotFound(f"topic {topic} has no group {name!r:.80}: `aspen topic groups {topic}` shows all")

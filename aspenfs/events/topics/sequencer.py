@@ -1,0 +1,166 @@
+"""Sequencer: makes one transaction of the envelopes of all nodes, one transaction at a time.
+
+Every node has one, and the leader's gets the envelopes, so that no two compete. That is for speed only: each
+transaction compares the clock row, so two sequencers at once are safe. The results of an envelope are stored
+with its changes, and an envelope that comes again gets them again (docs/design/topics.md).
+"""
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.events.topics import requests, rows
+from aspenfs.events.topics.draft import Draft
+from aspenfs.events.topics.ports import Chunks, Host
+from aspenfs.kv.keys import number
+from aspenfs.kv.store import Store
+from aspenfs.kv.watch import Signal
+from aspenfs.seams import Clock
+
+_ATTEMPTS: Final = 16  # at a transaction whose compare fails
+
+
+class Envelope(NamedTuple):
+    """Requests of one node. It takes effect only if `serial` envelopes of that node have done so before."""
+
+    node: int
+    serial: int
+    id: bytes
+    requests: Sequence[Sequence[Any]]
+
+
+class Reply(NamedTuple):
+    """`results` are (name of an error or "", its message or the value) for the first requests, perhaps none.
+    The others have not taken effect. `serial` is for the next envelope."""
+
+    serial: int
+    results: Sequence[tuple[str, Any]]
+
+
+class Promise:
+    """The outcome of `work`, which another task carries out."""
+
+    __slots__ = ("_outcome", "_signal", "is_abandoned", "work")
+
+    def __init__(self, work: Any, signal: Signal) -> None:
+        self.work, self._signal, self.is_abandoned = work, signal, False
+        self._outcome: Any = None
+
+    def keep(self, outcome: Any) -> None:
+        self._outcome = outcome
+        self._signal.set()
+
+    async def outcome(self) -> Any:
+        try:
+            await self._signal.wait()
+        finally:
+            self.is_abandoned = True
+        if isinstance(self._outcome, Exception):
+            raise self._outcome
+        return self._outcome
+
+
+class LogTime:
+    """The time in the clock row, continued by this node's boot clock. No wall clock has a part in it."""
+
+    def __init__(self, state: rows.Readable, clock: Clock) -> None:
+        self._state, self._clock = state, clock
+        self._ahead_ms = -(clock.monotonic_ns() // 1_000_000)
+        self._written_ms = 0
+
+    def written_ms(self) -> int:
+        row = self._state.get(rows.CLOCK)
+        return int(rows.unpack(row.value)[0]) if row else 0
+
+    def now_ms(self, *, leads: bool = True) -> int:
+        """A node that does not lead adopts each new time in the row, even an earlier one than its own."""
+        boot_ms, written_ms = self._clock.monotonic_ns() // 1_000_000, self.written_ms()
+        if (
+            not written_ms
+            or written_ms > boot_ms + self._ahead_ms
+            or (written_ms != self._written_ms and not leads)
+        ):
+            self._ahead_ms = max(written_ms, 1) - boot_ms
+        self._written_ms = written_ms
+        return boot_ms + self._ahead_ms
+
+
+class Sequencer:
+    def __init__(self, store: Store, chunks: Chunks, clock: Clock, host: Host) -> None:
+        self._store, self._chunks, self._clock, self._host = store, chunks, clock, host
+        self.time = LogTime(store, clock)
+        self._waiting: dict[int, Promise] = {}  # by node: each waits for its newest envelope only
+        self._is_running = False
+        self.transactions = self.conflicts = 0
+
+    async def submit(self, fields: Sequence[Any]) -> Reply:
+        """Returns when the envelope's changes are committed. After a ClusterError, send it again."""
+        envelope = Envelope(*fields)
+        if former := self._waiting.get(envelope.node):
+            former.keep(errors.OutcomeUnknown("another envelope of that node has arrived"))
+        promise = self._waiting[envelope.node] = Promise(envelope, self._host.event())
+        if not self._is_running:
+            self._is_running = True
+            self._host.spawn(self._run)
+        reply: Reply = await promise.outcome()
+        return reply
+
+    async def _run(self) -> None:
+        try:
+            while self._waiting:
+                taken, self._waiting = list(self._waiting.values()), {}
+                while taken:
+                    outcomes: Sequence[object]
+                    try:
+                        outcomes = await self._commit([promise.work for promise in taken])
+                    except Exception as error:  # each caller raises it, and logs it if it is a bug
+                        outcomes = [error] * len(taken)
+                    for outcome in outcomes:
+                        taken.pop(0).keep(outcome)
+        finally:
+            self._is_running = False
+
+    async def _commit(self, envelopes: Sequence[Envelope]) -> list[Reply]:
+        """The replies to the first envelopes: as many as fit into a transaction."""
+        limit, attempts = sum(len(envelope.requests) for envelope in envelopes), 0
+        while attempts < _ATTEMPTS:
+            draft = Draft(self._store, self.time.now_ms(), self._clock.time_ns())
+            replies, room = [], limit
+            for envelope in envelopes:
+                if room > 0:
+                    replies.append(_open(draft, envelope, room))
+                    room -= len(envelope.requests)
+            try:
+                result = await self._chunks.txn(*draft.transaction(), draft.chunks)
+            except (errors.TxnTooLarge, errors.TooLarge):
+                if limit == 1:
+                    raise
+                limit //= 2
+                continue
+            if result.succeeded:
+                self.transactions += 1
+                await self._store.committed(result.revision)
+                return replies
+            attempts += 1
+            self.conflicts += 1
+        raise errors.OutcomeUnknown("another node sequences the requests of topics")
+
+
+def _open(draft: Draft, envelope: Envelope, limit: int) -> Reply:
+    key = rows.NODE + number(envelope.node)
+    row = draft.get(key)
+    serial, last_id, results = rows.unpack(row) if row else (0, b"", ())
+    if envelope.serial != serial:
+        return Reply(serial, results if envelope.id == last_id else ())
+    results = [_evaluate(draft, *request) for request in envelope.requests[:limit]]
+    draft.set(key, rows.pack(serial + 1, envelope.id, results))
+    return Reply(serial + 1, results)
+
+
+def _evaluate(draft: Draft, name: str, *arguments: Any) -> tuple[str, Any]:
+    try:
+        if name not in requests.BY_NAME:
+            raise errors.NotSupported(f"the leader does not know the request {name}: upgrade it")
+        return "", requests.BY_NAME[name](draft, *arguments)
+    except errors.AspenError as error:
+        return type(error).__name__, str(error)

@@ -1,0 +1,85 @@
+"""topics/: ordered messages, and groups of consumers that share the work."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Final
+
+from aspenfs.trees.record import TreeRecord
+
+if TYPE_CHECKING:
+    from aspenfs.filesystem.check import Problem, Scannable
+    from aspenfs.kv.types import Record
+    from aspenfs.runtime.control_command import Command
+    from aspenfs.views import Resources
+    from aspenfs.views.topics.tree import TopicsTree
+
+
+def _make(resources: Resources) -> TopicsTree:
+    from aspenfs.events.topics.service import Topics
+    from aspenfs.runtime.system import SystemEntropy
+    from aspenfs.runtime.topics import ENVELOPE, NodeHost
+    from aspenfs.views.forge.counted import CountedChunks
+    from aspenfs.views.topics.tree import TopicsTree
+
+    chunks = CountedChunks(resources.volume)
+    topics = Topics(resources.store, chunks, resources.clock, SystemEntropy(), NodeHost(resources))
+    if resources.peers is not None:
+        resources.peers.handle(ENVELOPE, lambda _, envelope: topics.sequencer.submit(envelope))
+    return TopicsTree(topics, resources)
+
+
+def _chunks_of(key: bytes, record: Record) -> Iterable[bytes]:
+    from aspenfs.events.topics import rows
+
+    return rows.digests(record.value) if key.startswith(rows.UPLOAD) else ()
+
+
+def _control(resources: Resources, tree: TopicsTree) -> Mapping[str, Command]:
+    from aspenfs.runtime.control_topics import topic_commands
+
+    return topic_commands(tree.topics)
+
+
+async def _run(resources: Resources, tree: TopicsTree) -> None:
+    import logging
+
+    import trio
+
+    from aspenfs.events.topics.upkeep import Upkeep
+
+    log = logging.getLogger(__name__)
+    upkeep = Upkeep(tree.topics, lambda error: log.debug("topics: upkeep waits: %s", error))
+    while True:
+        try:
+            await upkeep.run()
+        except Exception:
+            log.exception("topics: upkeep failed, and starts again in a minute")
+            await trio.sleep(60)
+
+
+def _check(state: Scannable) -> list[Problem]:
+    from aspenfs.events.topics.checking import faults
+    from aspenfs.filesystem.check import Problem
+
+    return [Problem(where, text, None) for where, text in faults(state)]
+
+
+def _figures(tree: TopicsTree) -> Mapping[str, int]:
+    from aspenfs import errors
+
+    try:
+        return tree.topics.figures()
+    except (errors.Corrupt, errors.Diverged):  # the status must be there to report just that
+        return {}
+
+
+TREE: Final = TreeRecord(
+    name="topics",
+    make=_make,
+    chunks={b"q/": _chunks_of},
+    control=_control,
+    run=_run,
+    check=_check,
+    figures=_figures,
+)
