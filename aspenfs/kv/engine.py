@@ -16,7 +16,7 @@ from heapq import heapify, heappop, heappush
 from itertools import islice
 
 from aspenfs import errors
-from aspenfs.kv import commands, history, keys, leases, levels
+from aspenfs.kv import commands, history, journal, keys, leases, levels
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.log_clock import LogClock
 from aspenfs.kv.machine import evaluate
@@ -72,6 +72,7 @@ class Engine:
         self.level = levels.FIRST  # in force, as reads here see it
         self.level_changed: list[Callable[[], object]] = []
         self._recall()
+        self.observe(self._note_journal, (journal.KEYSPACE,))
 
     # --- commands ---
     def txn_command(
@@ -140,7 +141,10 @@ class Engine:
         An outcome without effects need not be logged: raise or return its result and go on.
         """
         index = self._last + 1
-        return index, evaluate(self.overlay, index, command)
+        outcome = evaluate(self.overlay, index, command)
+        if self._may_journal and self.level >= journal.LEVEL:
+            outcome = journal.recorded(self.overlay, index, command, outcome)
+        return index, outcome
 
     def accept(self, index: int, outcome: Outcome, origin: object = None) -> None:
         """Takes in what `prepare` gave, with nothing prepared or accepted in between."""
@@ -154,13 +158,11 @@ class Engine:
             self._note(effects[len(events) :])
         if events:
             self._uncommitted.append(_new(Batch, (index, events)))
-            if self._observers:
-                self._notify(index, events, origin)
+            self._notify(index, events, origin)
 
     def submit(self, command: Command, origin: object = None) -> tuple[int, Outcome]:
         """`prepare` and `accept` in one: for entries that are in the log already, or need none."""
-        index = self._last + 1
-        outcome = evaluate(self.overlay, index, command)
+        index, outcome = self.prepare(command)
         self.accept(index, outcome, origin)
         return index, outcome
 
@@ -265,6 +267,13 @@ class Engine:
             for key, _ in self.overlay.items(keys.CHANGED_AT, history.CHANGED_END):
                 self._history.append(int.from_bytes(key[2:], "big"))
         self._note_level()
+        self._note_journal()
+
+    def _note_journal(self, *_: object) -> None:
+        """Caches whether the journal runs, so that evaluation reads no row for it while it does not."""
+        self._may_journal = True
+        with suppress(errors.Corrupt):  # evaluation meets the damage then, and does not guess
+            self._may_journal = self.overlay.get(journal.HEAD) is not None
 
     def _note(self, effects: Sequence[Effect]) -> None:
         """Keeps what is held in memory true after effects on internal keys: those behind the events'."""

@@ -25,7 +25,7 @@ class Outcome(NamedTuple):
     """What a command does: its result, at most one effect per key, and the events of user keys.
 
     An error as `result` is raised to the proposer; there are no effects then. Effects on user keys come
-    first, in the order of their events; behind them are those on internal keys.
+    first, in the order of their events; behind them are those on internal keys and on the journal.
     """
 
     result: TxnResult | int | AspenError | None
