@@ -18,6 +18,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.fuse import tap
+from aspenfs.fuse.endless import EndlessFiles
 from aspenfs.fuse.listed import Listed
 from aspenfs.limits import KIB, NAME_BYTES_MAX
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, CacheTimeouts
@@ -33,13 +34,14 @@ DOTS: Final = 2  # . and .. come before a directory's own entries, at positions 
 FUSEError = pyfuse3.FUSEError
 # linux/fuse.h. Of struct fuse_read_in and fuse_write_in what comes first; fuse_open_out.open_flags lies at
 # OPEN_FLAGS_AT in the reply to OPEN.
-READ_IN: Final = struct.Struct("=QQI")
+READ_IN: Final = struct.Struct("=QQIIQI")
 WRITE_IN: Final = struct.Struct("=QQIIQI")
 FLUSH_IN: Final = struct.Struct("=QIIQ")  # handle, -, -, owner of locks
 WRITE_CACHE, WRITE_KILL_SUIDGID = 1, 4  # a mapping's page; past the pages, by a writer without CAP_FSETID
 OPEN_FLAGS_AT: Final = 8
 CREATE_FLAGS_AT: Final = 128 + OPEN_FLAGS_AT  # behind the entry (fuse_entry_out)
 FOPEN_KEEP_CACHE, FOPEN_CACHE_DIR = 1 << 1, 1 << 3
+FOPEN_NONSEEKABLE, FOPEN_STREAM = 1 << 2, 1 << 4
 FOPEN_NOFLUSH: Final = 1 << 5  # Linux 5.16; older kernels pass over it
 
 
@@ -106,6 +108,7 @@ class Operations(pyfuse3.Operations):
         self.plain = overrides._replace(sync=False) == AttributeOverrides()
         timeouts = filesystem.coherence.timeouts
         self.listed = Listed(lambda ino: timeouts(filesystem.locate(ino)[0]).attr_timeout_s)
+        self.endless = EndlessFiles()
         self._negative: dict[float, pyfuse3.EntryAttributes] = {}
 
     # --- attributes ---
@@ -269,7 +272,9 @@ class Operations(pyfuse3.Operations):
         request = tap.unique()
         fh, target, keep = await self.fs.open(inode, flags, ctx)
         reads = flags & os.O_ACCMODE == os.O_RDONLY and not self.fs.may_have_locks(inode)
-        if not target.needs_flush and (reads or not self.fs.coherence.needs_flush):
+        if target.endless:
+            tap.patch(request, OPEN_FLAGS_AT, FOPEN_NONSEEKABLE | FOPEN_STREAM)
+        elif not target.needs_flush and (reads or not self.fs.coherence.needs_flush):
             if not reads:
                 self.fs.coherence.omit_flush()
             tap.patch(request, OPEN_FLAGS_AT, FOPEN_NOFLUSH)
@@ -289,7 +294,18 @@ class Operations(pyfuse3.Operations):
 
     @errors_to_errno
     async def read(self, fh: int, off: int, size: int) -> bytes:
-        return await self.fs.file(fh).read(off, size)
+        file = self.fs.file(fh)
+        if not file.endless:
+            return await file.read(off, size)
+        waits = not tap.arguments(READ_IN)[5] & os.O_NONBLOCK
+        data = await self.endless.read(tap.unique(), file, off, size, waits=waits)
+        if data is None:
+            raise FUSEError(errno.EINTR)
+        return data
+
+    @errors_to_errno
+    async def poll(self, inode: int, fh: int, poll_handle: pyfuse3.PollHandle | None, ctx: Any) -> int:
+        return await self.endless.poll(self.fs.file(fh), poll_handle)
 
     @errors_to_errno
     async def write(self, fh: int, off: int, buf: bytes) -> int:
@@ -318,6 +334,8 @@ class Operations(pyfuse3.Operations):
 
     @errors_to_errno
     async def release(self, fh: int) -> None:
+        if (handle := self.fs.handles.get(fh)) and handle.target.endless:
+            self.endless.release(handle.target)
         await self.fs.release(fh)
 
     # --- directories ---

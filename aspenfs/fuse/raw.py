@@ -15,6 +15,7 @@ import pyfuse3
 import trio
 
 from aspenfs.fuse import tap
+from aspenfs.fuse.endless import EndlessFiles
 
 log = logging.getLogger(__name__)
 
@@ -51,15 +52,18 @@ class RawCalls:
         handlers: Mapping[int, Handler],
         initialised: tap.Taker | None = None,
         shortcuts: Mapping[int, Shortcut] = MappingProxyType({}),
+        endless: EndlessFiles | None = None,
     ) -> None:
         """`initialised` sees the kernel's INIT before libfuse answers it. `shortcuts` are tried first."""
         self._handlers, self._initialised, self._shortcuts = handlers, initialised, shortcuts
+        self.endless = endless or EndlessFiles()  # its reads are interrupted from here too
         self._under_way: dict[int, trio.CancelScope] = {}
         self._nursery: trio.Nursery | None = None
 
     def start(self, nursery: trio.Nursery) -> None:
         """Before `pyfuse3.main`. Whoever cancels `nursery` ends the requests under way, unanswered."""
         self._nursery = nursery
+        self.endless.start(nursery)
         tap.take({*self._handlers, INIT, INTERRUPT}, self._take)
 
     def _take(self, header: tap.Header, arguments: bytes) -> bool:
@@ -68,9 +72,10 @@ class RawCalls:
             if opcode == INIT:
                 return self._initialised is not None and self._initialised(header, arguments)
             if opcode == INTERRUPT:
-                scope = self._under_way.get(_INTERRUPTED.unpack_from(arguments)[0])
+                (interrupted,) = _INTERRUPTED.unpack_from(arguments)
+                scope = self._under_way.get(interrupted)
                 if scope is None:
-                    return False
+                    return self.endless.interrupt(interrupted)
                 scope.cancel()
                 return True
             assert self._nursery is not None

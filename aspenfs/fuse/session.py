@@ -55,7 +55,7 @@ async def serve(
         async with trio.open_nursery() as nursery:
             calls.start(nursery)
             nursery.start_soon(_announce, mountpoint, ready)
-            nursery.start_soon(_terminate_on, stop, nursery.cancel_scope)
+            nursery.start_soon(_terminate_on, stop, calls, nursery.cancel_scope)
             log.info("serving mountpoint=%s hook=%s workers=%d", mountpoint, hooked, loop.WORKERS)
             await pyfuse3.main(min_tasks=loop.WORKERS, max_tasks=loop.WORKERS)
             nursery.cancel_scope.cancel()
@@ -83,9 +83,10 @@ def _abort(notifier: Notifier, mount: mounts.Mount | None) -> None:
         log.error("the kernel does not let go of the notifier")
 
 
-async def _terminate_on(stop: trio.Event, session: trio.CancelScope) -> None:
+async def _terminate_on(stop: trio.Event, calls: RawCalls, session: trio.CancelScope) -> None:
     """Ends the session when the requests under way have been answered, or after LAST_REQUESTS_S."""
     await stop.wait()
+    calls.endless.stop()
     pyfuse3.terminate()
     await trio.sleep(LAST_REQUESTS_S)
     log.warning("requests are still under way: they are given up")

@@ -11,6 +11,7 @@ that runs `pyfuse3.main`.
 import contextlib
 import ctypes
 import os
+import select
 import struct
 from collections.abc import Callable, Collection
 from pathlib import Path
@@ -85,6 +86,13 @@ def check() -> None:
             "pyfuse3 mounted past aspenfs's tap, so locks and synced writes would not work: pyfuse3 was "
             "loaded before aspenfs.fuse, or links libfuse statically; install aspenfs again with pip"
         )
+
+
+def is_connected() -> bool:
+    """False once the kernel has ended the connection, as for `umount -f`."""
+    device = select.poll()
+    device.register(_fd.value, select.POLLERR)
+    return not device.poll(0)
 
 
 # --- the request in hand ---

@@ -124,6 +124,14 @@ class OpenFile:
     appends = False  # O_APPEND, as of the last write
     keep_cache = True  # pages that the kernel cached earlier are still right
     needs_flush = False  # call `flush` at each close(2), even on a node alone
+    endless = False  # like a pipe: no offsets, and `read` is called once it is readable; needs `direct_io`
+
+    async def is_readable(self) -> bool:
+        """Of an endless file: whether `read` has bytes now. For poll(2) and O_NONBLOCK."""
+        return True
+
+    async def wait_readable(self) -> None:
+        """Of an endless file: returns when `read` has bytes. A signal to the reader cancels it."""
 
     async def read(self, offset: int, size: int) -> bytes:
         """Up to `size` bytes; fewer only at the end of the file."""
