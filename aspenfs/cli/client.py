@@ -21,7 +21,7 @@ from aspenfs.runtime import control_protocol as protocol
 
 TIMEOUT_SECONDS = 30.0
 _READS = frozenset({"status", "kv.range", "kv.watch", "lease.list", "ticket.list", "member.list", "backup",
-                    "state.digest", "state.compare"})  # fmt: skip
+                    "state.digest", "state.compare", "events.watch"})  # fmt: skip
 _PAUSE_SECONDS_MIN, _PAUSE_SECONDS_MAX = 0.05, 1.0
 
 
@@ -182,6 +182,22 @@ class Client:
             except errors.Lagged:
                 continue  # read again from the history
             except (_Lost, errors.Closed):
+                self._on_lost()
+                self._reconnect(None)
+
+    def events(self, prefix: str, types: list[str], position: tuple[int, int] | None) -> Iterator[Any]:
+        """The items of `events.watch`, for ever. Once begun, it outlasts restarts and a lost majority."""
+        params, begun = {"prefix": prefix, "types": types, "position": position and list(position)}, False
+        while True:
+            try:
+                for item in self._exchange("events.watch", params, patient=True):
+                    params["position"], begun = item["position"], True
+                    yield item
+            except (_Lost, errors.Closed, errors.ClusterError) as error:
+                if isinstance(error, errors.ClusterError):
+                    if not begun:
+                        raise
+                    time.sleep(_PAUSE_SECONDS_MAX)
                 self._on_lost()
                 self._reconnect(None)
 

@@ -35,6 +35,7 @@ from aspenfs.daemon.tasks import Tasks, pause
 from aspenfs.daemon.telemetry import describe
 from aspenfs.daemon.trees import Trees
 from aspenfs.daemon.troubles import Troubles
+from aspenfs.events.stream import notices
 from aspenfs.filesystem.garbage import Garbage
 from aspenfs.filesystem.layout import BLOB_PREFIX, named_digests
 from aspenfs.filesystem.volume import Volume
@@ -150,6 +151,8 @@ class Node:
                 uid=os.geteuid(),
                 gid=os.getegid(),
                 has_network=self.has_network,
+                cluster=f"{options.name}/{self.store.identity.cluster_id.hex()}",
+                view=self._view,
             )
         )
         self.notifier = notifier = Notifier(
@@ -279,6 +282,20 @@ class Node:
         told = describe_cluster(self._cluster_facts(), self.clock.time_ns())
         return {**told.fields, "problems": [problem._asdict() for problem in told.problems]}
 
+    def _view(self) -> notices.View:
+        raft, network = self.store.consensus.replica.raft, self.peering.network
+        up = {self.store.node_id, *(network.connected() if network is not None else ())}
+        members = {
+            int(node): notices.Member(
+                name_of(self.members, node),
+                self.members.role(node).replace("leader", "voter"),
+                node in up,
+                self.snapshots.sent.get(node, 0),
+            )
+            for node in self.members.configuration.members
+        }
+        return notices.View(raft.leader, raft.term, members)
+
     def _blob_facts(self) -> BlobFacts:
         told = self.replicator.status()
         return BlobFacts(told.missing, told.unavailable, told.waiting_for_room)
@@ -347,10 +364,11 @@ class Node:
                 gc.set_threshold(*GC_THRESHOLDS)
                 operations = Operations(self.filesystem, self.overrides, acl=options.acl)
                 calls = {**Ranges(operations).handlers(), **lock_calls(self.filesystem)}
+                shortcuts = lock_shortcuts(self.filesystem)
                 try:
                     await serve(
                         operations,
-                        RawCalls(calls, self.handshake.initialised, lock_shortcuts(self.filesystem)),
+                        RawCalls(calls, self.handshake.initialised, shortcuts, operations.endless),
                         options.mountpoint,
                         options.fuse_options(),
                         spin_us=SPIN_US if options.spin_us is None else options.spin_us,

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from aspenfs.trees.record import TreeRecord
 
 if TYPE_CHECKING:
+    from aspenfs.events.stream.decoder import Decoder
     from aspenfs.vfs.tree import Tree
     from aspenfs.views import Resources
     from aspenfs.views.files import FilesTree
@@ -44,10 +45,17 @@ async def _end(resources: Resources, tree: FilesTree) -> None:
     await files_upkeep.end(resources, tree)
 
 
+def _events(resources: Resources, tree: FilesTree) -> Decoder:
+    from aspenfs.trees.files_events import decoder
+
+    return decoder(resources.store)
+
+
 # The chunks that its extents name are counted and checked by `filesystem/check.py`, for all trees.
 TREE: Final = TreeRecord(
     name="files",
     make=_make,
+    events=_events,
     essential=_essential,
     begin=_begin,
     run=_run,

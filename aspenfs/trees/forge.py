@@ -11,6 +11,7 @@ from aspenfs.trees.record import TreeRecord
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
 
+    from aspenfs.events.stream.decoder import Decoder
     from aspenfs.filesystem.check import Problem, Scannable
     from aspenfs.runtime.control_command import Command
     from aspenfs.runtime.forge.service import Service
@@ -93,9 +94,16 @@ def _figures(tree: ForgeTree) -> Mapping[str, int]:
     return figures(tree.forge.store)
 
 
+def _events(resources: Resources, tree: ForgeTree) -> Decoder:
+    from aspenfs.trees.forge_events import decoder
+
+    return decoder(resources.store)
+
+
 TREE: Final = TreeRecord(
     name="forge",
     make=_make,
+    events=_events,
     chunks={KEYSPACE: chunks_of},
     commands={
         "forge": ("aspenfs.cli.forge", "forge", "Git repositories: create, list, import."),

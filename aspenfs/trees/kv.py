@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from aspenfs.trees.record import TreeRecord
 
 if TYPE_CHECKING:
+    from aspenfs.events.stream.decoder import Decoder
     from aspenfs.runtime.control_command import Command
     from aspenfs.vfs.tree import Tree
     from aspenfs.views import Resources
@@ -29,9 +30,16 @@ def _control(resources: Resources, tree: Tree) -> Mapping[str, Command]:
     return kv_commands(resources.store, resources.clock)
 
 
+def _events(resources: Resources, tree: Tree) -> Decoder:
+    from aspenfs.events.stream.keys import DECODER
+
+    return DECODER
+
+
 TREE: Final = TreeRecord(
     name="kv",
     make=_make,
+    events=_events,
     commands={"kv": ("aspenfs.cli.kv", "kv", "Keys: get, put, delete, cas, ls, txn, watch, lease.")},
     control=_control,
 )

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:  # a record is read by `aspen --help` too, which must stay quick
     from starlette.routing import BaseRoute
 
+    from aspenfs.events.stream.decoder import Decoder
     from aspenfs.filesystem.check import ChunksOf, Problem, Scannable
     from aspenfs.runtime.cluster_view import Problem as NodeProblem
     from aspenfs.runtime.control_command import Command
@@ -36,6 +37,7 @@ class TreeRecord:
     `end`: work that is left then.
     `check`: what is wrong in a state that stands still. `problems`: what is wrong with the tree on this node,
     and what to do, for `aspen status`. `figures`: for `aspen status --verbose` and metrics.
+    `events`: turns changes of its rows into events; the tree must come before cluster/ in the list.
     """
 
     name: str
@@ -50,4 +52,5 @@ class TreeRecord:
     end: Callable[[Resources, Any], Awaitable[None]] | None = None
     check: Callable[[Scannable], Iterable[Problem]] | None = None
     problems: Callable[[Any], Sequence[NodeProblem]] | None = None
+    events: Callable[[Resources, Any], Decoder] | None = None
     figures: Callable[[Any], Mapping[str, int]] | None = None

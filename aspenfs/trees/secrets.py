@@ -12,6 +12,7 @@ from aspenfs.trees.record import TreeRecord
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
 
+    from aspenfs.events.stream.decoder import Decoder
     from aspenfs.runtime.audit import AuditTrail
     from aspenfs.runtime.cluster_view import Problem
     from aspenfs.runtime.control_command import Command
@@ -114,9 +115,16 @@ def _routes(resources: Resources, tree: SecretsTree) -> Sequence[BaseRoute]:
     return vault.routes(tree.core)
 
 
+def _events(resources: Resources, tree: SecretsTree) -> Decoder:
+    from aspenfs.trees.secrets_events import decoder
+
+    return decoder(tree.core)
+
+
 TREE: Final = TreeRecord(
     name="secrets",
     make=_make,
+    events=_events,
     commands={"secrets": ("aspenfs.cli.secrets", "secrets", "Secrets: init, unseal, kv, status."),
               "audit": ("aspenfs.cli.audit", "audit", "Who has read and written secrets here.")},
     control=_control,

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
+from aspenfs.events.stream.notices import View
 from aspenfs.filesystem.volume import Volume
 from aspenfs.kv.store import Store
 from aspenfs.seams import Clock
@@ -43,3 +44,5 @@ class Resources:
     peers: Peers | None = None  # asking other nodes
     unseal: str | None = None  # file with what opens the secrets at the start
     state_directory: str = ""  # of this node, on its disk
+    cluster: str = ""  # its name, a slash, and its id in hex
+    view: Callable[[], View] = lambda: View(0, 0, {})  # leader and members, as this node sees them

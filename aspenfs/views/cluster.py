@@ -23,7 +23,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.events.stream.stream import Stream
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, Tree
+from aspenfs.views.cluster_stream import open_stream
 
 Status = Mapping[str, Any]
 ROOT: Final = 1
@@ -135,6 +137,8 @@ FILES: Final[Mapping[bytes, Callable[[Status], str]]] = {
     b"status.json": as_json,
 }
 _NAMES: Final = tuple(FILES)
+STREAM: Final = b"stream"  # not listed: `grep -r` and `cp -r` would never get to its end
+_STREAM_INO: Final = ROOT + 1 + len(_NAMES)
 
 
 _KEPT_NS: Final = 1_000_000_000
@@ -158,15 +162,25 @@ class ClusterTree(Tree):
     shows_store = False  # it answers without a quorum too: it says so
 
     def __init__(self, status: Callable[[], Status], time_ns: Callable[[], int], uid: int = 0, gid: int = 0,
-                 locks: Callable[[], Sequence[Mapping[str, Any]]] = tuple) -> None:
+                 locks: Callable[[], Sequence[Mapping[str, Any]]] = tuple,
+                 stream: Stream | None = None) -> None:
+        self._stream = stream
         self.status, self.locks, self._time_ns = status, locks, time_ns
         self._uid, self._gid = uid, gid
         self._began_ns = time_ns()
         self._made: dict[int, _Made] = {}
 
+    @property
+    def stream(self) -> Stream:
+        if self._stream is None:
+            raise errors.NotFound(STREAM)
+        return self._stream
+
     async def lookup(self, parent: int, name: bytes) -> Attr:
         if parent != ROOT:
             raise errors.NotADirectory(parent)
+        if name == STREAM:
+            return await self.getattr(_STREAM_INO)
         if name not in FILES:
             raise errors.NotFound(name)
         return await self.getattr(ROOT + 1 + _NAMES.index(name))
@@ -175,6 +189,8 @@ class ClusterTree(Tree):
         if ino == ROOT:
             times = (self._began_ns,) * 3
             return Attr(ROOT, stat.S_IFDIR | 0o555, 2, self._uid, self._gid, 0, 0, 0, *times)
+        if ino == _STREAM_INO:
+            return Attr(ino, stat.S_IFREG | 0o400, 1, self._uid, self._gid, 0, 0, 0, *(self._began_ns,) * 3)
         made = self.made(ino)
         times = (made.changed_ns,) * 3
         size = len(made.content)
@@ -198,6 +214,10 @@ class ClusterTree(Tree):
             raise errors.IsADirectory(ino)
         if flags & os.O_ACCMODE != os.O_RDONLY:
             raise errors.ReadOnly("read-only tree")  # for root, whom modes do not stop
+        if ino == _STREAM_INO:
+            if caller.uid not in (0, self._uid):  # -o uid= shows the kernel another owner
+                raise errors.AccessDenied("events name what only root and the daemon's user may see")
+            return await open_stream(self.stream)
         return ClusterFile(self, ino)
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:

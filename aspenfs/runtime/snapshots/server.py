@@ -91,6 +91,7 @@ class SnapshotServer:
         """`refusal`: why the state here is not to be had, if so."""
         self._state, self._entropy, self._free_bytes, self._refusal = state, entropy, free_bytes, refusal
         self._pins: dict[bytes, _Pin] = {}
+        self.sent: dict[int, int] = {}  # by node: the index of the last snapshot that it read to the end
         self._digesting = trio.Lock()
 
     def register(self, peers: Handling) -> None:
@@ -177,6 +178,8 @@ class SnapshotServer:
             return {"gone": pin.ended}
         if after not in pin.hashers:
             return {"gone": "it can only be read from the last key on, or the one before"}
+        if block.end:
+            self.sent[node] = pin.index
         return {"rows": block.rows, "last": block.last, "digest": digest, "end": block.end}
 
     async def end(self, node: int, body: Any) -> Answer:

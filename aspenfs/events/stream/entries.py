@@ -1,0 +1,38 @@
+"""Reading the rows of the journal. Each function is atomic, and shows this node's state."""
+
+from itertools import groupby
+from typing import Final
+
+from aspenfs.kv import journal
+from aspenfs.kv.journal import Entry
+from aspenfs.kv.store import Store
+
+_PAGE_CHANGES: Final = 256  # a few milliseconds of decoding
+
+
+def oldest(store: Store) -> int:
+    """The revision from which on the journal is complete."""
+    head = store.get(journal.HEAD)
+    if head is None:
+        return store.revision + 1
+    floor: int = journal.HEAD_FIELDS.unpack(head.value)[0]
+    return max(floor, head.create_revision + 1)
+
+
+def size_bytes(store: Store) -> int:
+    head = store.get(journal.HEAD)
+    return journal.HEAD_FIELDS.unpack(head.value)[1] if head else 0
+
+
+def page(store: Store, first: int, last: int) -> list[Entry]:
+    """The earliest entries of the revisions [first, last], each of them whole."""
+    found: list[Entry] = []
+    count = 0
+    rows = store.scan(journal.row_key(first), journal.row_key(last + 1))
+    for _, group in groupby(rows, key=lambda row: row[1].mod_revision):
+        parts = [journal.unpack(record) for _, record in group]
+        found.append(parts[0]._replace(changes=[change for part in parts for change in part.changes]))
+        count += len(found[-1].changes)
+        if count >= _PAGE_CHANGES:
+            break
+    return found

@@ -1,0 +1,94 @@
+"""The events of the cluster itself. No row changes when a node fails, so the leader logs them as *notices*.
+
+The row VIEW holds what was logged last. The leader compares it with what it sees, and writes the differences
+and the new view in one transaction. So a new leader continues without repeating any.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from aspenfs.events.stream.decoder import Decoder
+from aspenfs.events.stream.envelope import Event, subject_of
+from aspenfs.kv.journal import NOTICE, Entry
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import EQUAL, compare_mod_revision, put
+from aspenfs.limits import TXN_OPS_MAX
+
+VIEW: Final = b"j/v"
+
+
+class Member(NamedTuple):
+    name: str
+    role: str  # voter or learner
+    is_up: bool
+    snapshot: int = 0  # the revision of the last snapshot that it has fetched
+
+
+class View(NamedTuple):
+    """The cluster as one node sees it. `leader` and the keys of `members` are node ids."""
+
+    leader: int
+    term: int
+    members: Mapping[int, Member]
+
+    def pack(self) -> bytes:
+        return bytes(msgpack.packb((self.leader, self.term, sorted(self.members.items()))))
+
+
+async def log_changes(store: Store, seen: View) -> None:
+    """For the leader. Writes nothing if nothing has changed."""
+    row = store.get(VIEW)
+    if row is None:
+        return
+    leader, term, members = msgpack.unpackb(row.value)
+    logged = View(leader, term, {node: Member(*fields) for node, fields in members})
+    if seen.term < logged.term or seen.leader not in seen.members:
+        return  # this node is no longer the leader
+    notices = []
+    if seen.leader != logged.leader:
+        former = logged.members.get(logged.leader)
+        more = {"term": seen.term, "previous": former.name if former else None}
+        notices.append(_notice("cluster.leader_change", seen.leader, seen.members[seen.leader], more))
+    reached = dict(logged.members)
+    for node in sorted({*logged.members, *seen.members}):
+        old, new = logged.members.get(node), seen.members.get(node)
+        found = list(_differences(node, old, new))
+        if len(notices) + len(found) >= TXN_OPS_MAX:
+            break  # the next call logs the rest
+        notices += found
+        if new is None:
+            del reached[node]
+        else:
+            reached[node] = new._replace(snapshot=max(new.snapshot, old.snapshot if old else 0))
+    if (seen.leader, reached) != (logged.leader, logged.members):
+        puts = [put(NOTICE + bytes([place]), notice) for place, notice in enumerate(notices)]
+        view = put(VIEW, seen._replace(members=reached).pack())
+        await store.txn([compare_mod_revision(VIEW, EQUAL, row.mod_revision)], [*puts, view])
+
+
+def _differences(node: int, old: Member | None, new: Member | None) -> Iterator[bytes]:
+    member = new or old
+    assert member is not None
+    roles = {"role": new.role if new else None, "previous_role": old.role if old else None}
+    if roles["role"] != roles["previous_role"]:
+        yield _notice("cluster.membership_change", node, member, roles)
+    if new and new.is_up != bool(old and old.is_up):
+        yield _notice("cluster.node_up" if new.is_up else "cluster.node_down", node, new, {})
+    if new and new.snapshot > (old.snapshot if old else 0):
+        yield _notice("raft.snapshot", node, new, {"snapshot_revision": new.snapshot})
+
+
+def _notice(kind: str, node: int, member: Member, more: Mapping[str, Any]) -> bytes:
+    return bytes(msgpack.packb((kind, {"node": node, "name": member.name, **more})))
+
+
+async def _decode(entry: Entry) -> list[Event]:
+    notices = [msgpack.unpackb(change.new) for change in entry.changes if change.new]
+    return [
+        Event(kind, "cluster/members/" + subject_of(data["name"].encode()), data) for kind, data in notices
+    ]
+
+
+DECODER: Final = Decoder((NOTICE,), ("cluster.", "raft."), ("cluster/",), _decode)

@@ -1,0 +1,206 @@
+"""Stream: the committed events from a position on, and the followers for whom the journal runs.
+
+A follower holds nothing but its position: all read from the journal in the state. A *registered* follower has
+its position in a row. A *guest* (`aspen watch`, cluster/stream) keeps its own; while a node has guests, it
+rewrites the row GUESTS now and then. Not here: trimming and stopping the journal (`upkeep.py`).
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from struct import Struct
+from typing import Final, NamedTuple
+from urllib.parse import quote
+
+from aspenfs import errors
+from aspenfs.events.stream import entries
+from aspenfs.events.stream.decoder import Decoder
+from aspenfs.events.stream.envelope import GAP, Event, Position
+from aspenfs.events.stream.notices import VIEW, View
+from aspenfs.events.stream.selection import Selection
+from aspenfs.kv import journal
+from aspenfs.kv.journal import HEAD, Entry
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Compare, Operation, absent, delete, exists, merge, prefix_end, put
+from aspenfs.seams import Clock
+
+FOLLOWERS: Final = b"j/f"
+GUESTS: Final = b"j/g"
+RENEW_NS: Final = 600 * 10**9  # between two writes of GUESTS by one node
+PAGE_EVENTS_MAX: Final = 256
+_IDLE_NS: Final = 3600 * 10**9  # without a read: then the decoders give back their memory
+_CACHED_EVENTS_MAX: Final = 2_048
+_CURSOR: Final = Struct("<QQ")
+_JOURNALED: Final = b"f/", b"s0"  # every entry of the journal changes a key in this range
+
+
+class Page(NamedTuple):
+    """`following` is where to read on. It advances over unwanted events too, so `events` may be empty."""
+
+    events: Sequence[Event]
+    following: Position
+
+
+class Stream:
+    """`cluster` names the source of the events. `view` is what this node sees of the cluster."""
+
+    def __init__(
+        self,
+        store: Store,
+        clock: Clock,
+        cluster: str,
+        decoders: Sequence[Decoder],
+        breathe: Callable[[], Awaitable[None]],
+        view: Callable[[], View] = lambda: View(0, 0, {}),
+    ) -> None:
+        self.store, self.clock, self.view = store, clock, view
+        self.source = f"/aspenfs/{quote(cluster)}"
+        self.guest_count = 0
+        self._decoders, self._breathe = decoders, breathe
+        self._renewed_ns: int | None = None
+        self._read_ns = clock.monotonic_ns()
+        self._decoded: dict[int, list[Event]] = {}  # by revision, so that followers share the work
+        self._decoded_count = 0
+
+    # --- reading ---
+
+    async def read(self, position: Position, selection: Selection, *, gaps: bool = False) -> Page:
+        """The next committed events; does not wait for any.
+
+        If the journal does not reach back to `position`: Compacted, or with `gaps` one event of type GAP."""
+        await self._breathe()
+        self._read_ns = self.clock.monotonic_ns()
+        if position.revision >= entries.oldest(self.store):
+            page = await self._read(position, selection)
+            if position.revision >= entries.oldest(self.store):  # decoders depend on that too
+                return page
+        oldest = entries.oldest(self.store)
+        if not gaps:
+            raise errors.Compacted(oldest)
+        lost = {"from_revision": position.revision, "to_revision": oldest - 1}
+        gap = Event(GAP, "cluster/stream", lost, oldest - 1, 0, self.clock.time_ns(), self.source, True)
+        return Page([gap], gap.following)
+
+    async def _read(self, position: Position, selection: Selection) -> Page:
+        wanted = [one for one in self._decoders if selection.may_match(one.types, one.subjects)]
+        rows = tuple(prefix for decoder in wanted for prefix in decoder.rows)
+        found: list[Event] = []
+        for entry in entries.page(self.store, position.revision, await self._committed()):
+            if any(change.key.startswith(rows) for change in entry.changes):
+                first = position.ordinal if entry.revision == position.revision else 0
+                for event in filter(selection.matches, (await self._events(entry))[first:]):
+                    found.append(event)
+                    if len(found) == PAGE_EVENTS_MAX:
+                        return Page(found, event.following)
+            position = Position(entry.revision + 1)
+        return Page(found, position)
+
+    async def _events(self, entry: Entry) -> list[Event]:
+        """Those of all decoders: ordinals must not depend on a selection."""
+        if entry.revision in self._decoded:
+            return self._decoded[entry.revision]
+        found: list[Event] = []
+        for decoder in self._decoders:
+            if changes := [change for change in entry.changes if change.key.startswith(decoder.rows)]:
+                found += await decoder.decode(entry._replace(changes=changes))
+        if self._decoded_count > _CACHED_EVENTS_MAX:
+            self._decoded, self._decoded_count = {}, 0
+        self._decoded_count += len(found) or 1
+        events = self._decoded[entry.revision] = [
+            replace(event, revision=entry.revision, ordinal=ordinal, time_ns=entry.time_ns,
+                    source=self.source, is_last=ordinal == len(found) - 1)
+            for ordinal, event in enumerate(found)
+        ]  # fmt: skip
+        return events
+
+    async def wait(self, position: Position) -> None:
+        """Returns when `read` would get beyond `position`, or would find it trimmed."""
+        store, start = self.store, journal.row_key(position.revision)
+        while True:
+            changes = store.watch(*_JOURNALED)  # before the look; dropping it ends it
+            end = journal.row_key(await self._committed() + 1)
+            if position.revision < entries.oldest(store) or store.range(start, end, limit=1):
+                return
+            with suppress(errors.Lagged):
+                await anext(changes)
+
+    async def _committed(self) -> int:
+        """The committed revision. Waiting for a later one would force a sync for each write."""
+        return await self.store.committed(0)
+
+    # --- registered followers ---
+
+    async def register(self, name: str, start: Position | None = None) -> Position:
+        """The follower's cursor. A new one begins at `start`, by default now. UpgradeNeeded, NoQuorum."""
+        key = FOLLOWERS + name.encode()
+        await self.store.barrier()
+        while (cursor := self.cursor(name)) is None:
+            # A merge without edits creates an empty row, and leaves that of a concurrent call as it is.
+            await self._start(merge(key) if start is None else put(key, _CURSOR.pack(*start)))
+        return cursor
+
+    async def unregister(self, name: str) -> None:
+        result = await self.store.txn([], [delete(FOLLOWERS + name.encode())])
+        await self.store.committed(result.revision)
+
+    def has_followers(self) -> bool:
+        return bool(self.store.range(FOLLOWERS, prefix_end(FOLLOWERS), limit=1))
+
+    def cursor(self, name: str) -> Position | None:
+        """As this node's state has it; None if no such follower is registered."""
+        row = self.store.get(FOLLOWERS + name.encode())
+        if row is None:
+            return None
+        return Position(*_CURSOR.unpack(row.value)) if row.value else Position(row.create_revision + 1)
+
+    async def acknowledge(
+        self,
+        name: str,
+        position: Position,
+        compares: Sequence[Compare] = (),
+        operations: Sequence[Operation] = (),
+    ) -> bool:
+        """Commits the cursor, which may also go back, together with `operations`. False, and nothing is
+        done, if one of `compares` fails or the follower is not registered."""
+        key = FOLLOWERS + name.encode()
+        moved = put(key, _CURSOR.pack(*position))
+        result = await self.store.txn([exists(key), *compares], [moved, *operations])
+        await self.store.committed(result.revision)
+        return result.succeeded
+
+    async def _start(self, *follower: Operation) -> None:
+        """Writes a follower's row, and starts the journal with it unless it runs."""
+        await self.store.require_level(journal.LEVEL)
+        begin = [put(HEAD, journal.HEAD_FIELDS.pack(0, 0)), put(VIEW, self.view().pack()), *follower]
+        result = await self.store.txn([absent(HEAD)], begin, follower)
+        await self.store.committed(result.revision)
+
+    # --- guests ---
+
+    async def join(self) -> Position:
+        """The position of now. The journal runs until some time after `leave`. UpgradeNeeded, NoQuorum."""
+        await self.store.barrier()
+        await self._renew()
+        position = Position(await self.store.committed() + 1)
+        self.guest_count += 1
+        return position
+
+    def leave(self) -> None:
+        self.guest_count -= 1
+
+    async def _renew(self) -> None:
+        now_ns = self.clock.monotonic_ns()
+        if self._renewed_ns is None or now_ns - self._renewed_ns >= RENEW_NS or not self.store.get(HEAD):
+            await self._start(put(GUESTS, b""))
+            self._renewed_ns = now_ns
+
+    async def tend(self) -> None:
+        """On every node, now and then: keeps the journal running for guests, and frees unused memory."""
+        if self.has_followers() and not self.store.get(HEAD):
+            await self._start()  # `aspen check --repair` has dropped the row
+        if self.guest_count:
+            await self._renew()
+        elif self._decoded and self.clock.monotonic_ns() - self._read_ns > _IDLE_NS:
+            self._decoded, self._decoded_count = {}, 0
+            for decoder in self._decoders:
+                decoder.forget()

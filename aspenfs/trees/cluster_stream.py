@@ -1,0 +1,100 @@
+"""The stream of events in a daemon: its making, its upkeep, and `events.watch` on the control socket."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgpack
+import trio
+
+from aspenfs import errors
+from aspenfs.events.stream import entries, notices
+from aspenfs.events.stream.envelope import Position
+from aspenfs.events.stream.selection import Selection
+from aspenfs.events.stream.stream import Page, Stream
+from aspenfs.events.stream.upkeep import Upkeep
+from aspenfs.limits import KIB
+from aspenfs.runtime.control_command import Call, Command
+from aspenfs.runtime.repeating import repeat
+from aspenfs.trees import records
+from aspenfs.views import Resources
+
+_TURN_S: Final = 0.5
+_HURRIED_TURN_S: Final = 0.05
+_REST_S: Final = 0.02  # of a follower that found nothing: it then passes over many changes at once
+_ITEM_BYTES: Final = 256 * KIB
+_NUMBER_MAX: Final = 2**63 - 1
+
+
+def make(resources: Resources) -> Stream:
+    """With the decoders of the trees that were made before cluster/."""
+    decoders = [one.events(resources, resources.trees[one.name]) for one in records() if one.events]
+    return Stream(resources.store, resources.clock, resources.cluster, [*decoders, notices.DECODER],
+                  trio.lowlevel.checkpoint, resources.view)  # fmt: skip
+
+
+async def run(stream: Stream) -> None:
+    upkeep = Upkeep(stream)
+
+    async def turn() -> float | None:
+        return _HURRIED_TURN_S if await upkeep.take_turn() else None
+
+    await repeat(_TURN_S, turn)
+
+
+def figures(stream: Stream) -> Mapping[str, int]:
+    try:
+        return {"journal_bytes": entries.size_bytes(stream.store), "watchers": stream.guest_count}
+    except errors.AspenError:  # the status is needed most when the state cannot be read
+        return {}
+
+
+def commands(stream: Stream) -> Mapping[str, Command]:
+    async def watch(call: Call) -> None:
+        selection, start = _selection(call.params), _position(call.params.get("position"))
+        now = await stream.join()
+        try:
+            position = start or now
+            if position.revision < (oldest := entries.oldest(stream.store)):
+                raise errors.Compacted(oldest)
+            if position.revision > now.revision:
+                raise errors.FutureRevision(f"revision {position.revision}; the newest is {now.revision - 1}")
+            await _send(call, Page((), position))
+            while True:
+                await stream.wait(position)
+                page = await stream.read(position, selection)
+                await _send(call, page)
+                position = page.following
+                if not page.events and position.revision > await stream.store.committed(0):
+                    await trio.sleep(_REST_S)
+        finally:
+            stream.leave()
+
+    return {"events.watch": Command(watch, lasting=True)}
+
+
+async def _send(call: Call, page: Page) -> None:
+    """In items that fit a frame. An empty page is sent too: the client's position must not grow old."""
+    envelopes, size = [], 0
+    for event in page.events:
+        envelopes.append(event.envelope())
+        size += len(msgpack.packb(envelopes[-1]))
+        if size >= _ITEM_BYTES:
+            await call.item({"events": envelopes, "position": list(event.following)})
+            envelopes, size = [], 0
+    await call.item({"events": envelopes, "position": list(page.following)})
+
+
+def _selection(params: Mapping[str, Any]) -> Selection:
+    types, prefix = params.get("types", []), params.get("prefix", "")
+    if not isinstance(types, list) or not all(isinstance(text, str) for text in (prefix, *types)):
+        raise errors.InvalidArgument("types must be a list of texts, and prefix a text")
+    return Selection(types, prefix)
+
+
+def _position(given: Sequence[Any] | None) -> Position | None:
+    match given:
+        case None:
+            return None
+        case [int(revision), int(ordinal)] if min(given) >= 0 and max(given) <= _NUMBER_MAX:
+            return Position(revision, ordinal)
+    raise errors.InvalidArgument(f"position must be [revision, ordinal], each 0 to {_NUMBER_MAX}")

@@ -1,0 +1,266 @@
+"""The journal, its readers and its upkeep, on a store in memory."""
+
+import random
+
+import pytest
+import trio
+import trio.testing
+
+from aspenfs import errors
+from aspenfs.events.stream import entries, keys, notices, upkeep
+from aspenfs.events.stream.envelope import Position
+from aspenfs.events.stream.names import Names
+from aspenfs.events.stream.notices import Member, View
+from aspenfs.events.stream.selection import Selection
+from aspenfs.events.stream.stream import Stream
+from aspenfs.kv import commands, journal
+from aspenfs.kv.engine import Engine
+from aspenfs.kv.local import LocalStore
+from aspenfs.kv.machine import state_hash
+from aspenfs.kv.memory import MemoryState
+from aspenfs.kv.types import delete, delete_range, exists, put
+from tests.kv.subject import FakeClock, FakeEntropy
+
+ALL = Selection()
+
+
+class World:
+    def __init__(self):
+        self.clock, self.log = FakeClock(), []
+        self.store = LocalStore(self.clock, FakeEntropy(), trio.Event, lambda _, one: self.log.append(one))
+        self.view = View(1, 1, {1: Member("a", "voter", True)})
+        decoders = [keys.DECODER, notices.DECODER]
+        self.stream = Stream(
+            self.store, self.clock, "c", decoders, trio.lowlevel.checkpoint, lambda: self.view
+        )
+        self.upkeep = upkeep.Upkeep(self.stream, bytes_max=2_000)
+
+    async def do(self, *operations):
+        return (await self.store.txn([], operations)).revision
+
+    async def events(self, position, selection=ALL):
+        found = []
+        while (page := await self.stream.read(position, selection, gaps=True)).following != position:
+            found += page.events
+            position = page.following
+        return found
+
+    async def lines(self, position, selection=ALL):
+        return [f"{event.type} {event.subject}" for event in await self.events(position, selection)]
+
+    async def settle(self, after_ns=0):
+        self.clock.now_ns += after_ns
+        while await self.upkeep.take_turn():
+            pass
+
+    def rows(self, prefix=journal.ROWS):
+        return [row for _, row in self.store.range(prefix, prefix + b"\xff")]
+
+
+def in_world(test):
+    async def run():
+        with trio.fail_after(60):
+            await test(World())
+
+    return lambda: trio.run(run)
+
+
+@in_world
+async def test_nothing_is_written_while_nobody_follows(world):
+    await world.do(put(b"k/a", b""))
+    world.view = View(1, 2, {1: Member("a", "voter", True), 2: Member("b", "voter", False)})
+    await world.settle()
+    assert (world.store.revision, world.store.level, world.rows(b"j/")) == (1, 1, [])
+
+
+@in_world
+async def test_evaluation_ignores_the_journal_below_level_2(world):
+    await world.do(put(journal.HEAD, bytes(16)))
+    await world.do(put(b"k/a", b""))
+    assert not world.rows()
+
+
+@in_world
+async def test_events_are_what_the_log_did(world):
+    start = await world.stream.register("f")
+    await world.store.txn([exists(b"k/no")], [put(b"k/then", b"")], [put(b"k/else", b"x" * 1025)])
+    await world.do(delete(b"k/no"), put(b"k/brief", b""), delete(b"k/brief"))
+    for _ in range(2):
+        await world.store.txn([], [put(b"k/\xff\n", b"1"), delete(b"k/else")], dedup=(bytes(16), 1))
+    lines = ["kv.write kv/else", r"kv.write kv/\xff\x0a", "kv.delete kv/else", "kv.batch kv/"]
+    assert await world.lines(start) == lines
+    large, odd, *_ = await world.events(start)
+    assert large.data == {"key": "else", "version": 1, "size": 1025}
+    assert odd.data == {"key": "/wo=", "key_encoding": "base64", "version": 1, "size": 1, "value": "1"}
+    assert [event.ordinal for event in await world.events(start, Selection([], "kv/e"))] == [0, 1, 2]
+
+
+@in_world
+async def test_an_expiry_is_no_deletion_and_wakes_followers_without_a_key(world):
+    for lease, key in ((1, b"k/expires"), (2, b"k/revoked"), (3, b"f/session")):
+        await world.do(put(key, b"", await world.store.lease_grant(10, lease)))
+    await world.store.lease_grant(20, 4)
+    start = await world.stream.register("f")
+    await world.store.lease_revoke(2)
+    for _ in range(2):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.stream.wait, Position(world.store.revision + 1))
+            await trio.testing.wait_all_tasks_blocked()
+            assert nursery.child_tasks
+            world.clock.advance_ms(10)
+            await world.store.expire_leases()
+    expired = ["kv.expired kv/expires", "lease.expired leases/1", "lease.expired leases/4"]
+    assert await world.lines(start) == ["kv.delete kv/revoked", *expired]
+
+
+@in_world
+async def test_a_follower_continues_in_the_middle_of_a_large_revision(world):
+    for number in range(600):
+        await world.do(put(b"k/%03d" % number, b""))
+    start = await world.stream.register("f")
+    await world.do(delete_range(b"k/", b"k0"))
+    events = await world.events(start)
+    assert [event.ordinal for event in events] == list(range(601))
+    assert await world.stream.acknowledge("f", events[299].following)
+    assert not await world.stream.acknowledge("f", start, [exists(b"k/fence")])
+    assert not await world.stream.acknowledge("stranger", start)
+    assert await world.events(await world.stream.register("f")) == events[300:]
+
+
+@in_world
+async def test_beyond_the_size_a_follower_gets_one_gap_and_a_guest_an_error(world):
+    start = await world.stream.register("f")
+    revisions = [await world.do(put(b"k/a", bytes(100))) for _ in range(50)]
+    async with trio.open_nursery() as nursery:
+        txn = world.store.txn
+
+        async def slow(*arguments):
+            await trio.sleep(0.01)
+            return await txn(*arguments)
+
+        world.store.txn = slow
+        for _ in range(2):  # two nodes believe that they lead
+            nursery.start_soon(world.settle)
+    assert 1_500 < entries.size_bytes(world.store) == sum(map(journal.row_bytes, world.rows())) <= 2_000
+    gap, *kept = await world.events(start, Selection(["kv.write"], "kv/a"))
+    lost = range(gap.data["from_revision"], gap.data["to_revision"] + 1)
+    assert [*lost, *(event.revision for event in kept)] == revisions
+    with pytest.raises(errors.Compacted):
+        await world.stream.read(start, ALL)
+
+
+@in_world
+async def test_beyond_the_age_only_those_get_a_gap_who_have_missed_something(world):
+    start = await world.stream.register("f")
+    await world.do(put(b"k/old", b""))
+    await world.settle(upkeep.AGE_MAX_NS)
+    [old] = await world.events(start)
+    await world.do(put(b"k/new", b""))
+    await world.settle(1)
+    assert await world.lines(start) == ["gap cluster/stream", "kv.write kv/new"]
+    assert await world.lines(old.following) == ["kv.write kv/new"]
+
+
+@in_world
+async def test_the_journal_ends_without_a_trace_an_hour_after_its_last_guest(world):
+    start = await world.stream.join()
+    await world.do(put(b"k/a", b""))
+    for _ in range(3):
+        await world.settle(upkeep.LINGER_NS)
+    world.stream.leave()
+    await world.settle(upkeep.LINGER_NS - 1)
+    assert await world.lines(start) == ["kv.write kv/a"]
+    await world.settle(1)
+    missed = await world.do(put(b"k/b", b""))
+    assert not world.rows(b"j/")
+    await world.stream.join()
+    assert await world.lines(Position(missed)) == ["gap cluster/stream"]
+
+
+@in_world
+async def test_a_journal_that_has_lost_its_head_begins_again(world):
+    start = await world.stream.register("f")
+    await world.do(delete(journal.HEAD))
+    await world.settle()
+    await world.do(put(b"k/a", b""))
+    assert await world.lines(start) == ["gap cluster/stream", "kv.write kv/a"]
+
+
+@in_world
+async def test_a_node_that_restarts_or_gets_a_snapshot_at_any_entry_reaches_the_same_state(world):
+    for _ in range(2):
+        await world.stream.unregister("f")
+        await world.settle()
+        await world.do(put(b"k/unseen", b""))
+        await world.stream.register("f")
+        for number in range(6):
+            await world.do(put(b"k/%d" % number, bytes(500)))
+            await world.settle()
+    for cut in range(len(world.log)):
+        state = MemoryState()
+        first, rebased = (Engine(state, FakeClock(), FakeEntropy(), trio.Event) for _ in range(2))
+        for encoded in world.log[:cut]:
+            first.submit(commands.decode(encoded))
+        state.apply(first.overlay.pending(cut))
+        rebased.rebase(cut)
+        for engine in (rebased, Engine(state, FakeClock(), FakeEntropy(), trio.Event, index=cut)):
+            for encoded in world.log[cut:]:
+                engine.submit(commands.decode(encoded))
+            assert state_hash(engine.overlay) == state_hash(world.store.state)
+
+
+@in_world
+async def test_a_row_has_these_bytes_and_none_of_a_sealed_value(world):
+    await world.stream.register("f")
+    await world.do(put(b"k/a", b"v"), put(b"s/e/x", b"sealed"), put(b"c/x", b""))
+    golden = "9301 cf17979cfe362a0000 92 97c4036b2f61c40176c000010100 97c405732f652f78c400c000060100"
+    assert [row.value for row in world.rows()] == [bytes.fromhex(golden)]
+
+
+@in_world
+async def test_only_the_leader_logs_changes_of_the_cluster_and_each_once(world):
+    a, b = Member("a", "voter", True), Member("b", "voter", True)
+    world.view = View(2, 1, {1: a, 2: b})
+    start = await world.stream.register("f")
+    for world.view in (
+        View(2, 1, {1: a._replace(is_up=False), 2: b}),
+        View(1, 2, {1: a, 2: b._replace(is_up=False)}),
+        View(1, 1, {1: a}),
+        View(1, 2, {1: a, 2: b._replace(snapshot=9)}),
+        View(1, 2, {1: a, 2: b}),
+        View(1, 2, {1: a}),
+    ):
+        await world.settle()
+        await world.settle()
+    assert [f"{event.type} {event.data['name']}" for event in await world.events(start)] == [
+        "cluster.leader_change a",
+        "cluster.node_down b",
+        "cluster.node_up b",
+        "raft.snapshot b",
+        "cluster.membership_change b",
+    ]
+    assert world.store.revision == start.revision + 2
+
+
+@in_world
+async def test_names_are_those_of_the_revision_whenever_the_map_is_built(world):
+    rng, ids, history = random.Random(1), [bytes([one]) * 8 for one in range(4)], {}
+
+    async def change():
+        key = b"g/n%d" % rng.randrange(8)
+        revision = await world.do(put(key, rng.choice(ids)) if rng.random() < 0.7 else delete(key))
+        history[revision] = world.store.range(b"g/n", b"g/o")
+
+    await change()
+    await world.stream.register("f")
+    maps = [Names(world.store, b"g/n", change, trio.Lock()) for _ in range(10)]  # rows change at each breath
+    for _ in range(150):
+        await change()
+        await world.settle()
+        names = rng.choice(maps)
+        for revision in [one for one in history if one >= entries.oldest(world.store)]:
+            await names.reach(revision)
+            for one in ids:
+                assert names.at(one, revision) == [
+                    key[3:] for key, row in history[revision] if row.value == one
+                ]
