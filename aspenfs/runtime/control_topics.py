@@ -58,9 +58,9 @@ class _Methods:
         await self._store.barrier()
         return self._topics.describe(topic)
 
-    async def groups(self, call: Call, topic: str, group: str = "") -> None:
+    async def groups(self, call: Call, topic: str, group: str | None = None) -> None:
         await self._store.barrier()
-        names = [group] if group else self._topics.group_names(topic)
+        names = [group] if group is not None else self._topics.group_names(topic)
         for described in [self._topics.describe_group(topic, name) for name in names]:
             await call.item(described)
 
@@ -69,7 +69,8 @@ class _Methods:
             batch = [Message(**fields) for fields in messages]
         except TypeError:
             raise errors.InvalidArgument("messages is a list of {payload, key, headers, upload}") from None
-        return await self._topics.publish(topic, batch, producer, sequence)
+        places, repeated = await self._topics.publish_counted(topic, batch, producer, sequence)
+        return {"places": places, "repeated": repeated}
 
     async def read(self, topic: str, offsets: Any, limit: int = 1, wait_ms: int = 0, id: int = 0) -> Any:
         check_number("limit", limit, 1, model.BATCH_MESSAGES_MAX)

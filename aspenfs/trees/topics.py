@@ -78,6 +78,7 @@ TREE: Final = TreeRecord(
     name="topics",
     make=_make,
     chunks={b"q/": _chunks_of},
+    commands={"topic": ("aspenfs.cli.topic", "topic", "Messages and their consumers: publish, consume.")},
     control=_control,
     run=_run,
     check=_check,

@@ -50,10 +50,12 @@ def delete(draft: Draft, name: str) -> None:
     draft.drop(rows.group_key(topic.id), prefix_end(rows.group_key(topic.id)))
 
 
-def publish(draft: Draft, name: str, messages: Sequence[Any], producer: bytes, sequence: int) -> list[Any]:
+def publish(
+    draft: Draft, name: str, messages: Sequence[Any], producer: bytes, sequence: int
+) -> tuple[list[Any], int]:
     topic = _topic(draft, name)
     if not producer:
-        return _append(draft, topic, messages)
+        return _append(draft, topic, messages), 0
     day = draft.now_ms // rows.DAY_MS
     today, yesterday = (rows.PRODUCER + number(one) + number(topic.id) + producer for one in (day + 1, day))
     row = draft.get(today) or draft.get(yesterday)
@@ -63,7 +65,7 @@ def publish(draft: Draft, name: str, messages: Sequence[Any], producer: bytes, s
     if len(places) < len(messages):
         places += _append(draft, topic, messages[len(places) :])
         draft.set(today, rows.pack(sequence, places))
-    return places
+    return places, len(repeated)
 
 
 def _append(draft: Draft, topic: Topic, fields: Sequence[Any]) -> list[tuple[int, int]]:

@@ -97,6 +97,12 @@ class Topics(Catalog):
         The messages of a `producer` are numbered from `sequence`. One whose number is not above the
         producer's last is not appended again. It gets its first place if it was in the last batch, else None.
         """
+        return (await self.publish_counted(topic, messages, producer, sequence))[0]
+
+    async def publish_counted(
+        self, topic: str, messages: Sequence[Message], producer: bytes, sequence: int
+    ) -> tuple[Sequence[tuple[int, int] | None], int]:
+        """As `publish`, and how many of the first messages were repetitions."""
         check_number("sequence", sequence, 0, 1 << 63)
         if type(producer) is not bytes or len(producer) > _PRODUCER_BYTES_MAX:
             raise errors.InvalidArgument(f"the name of a producer is up to {_PRODUCER_BYTES_MAX} bytes")
@@ -110,9 +116,8 @@ class Topics(Catalog):
             )
         if size > model.INLINE_BYTES_MAX:
             messages = [await self._by_chunk(topic, message) for message in messages]
-        places: Sequence[tuple[int, int] | None]
-        places = await self._ask("publish", topic, messages, producer, sequence, size=size)
-        return places
+        places, repeated = await self._ask("publish", topic, messages, producer, sequence, size=size)
+        return places, repeated
 
     async def _by_chunk(self, topic: str, message: Message) -> Message:
         if len(message.payload) <= model.INLINE_BYTES_MAX:

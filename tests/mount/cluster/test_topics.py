@@ -1,11 +1,19 @@
 """Topics on three real nodes."""
 
+import os
+import re
+import signal
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import pytest
 
 from aspenfs.cli.client import Client
 from tests.mount.clusters import Cluster, Node
+from tests.mount.mounting import ROOT
 
 pytestmark = pytest.mark.mount
 
@@ -31,3 +39,60 @@ def test_large_message_that_one_host_never_acknowledges_goes_to_another(cluster:
         assert one.call("topic.ack", **group, ids=[first["id"], second["id"]]).result == [first["id"]]
         cluster[2].aspen("check")
         three.call("topic.delete", topic="large")
+
+
+def test_publishers_on_all_hosts_get_dense_offsets(cluster: Cluster) -> None:
+    def publish(number: int) -> dict[int, bytes]:
+        placed = {}
+        with connect(cluster[number % 3 + 1]) as client:
+            for payload in (b"%d.%d" % (number, count) for count in range(10)):
+                answer = client.call("topic.publish", topic="dense", messages=[{"payload": payload}])
+                placed[answer.result["places"][0][1]] = payload
+        return placed
+
+    with connect(cluster[2]) as client, ThreadPoolExecutor(12) as threads:
+        client.call("topic.create", topic="dense")
+        placed = {at: payload for some in threads.map(publish, range(12)) for at, payload in some.items()}
+        read = client.call("topic.read", topic="dense", offsets=[0], limit=1000).result
+        assert [one["payload"] for one in read] == [placed[offset] for offset in range(120)]
+        client.call("topic.delete", topic="dense")
+
+
+@contextmanager
+def shell(node: Node) -> Iterator["subprocess.Popen[str]"]:
+    with subprocess.Popen(
+        ["bash"], cwd=node.mountpoint / "files", env={**os.environ, **node.environment}, text=True,
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True,
+    ) as process:  # fmt: skip
+        try:
+            yield process
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+
+
+def typed(process: "subprocess.Popen[str]", command: str) -> str:
+    assert process.stdout is not None
+    print(f"{command}\necho ended $?", file=process.stdin, flush=True)
+    printed = ""
+    while (line := process.stdout.readline()) and not line.startswith("ended "):
+        printed += line
+    assert line == "ended 0\n", (command, printed)
+    return printed
+
+
+def test_session_of_the_documentation_loses_no_job_when_a_worker_and_the_leader_die(cluster: Cluster) -> None:
+    (block,) = re.findall(r"```console\n(.*?)```", (ROOT / "docs/events/topics.md").read_text(), re.DOTALL)
+    steps = re.findall(r"([abc])\$ (.*)\n((?:(?![abc]\$ ).*\n)*)", block)
+    assert len(steps) > 10
+    leader = cluster.wait_leader()
+    hosts = dict(zip("abc", sorted(cluster, key=lambda node: node is not leader), strict=True))
+    with ExitStack() as stack:
+        shells = {name: stack.enter_context(shell(node)) for name, node in hosts.items()}
+        for host, command, expected in steps:
+            if "daemon.pid" in command:
+                hosts[host].kill()
+            else:
+                assert typed(shells[host], command) == expected, command
+    with connect(hosts["b"]) as client:
+        for topic in ("jobs", "jobs.pool.dead"):
+            client.call("topic.delete", topic=topic)

@@ -1,0 +1,144 @@
+"""Messages for `aspen topic`: from standard input to the daemon, and from the daemon to standard output."""
+
+import codecs
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+import click
+
+from aspenfs import errors
+from aspenfs.cli import output
+from aspenfs.cli.client import Answer, Client
+from aspenfs.events.topics import model
+from aspenfs.limits import CHUNK_BYTES_MAX, MIB
+
+Received = dict[str, Any]  # a message as the control socket has it
+PASSING: Final = (errors.NoQuorum, errors.OutcomeUnknown, errors.Unreachable, errors.Closed)
+_PAUSE_S: Final = 0.5
+
+
+class Link:
+    """Repeats a request while the cluster has no leader or the daemon restarts, until the client's timeout.
+
+    As long as `waits` returns true, there is no timeout. A daemon that never answered is not waited for.
+    """
+
+    def __init__(self, client: Client, topic: str, waits: Callable[[], bool] = bool) -> None:
+        self._client, self.topic, self._waits = client, topic, waits
+        self.wait_ms = int(min(1000, client.timeout_s * 500))  # for messages, in one request
+
+    def call(self, method: str, **params: Any) -> Answer:
+        return self._call(method, topic=self.topic, **params)
+
+    def _call(self, method: str, **params: Any) -> Answer:
+        deadline, is_reported = time.monotonic() + self._client.timeout_s, False
+        while True:
+            try:
+                return self._client.call(f"topic.{method}", **params)
+            except PASSING as error:
+                if not self._client.greeting or (time.monotonic() > deadline and not self._waits()):
+                    raise
+                if not is_reported:
+                    note(f"{error}; trying again")
+                is_reported = True
+                time.sleep(_PAUSE_S)
+
+    def publish(self, messages: Sequence[model.Message], producer: bytes, sequence: int) -> Any:
+        wire = [self._uploaded(message)._asdict() for message in messages]
+        return self.call("publish", messages=wire, producer=producer, sequence=sequence).result
+
+    def _uploaded(self, message: model.Message) -> model.Message:
+        model.check_message(message)
+        if len(message.payload) <= model.INLINE_BYTES_MAX:
+            return message
+        upload = b""
+        for offset in range(0, len(message.payload), CHUNK_BYTES_MAX):
+            data = message.payload[offset : offset + CHUNK_BYTES_MAX]
+            upload = self.call("upload", data=data, upload=upload, offset=offset).result
+        return message._replace(payload=b"", upload=upload)
+
+    def payload(self, message: Received) -> bytes | None:
+        """None, with a note, if retention was faster."""
+        if not message["upload"]:
+            return bytes(message["payload"])
+        try:
+            return b"".join(self._call("download", upload=message["upload"]).items)
+        except errors.NotFound as error:
+            note(f"{self.place(message)}: {error}")
+            return None
+
+    def place(self, message: Received) -> str:
+        """Where the message was published; a redriven one is stored elsewhere."""
+        origin = message["headers"].get("aspen-origin")
+        return output.shown(origin) if origin else f"{self.topic}/{message['partition']}/{message['offset']}"
+
+    def read(
+        self, shown: Received, offsets: list[int | None], *, follow: bool, count: int = 0
+    ) -> Iterator[Received]:
+        """From `offsets` (None: not that partition) to the ends that `topic.show` gave, or for ever."""
+        ends = [model.NUMBER_MAX if follow else one["end"] for one in shown["partitions"]]
+        left, wait_ms = count or model.NUMBER_MAX, self.wait_ms if follow else 0
+        while left:
+            offsets = [None if at is None or at >= end else at for at, end in zip(offsets, ends, strict=True)]
+            limit = min(left, model.BATCH_MESSAGES_MAX)
+            found = self.call("read", offsets=offsets, limit=limit, wait_ms=wait_ms, id=shown["id"]).result
+            if not found and not follow:
+                return
+            for message in found:
+                partition, offset = message["partition"], message["offset"]
+                if offset != offsets[partition]:
+                    note(f"partition {partition}: retention removed {offsets[partition]} to {offset - 1}")
+                offsets[partition] = offset + 1
+                yield message
+            left -= len(found)
+            output.flush()
+
+
+def note(text: str) -> None:
+    click.echo(f"aspen: {text}", err=True)
+
+
+def records(descriptor: int, end: bytes) -> Iterator[list[bytes]]:
+    """The records of a stream, as many at a time as have arrived. The last one needs no `end`."""
+    rest, is_first = bytearray(), True
+    while data := os.read(descriptor, MIB):
+        if is_first and end == b"\n" and data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+            advice = "convert it with `iconv -f utf-16 -t utf-8`, or publish it whole with --file"
+            raise output.Failure("the input is UTF-16, whose lines do not end in one byte", advice=advice)
+        is_first = False
+        rest += data
+        if end in data:
+            *whole, last = bytes(rest).split(end)
+            rest = bytearray(last)
+            yield whole
+        if len(rest) > model.PAYLOAD_BYTES_MAX:
+            raise model.too_large()
+    if rest:
+        yield [bytes(rest)]
+
+
+def printer(*, as_json: bool, null: bool, raw: bool) -> Callable[[Link, Received], None]:
+    """Prints a message as the options ask; for a terminal, with control characters escaped."""
+    if as_json + null + raw > 1:
+        raise click.UsageError("--json, --null and --raw exclude each other")
+    escapes, end = os.isatty(1) and not raw, b"" if raw else b"\0" if null else b"\n"
+
+    def show(link: Link, message: Received) -> None:
+        payload = link.payload(message)
+        if payload is None:
+            return
+        if not as_json:
+            output.print_bytes([output.shown(payload).encode() if escapes else payload, end])
+            return
+        numbers = {
+            name: message[name] for name in ("partition", "offset", "time_ns", "attempt") if name in message
+        }
+        headers = [
+            {"name": name, **output.json_bytes("value", value)} for name, value in message["headers"].items()
+        ]
+        key = output.json_bytes("key", message["key"])
+        output.print_json({**numbers, **key, "headers": headers, **output.json_bytes("payload", payload)})
+
+    return show

@@ -1,0 +1,148 @@
+"""`aspen topic` and its control methods, on a node alone."""
+
+import json
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.cli.client import Client
+from tests.mount.mounting import BIN, Mount, wait_for
+
+pytestmark = pytest.mark.mount
+
+
+class Desk:
+    """A mount with the topic `t`."""
+
+    def __init__(self, mount: Mount, client: Client) -> None:
+        self.mount, self.client = mount, client
+
+    def start(self, words: str, *more: str) -> "subprocess.Popen[bytes]":
+        command, pipe = [str(BIN / "aspen"), "topic", *words.split(), *more], subprocess.PIPE
+        return subprocess.Popen(
+            command, env={**os.environ, **self.mount.environment}, stdin=pipe, stdout=pipe, stderr=pipe
+        )
+
+    def run(self, words: str, *more: str, stdin: bytes = b"", code: int = 0) -> bytes:
+        """What it printed; on standard error if it is to fail."""
+        with self.start(words, *more) as process:
+            try:
+                out, err = process.communicate(stdin, timeout=60)
+            finally:
+                process.kill()
+        assert process.returncode == code, err
+        assert b"Traceback" not in err
+        return err if code else out
+
+    def group(self) -> Any:
+        return self.client.call("topic.groups", topic="t", group="g").items[0]
+
+
+@pytest.fixture(scope="module")
+def alone() -> Iterator[Mount]:
+    """Not the shared mount: a topic raises the feature level."""
+    mount = Mount()
+    try:
+        yield mount.start()
+    finally:
+        mount.close()
+
+
+@pytest.fixture
+def desk(alone: Mount) -> Iterator[Desk]:
+    alone.extend()
+    with Client(str(alone.state / "ctl.sock")) as client:
+        client.call("topic.create", topic="t", partitions=2)
+        yield Desk(alone, client)
+        for one in client.call("topic.list").items:
+            client.call("topic.delete", topic=one["topic"])
+    alone.assert_healthy()
+
+
+def test_any_bytes_come_back_as_they_were_published(desk: Desk) -> None:
+    desk.run("publish t -0 --key k --header a=b=c", stdin=b"\xff\r\n\0\0last")
+    assert desk.run("consume t -0") == b"\xff\r\n\0\0last\0"
+    first = json.loads(desk.run("consume t --json -n 1"))
+    assert (first["payload"], first["payload_encoding"], first["key"]) == ("/w0K", "base64", "k")
+    assert first["headers"] == [{"name": "a", "value": "b=c"}]
+    large = os.urandom(5 * 1024 * 1024 + 1)
+    desk.run("publish t --key k --file -", stdin=large)
+    assert desk.run("consume t --offset 3 --raw") == large
+
+
+def test_producer_continues_an_import_and_a_group_prints_each_line_once(desk: Desk) -> None:
+    lines = [b"%d\n" % number for number in range(2500)]
+    desk.run("publish t --key k --producer import", stdin=b"".join(lines[:1200]))
+    desk.run("publish t --key k --producer import", stdin=b"".join(lines))
+    desk.run("group create t g --mode partitioned")
+    assert desk.run("consume t -g g -n 7") == b"".join(lines[:7])
+    assert sum(json.loads(line)["lag"] for line in desk.run("lag t --json").splitlines()) == 2493
+    assert desk.run("consume t -g g") == b"".join(lines[7:])
+    assert desk.group()["members"] == []
+
+
+def test_command_gets_the_message_as_data_and_fails_into_the_dead_letters(desk: Desk) -> None:
+    desk.run("publish t --key-separator : --header x-y=`id`", "$(id):;id")
+    desk.run("group create t g --max-deliveries 3")
+    assert b"check --exec" in desk.run("consume t -g g --retry-delay 0 --exec /no/such", code=1)
+    script = 'echo "$ASPEN_ATTEMPT $ASPEN_KEY $ASPEN_HEADER_X_Y $(cat)"; false'
+    assert (
+        desk.run("consume t -g g --retry-delay 0 --exec", script) == b"2 $(id) `id` ;id\n3 $(id) `id` ;id\n"
+    )
+    assert desk.run("dead t g") == b";id\n"
+
+
+def test_sigterm_lets_the_running_command_finish(desk: Desk, tmp_path: Path) -> None:
+    desk.run("publish t one")
+    script = f"cd {tmp_path}; touch began; timeout 60 sh -c 'until test -e go; do sleep 0.02; done'"
+    with desk.start("consume t -g g --follow --exec", script) as worker:
+        try:
+            assert wait_for((tmp_path / "began").exists, 60)
+            worker.terminate()
+            (tmp_path / "go").touch()
+            assert worker.wait(60) == 0
+        finally:
+            worker.kill()
+    assert desk.group()["lag"] == 0
+
+
+def test_settings_are_shown_and_retention_follows_them(desk: Desk) -> None:
+    desk.run("publish t --key k 1 2 3")
+    desk.run("set t --max-messages 1 --max-age 48h --max-bytes 2M --publisher root --consumer @7")
+    assert {b"2d", b"2MiB", b"uid:0", b"gid:7"} <= set(desk.run("show t").split())
+    assert wait_for(lambda: desk.client.call("topic.show", topic="t").result["messages"] == 1, 60)
+    assert desk.run("list").splitlines()[1].split() == b"t 2 1 1 B 0".split()
+    assert "aspen_topics_messages" in (desk.mount.mountpoint / "cluster/metrics").read_text()
+    assert b"--yes" in desk.run("delete t", code=1)
+
+
+def test_mistakes_are_refused_with_the_next_step(desk: Desk) -> None:
+    assert b"aspen topic create" in desk.run("publish other x", code=1)
+    assert b"letters, digits" in desk.run("create a/b", code=1)
+    assert b"iconv" in desk.run("publish t", stdin="a\n".encode("utf-16"), code=1)
+    assert b"7d" in desk.run("set t --max-age 7", code=2)
+    assert b"--group" in desk.run("consume t --exec cat", code=2)
+
+
+def test_parameter_of_a_wrong_type_is_no_failure_of_the_daemon(desk: Desk) -> None:
+    group = {"group": "g"}
+    methods: dict[str, dict[str, Any]] = {
+        "create_group": {**group, "mode": "partitioned", "timeout_ms": 100, "max_deliveries": 1},
+        "configure": {"max_bytes": 1, "publishers": []},
+        "publish": {"messages": [{"payload": b""}], "producer": b"p", "sequence": 0},
+        "upload": {"data": b"x", "upload": b"", "offset": 0},
+        "read": {"offsets": [0, 0], "limit": 1, "wait_ms": 0},
+        "join": {**group, "name": "m"},
+        "receive": {**group, "limit": 1, "wait_ms": 0, "member": 1},
+        "nack": {**group, "ids": [], "delay_ms": 0},
+    }
+    for method, params in methods.items():
+        for name in (*params, "topic", "unknown"):
+            for wrong in (None, -1, 1.5, (1 << 64) - 1, [{"payload": 1}], {"a": 1}):
+                with pytest.raises(errors.InvalidArgument):
+                    desk.client.call(f"topic.{method}", **{"topic": "t", **params, name: wrong})
