@@ -71,12 +71,14 @@ def describe(
         **others.fields,
         "revision": figures["revision"],
         "figures": numbers,
-        "metrics": {
-            f"aspen_{key}": {"type": "counter" if key in _COUNTERS else "gauge", "value": value}
-            for key, value in numbers.items()
-        }
+        "metrics": {f"aspen_{key}": {"type": _type(key), "value": value} for key, value in numbers.items()}
         | {"aspen_build_info": {"type": "gauge", "labels": {"release": installed.release()}, "value": 1}},
     }
+
+
+def _type(figure: str) -> str:
+    """The name of a tree's figure may end in labels: `failed_total{hook="site"}`."""
+    return "counter" if figure in _COUNTERS or "_total{" in figure else "gauge"
 
 
 def _disk(state_dir: str) -> dict[str, int]:

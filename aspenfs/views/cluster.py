@@ -98,14 +98,16 @@ def revision(status: Status) -> str:
 
 
 def metrics(status: Status) -> str:
-    """Prometheus text exposition format, version 0.0.4."""
-    lines = []
+    """Prometheus text exposition format, version 0.0.4. A name may end in labels."""
+    lines, family = [], ""
     for name, metric in (status.get("metrics") or {}).items():
         labels = ""
         if isinstance(metric, Mapping):
             if metric.get("help"):
                 lines.append(f"# HELP {name} {_escaped(metric['help'], quotes=False)}")
-            lines.append(f"# TYPE {name} {metric.get('type', 'untyped')}")
+            if (plain := name.partition("{")[0]) != family:
+                lines.append(f"# TYPE {plain} {metric.get('type', 'untyped')}")
+            family = plain
             if metric.get("labels"):
                 told = (f'{label}="{_escaped(value)}"' for label, value in metric["labels"].items())
                 labels = f"{{{','.join(told)}}}"
