@@ -143,6 +143,7 @@ class Node:
                 node_names=lambda: {node: member.name for node, member in self.members.table().items()},
                 peers=self.switch,
                 unseal=options.unseal,
+                hooks_file=options.hooks,
                 state_directory=str(directory.path),
                 usage=self._usage,
                 directory=directory.path,

@@ -62,6 +62,7 @@ class MountOptions:
     http_cert: str | None = None  # absolute path of its certificate, with those that sign it, in PEM
     http_key: str | None = None  # and of the certificate's key
     unseal: str | None = None  # file with what opens the secrets at the start
+    hooks: str = "/etc/aspenfs/hooks.toml"  # what hooks may do on this host
     log_level: LogLevel = "info"
     listen: str | None = None  # HOST:PORT for other nodes; None: what the state directory says
     advertise: tuple[str, ...] = ()  # HOST:PORT at which they find this node; (): so too
@@ -339,6 +340,7 @@ _VALUES: dict[str, tuple[str, Callable[[str, str], object]]] = {
     "http_cert": ("http_cert", _absolute),
     "http_key": ("http_key", _absolute),
     "unseal": ("unseal", _absolute),
+    "hooks": ("hooks", _absolute),
 }
 _LISTS = frozenset({"advertise"})  # of these each one counts, not the last
 

@@ -1,4 +1,4 @@
-"""cluster/: what `aspen status` knows, as files, and the stream of events."""
+"""cluster/: what `aspen status` knows, as files, the stream of events, and hooks."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from aspenfs.trees.record import TreeRecord
 
 if TYPE_CHECKING:
     from aspenfs.runtime.control_command import Command
+    from aspenfs.trees.cluster_hooks import ServedClusterTree
     from aspenfs.vfs.tree import Tree
     from aspenfs.views import Resources
-    from aspenfs.views.cluster import ClusterTree
 
 
 def _make(resources: Resources) -> Tree:
     from aspenfs.trees import cluster_stream
+    from aspenfs.trees.cluster_hooks import ServedClusterTree
     from aspenfs.trees.lock_rows import lock_rows
-    from aspenfs.views.cluster import ClusterTree
     from aspenfs.views.files import FilesTree
 
     files = resources.trees["files"]
@@ -26,8 +26,7 @@ def _make(resources: Resources) -> Tree:
     def locks() -> Sequence[Mapping[str, Any]]:
         return lock_rows(files.locks, files.mount.inode_of, resources.node_names())
 
-    stream = cluster_stream.make(resources)
-    return ClusterTree(resources.status, resources.clock.time_ns, resources.uid, resources.gid, locks, stream)
+    return ServedClusterTree(resources, locks, cluster_stream.make(resources))
 
 
 def _essential() -> Sequence[bytes]:
@@ -36,30 +35,40 @@ def _essential() -> Sequence[bytes]:
     return (journal.KEYSPACE,)
 
 
-def _control(resources: Resources, tree: ClusterTree) -> Mapping[str, Command]:
+def _control(resources: Resources, tree: ServedClusterTree) -> Mapping[str, Command]:
+    from aspenfs.runtime.hooks.control import HookControl
     from aspenfs.trees import cluster_stream
 
-    return cluster_stream.commands(tree.stream)
+    return {**cluster_stream.commands(tree.stream), **HookControl(tree.hooks).commands()}
 
 
-async def _run(resources: Resources, tree: ClusterTree) -> None:
+async def _run(resources: Resources, tree: ServedClusterTree) -> None:
+    import trio
+
     from aspenfs.trees import cluster_stream
 
-    await cluster_stream.run(tree.stream)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cluster_stream.run, tree.stream)
+        nursery.start_soon(tree.hooks.run)
 
 
-def _figures(tree: ClusterTree) -> Mapping[str, int]:
+def _figures(tree: ServedClusterTree) -> Mapping[str, int]:
     from aspenfs.trees import cluster_stream
 
-    return cluster_stream.figures(tree.stream)
+    return {**cluster_stream.figures(tree.stream), **tree.hooks.figures()}
 
 
 TREE: Final = TreeRecord(
     name="cluster",
     make=_make,
     essential=_essential,
-    commands={"watch": ("aspenfs.cli.watch", "watch", "Print what changes on any host, as it happens.")},
+    commands={
+        "watch": ("aspenfs.cli.watch", "watch", "Print what changes on any host, as it happens."),
+        "hook": ("aspenfs.cli.hook", "hook", "Act on events: programs, webhooks, forwards."),
+    },
     control=_control,
     run=_run,
+    end=lambda resources, tree: tree.hooks.end(),
+    problems=lambda tree: tree.hooks.problems(),
     figures=_figures,
 )

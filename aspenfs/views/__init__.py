@@ -43,6 +43,7 @@ class Resources:
     has_network: bool = False  # other nodes can join this one while it is mounted
     peers: Peers | None = None  # asking other nodes
     unseal: str | None = None  # file with what opens the secrets at the start
+    hooks_file: str = ""  # says what hooks may do on this host
     state_directory: str = ""  # of this node, on its disk
     cluster: str = ""  # its name, a slash, and its id in hex
     view: Callable[[], View] = lambda: View(0, 0, {})  # leader and members, as this node sees them

@@ -1,0 +1,78 @@
+"""What a host's own file allows hooks to do on that host: programs, private addresses, forwards to it.
+
+The file is not replicated. So the right to change the cluster is not the right to run programs on its hosts,
+or to send requests into their networks. Not here: reading the file (`runtime/hooks/host_file.py`).
+"""
+
+import ipaddress
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from aspenfs.events.hooks.toml_table import Table
+
+_GLOBAL_UNICAST: Final = ipaddress.IPv6Network("2000::/3")
+_NAT64: Final = ipaddress.IPv6Network("64:ff9b::/96")  # RFC 6052
+# Not public, although some releases of Python call them global: IETF assignments, and Azure's host services.
+_SPECIAL: Final = (ipaddress.IPv4Network("192.0.0.0/24"), ipaddress.IPv4Network("168.63.129.16/32"))
+
+
+@dataclass(frozen=True, slots=True)
+class Program:
+    path: str
+    user: str
+    arguments: tuple[str, ...] | None  # None: any
+
+
+@dataclass(frozen=True, slots=True)
+class Allowance:
+    programs: tuple[Program, ...] = ()
+    hosts: tuple[str, ...] = ()  # HOST or HOST:PORT of webhooks that may have any address
+    ca_file: str = ""
+    listen: str = ""  # for forwards of other clusters
+
+    def user_for(self, command: Sequence[str]) -> str | None:
+        """The user as whom a command runs; None if it is not allowed."""
+        for program in self.programs:
+            if program.path == command[0] and program.arguments in (None, tuple(command[1:])):
+                return program.user
+        return None
+
+    def may_connect(self, host: str, port: int, address: str) -> bool:
+        """Whether a webhook for `host` may go to the numeric `address` to which that name resolves."""
+        name = f"[{host}]" if ":" in host else host
+        return name in self.hosts or f"{name}:{port}" in self.hosts or _is_public(address)
+
+
+def parse(text: str) -> Allowance:
+    """InvalidArgument."""
+    table = Table.parse(text).only("exec", "webhook", "forward")
+    webhook = table.table("webhook").only("allow", "ca_file")
+    return Allowance(
+        tuple(map(_program, table.tables("exec"))),
+        tuple(host.lower() for host in webhook.texts("allow")),
+        _absolute(webhook, "ca_file") if "ca_file" in webhook.values else "",
+        table.table("forward").only("listen").text("listen"),
+    )
+
+
+def _program(table: Table) -> Program:
+    takes_any = table.only("program", "user", "arguments", "any_arguments").flag("any_arguments")
+    if takes_any and "arguments" in table.values:
+        raise table.refusal("arguments", "contradicts any_arguments")
+    arguments = None if takes_any else table.texts("arguments")
+    return Program(_absolute(table, "program"), table.text("user", required=True), arguments)
+
+
+def _absolute(table: Table, name: str) -> str:
+    if not (path := table.text(name, required=True)).startswith("/"):
+        raise table.refusal(name, "must be an absolute path")
+    return path
+
+
+def _is_public(text: str) -> bool:
+    address = ipaddress.ip_address(text)
+    if isinstance(address, ipaddress.IPv4Address):
+        return address.is_global and not address.is_multicast and not any(address in net for net in _SPECIAL)
+    inner = ipaddress.IPv4Address(address.packed[-4:]) if address in _NAT64 else address.sixtofour
+    return _is_public(str(inner)) if inner is not None else address in _GLOBAL_UNICAST and address.is_global

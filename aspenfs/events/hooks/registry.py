@@ -1,0 +1,127 @@
+"""The hooks of a cluster, and the changes that an operator makes to them.
+
+Each change is one transaction, and is committed when its method returns. A change that the running hook must
+obey rewrites the owner's row: that stops the handler and fences its result (`recording.py`).
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.events.hooks import declaration, rows
+from aspenfs.events.hooks.rows import DEAD, DECLARATION, HISTORY, OWNER, PROGRESS, Progress
+from aspenfs.events.stream.envelope import Position
+from aspenfs.events.stream.stream import FOLLOWERS, Stream
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Operation, Record, absent, delete, delete_range, prefix_end, put
+
+_ATTEMPTS: Final = 100  # a busy hook writes its progress all the time
+
+
+class Registry:
+    """Methods that take the name of a hook raise NotFound. Reads are local: call `barrier` first."""
+
+    def __init__(self, store: Store, stream: Stream) -> None:
+        self.store, self.stream = store, stream
+
+    def names(self) -> list[str]:
+        found = self.store.range(DECLARATION, prefix_end(DECLARATION), keys_only=True)
+        return [key.removeprefix(DECLARATION).decode() for key, _ in found]
+
+    def row(self, kind: bytes, name: str) -> Record:
+        record = self.store.get(rows.key(kind, name))
+        if record is None:
+            raise errors.NotFound(f"no hook is called {name!r}: see `aspen hook list`")
+        return record
+
+    def text(self, name: str) -> str:
+        return self.row(DECLARATION, name).value.decode()
+
+    def progress(self, name: str) -> Progress:
+        return Progress.decode(self.row(PROGRESS, name).value)
+
+    def entries(self, kind: bytes, name: str) -> Iterator[dict[str, Any]]:
+        """The history or the dead letters, oldest first."""
+        self.row(DECLARATION, name)
+        return (msgpack.unpackb(record.value) for _, record in self.store.scan(*rows.span(kind, name)))
+
+    async def declare(self, name: str, text: str, now_ns: int) -> bool:
+        """Whether the hook is new; then it begins with the next event. Another keeps its cursor.
+        InvalidArgument, TooLarge, NoSpace, UpgradeNeeded."""
+        key = rows.key(DECLARATION, declaration.check_name(name))
+        declaration.parse(text)
+        written = put(key, text.encode(), attributes={"mtime": now_ns})
+        revision = await self.store.barrier()
+        if self.store.get(key) is None:
+            if len(self.names()) >= rows.HOOKS_MAX:
+                raise errors.NoSpace(f"a cluster has {rows.HOOKS_MAX} hooks at most: remove one")
+            # The cursor may be left from a declaration that was interrupted.
+            start = max(await self.stream.register(rows.follower(name)), Position(revision + 1))
+            first = [written, put(rows.key(PROGRESS, name), Progress().encode())]
+            if await self.stream.acknowledge(rows.follower(name), start, [absent(key)], first):
+                await self.store.committed()
+                return True
+        if self.text(name) != text:
+            await self._change(name, lambda now: replace(now, failing=""), [written])
+        return False
+
+    async def remove(self, name: str) -> None:
+        await self.store.barrier()
+        self.row(DECLARATION, name)
+        gone = [delete(rows.key(kind, name)) for kind in (DECLARATION, PROGRESS, OWNER)]
+        gone.append(
+            delete(rows.key(FOLLOWERS, rows.follower(name)))
+        )  # in one step: a hook always has a cursor
+        await self.store.txn([], gone + [delete_range(*rows.span(kind, name)) for kind in (HISTORY, DEAD)])
+        await self.store.committed()
+
+    async def pause(self, name: str, paused: bool) -> None:
+        await self._change(name, lambda now: replace(now, paused=paused))
+
+    async def replay(self, name: str, revision: int) -> None:
+        """Moves the cursor, back or ahead. Compacted, FutureRevision."""
+        if revision > (newest := await self.store.barrier()) + 1:
+            raise errors.FutureRevision(f"revision {revision} lies ahead: the newest is {newest}")
+        await self.stream.read(Position(revision), declaration.parse(self.text(name)).selection, gaps=False)
+        await self._change(
+            name, lambda now: replace(now, replays=now.replays + 1, failing=""), cursor=Position(revision)
+        )
+
+    async def redrive(self, name: str) -> int:
+        """Makes all dead letters due again; their number."""
+        return (await self._change(name, lambda now: replace(now, redrive_to=now.attempts), stops=False)).dead
+
+    async def discard(self, name: str) -> int:
+        """Deletes all dead letters; their number."""
+        gone = [delete_range(*rows.span(DEAD, name))]
+        return (await self._change(name, lambda now: replace(now, dead=0), gone, stops=False)).dead
+
+    async def _change(
+        self,
+        name: str,
+        change: Callable[[Progress], Progress],
+        more: Sequence[Operation] = (),
+        *,
+        cursor: Position | None = None,
+        stops: bool = True,
+    ) -> Progress:
+        """The progress before the change."""
+        await self.store.barrier()
+        progress_key, owner_key = rows.key(PROGRESS, name), rows.key(OWNER, name)
+        for _ in range(_ATTEMPTS):
+            before, owner = self.progress(name), self.store.get(owner_key)
+            same = [rows.unchanged(owner_key, owner), rows.unchanged(progress_key, self.row(PROGRESS, name))]
+            stop = [put(owner_key, owner.value)] if owner else []
+            then = [put(progress_key, change(before).encode()), *more, *(stop if stops else ())]
+            if cursor is None:
+                done = (await self.store.txn(same, then)).succeeded
+            else:
+                done = await self.stream.acknowledge(rows.follower(name), cursor, same, then)
+            if done:
+                await self.store.committed()
+                return before
+            await self.store.txn(same[:1], stop)  # else a hook with a backlog could win every round
+        raise errors.Busy(f"the hook {name} changes all the time: try again")

@@ -1,0 +1,96 @@
+"""Which node runs a hook: its owner. Another node takes over when the owner's heartbeat stops.
+
+A node that owns hooks rewrites its row every BEAT_S. The others measure its silence on their own clocks, and
+take over after SILENCE_S. The owner ends its handlers TRUST_S after it began its last beat that was
+committed, which is earlier. A node alone needs no heartbeat, and writes none.
+"""
+
+import math
+from collections.abc import Mapping
+from typing import Final
+
+import msgpack
+import trio
+
+from aspenfs.events.hooks import rows
+from aspenfs.events.hooks.rows import DECLARATION, OWNER
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import EQUAL, compare_mod_revision, delete, exists, put
+from aspenfs.runtime.hooks.warden import GRACE_S
+
+BEAT_S: Final = 1.5
+TRUST_S: Final = 7.0
+SILENCE_S: Final = 10.0
+assert TRUST_S + GRACE_S < SILENCE_S
+
+
+class Ownership:
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._beaten_s = -math.inf
+        self._seen: dict[str, tuple[object, float]] = {}  # by hook: its owner's last sign of life, and when
+
+    @property
+    def trusted_until_s(self) -> float:
+        """Until then no other node takes a hook from this one."""
+        return math.inf if self._store.alone else self._beaten_s + TRUST_S
+
+    def owner(self, name: str) -> int:
+        """0: none."""
+        record = self._store.get(rows.key(OWNER, name))
+        return int(record.value) if record else 0
+
+    def token(self, name: str) -> int:
+        """The revision of the owner's row if this node is the owner, else 0."""
+        record = self._store.get(rows.key(OWNER, name))
+        return record.mod_revision if record and int(record.value) == self._store.node_id else 0
+
+    def refusals(self, node: int) -> dict[str, str]:
+        """By hook, why that node cannot run it."""
+        record = self._store.get(rows.node_key(node))
+        return dict(msgpack.unpackb(record.value)["refusals"]) if record else {}
+
+    def notice(self, names: list[str]) -> None:
+        now_s, seen = trio.current_time(), {}
+        for name in names:
+            sign, former = self._sign(name), self._seen.get(name)
+            seen[name] = former if former and former[0] == sign else (sign, now_s)
+        self._seen = seen
+
+    def is_silent(self, name: str) -> bool:
+        """Whether the hook has had no living owner for SILENCE_S."""
+        if self._store.alone and self.owner(name):
+            return not self.token(name)
+        return self.silence_s(name) >= SILENCE_S
+
+    def silence_s(self, name: str) -> float:
+        sign, since_s = self._seen.get(name, (None, 0.0))
+        return trio.current_time() - since_s if sign == self._sign(name) else 0.0
+
+    def is_vacant(self, name: str) -> bool:
+        return not self.owner(name) or self.is_silent(name)
+
+    def _sign(self, name: str) -> object:
+        owner, beat = self._store.get(rows.key(OWNER, name)), self._store.get(rows.node_key(self.owner(name)))
+        return owner and owner.mod_revision, beat and beat.mod_revision
+
+    async def beat(self, refusals: Mapping[str, str], *, owns: bool) -> None:
+        """Writes this node's row, if a beat is due or the refusals have changed."""
+        store, began_s = self._store, trio.current_time()
+        is_due = owns and not store.alone and began_s - self._beaten_s >= BEAT_S
+        if is_due or refusals != self.refusals(store.node_id):
+            await store.txn([], [put(rows.node_key(store.node_id), msgpack.packb({"refusals": refusals}))])
+            self._beaten_s = began_s
+
+    async def claim(self, name: str) -> None:
+        """Takes a vacant hook, unless another node is faster, or the owner's beat arrives first."""
+        store, key = self._store, rows.key(OWNER, name)
+        if self.is_vacant(name):
+            same = [rows.unchanged(row, store.get(row)) for row in (key, rows.node_key(self.owner(name)))]
+            await store.txn([exists(rows.key(DECLARATION, name)), *same], [put(key, b"%d" % store.node_id)])
+
+    async def release(self, name: str) -> None:
+        """After the handler has ended."""
+        if token := self.token(name):
+            key = rows.key(OWNER, name)
+            await self._store.txn([compare_mod_revision(key, EQUAL, token)], [delete(key)])

@@ -1,0 +1,166 @@
+"""The hooks on one node: a task for each, which competes for the hook and runs it while this node owns it."""
+
+import logging
+from contextlib import closing, suppress
+from functools import partial
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.events.hooks import declaration, rows
+from aspenfs.events.hooks.declaration import Hook
+from aspenfs.events.hooks.recording import Recorder, one_line
+from aspenfs.events.hooks.registry import Registry
+from aspenfs.runtime.cluster_view import Problem
+from aspenfs.runtime.hooks.forward import Link
+from aspenfs.runtime.hooks.handlers import Handlers
+from aspenfs.runtime.hooks.inlet import Inlet
+from aspenfs.runtime.hooks.ownership import Ownership
+from aspenfs.runtime.hooks.worker import Worker
+from aspenfs.runtime.repeating import repeat
+from aspenfs.views import Resources
+
+log = logging.getLogger(__name__)
+
+_TICK_S: Final = 0.2
+_AGAIN_S: Final = 2.0  # a node that cannot run a vacant hook checks again
+_EAGER_S, _SELDOM_S = 120.0, 15.0  # later it checks less often: each read of a secret is audited
+_INLET_S: Final = 1.0
+
+
+class Running:
+    def __init__(self, resources: Resources, registry: Registry, handlers: Handlers) -> None:
+        self.registry, self.handlers = registry, handlers
+        self.inlet = Inlet(resources, handlers, registry.stream.source)
+        self._resources, self._store = resources, resources.store
+        self._ownership = Ownership(resources.store)
+        self._tasks: dict[str, trio.CancelScope] = {}
+        self._working: dict[str, tuple[int, trio.CancelScope]] = {}  # with the owner's token
+        self._refusals: dict[str, str] = {}
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(repeat, _TICK_S, partial(self._follow, nursery))
+            nursery.start_soon(repeat, _TICK_S, self._beat)
+            nursery.start_soon(repeat, _INLET_S, partial(self.inlet.adjust, nursery))
+
+    async def hand_over(self) -> None:
+        """After `run`: the other nodes need not wait for this node's silence."""
+        with trio.move_on_after(1), suppress(errors.ClusterError, errors.NoSpace):
+            for name in self.registry.names():
+                await self._ownership.release(name)
+
+    async def _follow(self, nursery: trio.Nursery) -> None:
+        """Starts and stops what the rows ask for. It never waits, so a lost majority does not delay it."""
+        names = self.registry.names()
+        self._ownership.notice(names)
+        for name in self._tasks.keys() - names:
+            self._tasks[name].cancel()
+        for name in names - self._tasks.keys():
+            self._tasks[name] = trio.CancelScope()
+            nursery.start_soon(self._attend, name)
+        for name, (token, scope) in self._working.items():
+            scope.deadline = self._ownership.trusted_until_s
+            if token != self._ownership.token(name):
+                scope.cancel()
+
+    async def _beat(self) -> None:
+        await self._ownership.beat(self._refusals, owns=any(map(self._ownership.token, self._tasks)))
+
+    async def _attend(self, name: str) -> None:
+        with self._tasks[name]:
+            await repeat(_TICK_S, partial(self._step, name))
+        del self._tasks[name]
+        self._refusals.pop(name, None)
+
+    async def _step(self, name: str) -> float | None:
+        ownership = self._ownership
+        try:
+            if self.registry.progress(name).paused:
+                await ownership.release(name)
+            elif token := ownership.token(name):
+                await self._work(name, token)
+            elif ownership.is_vacant(name):
+                await self.handlers.prepare(self.hook(name), Link())
+                self._refusals.pop(name, None)
+                await ownership.claim(name)
+            else:
+                self._refusals.pop(name, None)
+        except errors.NotPermitted as refusal:
+            self._refusals[name] = one_line(str(refusal))
+            await ownership.release(name)
+            return _SELDOM_S if ownership.silence_s(name) > _EAGER_S else _AGAIN_S
+        except (errors.Stale, errors.NotFound):
+            pass  # the hook was changed or removed meanwhile
+        return None
+
+    async def _work(self, name: str, token: int) -> None:
+        if self._ownership.trusted_until_s <= trio.current_time():
+            return
+        hook, node = self.hook(name), self._name_of(self._store.node_id)
+        with closing(Link()) as link, trio.move_on_at(self._ownership.trusted_until_s) as scope:
+            self._working[name] = token, scope
+            try:
+                prepare = partial(self.handlers.prepare, hook, link)
+                await prepare()
+                log.info("hook=%s runs on this node", name)
+                recorder = Recorder(self.registry, name, token, hook.retry, node)
+                await Worker(name, hook, self.registry.stream, recorder, prepare).run()
+            finally:
+                del self._working[name]
+
+    def hook(self, name: str) -> Hook:
+        """NotFound. NotPermitted: a newer release has declared it."""
+        try:
+            return declaration.parse(self.registry.text(name))
+        except errors.InvalidArgument as error:
+            raise errors.NotPermitted(f"this release cannot read the hook: {error}") from None
+
+    # --- reports ---
+
+    def describe(self, name: str) -> dict[str, Any]:
+        """The state of a hook, as this node sees it. NotFound."""
+        now, ownership = self.registry.progress(name), self._ownership
+        members = list(self._resources.node_names()) or [self._store.node_id]
+        owner = 0 if now.paused or ownership.is_vacant(name) else ownership.owner(name)
+        refusals = {
+            self._name_of(node): cause for node in members if (cause := ownership.refusals(node).get(name))
+        }
+        if now.paused:
+            state = "paused"
+        elif not owner:
+            is_refused = len(refusals) == len(members) or (
+                name in self._refusals and ownership.is_silent(name)
+            )
+            state = "stranded" if is_refused else "starting"
+        elif now.failing:
+            state = "blocked" if now.dead >= rows.DEAD_MAX else "retrying"
+        else:
+            state = "active"
+        cursor = self.registry.stream.cursor(rows.follower(name))
+        return {
+            "name": name, "state": state, "node": self._name_of(owner) if owner else None,
+            "cursor": cursor.revision if cursor else 0, "delivered": now.delivered, "failed": now.failed,
+            "dead": now.dead, "gaps": now.gaps, "busy_ms": now.busy_ms, "error": now.error,
+            "refusals": refusals if state == "stranded" else {},
+        }  # fmt: skip
+
+    def problems(self) -> list[Problem]:
+        found = []
+        for name in self.registry.names():
+            if (state := self.describe(name)["state"]) == "stranded":
+                found.append(
+                    Problem(f"no node can run the hook {name}", "`aspen hook list` gives the reasons")
+                )
+            elif state == "blocked":
+                advice = f"mend its handler, then `aspen hook redrive {name}` or `aspen hook discard {name}`"
+                found.append(Problem(f"the hook {name} has no room for more dead letters", advice))
+        if self.inlet.trouble:
+            advice = f"check forward.listen in {self._resources.hooks_file}"
+            found.append(Problem(f"cannot listen for forwards: {self.inlet.trouble}", advice))
+        return found
+
+    def _name_of(self, node: int) -> str:
+        return self._resources.node_names().get(node) or ("local" if self._store.alone else str(node))

@@ -1,0 +1,61 @@
+"""The process between the daemon and the program of a hook. It imports nothing of aspenfs, to start quickly.
+
+    warden.py LINE TIMEOUT_S UID GID GROUPS PROGRAM [ARGUMENT...]
+
+It ends the program's process group when the program exits, when the time is over, and when the socket LINE
+ends. So a killed or stopped daemon leaves no program behind. It writes the error to LINE, or "ok".
+"""
+
+import os
+import select
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+
+GRACE_S = 2.0  # between SIGTERM and SIGKILL
+OK = "ok"
+
+
+def _watch(line: int, timeout_s: float, uid: int, gid: int, groups: list[int], command: list[str]) -> str:
+    with suppress(OSError), open("/proc/self/oom_score_adj", "w") as score:
+        score.write("0")  # the daemon's protection is not for its hooks
+    switches = os.geteuid() == 0
+    try:
+        child = subprocess.Popen(
+            command, process_group=0, umask=0o022, user=uid if switches else None,
+            group=gid if switches else None, extra_groups=groups if switches else None,
+        )  # fmt: skip
+    except OSError as error:
+        return f"cannot start {command[0]}: {error.strerror}"
+    try:
+        waiting, ended = select.poll(), os.pidfd_open(child.pid)
+        waiting.register(ended, select.POLLIN)
+        waiting.register(line, select.POLLIN)
+        in_time = bool(waiting.poll(timeout_s * 1000))
+        _signal(child.pid, signal.SIGTERM)
+        waiting.unregister(line)
+        waiting.poll(GRACE_S * 1000)
+    finally:
+        _signal(child.pid, signal.SIGKILL)  # not reaped yet, so the number of the group is still its own
+        child.kill()  # in case it has left the group
+    code = child.wait()
+    if not in_time:
+        return f"ended after the timeout of {timeout_s:g} s"
+    return OK if not code else f"exit code {code}" if code > 0 else f"ended by signal {-code}"
+
+
+def _signal(group: int, number: int) -> None:
+    with suppress(ProcessLookupError, PermissionError):
+        os.killpg(group, number)
+
+
+def main() -> None:
+    line, timeout_s, uid, gid, groups, *command = sys.argv[1:]
+    verdict = _watch(int(line), float(timeout_s), int(uid), int(gid), [*map(int, groups.split())], command)
+    with suppress(OSError):
+        os.write(int(line), os.fsencode(verdict))
+
+
+if __name__ == "__main__":
+    main()

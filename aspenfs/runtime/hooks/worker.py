@@ -1,0 +1,81 @@
+"""One hook on the node that owns it: one event at a time, in order, each until it is settled."""
+
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.events.hooks.declaration import Hook
+from aspenfs.events.hooks.recording import Delivery, Outcome, Recorder, one_line
+from aspenfs.events.stream.envelope import GAP
+from aspenfs.events.stream.stream import Stream
+from aspenfs.runtime.repeating import PASSING
+
+log = logging.getLogger(__name__)
+
+Prepare = Callable[[], Awaitable[Callable[[Delivery], Awaitable[Outcome]]]]
+
+_LOOK_S: Final = 1.0  # for dead letters that are due again, and for a store that takes changes again
+_GATHER_S: Final = 0.02  # after events of no interest, so that a hook is not woken by each commit
+_GATHER_REVISIONS: Final = 8  # a page that covers more may be part of a backlog
+_SKIP_S: Final = 60.0  # how often the cursor follows events of no interest
+
+
+class Worker:
+    def __init__(self, name: str, hook: Hook, stream: Stream, recorder: Recorder, prepare: Prepare) -> None:
+        self._name, self._hook, self._stream = name, hook, stream
+        self._recorder, self._prepare = recorder, prepare
+
+    async def run(self) -> None:
+        """Until cancelled. Stale: the hook has changed. NotPermitted: this node cannot run it any more."""
+        position = self._recorder.cursor()
+        skipped_s = trio.current_time()
+        while True:
+            while (letter := self._recorder.redriven()) is not None:
+                await self._settle(letter)
+            page = await self._stream.read(position, self._hook.selection, gaps=True)
+            wanted = [event for event in page.events if self._hook.wants(event)]
+            for event in wanted:
+                if event.type == GAP:
+                    log.warning("hook=%s has missed events that are no longer kept", self._name)
+                await self._settle(self._recorder.delivery(event))
+            if page.following != position and trio.current_time() - skipped_s > _SKIP_S:
+                await self._recorder.skip_to(page.following)
+                skipped_s = trio.current_time()
+            if not wanted and 0 < page.following.revision - position.revision < _GATHER_REVISIONS:
+                await trio.sleep(_GATHER_S)
+            position = page.following
+            with trio.move_on_after(_LOOK_S):
+                await self._stream.wait(position)
+
+    async def _settle(self, delivery: Delivery) -> None:
+        while True:
+            deliver = await self._prepare()
+            began_s = trio.current_time()
+            try:
+                outcome = await deliver(delivery)
+            except (OSError, errors.AspenError) as error:
+                outcome = Outcome(str(error) or type(error).__name__)
+            if await self._record(delivery, outcome, round((trio.current_time() - began_s) * 1000)):
+                break
+            await trio.sleep(self._hook.retry.pause_s(delivery.attempt, outcome.retry_after_s))
+            delivery = self._recorder.delivery(delivery.event, delivery.letter)
+        if outcome.error:
+            log.info(
+                "hook=%s event=%s is a dead letter: %s",
+                self._name,
+                delivery.event.id,
+                one_line(outcome.error),
+            )
+
+    async def _record(self, delivery: Delivery, outcome: Outcome, took_ms: int) -> bool:
+        """Waits for a store that refuses, so that a full disk does not run the handler again and again."""
+        time_ns = time.time_ns()
+        while True:
+            try:
+                return await self._recorder.record(delivery, outcome, time_ns, took_ms)
+            except PASSING:
+                await trio.sleep(_LOOK_S)

@@ -1,0 +1,237 @@
+"""`cluster/hooks/`: a file NAME.toml for each hook, for root and the daemon's user.
+
+A text is checked and committed when its writer closes it. Every other name is a *draft* in this daemon's
+memory: an editor's temporary file, or NAME.error, which says why a text was refused.
+"""
+
+import itertools
+import os
+import stat
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.events.hooks import rows
+from aspenfs.events.hooks.declaration import FILE_BYTES_MAX, check_name
+from aspenfs.events.hooks.registry import Registry
+from aspenfs.secrets.age.keys import text_of
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
+from aspenfs.views.secrets.places import same_process
+
+DIRECTORY: Final = 1 << 20  # its inode in cluster/; those of its files follow
+DRAFTS_MAX: Final = 2 * rows.HOOKS_MAX  # then the oldest one is dropped
+_BYTES_MAX: Final = 4 * FILE_BYTES_MAX  # UTF-16, and swap files
+_SUFFIX: Final = b".toml"
+_NO_REPLACE: Final = 1
+
+
+@dataclass(frozen=True, slots=True)
+class _Text:
+    content: bytes
+    time_ns: int
+
+
+def _hook_of(name: bytes) -> str:
+    """The hook that a file declares; "" for a draft."""
+    is_hook = name.endswith(_SUFFIX) and not name.startswith(b".")
+    return name.removesuffix(_SUFFIX).decode(errors="replace") if is_hook else ""
+
+
+class HookFiles:
+    """The calls of `Tree` for inodes from DIRECTORY on."""
+
+    def __init__(self, registry: Registry, time_ns: Callable[[], int], uid: int, gid: int) -> None:
+        self._registry, self._store, self._time_ns, self._owner = (
+            registry,
+            registry.store,
+            time_ns,
+            (uid, gid),
+        )
+        self._numbers = itertools.count(DIRECTORY + 1)
+        self._inos: dict[bytes, int] = {}
+        self._names: dict[int, bytes] = {}
+        self._drafts: dict[bytes, _Text] = {}
+        self.edits: list[Edit] = []
+
+    def _find(self, name: bytes) -> _Text | None:
+        if record := self._store.get(rows.key(rows.DECLARATION, _hook_of(name))):
+            return _Text(record.value, int(record.attributes.get("mtime", 0)))
+        # A new file exists from its creation on, before it has a text.
+        is_open = any(edit.is_pending and edit.ino == self._inos.get(name) for edit in self.edits)
+        return self._drafts.get(name) or (_Text(b"", self._time_ns()) if is_open else None)
+
+    def _text(self, ino: int) -> _Text | None:
+        return self._find(self._names[ino]) if ino in self._names else None
+
+    def _number(self, name: bytes) -> int:
+        if name not in self._inos:
+            self._inos[name] = next(self._numbers)
+            self._names[self._inos[name]] = name
+        return self._inos[name]
+
+    def _check(self, caller: Caller | None) -> None:
+        """The modes say the same, but the options uid= and umask= can change what they show."""
+        if caller is not None and caller.uid not in (0, self._owner[0]):
+            raise errors.AccessDenied("hooks are for root and the daemon's user")
+
+    # --- reading ---
+
+    async def refresh(self) -> None:
+        """Like all of cluster/, the directory can be read without a majority."""
+        if self._store.level > 1 and self._registry.stream.view().leader:
+            with suppress(errors.NoQuorum):
+                await self._store.barrier()
+
+    def names(self) -> Sequence[bytes]:
+        with suppress(errors.Diverged, errors.Corrupt):
+            return sorted({*(name.encode() + _SUFFIX for name in self._registry.names()), *self._drafts})
+        return ()
+
+    async def lookup(self, name: bytes) -> Attr:
+        await self.refresh()
+        if self._find(name) is None:
+            raise errors.NotFound(name)
+        return self.getattr(self._number(name))
+
+    def getattr(self, ino: int) -> Attr:
+        if ino == DIRECTORY:  # the kernel keeps a listing while the directory's time stands still
+            return Attr(ino, stat.S_IFDIR | 0o755, 2, *self._owner, 0, 0, 0, *(self._time_ns(),) * 3)
+        text = self._text(ino) or _Text(b"", 0)
+        size = len(text.content)
+        return Attr(
+            ino, stat.S_IFREG | 0o600, 1, *self._owner, 0, size, -(-size // 512), *(text.time_ns,) * 3
+        )
+
+    def open(self, ino: int, flags: int, caller: Caller) -> "Edit":
+        self._check(caller)
+        if ino == DIRECTORY:
+            raise errors.IsADirectory(ino)
+        text = None if flags & os.O_TRUNC else self._text(ino)
+        return Edit(self, ino, None if text is None else text.content, flags, caller.pid)
+
+    def forgotten(self, ino: int) -> None:
+        if ino in self._names:
+            del self._inos[self._names.pop(ino)]
+
+    # --- changing ---
+
+    def create(self, name: bytes, flags: int, caller: Caller) -> tuple[Attr, OpenFile]:
+        self._check(caller)
+        if flags & os.O_EXCL and self._find(name):
+            raise errors.AlreadyExists(name)
+        if hook := _hook_of(name):
+            check_name(hook)
+        elif name.isdigit():
+            # vim's probe. If it fails, vim writes in place and does not move the hook to a backup.
+            raise errors.AccessDenied("the file of a hook is NAME.toml")
+        elif name not in self._drafts:
+            self._draft(name, b"")
+        ino = self._number(name)
+        return self.getattr(ino), self.open(ino, flags, caller)
+
+    def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
+        """Owner, mode and times are ignored: editors and `cp -p` set them."""
+        self._check(caller)
+        if wanted.size is not None:
+            own = [edit for edit in self.edits if edit.ino == ino and edit.is_written_by(caller.pid)]
+            if not own:
+                raise errors.NotSupported("write the whole text")
+            own[-1].resize(wanted.size)
+        return self.getattr(ino)
+
+    async def unlink(self, name: bytes, caller: Caller | None) -> None:
+        self._check(caller)
+        if self._drafts.pop(name, None) is None:
+            await self._registry.remove(_hook_of(name))
+        self.forgotten(self._inos.get(name, 0))
+
+    async def rename(self, name: bytes, new_name: bytes, flags: int, caller: Caller | None) -> None:
+        self._check(caller)
+        if flags & ~_NO_REPLACE:
+            raise errors.InvalidArgument("hooks cannot be exchanged")
+        if flags and self._find(new_name):
+            raise errors.AlreadyExists(new_name)
+        if name not in self._drafts:
+            raise errors.NotPermitted("a hook keeps its name, to which its cursor belongs")
+        ino = self._number(name)
+        for edit in [edit for edit in self.edits if edit.ino == ino]:
+            await edit.sync(False)
+        await self._save(new_name, self._drafts[name].content)
+        self._drafts.pop(name, None)
+        self.forgotten(ino)
+        self.forgotten(self._inos.get(new_name, 0))
+        self._inos[new_name], self._names[ino] = ino, new_name
+
+    async def save(self, ino: int, content: bytes) -> None:
+        if ino in self._names:  # else it was unlinked
+            await self._save(self._names[ino], content)
+
+    async def _save(self, name: bytes, content: bytes) -> None:
+        if not (hook := _hook_of(name)):
+            self._draft(name, content)
+            return
+        note = name.removesuffix(_SUFFIX)[:200] + b".error"
+        try:
+            await self._registry.declare(hook, text_of(content), self._time_ns())
+        except errors.AspenError as error:
+            self._draft(note, f"{error}\n".encode())
+            raise
+        self._drafts.pop(note, None)
+
+    def _draft(self, name: bytes, content: bytes) -> None:
+        self._drafts[name] = _Text(content, self._time_ns())
+        if len(self._drafts) > DRAFTS_MAX:
+            del self._drafts[next(iter(self._drafts))]
+
+
+class Edit(OpenFile):
+    """An open file, with its own copy of the text. `is_pending`: that copy is yet to be saved."""
+
+    direct_io = True
+    keep_cache = False
+    needs_flush = True
+
+    def __init__(self, files: HookFiles, ino: int, content: bytes | None, flags: int, pid: int) -> None:
+        self._files, self.ino, self._content, self._pid = files, ino, bytearray(content or b""), pid
+        self._writes = flags & os.O_ACCMODE != os.O_RDONLY
+        self.is_pending = self._writes and content is None
+        self._is_cut = False  # a write was refused, so the text is not whole
+        files.edits.append(self)
+
+    def is_written_by(self, thread: int) -> bool:
+        return self._writes and same_process(thread, self._pid)
+
+    def resize(self, size: int) -> None:
+        if size > _BYTES_MAX:
+            self._is_cut = True
+            raise errors.TooLarge(f"the file of a hook has {FILE_BYTES_MAX} bytes at most")
+        self._content[size:] = bytes(max(0, size - len(self._content)))
+        self.is_pending = True
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return bytes(self._content[offset : offset + size])
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        start = len(self._content) if self.appends else offset
+        self.resize(max(len(self._content), start + len(data)))
+        self._content[start : start + len(data)] = data
+        return len(data)
+
+    async def flush(self, thread: int = 0) -> None:
+        """A shell closes a copy of the descriptor before it writes, and each child closes its own."""
+        if self._content and self.is_written_by(thread):
+            await self.sync(False)
+
+    async def sync(self, data_only: bool) -> None:
+        if self.is_pending and not self._is_cut:
+            self.is_pending = False
+            await self._files.save(self.ino, bytes(self._content))
+
+    async def release(self) -> None:
+        self._files.edits.remove(self)
+        with suppress(errors.AspenError):  # nobody is left to get it; NAME.error has it
+            await self.sync(False)

@@ -1,0 +1,230 @@
+"""Hooks on one mount: their files, each handler, and what an operator does when they fail."""
+
+import base64
+import hmac
+import json
+import subprocess
+import zlib
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.cli.client import Client
+from aspenfs.events.hooks.recording import Delivery
+from aspenfs.events.stream.envelope import Event
+from aspenfs.runtime.hooks import forward
+from aspenfs.runtime.peers import ca, tickets
+from tests.mount.hooking import free_port, receiving
+from tests.mount.mounting import Mount, alive, wait_for
+
+SHELL = '[[exec]]\nprogram = "/bin/sh"\nany_arguments = true\nuser = "root"\n'
+TEXT = 'events = ["kv.write"]\nexec.command = ["/bin/true"]\n'
+
+
+class Host(Mount):
+    def ask(self, method: str, **params: Any) -> Any:
+        with Client(str(self.state / "ctl.sock"), timeout_s=60) as client:
+            answer = client.call(method, **params)
+        return answer.items if answer.result is None else answer.result
+
+    def sh(self, script: str) -> str:
+        script = f"exec 2>&1; cd {self.mountpoint}; {script}"
+        return subprocess.run(["bash", "-c", script], stdout=subprocess.PIPE, text=True, timeout=60).stdout
+
+    def allow(self, text: str) -> None:
+        (self.base / "new").touch(0o600)
+        (self.base / "new").write_text(text)
+        (self.base / "new").rename(self.base / "hooks.toml")
+
+    def declare(self, text: str) -> None:
+        self.ask("hook.put", name="h", text=f'events = ["kv.write"]\nretry.delay = "10ms"\n{text}')
+
+    def write(self, key: bytes) -> int:
+        then = [{"op": "put", "key": key, "value": b"v"}]
+        return int(self.ask("kv.txn", compares=[], then=then, sequence=1)["revision"])
+
+    def until(self, **wanted: object) -> Any:
+        seen: dict[str, Any] = {}
+
+        def is_so() -> bool:
+            seen.update(self.ask("hook.list")[0])
+            return all(seen[name] == value for name, value in wanted.items())
+
+        assert wait_for(is_so, 60), (seen, self.new_log())
+        return seen
+
+    def messages(self, topic: str) -> list[Any]:
+        found = self.ask("topic.read", topic=topic, offsets=[0], limit=100)
+        return [json.loads(message["payload"]) for message in found]
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[Host]:
+    with closing(Host()) as host:
+        host.options = f"hooks={host.base}/hooks.toml,listen=127.0.0.1:{free_port()}"
+        host.start()
+        yield host
+
+
+@pytest.fixture
+def host(shared: Host) -> Iterator[Host]:
+    shared.extend()
+    shared.allow(SHELL)
+    yield shared
+    assert shared.sh("find cluster/hooks/ -type f -delete") == ""
+    assert "Traceback" not in shared.new_log()
+    shared.rest()
+
+
+def test_files_declare_edit_and_remove_hooks(host: Host, tmp_path: Path) -> None:
+    assert "hooks" not in host.sh("ls cluster")
+    (tmp_path / "h.toml").write_text(TEXT, encoding="utf-16", newline="\r\n")
+    assert host.sh(f"cp -p {tmp_path}/h.toml cluster/hooks/; cat cluster/hooks/*") == TEXT
+    assert "hooks" in host.sh("ls cluster")
+    assert host.sh("cd cluster/hooks; sed -i s/true/false/ h.toml; echo '# note' >> h.toml; ls") == "h.toml\n"
+    edited = TEXT.replace("true", "false") + "# note\n"
+    assert host.aspen("hook", "show", "h").decode().replace("\r", "") == edited
+
+    assert "Invalid argument" in host.sh("echo 'prefx = 1' | tee -a cluster/hooks/h.toml")
+    assert host.sh("cat cluster/hooks/h.error").startswith("prefx: no such field")
+    assert "too large" in host.sh("yes '#' | head -c 100000 >> cluster/hooks/h.toml")
+    assert "not permitted" in host.sh("mv cluster/hooks/h.toml cluster/hooks/h.toml~")
+    for script in ("cat h.toml", "touch new.toml", "rm -f h.toml"):
+        assert "denied" in host.sh(f"cd cluster/hooks; setpriv --reuid=33 --regid=33 --clear-groups {script}")
+    assert host.sh("cat cluster/hooks/h.toml") == edited
+    assert host.sh("rm cluster/hooks/h.toml") == ""
+    assert host.ask("hook.list") == []
+
+
+def test_dead_letters_redrive_replay_dry_run_and_metrics(host: Host, tmp_path: Path) -> None:
+    script = f"printf '\\033[31m'; test -e {tmp_path}/mended && cat >> {tmp_path}/got"
+    host.aspen("hook", "put", "h", "--on", "kv.write", "--where", "subject=kv/a*", "--shell", script,
+               "--attempts", "2", "--delay", "10ms")  # fmt: skip
+    host.write(b"b")
+    revision = host.write(b"a\xff\n$(id)")
+    host.until(dead=1, failed=2)
+    assert host.aspen("hook", "dead", "h", "-o").endswith(b"dead: exit code 1\n    \\x1b[31m\n")
+    (tmp_path / "mended").touch()
+    assert len(json.loads(host.aspen("hook", "dry-run", "h", "--json"))["events"]) == 1
+    assert not (tmp_path / "got").exists()
+    host.aspen("hook", "redrive", "h")
+    host.until(dead=0, delivered=1)
+    host.aspen("hook", "replay", "h", "--from-revision", str(revision))
+    host.until(delivered=2)
+    first, second = map(json.loads, (tmp_path / "got").read_text().splitlines())
+    assert first == second
+    assert base64.b64decode(first["data"]["key"]) == b"a\xff\n$(id)"
+    name = "aspen_cluster_hook_delivered_total"
+    assert f'# TYPE {name} counter\n{name}{{hook="h"}} 2\n' in host.sh("cat cluster/metrics")
+
+
+def test_a_program_on_the_mount_is_refused_and_the_status_says_so(host: Host, tmp_path: Path) -> None:
+    host.sh(f"cp /bin/true files/true; ln -s $PWD/files/true {tmp_path}/link")
+    host.allow(f'[[exec]]\nprogram = "{tmp_path}/link"\nuser = "root"')
+    host.declare(f'exec.command = ["{tmp_path}/link"]')
+    assert wait_for(lambda: "is on aspenfs" in str(host.until(state="stranded")["refusals"]), 60)
+    assert "no node can run the hook h" in str(host.ask("status")["problems"])
+
+
+def test_webhooks_are_signed_and_retried_and_follow_no_redirect(host: Host, tmp_path: Path) -> None:
+    key = b"only the receiver knows this key"
+    host.aspen("secrets", "init")
+    host.aspen("secrets", "put", "secret/ci", "value=-", stdin=b"whsec_" + base64.b64encode(key) + b"\r\n")
+    with receiving(tmp_path) as receiver:
+        place = f"127.0.0.1:{receiver.server_port}"
+        host.allow(f'webhook.allow = ["{place}"]')
+        handler = f'webhook.url = "https://{place}/in?a=1"\nwebhook.secret = "secret/ci"\n'
+        host.declare(handler + "retry.attempts = 1")
+        host.write(b"untrusted")
+        assert "CERTIFICATE_VERIFY_FAILED" in host.until(dead=1)["error"]
+
+        host.allow(f'webhook.allow = ["{place}"]\nwebhook.ca_file = "{receiver.certificate}"')
+        host.declare(handler)
+        receiver.answers = [(429, {"Retry-After": "1"}), (307, {"Location": "/other"}), (200, {}), (422, {})]
+        host.write(b"first")
+        host.write(b"second")
+        host.until(delivered=1, dead=2, failed=4)
+        got = list(receiver.received.queue)
+    assert [json.loads(one.body)["subject"] for one in got] == ["kv/first"] * 3 + ["kv/second"]
+    assert {one.path for one in got} == {"/in?a=1"}
+    assert len({one.headers["webhook-id"] for one in got}) == 2
+    assert got[1].time_s - got[0].time_s > 0.9  # a busy machine only lengthens it
+    for _, headers, body, _ in got:
+        signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
+        assert base64.b64decode(headers["webhook-signature"][3:]) == hmac.digest(key, signed, "sha256")
+    assert host.sh(f"grep -rlsF -e '{key.decode()}' -e '{base64.b64encode(key).decode()}' {host.state}") == ""
+
+
+def test_events_wait_for_a_paused_hook_and_reach_its_topic_in_order(host: Host) -> None:
+    host.ask("topic.create", topic="changes")
+    host.declare('topic.name = "changes"')
+    host.ask("hook.pause", name="h", paused=True)
+    revisions = [host.write(b"key") for _ in range(3)]
+    host.until(state="paused", delivered=0)
+    host.ask("hook.pause", name="h", paused=False)
+    host.until(delivered=3)
+    host.ask("hook.replay", name="h", revision=revisions[-1])
+    host.until(delivered=4)
+    assert [int(one["revision"]) for one in host.messages("changes")] == [*revisions, revisions[-1]]
+
+
+def test_a_ticket_publishes_each_event_once_and_is_good_for_nothing_else(host: Host) -> None:
+    host.allow(f'forward.listen = "127.0.0.1:{free_port()}"')
+    host.ask("topic.create", topic="inbox")
+    text, brief = (
+        host.ask("hook.ticket.create", name=name, topic="inbox", ttl=ttl)["ticket"]
+        for name, ttl in (("shop", "1h"), ("brief", "1s"))
+    )
+    packed = zlib.decompress(base64.urlsafe_b64decode(text.removeprefix(forward.TEXT_PREFIX)))
+    ticket, status = forward.Ticket(*msgpack.unpackb(packed)), host.ask("status")
+    event = Event("kv.write", "kv/a", {}, 7, source="/aspenfs/shop")
+
+    async def send(text: str, *events: Event, revokes: bool = False) -> str:
+        with closing(forward.Link()) as link:
+            link.use(text)
+            for one in events:
+                outcome = await link.send(Delivery("h", one, 1, 1, "series"))
+                if revokes and one is event:
+                    host.ask("hook.ticket.revoke", name="shop")
+            return outcome.error
+
+    assert wait_for(lambda: not trio.run(send, text, event), 60)
+    assert not trio.run(send, text, event, replace(event, ordinal=1), event)
+
+    new = replace(event, revision=8)
+    own = replace(new, source=f"/aspenfs/demo/{status['cluster_id']}")
+    assert "this very cluster" in trio.run(send, text, own)
+    assert wait_for(lambda: "expired" in trio.run(send, brief, own), 60)
+    for changed in (
+        ticket._replace(identity=b"".join(forward.new_identity())),
+        ticket._replace(authorities=(ca.der(ca.new_authority("demo", 10**18).certificate),)),
+        ticket._replace(addresses=status["members"][0]["addresses"]),
+    ):
+        assert trio.run(send, changed.encode(), new)
+    with pytest.raises(errors.TicketMalformed):
+        tickets.decode(text)
+    with pytest.raises(errors.NotPermitted):
+        forward.Link().use(text[:-40])
+    assert trio.run(lambda: send(text, event, new, revokes=True))
+    assert [one["id"] for one in host.messages("inbox")] == ["7.0", "7.1"]
+    host.ask("hook.ticket.revoke", name="brief")
+
+
+def test_a_killed_daemon_takes_its_program_along_and_repeats_the_event(host: Host, tmp_path: Path) -> None:
+    script = f"cd {tmp_path}; test -e pid && exit; sleep 100 & echo $! > new; mv new pid; wait"
+    host.declare(f'timeout = "100s"\nexec.shell = "{script}"')
+    host.write(b"first")
+    assert wait_for((tmp_path / "pid").exists, 60)
+    host.write(b"second")  # committed while the hook hangs
+    host.kill()
+    assert wait_for(lambda: not alive(int((tmp_path / "pid").read_text())), 60)
+    host.start()
+    host.until(delivered=2)
+    assert [one["subject"] for one in host.ask("hook.history", name="h")] == ["kv/first", "kv/second"]

@@ -1,0 +1,175 @@
+"""Takeover, fencing and the bounds of a hook's rows, on a store in memory and a simulated clock."""
+
+from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+
+from aspenfs import errors
+from aspenfs.events.hooks import rows
+from aspenfs.events.hooks.declaration import Retry
+from aspenfs.events.hooks.recording import Delivery, Outcome, Recorder
+from aspenfs.events.hooks.registry import Registry
+from aspenfs.events.stream import keys
+from aspenfs.events.stream.envelope import Event, Position
+from aspenfs.events.stream.stream import Stream
+from aspenfs.kv.local import LocalStore
+from aspenfs.kv.types import put
+from aspenfs.runtime.hooks.ownership import BEAT_S, SILENCE_S, Ownership
+from aspenfs.runtime.hooks.running import Running
+from aspenfs.runtime.hooks.warden import GRACE_S
+from tests.kv.subject import FakeClock, FakeEntropy
+
+TEXT = 'events = ["kv.*"]\ntopic.name = "t"\n'
+
+
+class Member:
+    """The store as one of several nodes has it."""
+
+    alone = False
+
+    def __init__(self, store: LocalStore, node_id: int) -> None:
+        self.node_id, self.get, self.range, self._store = node_id, store.get, store.range, store
+        self.is_cut_off = False
+
+    async def txn(self, *parts: Any) -> Any:
+        if self.is_cut_off:
+            await trio.sleep_forever()
+        return await self._store.txn(*parts)
+
+
+class Scene:
+    def __init__(self) -> None:
+        store = LocalStore(FakeClock(), FakeEntropy(), trio.Event)
+        self.registry = Registry(
+            store, Stream(store, FakeClock(), "demo", [keys.DECODER], trio.lowlevel.checkpoint)
+        )
+        self.members: list[Any] = [Member(store, 1), Member(store, 2)]
+        self.first, self.second = map(Ownership, self.members)
+
+    def running(self, member: Any, deliver: Callable[[Delivery], Awaitable[Outcome]]) -> Running:
+        async def prepare(*_: object) -> object:
+            return deliver
+
+        resources: Any = SimpleNamespace(store=member, node_names=dict)
+        handlers: Any = SimpleNamespace(prepare=prepare)
+        return Running(resources, self.registry, handlers)
+
+    def recorder(self, owner: Ownership, attempts: int) -> Recorder:
+        return Recorder(self.registry, "h", owner.token("h"), Retry(attempts), "node")
+
+
+def staged(test: Callable[[Scene], Awaitable[None]]) -> Callable[[], None]:
+    """The hook `h` belongs to the first node."""
+
+    async def main() -> None:
+        scene = Scene()
+        await scene.registry.declare("h", TEXT, 0)
+        await scene.first.claim("h")
+        await test(scene)
+
+    return lambda: trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+async def attempt(recorder: Recorder, revision: int, error: str = "") -> bool:
+    return await recorder.record(
+        recorder.delivery(Event("kv.write", "kv/a", {}, revision)), Outcome(error), 0, 0
+    )
+
+
+@staged
+async def test_only_a_silent_owner_is_replaced_and_then_it_is_fenced(scene: Scene) -> None:
+    first, second, former = scene.first, scene.second, scene.recorder(scene.first, 2)
+    assert not await attempt(former, 50, "no")
+    for _ in range(20):
+        await first.beat({}, owns=True)
+        second.notice(["h"])
+        await trio.sleep(BEAT_S)
+        await second.claim("h")
+    assert not second.token("h")
+    await trio.sleep(SILENCE_S - BEAT_S)
+    assert first.trusted_until_s < trio.current_time()
+    await second.claim("h")
+    with pytest.raises(errors.Stale):
+        await attempt(former, 50)
+    await former.skip_to(Position(99))
+    assert scene.recorder(second, 2).cursor() < Position(50)
+    assert await attempt(scene.recorder(second, 2), 50, "no"), "the former owner's failure counts"
+
+
+@staged
+async def test_a_changed_hook_keeps_its_cursor_and_fences_the_running_attempt(scene: Scene) -> None:
+    recorder = scene.recorder(scene.first, 1)
+    await scene.registry.declare("h", TEXT, 0)
+    delivery = recorder.delivery(Event("kv.write", "kv/a", {}, 50))
+    for _ in range(2):  # as after an unknown outcome
+        assert await recorder.record(delivery, Outcome(), 0, 0)
+    await scene.registry.declare("h", TEXT + "# new", 0)
+    with pytest.raises(errors.Stale):
+        await attempt(recorder, 51)
+    assert scene.recorder(scene.first, 1).cursor() == Position(50, 1)
+    assert scene.registry.progress("h").delivered == 1
+
+
+@staged
+async def test_full_dead_letters_hold_the_cursor_and_removal_leaves_no_row(scene: Scene) -> None:
+    registry, recorder = scene.registry, scene.recorder(scene.first, 1)
+    for revision in range(rows.DEAD_MAX):
+        assert await attempt(recorder, revision, "no")
+    assert not await attempt(recorder, 5000, "no")
+    assert recorder.cursor() < Position(5000)
+    assert len(list(registry.entries(rows.HISTORY, "h"))) == rows.HISTORY_MAX
+    assert await registry.discard("h") == rows.DEAD_MAX
+    assert await attempt(recorder, 5000, "no")
+    await registry.redrive("h")
+    assert (letter := recorder.redriven())
+    assert await recorder.record(letter, Outcome("again"), 0, 0)
+    assert recorder.redriven() is None
+    assert [one["error"] for one in registry.entries(rows.DEAD, "h")] == ["again"]
+    await registry.remove("h")
+    assert registry.store.range(b"h/", b"h0") == []
+    assert registry.stream.cursor("hook/h") is None
+
+
+@staged
+async def test_a_node_that_is_cut_off_ends_its_handler_before_another_begins(scene: Scene) -> None:
+    times: list[float] = []
+
+    async def hang(delivery: Delivery) -> Outcome:
+        times.append(trio.current_time())
+        try:
+            await trio.sleep_forever()
+        finally:
+            times.append(trio.current_time())
+
+    await scene.registry.store.txn([], [put(b"k/a", b"")])
+    async with trio.open_nursery() as nursery:
+        for member in scene.members:
+            nursery.start_soon(scene.running(member, hang).run)
+        await trio.sleep(3 * SILENCE_S)
+        assert len(times) == 1
+        scene.members[0].is_cut_off = True
+        await trio.sleep(2 * SILENCE_S)
+        _, ended_s, begun_again_s = times
+        assert ended_s + GRACE_S < begun_again_s
+        nursery.cancel_scope.cancel()
+
+
+@staged
+async def test_a_hook_behind_the_journal_gets_one_gap_and_goes_on(scene: Scene) -> None:
+    types = []
+
+    async def note(delivery: Delivery) -> Outcome:
+        types.append(delivery.event.type)
+        return Outcome()
+
+    await scene.registry.stream.acknowledge("hook/h", Position(0))
+    await scene.registry.store.txn([], [put(b"k/a", b"")])
+    for _ in range(2):
+        with trio.move_on_after(3):
+            await scene.running(scene.members[0], note).run()
+    assert types == ["gap", "kv.write"]
+    assert scene.registry.progress("h").gaps == 1
