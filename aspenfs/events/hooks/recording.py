@@ -63,10 +63,7 @@ class Recorder:
         return Delivery(self._name, event, attempt, now.attempts + 1, series, letter)
 
     def redriven(self) -> Delivery | None:
-        """The oldest dead letter that is due again."""
-        end = rows.numbered(DEAD, self._name, self._progress().redrive_to + 1)
-        for _, record in self._store.range(rows.numbered(DEAD, self._name, 0), end, limit=1):
-            letter = msgpack.unpackb(record.value)
+        if letter := self._registry.due_letter(self._name):
             return self.delivery(from_envelope(json.loads(letter["event"])), letter["number"])
         return None
 

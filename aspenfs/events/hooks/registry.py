@@ -48,6 +48,12 @@ class Registry:
         self.row(DECLARATION, name)
         return (msgpack.unpackb(record.value) for _, record in self.store.scan(*rows.span(kind, name)))
 
+    def due_letter(self, name: str) -> dict[str, Any] | None:
+        """The oldest dead letter that is due again."""
+        end = rows.numbered(DEAD, name, self.progress(name).redrive_to + 1)
+        found = self.store.range(rows.numbered(DEAD, name, 0), end, limit=1)
+        return msgpack.unpackb(found[0][1].value) if found else None
+
     async def declare(self, name: str, text: str, now_ns: int) -> bool:
         """Whether the hook is new; then it begins with the next event. Another keeps its cursor.
         InvalidArgument, TooLarge, NoSpace, UpgradeNeeded."""
@@ -72,9 +78,8 @@ class Registry:
         await self.store.barrier()
         self.row(DECLARATION, name)
         gone = [delete(rows.key(kind, name)) for kind in (DECLARATION, PROGRESS, OWNER)]
-        gone.append(
-            delete(rows.key(FOLLOWERS, rows.follower(name)))
-        )  # in one step: a hook always has a cursor
+        # The cursor goes in the same transaction, so a declared hook always has one.
+        gone.append(delete(rows.key(FOLLOWERS, rows.follower(name))))
         await self.store.txn([], gone + [delete_range(*rows.span(kind, name)) for kind in (HISTORY, DEAD)])
         await self.store.committed()
 
@@ -96,8 +101,13 @@ class Registry:
 
     async def discard(self, name: str) -> int:
         """Deletes all dead letters; their number."""
-        gone = [delete_range(*rows.span(DEAD, name))]
-        return (await self._change(name, lambda now: replace(now, dead=0), gone, stops=False)).dead
+        await self.store.barrier()
+        stops = self.due_letter(name) is not None  # else the running handler has nothing to do with them
+
+        def emptied(now: Progress) -> Progress:
+            return replace(now, dead=0, failing="" if stops else now.failing)
+
+        return (await self._change(name, emptied, [delete_range(*rows.span(DEAD, name))], stops=stops)).dead
 
     async def _change(
         self,

@@ -125,7 +125,8 @@ async def test_full_dead_letters_hold_the_cursor_and_removal_leaves_no_row(scene
     assert await registry.discard("h") == rows.DEAD_MAX
     assert await attempt(recorder, 5000, "no")
     await registry.redrive("h")
-    assert (letter := recorder.redriven())
+    letter = recorder.redriven()
+    assert letter
     assert await recorder.record(letter, Outcome("again"), 0, 0)
     assert recorder.redriven() is None
     assert [one["error"] for one in registry.entries(rows.DEAD, "h")] == ["again"]
@@ -173,3 +174,17 @@ async def test_a_hook_behind_the_journal_gets_one_gap_and_goes_on(scene: Scene) 
             await scene.running(scene.members[0], note).run()
     assert types == ["gap", "kv.write"]
     assert scene.registry.progress("h").gaps == 1
+
+
+@staged
+async def test_discarding_ends_the_retries_of_a_redriven_letter(scene: Scene) -> None:
+    await attempt(scene.recorder(scene.first, 1), 50, "no")
+    await scene.registry.redrive("h")
+    recorder = scene.recorder(scene.first, 5)
+    letter = recorder.redriven()
+    assert letter
+    assert not await recorder.record(letter, Outcome("again"), 0, 0)
+    await scene.registry.discard("h")
+    assert not scene.registry.progress("h").failing
+    with pytest.raises(errors.Stale):
+        recorder.delivery(letter.event, letter.letter)
