@@ -78,6 +78,9 @@ def test_who_was_away_while_all_others_moved_finds_them_again(cluster: Cluster, 
     first.sh("echo one > files/moved")
     start_elsewhere(second, network)
     second.sh("echo two >> files/moved")
+    start_elsewhere(first, network)  # the third change of address that the third node sleeps through
+    first.sh("touch files/moved")
+    cluster.wait_for(lambda: members(first)["n1"]["addresses"] == [network.advertise(1)], 60)
     assert before[1] != network.ports[1]
     assert before[2] != network.ports[2]
     known = members(first)
