@@ -14,13 +14,13 @@ from aspenfs.events.stream.stream import Page, Stream
 from aspenfs.events.stream.upkeep import Upkeep
 from aspenfs.limits import KIB
 from aspenfs.runtime.control_command import Call, Command
+from aspenfs.runtime.idle_watchers import IdleWatchers
 from aspenfs.runtime.repeating import repeat
 from aspenfs.trees import records
 from aspenfs.views import Resources
 
 _TURN_S: Final = 0.5
 _HURRIED_TURN_S: Final = 0.05
-_REST_S: Final = 0.02  # of a follower that found nothing: it then passes over many changes at once
 _ITEM_BYTES: Final = 256 * KIB
 _NUMBER_MAX: Final = 2**63 - 1
 
@@ -49,6 +49,8 @@ def figures(stream: Stream) -> Mapping[str, int]:
 
 
 def commands(stream: Stream) -> Mapping[str, Command]:
+    idle = IdleWatchers(stream)
+
     async def watch(call: Call) -> None:
         selection, start = _selection(call.params), _position(call.params.get("position"))
         now = await stream.join()
@@ -59,13 +61,15 @@ def commands(stream: Stream) -> Mapping[str, Command]:
             if position.revision > now.revision:
                 raise errors.FutureRevision(f"revision {position.revision}; the newest is {now.revision - 1}")
             await _send(call, Page((), position))
+            committed = now.revision - 1
             while True:
-                await stream.wait(position)
+                # One that is behind reads by itself: others would have to wait for it.
+                if not stream.has_more(position, committed):
+                    position = await idle.wait(position, selection)
+                committed = await stream.store.committed(0)
                 page = await stream.read(position, selection)
                 await _send(call, page)
                 position = page.following
-                if not page.events and position.revision > await stream.store.committed(0):
-                    await trio.sleep(_REST_S)
         finally:
             stream.leave()
 

@@ -16,7 +16,7 @@ from aspenfs.kv.store import Store
 
 _KINDS: Final = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink"}
 _PATH_BYTES_MAX: Final = 16 * 1024  # four times PATH_MAX; a longer path is cut
-_DEPTH_MAX: Final = 100_000  # ends the walk if damaged rows form a cycle
+_DEPTH_MAX: Final = 2_048  # as deep as PATH_MAX reaches
 _LINKS_MAX: Final = 100  # names of one file by which a prefix finds its events
 
 
@@ -85,7 +85,10 @@ class _Revision:
 
     def _path(self, name: bytes, revision: int) -> bytes:
         parts = [name[8:]]
-        while len(parts) < _DEPTH_MAX and (above := self._of(name[:8], revision)):
+        while above := self._of(name[:8], revision):
+            if len(parts) == _DEPTH_MAX:
+                parts.append(b"")  # no name is empty, so the rest cannot pass for another file's path
+                break
             name = above[0]
             parts.append(name[8:])
         return b"/".join(reversed(parts))
@@ -104,7 +107,7 @@ def _mode(dirent: bytes) -> int:
 
 def _event(action: str, paths: list[bytes], file_mode: int, **more: Any) -> Event:
     """`paths`: the subject, then the old path of a rename or the other names of a file."""
-    if any(len(path) > _PATH_BYTES_MAX for path in paths):
+    if any(len(path) > _PATH_BYTES_MAX or path.startswith(b"/") for path in paths):
         paths, more["truncated"] = [path[:_PATH_BYTES_MAX] for path in paths], True
     if action == "rename":
         more |= bytes_field("old_path", paths[1])

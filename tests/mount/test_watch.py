@@ -6,7 +6,9 @@ import os
 import select
 import signal
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -14,6 +16,7 @@ from click.testing import CliRunner
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
 from aspenfs.cli.client import Client
+from aspenfs.events.stream.envelope import Position
 from aspenfs.fuse import mounts
 from tests.forge.gits import commit, git, make
 from tests.mount.clusters import Cluster
@@ -23,20 +26,20 @@ ANN = 41234
 
 
 @pytest.fixture(scope="module")
-def started():
+def started() -> Iterator[Mount]:
     """Not the mount that all tests share: its journal would go on running."""
     with contextlib.closing(Mount()) as mount:
         yield mount.start()
 
 
 @pytest.fixture
-def mount(started):
+def mount(started: Mount) -> Iterator[Mount]:
     started.extend()
     yield started
     started.assert_healthy()
 
 
-def says(mount, line, code=0):
+def says(mount: Mount, line: str, code: int = 0) -> str:
     result = CliRunner().invoke(
         aspen, ["--state-dir", str(mount.state), *line.split()], catch_exceptions=False
     )
@@ -44,16 +47,16 @@ def says(mount, line, code=0):
     return result.output
 
 
-def sh(mount, script):
+def sh(mount: Mount, script: str) -> None:
     subprocess.run(["bash", "-ec", script], cwd=mount.mountpoint, check=True, timeout=60, umask=0o022)
 
 
-def now(mount):
+def now(mount: Mount) -> Position:
     with Client(str(mount.state / "ctl.sock")) as client:
-        return next(client.events("", [], None))["position"]
+        return Position(*next(client.events("", [], None))["position"])
 
 
-def since(mount, position, prefix):
+def since(mount: Mount, position: Position, prefix: str) -> list[Any]:
     """All events up to now."""
     found = []
     with Client(str(mount.state / "ctl.sock")) as client:
@@ -61,15 +64,16 @@ def since(mount, position, prefix):
         for item in client.events(prefix, [], position):
             found += item["events"]
             if item["position"][0] > end:
-                return found
+                break
+    return found
 
 
-def lines(events):
+def lines(events: list[Any]) -> list[str]:
     return [f"{event['type']} {event['subject']}" for event in events]
 
 
 @contextlib.contextmanager
-def running(*command, stdout=subprocess.PIPE):
+def running(*command: Any, stdout: Any = subprocess.PIPE) -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen(command, stdout=stdout, stderr=subprocess.DEVNULL) as process:
         try:
             yield process
@@ -78,12 +82,13 @@ def running(*command, stdout=subprocess.PIPE):
 
 
 @contextlib.contextmanager
-def waiting_reader(mount):
+def waiting_reader(mount: Mount) -> Iterator[subprocess.Popen[bytes]]:
     """cat(1), after it has read an event."""
     with running("cat", mount.mountpoint / "cluster/stream") as cat:
 
-        def has_printed():
+        def has_printed() -> bool:
             says(mount, "kv put hello world")
+            assert cat.stdout is not None
             return bool(select.select([cat.stdout], [], [], 0.1)[0])
 
         assert wait_for(has_printed, 30)
@@ -91,7 +96,7 @@ def waiting_reader(mount):
         yield cat
 
 
-def test_events_of_files_have_the_paths_of_their_time(mount):
+def test_events_of_files_have_the_paths_of_their_time(mount: Mount) -> None:
     sh(mount, "mkdir -p files/d/e; echo old > files/d/e/old")
     start = now(mount)
     sh(mount, """cd files; echo more >> d/e/old; cat d/e/old; mv d x; chmod 600 x/e/old; echo 1 > $'\\xff'
@@ -109,7 +114,20 @@ def test_events_of_files_have_the_paths_of_their_time(mount):
     assert events[7] in since(mount, start, "files/x/e/old")
 
 
-def test_events_of_secrets_have_names_and_versions_and_no_values(mount):
+def test_a_path_that_is_cut_does_not_pass_for_another(mount: Mount) -> None:
+    folder = os.open(mount.mountpoint / "files", os.O_PATH)
+    for depth in range(2049):
+        if depth == 2047:
+            start = now(mount)
+        os.mkdir("z", dir_fd=folder)
+        above, folder = folder, os.open("z", os.O_PATH, dir_fd=folder)
+        os.close(above)
+    os.close(folder)
+    whole, cut = (event["data"] for event in since(mount, start, "files/"))
+    assert cut == {"path": "/" + whole["path"], "kind": "directory", "truncated": True}
+
+
+def test_events_of_secrets_have_names_and_versions_and_no_values(mount: Mount) -> None:
     start = now(mount)
     says(mount, "secrets init")
     sh(mount, "echo hunter2 > secrets/secret/db; echo hunter3 > secrets/secret/db; rm secrets/secret/db")
@@ -124,7 +142,7 @@ def test_events_of_secrets_have_names_and_versions_and_no_values(mount):
     assert sealed["data"] == {**events[0]["data"], "mount": None, "version": 3}
 
 
-def test_events_of_a_repository_outlast_it(mount):
+def test_events_of_a_repository_outlast_it(mount: Mount) -> None:
     start = now(mount)
     bare, work = says(mount, f"forge create site --writer {ANN}").strip(), make(mount.base / "site")
     git(work, "push", bare, "main")
@@ -150,7 +168,7 @@ def test_events_of_a_repository_outlast_it(mount):
     assert merged["data"] == {**main, "old": old, "new": new}
 
 
-def test_the_command_names_what_is_wrong_and_keeps_text_harmless(mount):
+def test_the_command_names_what_is_wrong_and_keeps_text_harmless(mount: Mount) -> None:
     revision, _ = now(mount)
     says(mount, "kv put a\x1b[2J b\x9b")
     shown = says(mount, f"watch kv/a\x1b --from-revision {revision} --count 1")
@@ -165,7 +183,7 @@ def test_the_command_names_what_is_wrong_and_keeps_text_harmless(mount):
             client.call("events.watch", **params)
 
 
-def test_the_stream_can_be_polled(mount):
+def test_the_stream_can_be_polled(mount: Mount) -> None:
     with open(mount.mountpoint / "cluster/stream", "rb", 0) as stream, select.epoll() as edges:
         os.set_blocking(stream.fileno(), False)
         edges.register(stream, select.EPOLLIN | select.EPOLLET)
@@ -180,7 +198,7 @@ def test_the_stream_can_be_polled(mount):
         assert select.select([plain], [plain], [], 0) == ([plain], [plain], [])
 
 
-def test_a_signal_ends_a_waiting_read(mount):
+def test_a_signal_ends_a_waiting_read(mount: Mount) -> None:
     with waiting_reader(mount) as cat:
         cat.terminate()
         assert cat.wait(30) == -signal.SIGTERM
@@ -189,7 +207,7 @@ def test_a_signal_ends_a_waiting_read(mount):
     )
 
 
-def test_other_users_get_no_events_and_a_reader_does_not_keep_the_daemon():
+def test_other_users_get_no_events_and_a_reader_does_not_keep_the_daemon() -> None:
     with contextlib.closing(Mount(f"uid={ANN}")) as mount:
         mount.start()
         assert "stream" not in os.listdir(mount.mountpoint / "cluster")
@@ -197,7 +215,9 @@ def test_other_users_get_no_events_and_a_reader_does_not_keep_the_daemon():
         refused = subprocess.run(["sh", "-c", script], user=ANN, capture_output=True, timeout=30)
         assert b"stream: Permission denied" in refused.stderr
         with waiting_reader(mount):
-            mounts.abort(mount.connection())
+            connection = mount.connection()
+            assert connection is not None
+            mounts.abort(connection)
             assert wait_for(lambda: not alive(mount.pid), 30)
         with waiting_reader(mount.start()):
             os.kill(mount.pid, signal.SIGTERM)
@@ -205,10 +225,10 @@ def test_other_users_get_no_events_and_a_reader_does_not_keep_the_daemon():
         assert "given up" not in mount.new_log()
 
 
-def test_all_nodes_give_the_same_events_across_the_death_of_the_leader(tmp_path):
+def test_all_nodes_give_the_same_events_across_the_death_of_the_leader(tmp_path: Path) -> None:
     output = tmp_path / "events"
 
-    def printed():
+    def printed() -> list[Any]:
         return [json.loads(line) for line in output.read_text().split("\n")[:-1]]
 
     with Cluster(3) as cluster, output.open("wb") as file:

@@ -37,7 +37,7 @@ class Names:
     def forget(self) -> None:
         """Not while `reach` runs."""
         # A *link* is the revision since which a name holds, 8 bytes, and the name.
-        self._links: dict[bytes, tuple[bytes, ...]] = {}
+        self._links: dict[bytes, bytes | set[bytes]] = {}  # most ids have one: a set costs too much
         self._ended: dict[bytes, list[tuple[int, bytes]]] = {}  # with the revision of the end, in its order
         self._ends: deque[tuple[int, bytes]] = deque()  # (revision, id) for each of `_ended`
         self._scanned = range(0)  # the revisions that passed during the scan
@@ -47,7 +47,7 @@ class Names:
         """The names after `revision`, sorted. Call `reach` first."""
         ended = self._ended.get(identity, [])
         later = ended[bisect_right(ended, revision, key=lambda end: end[0]) :]
-        links, bound = [*self._links.get(identity, ()), *(link for _, link in later)], number(revision + 1)
+        links, bound = [*self._current(identity), *(link for _, link in later)], number(revision + 1)
         return sorted(link[8:] for link in links if link < bound)
 
     async def reach(self, revision: int) -> None:
@@ -96,8 +96,10 @@ class Names:
     def _apply(self, revision: int, change: Change) -> None:
         if change.old is not None:
             identity, link = change.old[:ID_BYTES], self._link(change.old_revision, change.key)
-            if others := tuple(one for one in self._links.pop(identity, ()) if one != link):
-                self._links[identity] = others
+            links = self._current(identity)
+            links.discard(link)
+            if not links:
+                self._links.pop(identity, None)
             self._ended.setdefault(identity, []).append((revision, link))
             self._ends.append((revision, identity))
         if change.new is not None:
@@ -107,6 +109,11 @@ class Names:
         return number(revision) + key[len(self._prefix) :]
 
     def _add(self, identity: bytes, link: bytes) -> None:
-        links = self._links.get(identity, ())
-        if link not in links:
-            self._links[identity] = (*links, link)
+        links = self._current(identity)
+        links.add(link)
+        self._links[identity] = links if len(links) > 1 else link
+
+    def _current(self, identity: bytes) -> set[bytes]:
+        """The stored set itself, if there is one."""
+        links = self._links.get(identity, set())
+        return {links} if isinstance(links, bytes) else links

@@ -38,14 +38,12 @@ class View(NamedTuple):
 
 
 async def log_changes(store: Store, seen: View) -> None:
-    """For the leader. Writes nothing if nothing has changed."""
+    """Writes nothing unless this node leads and something has changed. `seen` must be current."""
     row = store.get(VIEW)
-    if row is None:
+    if row is None or seen.leader != store.node_id or seen.leader not in seen.members:
         return
     leader, term, members = msgpack.unpackb(row.value)
     logged = View(leader, term, {node: Member(*fields) for node, fields in members})
-    if seen.term < logged.term or seen.leader not in seen.members:
-        return  # this node is no longer the leader
     notices = []
     if seen.leader != logged.leader:
         former = logged.members.get(logged.leader)
@@ -81,7 +79,7 @@ def _differences(node: int, old: Member | None, new: Member | None) -> Iterator[
 
 
 def _notice(kind: str, node: int, member: Member, more: Mapping[str, Any]) -> bytes:
-    return bytes(msgpack.packb((kind, {"node": node, "name": member.name, **more})))
+    return bytes(msgpack.packb((kind, {"node": str(node), "name": member.name, **more})))
 
 
 async def _decode(entry: Entry) -> list[Event]:

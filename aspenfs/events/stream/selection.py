@@ -15,6 +15,7 @@ class Selection:
     def __init__(self, types: Sequence[str] = (), prefix: str = "") -> None:
         self.prefix = prefix
         self.types = frozenset(name for pattern in types or ("*",) for name in _matching(pattern))
+        self._areas = {name.partition(".")[0] + "." for name in self.types}
 
     def matches(self, event: Event) -> bool:
         if event.type == GAP:
@@ -26,8 +27,8 @@ class Selection:
         )
 
     def may_match(self, types: tuple[str, ...], subjects: tuple[str, ...]) -> bool:
-        """Whether an event can match whose type and subject begin with one of these."""
-        return any(name.startswith(types) for name in self.types) and any(
+        """Whether an event can match whose type (up to its first dot) and subject begin with one of these."""
+        return not self._areas.isdisjoint(types) and any(
             start.startswith(self.prefix) or self.prefix.startswith(start) for start in subjects
         )
 

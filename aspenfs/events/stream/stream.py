@@ -29,6 +29,7 @@ GUESTS: Final = b"j/g"
 RENEW_NS: Final = 600 * 10**9  # between two writes of GUESTS by one node
 PAGE_EVENTS_MAX: Final = 256
 _IDLE_NS: Final = 3600 * 10**9  # without a read: then the decoders give back their memory
+_PAGE_NS: Final = 20 * 10**6  # then other tasks have their turn, however slow decoding is
 _CACHED_EVENTS_MAX: Final = 2_048
 _CURSOR: Final = Struct("<QQ")
 _JOURNALED: Final = b"f/", b"s0"  # every entry of the journal changes a key in this range
@@ -82,9 +83,9 @@ class Stream:
         return Page([gap], gap.following)
 
     async def _read(self, position: Position, selection: Selection) -> Page:
-        wanted = [one for one in self._decoders if selection.may_match(one.types, one.subjects)]
-        rows = tuple(prefix for decoder in wanted for prefix in decoder.rows)
+        rows = tuple(prefix for decoder in self._needed(selection) for prefix in decoder.rows)
         found: list[Event] = []
+        end_ns = self.clock.monotonic_ns() + _PAGE_NS
         for entry in entries.page(self.store, position.revision, await self._committed()):
             if any(change.key.startswith(rows) for change in entry.changes):
                 first = position.ordinal if entry.revision == position.revision else 0
@@ -93,6 +94,8 @@ class Stream:
                     if len(found) == PAGE_EVENTS_MAX:
                         return Page(found, event.following)
             position = Position(entry.revision + 1)
+            if self.clock.monotonic_ns() > end_ns:
+                break
         return Page(found, position)
 
     async def _events(self, entry: Entry) -> list[Event]:
@@ -115,14 +118,24 @@ class Stream:
 
     async def wait(self, position: Position) -> None:
         """Returns when `read` would get beyond `position`, or would find it trimmed."""
-        store, start = self.store, journal.row_key(position.revision)
         while True:
-            changes = store.watch(*_JOURNALED)  # before the look; dropping it ends it
-            end = journal.row_key(await self._committed() + 1)
-            if position.revision < entries.oldest(store) or store.range(start, end, limit=1):
+            changes = self.store.watch(*_JOURNALED)  # before the look; dropping it ends it
+            if self.has_more(position, await self._committed()):
                 return
             with suppress(errors.Lagged):
                 await anext(changes)
+
+    def has_more(self, position: Position, revision: int) -> bool:
+        """Whether the journal has an entry from `position` up to `revision`, or has lost `position`."""
+        rows = journal.row_key(position.revision), journal.row_key(revision + 1)
+        return position.revision < entries.oldest(self.store) or bool(self.store.range(*rows, limit=1))
+
+    def areas(self, selection: Selection) -> list[str]:
+        """The beginnings of the types that must be decoded for it."""
+        return [area for decoder in self._needed(selection) for area in decoder.types]
+
+    def _needed(self, selection: Selection) -> list[Decoder]:
+        return [one for one in self._decoders if selection.may_match(one.types, one.subjects)]
 
     async def _committed(self) -> int:
         """The committed revision. Waiting for a later one would force a sync for each write."""

@@ -28,16 +28,15 @@ class Upkeep:
         self._guests = 0, 0  # the mod revision of GUESTS, and since when this node has seen it
 
     async def take_turn(self) -> bool:
-        """On every node, about once a second. True: call again soon, more rows may be due."""
+        """On every node, twice a second. True: call again soon, more rows may be due."""
         await self._stream.tend()
         if not self._store.range(HEAD, prefix_end(ROWS), limit=1):
             return False
-        view = self._stream.view()
-        if view.leader != self._store.node_id:
+        if self._stream.view().leader != self._store.node_id:
             return False
         await self._stop_if_unused()
         has_deleted = await self._sweep() or await self._trim()
-        await notices.log_changes(self._store, view)
+        await notices.log_changes(self._store, self._stream.view())
         return has_deleted
 
     async def _stop_if_unused(self) -> None:

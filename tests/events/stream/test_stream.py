@@ -1,6 +1,8 @@
 """The journal, its readers and its upkeep, on a store in memory."""
 
 import random
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
 import trio
@@ -8,7 +10,7 @@ import trio.testing
 
 from aspenfs import errors
 from aspenfs.events.stream import entries, keys, notices, upkeep
-from aspenfs.events.stream.envelope import Position
+from aspenfs.events.stream.envelope import Event, Position
 from aspenfs.events.stream.names import Names
 from aspenfs.events.stream.notices import Member, View
 from aspenfs.events.stream.selection import Selection
@@ -18,15 +20,17 @@ from aspenfs.kv.engine import Engine
 from aspenfs.kv.local import LocalStore
 from aspenfs.kv.machine import state_hash
 from aspenfs.kv.memory import MemoryState
-from aspenfs.kv.types import delete, delete_range, exists, put
+from aspenfs.kv.types import Operation, Record, delete, delete_range, exists, put
+from aspenfs.runtime.idle_watchers import IdleWatchers
 from tests.kv.subject import FakeClock, FakeEntropy
 
 ALL = Selection()
 
 
 class World:
-    def __init__(self):
-        self.clock, self.log = FakeClock(), []
+    def __init__(self) -> None:
+        self.clock = FakeClock()
+        self.log: list[bytes] = []
         self.store = LocalStore(self.clock, FakeEntropy(), trio.Event, lambda _, one: self.log.append(one))
         self.view = View(1, 1, {1: Member("a", "voter", True)})
         decoders = [keys.DECODER, notices.DECODER]
@@ -35,30 +39,30 @@ class World:
         )
         self.upkeep = upkeep.Upkeep(self.stream, bytes_max=2_000)
 
-    async def do(self, *operations):
+    async def do(self, *operations: Operation) -> int:
         return (await self.store.txn([], operations)).revision
 
-    async def events(self, position, selection=ALL):
-        found = []
+    async def events(self, position: Position, selection: Selection = ALL) -> list[Event]:
+        found: list[Event] = []
         while (page := await self.stream.read(position, selection, gaps=True)).following != position:
             found += page.events
             position = page.following
         return found
 
-    async def lines(self, position, selection=ALL):
+    async def lines(self, position: Position, selection: Selection = ALL) -> list[str]:
         return [f"{event.type} {event.subject}" for event in await self.events(position, selection)]
 
-    async def settle(self, after_ns=0):
+    async def settle(self, after_ns: int = 0) -> None:
         self.clock.now_ns += after_ns
         while await self.upkeep.take_turn():
             pass
 
-    def rows(self, prefix=journal.ROWS):
+    def rows(self, prefix: bytes = journal.ROWS) -> list[Record]:
         return [row for _, row in self.store.range(prefix, prefix + b"\xff")]
 
 
-def in_world(test):
-    async def run():
+def in_world(test: Callable[[World], Awaitable[None]]) -> Callable[[], None]:
+    async def run() -> None:
         with trio.fail_after(60):
             await test(World())
 
@@ -66,7 +70,7 @@ def in_world(test):
 
 
 @in_world
-async def test_nothing_is_written_while_nobody_follows(world):
+async def test_nothing_is_written_while_nobody_follows(world: World) -> None:
     await world.do(put(b"k/a", b""))
     world.view = View(1, 2, {1: Member("a", "voter", True), 2: Member("b", "voter", False)})
     await world.settle()
@@ -74,14 +78,14 @@ async def test_nothing_is_written_while_nobody_follows(world):
 
 
 @in_world
-async def test_evaluation_ignores_the_journal_below_level_2(world):
+async def test_evaluation_ignores_the_journal_below_level_2(world: World) -> None:
     await world.do(put(journal.HEAD, bytes(16)))
     await world.do(put(b"k/a", b""))
     assert not world.rows()
 
 
 @in_world
-async def test_events_are_what_the_log_did(world):
+async def test_events_are_what_the_log_did(world: World) -> None:
     start = await world.stream.register("f")
     await world.store.txn([exists(b"k/no")], [put(b"k/then", b"")], [put(b"k/else", b"x" * 1025)])
     await world.do(delete(b"k/no"), put(b"k/brief", b""), delete(b"k/brief"))
@@ -96,7 +100,7 @@ async def test_events_are_what_the_log_did(world):
 
 
 @in_world
-async def test_an_expiry_is_no_deletion_and_wakes_followers_without_a_key(world):
+async def test_an_expiry_is_no_deletion_and_wakes_followers_without_a_key(world: World) -> None:
     for lease, key in ((1, b"k/expires"), (2, b"k/revoked"), (3, b"f/session")):
         await world.do(put(key, b"", await world.store.lease_grant(10, lease)))
     await world.store.lease_grant(20, 4)
@@ -114,7 +118,7 @@ async def test_an_expiry_is_no_deletion_and_wakes_followers_without_a_key(world)
 
 
 @in_world
-async def test_a_follower_continues_in_the_middle_of_a_large_revision(world):
+async def test_a_follower_continues_in_the_middle_of_a_large_revision(world: World) -> None:
     for number in range(600):
         await world.do(put(b"k/%03d" % number, b""))
     start = await world.stream.register("f")
@@ -128,17 +132,17 @@ async def test_a_follower_continues_in_the_middle_of_a_large_revision(world):
 
 
 @in_world
-async def test_beyond_the_size_a_follower_gets_one_gap_and_a_guest_an_error(world):
+async def test_beyond_the_size_a_follower_gets_one_gap_and_a_guest_an_error(world: World) -> None:
     start = await world.stream.register("f")
     revisions = [await world.do(put(b"k/a", bytes(100))) for _ in range(50)]
     async with trio.open_nursery() as nursery:
         txn = world.store.txn
 
-        async def slow(*arguments):
+        async def slow(*arguments: Any) -> Any:
             await trio.sleep(0.01)
             return await txn(*arguments)
 
-        world.store.txn = slow
+        world.store.txn = slow  # type: ignore[method-assign, assignment]
         for _ in range(2):  # two nodes believe that they lead
             nursery.start_soon(world.settle)
     assert 1_500 < entries.size_bytes(world.store) == sum(map(journal.row_bytes, world.rows())) <= 2_000
@@ -150,7 +154,7 @@ async def test_beyond_the_size_a_follower_gets_one_gap_and_a_guest_an_error(worl
 
 
 @in_world
-async def test_beyond_the_age_only_those_get_a_gap_who_have_missed_something(world):
+async def test_beyond_the_age_only_those_get_a_gap_who_have_missed_something(world: World) -> None:
     start = await world.stream.register("f")
     await world.do(put(b"k/old", b""))
     await world.settle(upkeep.AGE_MAX_NS)
@@ -162,7 +166,7 @@ async def test_beyond_the_age_only_those_get_a_gap_who_have_missed_something(wor
 
 
 @in_world
-async def test_the_journal_ends_without_a_trace_an_hour_after_its_last_guest(world):
+async def test_the_journal_ends_without_a_trace_an_hour_after_its_last_guest(world: World) -> None:
     start = await world.stream.join()
     await world.do(put(b"k/a", b""))
     for _ in range(3):
@@ -178,7 +182,7 @@ async def test_the_journal_ends_without_a_trace_an_hour_after_its_last_guest(wor
 
 
 @in_world
-async def test_a_journal_that_has_lost_its_head_begins_again(world):
+async def test_a_journal_that_has_lost_its_head_begins_again(world: World) -> None:
     start = await world.stream.register("f")
     await world.do(delete(journal.HEAD))
     await world.settle()
@@ -187,7 +191,9 @@ async def test_a_journal_that_has_lost_its_head_begins_again(world):
 
 
 @in_world
-async def test_a_node_that_restarts_or_gets_a_snapshot_at_any_entry_reaches_the_same_state(world):
+async def test_a_node_that_restarts_or_gets_a_snapshot_at_any_entry_reaches_the_same_state(
+    world: World,
+) -> None:
     for _ in range(2):
         await world.stream.unregister("f")
         await world.settle()
@@ -210,7 +216,7 @@ async def test_a_node_that_restarts_or_gets_a_snapshot_at_any_entry_reaches_the_
 
 
 @in_world
-async def test_a_row_has_these_bytes_and_none_of_a_sealed_value(world):
+async def test_a_row_has_these_bytes_and_none_of_a_sealed_value(world: World) -> None:
     await world.stream.register("f")
     await world.do(put(b"k/a", b"v"), put(b"s/e/x", b"sealed"), put(b"c/x", b""))
     golden = "9301 cf17979cfe362a0000 92 97c4036b2f61c40176c000010100 97c405732f652f78c400c000060100"
@@ -218,17 +224,16 @@ async def test_a_row_has_these_bytes_and_none_of_a_sealed_value(world):
 
 
 @in_world
-async def test_only_the_leader_logs_changes_of_the_cluster_and_each_once(world):
+async def test_only_the_leader_logs_changes_of_the_cluster_and_each_once(world: World) -> None:
     a, b = Member("a", "voter", True), Member("b", "voter", True)
     world.view = View(2, 1, {1: a, 2: b})
     start = await world.stream.register("f")
     for world.view in (
         View(2, 1, {1: a._replace(is_up=False), 2: b}),
         View(1, 2, {1: a, 2: b._replace(is_up=False)}),
-        View(1, 1, {1: a}),
         View(1, 2, {1: a, 2: b._replace(snapshot=9)}),
         View(1, 2, {1: a, 2: b}),
-        View(1, 2, {1: a}),
+        View(1, 1, {1: a}),  # a restored cluster may count its terms anew
     ):
         await world.settle()
         await world.settle()
@@ -243,10 +248,10 @@ async def test_only_the_leader_logs_changes_of_the_cluster_and_each_once(world):
 
 
 @in_world
-async def test_names_are_those_of_the_revision_whenever_the_map_is_built(world):
+async def test_names_are_those_of_the_revision_whenever_the_map_is_built(world: World) -> None:
     rng, ids, history = random.Random(1), [bytes([one]) * 8 for one in range(4)], {}
 
-    async def change():
+    async def change() -> None:
         key = b"g/n%d" % rng.randrange(8)
         revision = await world.do(put(key, rng.choice(ids)) if rng.random() < 0.7 else delete(key))
         history[revision] = world.store.range(b"g/n", b"g/o")
@@ -264,3 +269,37 @@ async def test_names_are_those_of_the_revision_whenever_the_map_is_built(world):
                 assert names.at(one, revision) == [
                     key[3:] for key, row in history[revision] if row.value == one
                 ]
+
+
+def test_idle_watchers_miss_nothing_and_sleep_through_the_events_of_others() -> None:
+    world, rng = World(), random.Random(2)
+    selections = [Selection([], prefix) for prefix in ("kv/none", "cluster/", "kv/1", "kv/12", "kv/2", "")]
+    got: dict[Selection, list[Event]] = {one: [] for one in selections}
+    positions: dict[Selection, list[Position]] = {one: [] for one in selections}
+
+    async def dawdle() -> None:
+        for _ in range(rng.randrange(12)):
+            await trio.lowlevel.checkpoint()
+
+    async def follow(idle: IdleWatchers, position: Position, selection: Selection) -> None:
+        while True:
+            page = await world.stream.read(await idle.wait(position, selection), selection)
+            got[selection] += page.events
+            positions[selection].append(position := page.following)
+            await dawdle()
+
+    async def run() -> None:
+        idle, start = IdleWatchers(world.stream), await world.stream.join()
+        async with trio.open_nursery() as nursery:
+            for selection in selections:
+                nursery.start_soon(follow, idle, start, selection)
+            await trio.testing.wait_all_tasks_blocked()
+            for _ in range(300):
+                await world.do(*(put(b"k/%d" % rng.randrange(40), b"") for _ in range(rng.choice((1, 2)))))
+                await dawdle()
+            await trio.sleep(60)
+            nursery.cancel_scope.cancel()
+        assert got == {one: await world.events(start, one) for one in selections}
+        assert positions[selections[0]] == [Position(world.store.revision + 1)]
+
+    trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0.01))
