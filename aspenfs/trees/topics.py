@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from aspenfs.trees.record import TreeRecord
 
 if TYPE_CHECKING:
+    from starlette.routing import BaseRoute
+
     from aspenfs.filesystem.check import Problem, Scannable
     from aspenfs.kv.types import Record
     from aspenfs.runtime.control_command import Command
+    from aspenfs.runtime.pages.site import Site
     from aspenfs.views import Resources
     from aspenfs.views.topics.tree import TopicsTree
 
@@ -39,6 +42,20 @@ def _control(resources: Resources, tree: TopicsTree) -> Mapping[str, Command]:
     from aspenfs.runtime.control_topics import topic_commands
 
     return topic_commands(tree.topics)
+
+
+def _routes(resources: Resources, tree: TopicsTree) -> Sequence[BaseRoute]:
+    from aspenfs.runtime.pages.route import SectionRoute
+
+    def add_to(site: Site) -> None:
+        from aspenfs.runtime.topic_pages import section
+        from aspenfs.views.secrets.tree import SecretsTree
+
+        secrets = resources.trees["secrets"]
+        assert isinstance(secrets, SecretsTree)
+        section.add_to(site, tree.topics, secrets.core)
+
+    return [SectionRoute(add_to)]
 
 
 async def _run(resources: Resources, tree: TopicsTree) -> None:
@@ -81,6 +98,7 @@ TREE: Final = TreeRecord(
     commands={"topic": ("aspenfs.cli.topic", "topic", "Messages and their consumers: publish, consume.")},
     control=_control,
     run=_run,
+    routes=_routes,
     check=_check,
     figures=_figures,
 )

@@ -62,15 +62,22 @@ class Site:
         status: Callable[[], Mapping[str, Any]],
         identify: Callable[[Visit], Awaitable[object]],
     ) -> None:
-        self._secrets, self._status, self._identify = secrets, status, identify
+        self._secrets, self._status, self.identify = secrets, status, identify
         self._sessions = Sessions(secrets.seal, secrets.clock, secrets.entropy)
         self._bodies = Bodies()
-        sections = [*sections, Section("cluster", "Cluster", _PACKAGE, self._cluster)]
+        self._arrange([*sections, Section("cluster", "Cluster", _PACKAGE, self._cluster)])
+        self._static = {name: files(_PACKAGE).joinpath("static", name).read_bytes() for name in _STATIC}
+        self._edition = hashlib.sha256(b"".join(self._static.values())).hexdigest()[:12]
+
+    def add(self, section: Section) -> None:
+        """Before the first request. The cluster's page stays last in the menu."""
+        self._arrange([*self._sections[:-1], section, self._sections[-1]])
+
+    def _arrange(self, sections: Sequence[Section]) -> None:
+        self._sections = sections
         self._renderers = Renderers([section.package for section in sections])
         self._menu = [(section.name, section.title) for section in sections]
         self._handlers = {section.name.encode(): section.answer for section in sections}
-        self._static = {name: files(_PACKAGE).joinpath("static", name).read_bytes() for name in _STATIC}
-        self._edition = hashlib.sha256(b"".join(self._static.values())).hexdigest()[:12]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         visit = Visit(Request(scope))
@@ -152,7 +159,7 @@ class Site:
         if not visit.token:
             raise errors.AccessDenied("this needs a token")
         with trio.move_on_after(MAJORITY_S), suppress(errors.ClusterError):
-            await self._identify(visit)
+            await self.identify(visit)
             return
         await self._secrets.admit(Credentials(visit.token, remote=visit.peer.remote), "cluster")
 
