@@ -1,0 +1,103 @@
+"""Files that act on each line written to them: publish, publish-keyed, ack, nack and extend.
+
+The write(2) that brings a line's newline commits it or fails. close(2) commits nothing: shells ignore its
+errors, and a writer that is killed in the middle of a line closes its files too.
+"""
+
+import re
+from collections.abc import Sequence
+from itertools import groupby
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.events.topics import model
+from aspenfs.events.topics.service import Topics
+from aspenfs.limits import MIB
+from aspenfs.vfs.tree import OpenFile
+from aspenfs.views.secrets.places import same_process
+from aspenfs.views.topics.drafts import Budget
+from aspenfs.views.topics.places import Kind, Place
+
+LINE_BYTES_MAX: Final = 1 * MIB
+_VERDICT: Final = re.compile(rb"([0-9-]{1,64})(?:[ \t]+([0-9]{1,9}(?:\.[0-9]{1,9})?)s?)?")
+
+
+class Lines(OpenFile):
+    """The kernel sends one write of an inode at a time."""
+
+    direct_io = needs_flush = True
+
+    def __init__(self, topics: Topics, place: Place, budget: Budget, pid: int) -> None:
+        self._topics, self._place, self._budget, self._pid = topics, place, budget, pid
+        self._unfinished = bytearray()
+        self._failure: errors.AspenError | None = None
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return b""
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        if self._failure is not None:
+            raise self._failure.with_traceback(None)
+        is_whole = not self._unfinished and data.endswith(b"\n")
+        try:
+            if lines := self._split(data):
+                await (self._decide(lines) if self._place.group else self._publish(lines))
+        except errors.AspenError as error:
+            if not is_whole:  # the rest of a line would pass for a line
+                self._failure = error
+            raise
+        return len(data)
+
+    def _split(self, data: bytes) -> list[bytes]:
+        *lines, rest = parts = data.split(b"\n")
+        if max(len(self._unfinished) + len(parts[0]), max(map(len, parts))) > LINE_BYTES_MAX:
+            raise errors.TooLarge(f"a line has at most {LINE_BYTES_MAX} bytes: publish by tmp/ and new/")
+        if lines:
+            lines[0] = bytes(self._unfinished) + lines[0]
+            self._budget.resize(self._unfinished, 0)
+        self._budget.write(self._unfinished, len(self._unfinished), rest)
+        return lines
+
+    async def _publish(self, lines: Sequence[bytes]) -> None:
+        is_keyed = self._place.kind is Kind.PUBLISH_KEYED
+        if is_keyed and not all(0 < line.find(b"\t") <= model.KEY_BYTES_MAX for line in lines):
+            raise errors.InvalidArgument("each line is a key, a tab and the payload")
+        for batch in model.batches(_keyed(line) if is_keyed else model.Message(line) for line in lines):
+            self._place.find(self._topics)
+            await self._topics.publish(self._place.topic, batch)
+
+    async def _decide(self, lines: Sequence[bytes]) -> None:
+        topics, place, refused = self._topics, self._place, []
+        for start in range(0, len(lines), model.BATCH_MESSAGES_MAX):
+            verdicts = [self._verdict(line) for line in lines[start : start + model.BATCH_MESSAGES_MAX]]
+            for delay_ms, alike in groupby(verdicts, key=lambda verdict: verdict[1]):
+                ids = [delivery for delivery, _ in alike]
+                place.find(topics)
+                if place.kind is Kind.NACK:
+                    refused += await topics.nack(place.topic, place.group, ids, delay_ms)
+                else:
+                    decide = topics.ack if place.kind is Kind.ACK else topics.extend
+                    refused += await decide(place.topic, place.group, ids)
+        if refused:
+            raise errors.Stale(f"the lease {refused[0]} has ended")
+
+    def _verdict(self, line: bytes) -> tuple[str, int]:
+        found = _VERDICT.fullmatch(line.strip())
+        if found is None or (found[2] and self._place.kind is not Kind.NACK):
+            raise errors.InvalidArgument("each line is the id of a delivery; nack takes seconds after it")
+        return found[1].decode(), round(float(found[2] or 0) * 1000)
+
+    async def flush(self, thread: int = 0) -> None:
+        """Only the opener's close counts: after that of a child, the line may go on."""
+        if self._unfinished and self._failure is None and same_process(thread, self._pid):
+            raise errors.InvalidArgument("the last line has no newline, and does not count")
+
+    async def release(self) -> None:
+        self._budget.resize(self._unfinished, 0)
+
+
+def _keyed(line: bytes) -> model.Message:
+    key, _, payload = line.partition(b"\t")
+    return model.Message(payload, key)

@@ -1,0 +1,205 @@
+"""topics/ on one real mount, and the web pages of its topics."""
+
+import errno
+import itertools
+import os
+import re
+import select
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from aspenfs.cli.client import Client
+from aspenfs.fuse.endless import WAITING_READS_MAX
+from aspenfs.limits import MIB
+from tests.mount.mounting import Mount, wait_for
+from tests.mount.test_http import free_port
+from tests.mount.visitors import Visitor
+
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def host() -> Iterator[Mount]:
+    host = Mount(f"http=127.0.0.1:{free_port()}")
+    try:
+        yield host.start()
+    finally:
+        host.close()
+
+
+@pytest.fixture
+def topic(host: Mount) -> Iterator[Path]:
+    host.extend()
+    topic = host.mountpoint / f"topics/t{next(_numbers)}"
+    topic.mkdir()
+    call(topic, "create_group", group="g", timeout_ms=600_000)
+    yield topic
+    assert "Traceback" not in host.new_log()
+
+
+def call(topic: Path, method: str, **params: Any) -> Any:
+    with Client(str(topic.parents[2] / "state/ctl.sock")) as client:
+        return client.call(f"topic.{method}", topic=topic.name, **params).result
+
+
+def stored(topic: Path) -> list[bytes]:
+    return [(topic / "0" / name).read_bytes() for name in sorted(os.listdir(topic / "0"), key=int)]
+
+
+@contextmanager
+def fails(number: int) -> Iterator[None]:
+    with pytest.raises(OSError, match=rf"Errno {number}\]"):
+        yield
+
+
+def test_a_line_counts_with_its_newline_and_never_in_part(topic: Path) -> None:
+    with (topic / "publish").open("ab", 0) as one, (topic / "publish").open("wb", 0) as other:
+        one.write(b"a\nb")
+        other.write(b"\xff\0\r\n\n")
+        one.write(b"c\nunfinished")
+        with fails(errno.EINVAL):
+            one.close()
+        other.write(bytes(MIB))
+        for more in (b"x", b"\n"):
+            with fails(errno.EFBIG):
+                other.write(more)
+    with fails(errno.EINVAL):
+        (topic / "publish-keyed").write_text("k\tv\nno key\n")
+    (topic / "publish-keyed").write_text("k\tv\tw\n")
+    assert stored(topic) == [b"a", b"\xff\0\r", b"", b"bc", b"v\tw"]
+    assert call(topic, "read", offsets=[4])[0]["key"] == b"k"
+
+
+def test_a_file_is_one_message_when_it_is_moved_and_whole(topic: Path) -> None:
+    payload, draft = os.urandom(2 * MIB + 5), topic / "tmp/x"
+    with draft.open("wb", 0) as file, fails(errno.EFBIG):
+        os.pwrite(file.fileno(), b"x", 64 * MIB)
+    with fails(errno.EPERM):
+        draft.rename(topic / "new/x")
+    draft.write_bytes(payload)
+    assert stored(topic) == []
+    draft.rename(topic / "new/x")
+    assert os.listdir(topic / "tmp") == os.listdir(topic / "new") == []
+    assert stored(topic) == [payload]
+    assert (topic / "groups/g/next").read_bytes().partition(b"\n")[2] == payload
+    assert (topic / "stream").read_text() == f"[aspen: {len(payload)} bytes in 0/0]\n"
+
+
+def test_listings_are_bounded_and_walking_changes_nothing(topic: Path) -> None:
+    (topic / "publish").write_text("first\n")
+    subprocess.run(["grep", "-r", "first", topic], check=True, timeout=60)
+    subprocess.run(["rm", "-rf", topic], check=False, timeout=60)
+    (topic / "publish").write_text("x\n" * 1200)
+    assert sorted(map(int, os.listdir(topic / "0"))) == list(range(201, 1201))
+    assert (topic / "0/0").read_text() == "first"
+    assert not any((topic / name).exists() for name in ("0/1201", "0/01", "1", "groups/\udcff"))
+    assert (topic / "groups/g/next").read_text().endswith("\nfirst")
+
+
+def test_only_verdicts_decide(topic: Path) -> None:
+    group = topic / "groups/g"
+    (topic / "publish").write_text("job\n")
+    first = (group / "next").read_text().split()[0]
+    with (group / "next").open("rb", 0) as file:
+        os.set_blocking(file.fileno(), False)
+        assert file.read(100) is None
+        (group / "extend").write_text(f"{first}\r\n")
+        (group / "nack").write_text(f"{first} 0.05\n")
+        assert select.select([file], [], [], 60)[0]
+        second = file.read().decode().split()[0]
+    with (group / "ack").open("wb", 0) as ack:
+        for line, number in ((first, errno.ESTALE), ("", errno.EINVAL), (f"{second} 5", errno.EINVAL)):
+            with fails(number):
+                ack.write(f"{line}\n".encode())
+        assert (group / "lag").read_text() == "1\n"
+        ack.write(f"{second}\n".encode())
+    assert (group / "lag").read_text() == "0\n"
+
+
+def test_waiting_reads_are_bounded_and_can_be_interrupted(topic: Path) -> None:
+    assert subprocess.call(["timeout", "0.3", "cat", topic / "groups/g/next"], timeout=60) == 124
+
+    def take(_: int) -> bytes | None:
+        with (topic / "groups/g/next").open("rb", 0) as file:
+            return file.read(100)
+
+    with ThreadPoolExecutor(WAITING_READS_MAX + 1) as pool:
+        ended = as_completed([pool.submit(take, n) for n in range(WAITING_READS_MAX + 1)], 60)
+        assert next(ended).result() is None
+        (topic / "publish").write_text("".join(f"{n}\n" for n in range(WAITING_READS_MAX)))
+        assert {int((one.result() or b"").split()[1]) for one in ended} == set(range(WAITING_READS_MAX))
+
+
+def test_a_slow_reader_of_the_stream_misses_nothing_unnoticed(topic: Path) -> None:
+    text = b"".join(b"%d %s\n" % (n, bytes(10_000)) for n in range(600))
+    with (topic / "stream").open("rb", 0) as stream:
+        (topic / "publish").write_bytes(text)
+        assert max(os.fstat(stream.fileno()).st_size for _ in range(10)) < 3 * MIB
+        assert subprocess.check_output(["tail", "-n1", topic / "stream"]).startswith(b"599 ")
+        assert stream.read() == text
+        (topic / "publish").write_text("removed\n")
+        (topic / "publish").write_text("kept\n")
+        call(topic, "configure", max_messages=1)
+        assert wait_for(lambda: not (topic / "0/600").exists(), 60)
+        assert stream.read() == b"[aspen: retention removed 1 of partition 0]\nkept\n"
+
+
+def test_open_files_do_not_reach_a_new_topic_of_the_same_name(topic: Path) -> None:
+    with (topic / "publish").open("wb", 0) as publish, (topic / "groups/g/next").open("rb", 0) as lease:
+        call(topic, "delete")
+        (topic / "groups/g").mkdir(parents=True)
+        (topic / "publish").write_text("new\n")
+        with fails(errno.ENOENT):
+            publish.write(b"old\n")
+        with fails(errno.ENOENT):
+            lease.read(100)
+
+
+def test_users_do_what_the_lists_allow(topic: Path) -> None:
+    publishing = ["echo x > publish", "echo y > tmp/y && mv tmp/y new/"]
+    consuming = ["cat 0/0", "cat stream", ": < groups/g/next", ": > groups/g/ack"]
+    never = ["mkdir ../other", "mkdir groups/h", "cat tmp/own", "mv tmp/own new/", "rm -f tmp/own"]
+
+    def allowed(uid: int, *groups: int) -> list[str]:
+        user: Any = {"user": uid, "group": uid, "extra_groups": groups, "cwd": topic, "timeout": 60}
+        assert subprocess.check_output(
+            ["sh", "-c", "test -r $0/info && /bin/pwd -P", topic], **user
+        ).strip() == bytes(topic)
+        return [
+            one for one in publishing + consuming + never if not subprocess.call(["sh", "-c", one], **user)
+        ]
+
+    (topic / "publish").write_text("x\n")
+    (topic / "tmp/own").write_text("root's")
+    assert allowed(1001, 77) == []
+    call(topic, "configure", publishers=["uid:1001"], consumers=["gid:77"])
+    assert (allowed(1001), allowed(1002, 77), allowed(1003)) == (publishing, consuming, [])
+
+
+def test_pages_show_the_lag_to_tokens_that_may_read_the_topic(host: Mount, topic: Path) -> None:
+    url, hidden = host.options.replace("=", "://"), topic.with_name("hidden")
+    hidden.mkdir()
+    (topic / "publish").write_text("x\n" * 3)
+    call(topic, "create_group", group="p", mode="partitioned", timeout_ms=600_000)
+    call(topic, "join", group="p", name="worker-1")
+    root = {"x-vault-token": re.findall(r"root token: (\S+)", host.aspen("secrets", "init").decode())[0]}
+    visitor, policy = Visitor(url), f'path "topics/{topic.name}" {{ capabilities = ["read"] }}'
+    visitor.request("PUT", "/v1/sys/policies/acl/lag", json={"policy": policy}, headers=root)
+    made = visitor.request("POST", "/v1/auth/token/create", json={"policies": ["lag"]}, headers=root)
+    visitor.get("/topics", 401)
+    visitor.sign_in(made.response.json()["auth"]["client_token"])
+    page = visitor.get(visitor.get("/cluster").link("Topics"))
+    assert page.texts("#topics/tr") == [f"{topic.name} 3 0 2 3 3 Bytes"]
+    page = visitor.get(page.link(topic.name))
+    assert page.texts("#groups/tr") == ["g 3 0 0 competing 0 leases", "p 3 0 0 partitioned 1 member"]
+    assert visitor.get(page.link("g")).text("#lag") == "3"
+    assert visitor.get(page.link("p")).text("#partitions/tr") == "0 3 0 3 worker-1"
+    assert visitor.get("/topics/hidden", 404).text() == visitor.get("/topics/none", 404).text()
+    visitor.get(f"/topics/{topic.name}/<script>%ff", 404)
+    assert "No topics match" in visitor.get("/topics?q=hidden").text()
