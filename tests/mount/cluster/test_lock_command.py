@@ -76,7 +76,7 @@ def test_a_holder_without_its_daemon_ends_even_detached_and_stubborn_processes(
     cluster: Cluster, start: Start
 ) -> None:
     script = "trap '' TERM; (setsid sleep 100 & echo $!); read line"
-    holder = start(cluster[1], "lock", "job", "--ttl", "4s", "--", "sh", "-c", script)
+    holder = start(cluster[1], "lock", "job", "--ttl", "6s", "--", "sh", "-c", script)
     detached = int(holder.stdout.readline())
     cluster[1].kill()
     assert holder.wait(60) == 125
