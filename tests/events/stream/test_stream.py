@@ -159,6 +159,7 @@ async def test_beyond_the_age_only_those_get_a_gap_who_have_missed_something(wor
     await world.do(put(b"k/old", b""))
     await world.settle(upkeep.AGE_MAX_NS)
     [old] = await world.events(start)
+    assert old.subject == "kv/old"
     await world.do(put(b"k/new", b""))
     await world.settle(1)
     assert await world.lines(start) == ["gap cluster/stream", "kv.write kv/new"]
