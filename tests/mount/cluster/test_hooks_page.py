@@ -63,12 +63,6 @@ def test_the_page_is_true() -> None:
         home.mkdir()
         home.chmod(0o755)
         cluster.start()
-        cluster.wait_for(
-            lambda: all(
-                one["role"] != "learner" for one in cluster[1].call("member.list", timeout_s=60)["members"]
-            ),
-            60,
-        )
         hq.init()
         for host, command, expected in steps():
             type_in(hosts[host], home, port, command, expected)
@@ -79,6 +73,8 @@ def test_the_page_is_true() -> None:
             cluster[2].sh("stat -c %U files/www/index.html; ls cluster/hooks")
             == "www-data\norders.toml\nsite.toml\n"
         )
+        # The receiver has the first order before the sender has recorded that.
+        cluster.wait_for(lambda: cluster[3].call("hook.list", timeout_s=60)[0]["delivered"] == 1, 60)
         hq.aspen("hook", "ticket", "revoke", "shop")
         cluster[2].aspen("kv", "put", "orders/2", "coffee")
 
