@@ -41,7 +41,10 @@ class Registry:
         return self.row(DECLARATION, name).value.decode()
 
     def progress(self, name: str) -> Progress:
-        return Progress.decode(self.row(PROGRESS, name).value)
+        if record := self.store.get(rows.key(PROGRESS, name)):
+            return Progress.decode(record.value)
+        self.row(DECLARATION, name)
+        return Progress()  # until `restore`
 
     def entries(self, kind: bytes, name: str) -> Iterator[dict[str, Any]]:
         """The history or the dead letters, oldest first."""
@@ -73,6 +76,25 @@ class Registry:
         if self.text(name) != text:
             await self._change(name, lambda now: replace(now, failing=""), [written])
         return False
+
+    async def restore(self, name: str) -> bool:
+        """Rebuilds the progress and the cursor if `aspen check --repair` has dropped one; whether it did."""
+        key, follower = rows.key(PROGRESS, name), rows.follower(name)
+        progress, cursor = self.store.get(key), self.stream.cursor(follower)
+        if progress is not None and cursor is not None:
+            return False
+        declared = self.row(DECLARATION, name)
+        dead = list(self.entries(DEAD, name))
+        first = {"number": 0, "revision": declared.create_revision}
+        last = max([first, *dead, *self.entries(HISTORY, name)], key=lambda entry: entry["number"])
+        if cursor is None:
+            await self.stream.register(follower, Position(last["revision"]))
+        if progress is None:
+            # Attempts are numbered on from the last one, or new dead letters would replace old ones.
+            found = Progress(delivered=last["number"] - len(dead), failed=len(dead), dead=len(dead))
+            same = [absent(key), rows.unchanged(rows.key(DECLARATION, name), declared)]
+            await self.store.txn(same, [put(key, found.encode())])
+        return True
 
     async def remove(self, name: str) -> None:
         await self.store.barrier()

@@ -78,7 +78,9 @@ class Running:
     async def _step(self, name: str) -> float | None:
         ownership = self._ownership
         try:
-            if self.registry.progress(name).paused:
+            if await self.registry.restore(name):
+                log.warning("hook=%s had lost its cursor or counters, and may repeat events", name)
+            elif self.registry.progress(name).paused:
                 await ownership.release(name)
             elif token := ownership.token(name):
                 await self._work(name, token)

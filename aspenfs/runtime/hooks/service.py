@@ -12,6 +12,7 @@ from aspenfs.events.hooks.registry import Registry
 from aspenfs.events.hooks.rows import DECLARATION, TICKET
 from aspenfs.kv.types import prefix_end
 from aspenfs.runtime.cluster_view import Problem
+from aspenfs.runtime.repeating import repeat
 from aspenfs.views import Resources
 from aspenfs.views.secrets.tree import SecretsTree
 from aspenfs.views.topics.tree import TopicsTree
@@ -44,8 +45,13 @@ class Service:
         return self._running
 
     async def run(self) -> None:
-        while not self._is_used():  # noqa: ASYNC110 – see _LOOK_S
-            await trio.sleep(_LOOK_S)
+        async def load() -> None:
+            if self._is_used():
+                await self.running()
+                waiting.cancel()
+
+        with trio.CancelScope() as waiting:
+            await repeat(_LOOK_S, load)
         await (await self.running()).run()
 
     async def end(self) -> None:

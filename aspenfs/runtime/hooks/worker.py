@@ -42,7 +42,7 @@ class Worker:
                 if event.type == GAP:
                     log.warning("hook=%s has missed events that are no longer kept", self._name)
                 await self._settle(self._recorder.delivery(event))
-            if page.following != position and trio.current_time() - skipped_s > _SKIP_S:
+            if trio.current_time() - skipped_s > _SKIP_S and page.following > self._recorder.cursor():
                 await self._recorder.skip_to(page.following)
                 skipped_s = trio.current_time()
             if not wanted and 0 < page.following.revision - position.revision < _GATHER_REVISIONS:

@@ -1,5 +1,6 @@
 """Takeover, fencing and the bounds of a hook's rows, on a store in memory and a simulated clock."""
 
+import errno
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any
@@ -17,9 +18,10 @@ from aspenfs.events.stream import keys
 from aspenfs.events.stream.envelope import Event, Position
 from aspenfs.events.stream.stream import Stream
 from aspenfs.kv.local import LocalStore
-from aspenfs.kv.types import put
+from aspenfs.kv.types import delete, put
 from aspenfs.runtime.hooks.ownership import BEAT_S, SILENCE_S, Ownership
 from aspenfs.runtime.hooks.running import Running
+from aspenfs.runtime.hooks.service import Service
 from aspenfs.runtime.hooks.warden import GRACE_S
 from tests.kv.subject import FakeClock, FakeEntropy
 
@@ -57,6 +59,20 @@ class Scene:
         resources: Any = SimpleNamespace(store=member, node_names=dict)
         handlers: Any = SimpleNamespace(prepare=prepare)
         return Running(resources, self.registry, handlers)
+
+    async def deliveries(self, seconds: float) -> list[Event]:
+        """What the first node delivers if it is started for that long."""
+        events = []
+
+        async def note(delivery: Delivery) -> Outcome:
+            events.append(delivery.event)
+            return Outcome()
+
+        running = self.running(self.members[0], note)
+        assert running.problems() == []
+        with trio.move_on_after(seconds):
+            await running.run()
+        return events
 
     def recorder(self, owner: Ownership, attempts: int) -> Recorder:
         return Recorder(self.registry, "h", owner.token("h"), Retry(attempts), "node")
@@ -161,18 +177,10 @@ async def test_a_node_that_is_cut_off_ends_its_handler_before_another_begins(sce
 
 @staged
 async def test_a_hook_behind_the_journal_gets_one_gap_and_goes_on(scene: Scene) -> None:
-    types = []
-
-    async def note(delivery: Delivery) -> Outcome:
-        types.append(delivery.event.type)
-        return Outcome()
-
     await scene.registry.stream.acknowledge("hook/h", Position(0))
     await scene.registry.store.txn([], [put(b"k/a", b"")])
-    for _ in range(2):
-        with trio.move_on_after(3):
-            await scene.running(scene.members[0], note).run()
-    assert types == ["gap", "kv.write"]
+    assert [event.type for event in await scene.deliveries(3)] == ["gap", "kv.write"]
+    assert await scene.deliveries(3) == []
     assert scene.registry.progress("h").gaps == 1
 
 
@@ -188,3 +196,40 @@ async def test_discarding_ends_the_retries_of_a_redriven_letter(scene: Scene) ->
     assert not scene.registry.progress("h").failing
     with pytest.raises(errors.Stale):
         recorder.delivery(letter.event, letter.letter)
+
+
+@staged
+async def test_the_cursor_follows_the_last_unwanted_event_before_a_silence(scene: Scene) -> None:
+    """Left behind, it would turn into a gap once the journal is trimmed."""
+    await scene.registry.declare("h", TEXT + 'prefix = "kv/wanted"', 0)
+    written = await scene.registry.store.txn([], [put(b"k/a", b"")])
+    assert await scene.deliveries(70) == []
+    assert scene.registry.stream.cursor("hook/h") == Position(written.revision + 1)
+
+
+@staged
+async def test_a_hook_goes_on_after_a_repair_has_dropped_its_progress_and_cursor(scene: Scene) -> None:
+    registry, store = scene.registry, scene.registry.store
+    await store.txn([], [put(b"k/a", b"")])
+    assert len(await scene.deliveries(3)) == 1
+    written = await store.txn([], [put(b"k/b", b"")])
+    await attempt(scene.recorder(scene.first, 1), written.revision, "no")
+    await store.txn([], [delete(b"h/p/h"), delete(b"j/fhook/h"), put(b"k/c", b"")])
+    assert [event.subject for event in await scene.deliveries(3)] == ["kv/b", "kv/c"]
+    assert [one["number"] for one in registry.entries(rows.HISTORY, "h")] == [1, 2, 3, 4]
+    assert registry.progress("h").dead == 1
+
+
+@staged
+async def test_hooks_that_cannot_be_loaded_do_not_end_the_daemon(scene: Scene) -> None:
+    failures = []
+
+    class Starved(Service):
+        async def running(self) -> Running:
+            failures.append(OSError(errno.EMFILE, "Too many open files"))
+            raise failures[-1]
+
+    resources: Any = SimpleNamespace(store=scene.registry.store)
+    with trio.move_on_after(60):
+        await Starved(resources, scene.registry).run()
+    assert len(failures) > 1
