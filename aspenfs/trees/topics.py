@@ -38,6 +38,13 @@ def _chunks_of(key: bytes, record: Record) -> Iterable[bytes]:
     return rows.digests(record.value) if key.startswith(rows.UPLOAD) else ()
 
 
+def _essential() -> Sequence[bytes]:
+    """Deleting messages may have to begin with these: a restarted node's first envelope, a lower limit."""
+    from aspenfs.events.topics import rows
+
+    return rows.CLOCK, rows.NODE, rows.TOPIC
+
+
 def _control(resources: Resources, tree: TopicsTree) -> Mapping[str, Command]:
     from aspenfs.runtime.control_topics import topic_commands
 
@@ -96,6 +103,7 @@ TREE: Final = TreeRecord(
     make=_make,
     chunks={b"q/": _chunks_of},
     commands={"topic": ("aspenfs.cli.topic", "topic", "Messages and their consumers: publish, consume.")},
+    essential=_essential,
     control=_control,
     run=_run,
     routes=_routes,

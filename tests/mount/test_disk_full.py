@@ -171,3 +171,17 @@ def test_daemon_killed_with_a_full_disk_comes_back_with_everything(small: Mount)
     assert_lives(small)
     assert_intact(there)
     assert_clean(small)
+
+
+def test_topics_can_be_limited_and_deleted_after_a_restart_on_a_full_disk(small: Mount) -> None:
+    topic = small.mountpoint / "topics/t"
+    topic.mkdir()
+    (topic / "publish").write_text("old\nnew\n")
+    fill(small.mountpoint / "files")
+    small.kill()
+    small.start()
+    fill(small.mountpoint / "files", first=50_000)
+    small.aspen("topic", "set", "t", "--max-messages", "1")
+    assert wait_for(lambda: os.listdir(topic / "0") == ["1"], RECOVERY_S)
+    small.aspen("topic", "delete", "t", "--yes")
+    assert_lives(small)
