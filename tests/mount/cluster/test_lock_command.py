@@ -82,6 +82,7 @@ def test_a_holder_without_its_daemon_ends_even_detached_and_stubborn_processes(
     assert holder.wait(60) == 125
     cluster.wait_for(lambda: not alive(detached))
     assert "lost the lock job" in holder.stderr.read()
+    cluster.wait_leader(60)
     assert cluster[2].aspen("lock", "job", "--", "echo", "next") == b"next\n"
 
 
