@@ -91,7 +91,9 @@ class Hook:
         if not self.selection.matches(event):
             return False
         fields = {"type": event.type, "subject": (event.subject, *event.also), "data": event.data}
-        return all(_fits(fields, field, patterns) for field, patterns in self.where.items())
+        is_sealed = event.type.startswith("secrets.") and event.data.get("mount") is None
+        unknown = ("subject", "data.mount") if is_sealed else ()  # they might match on an unsealed node
+        return all(field in unknown or _fits(fields, field, self.where[field]) for field in self.where)
 
 
 def check_name(name: object) -> str:

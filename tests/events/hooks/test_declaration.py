@@ -90,3 +90,16 @@ def test_only_public_addresses_are_allowed_by_default() -> None:
               "2001::1"]  # fmt: skip
     decide = allowance.Allowance().may_connect
     assert [one for one in public + others if decide("example.org", 443, one)] == public
+
+
+@pytest.mark.parametrize("where", ['subject = "secrets/secret/db"', 'data.mount = "secret"'])
+def test_a_sealed_node_drops_no_event_for_want_of_the_mounts_name(where: str) -> None:
+    hook = parse(f'events = ["secrets.*"]\ntopic.name = "t"\nwhere.data.path = "db"\nwhere.{where}')
+
+    def wants(mount: str | None, path: str) -> bool:
+        subject = f"secrets/{mount or 'kv_1234'}/{path}"
+        return hook.wants(Event("secrets.write", subject, {"mount": mount, "path": path}))
+
+    assert wants(None, "db")
+    assert not wants(None, "other")
+    assert not wants("other", "db")
