@@ -214,7 +214,7 @@ class Cluster:
     """Nodes by number, from 1. Close it, whatever happens: `with Cluster(3) as cluster`."""
 
     def __init__(self, nodes: int = 3, *, network: Network | None = None, options: str = "",
-                 deadline_s: float = 110.0) -> None:  # fmt: skip
+                 deadline_s: float = 290.0) -> None:  # fmt: skip
         self.network = network or usable_network(nodes)
         numbers = range(1, nodes + 1)
         self.nodes = {

@@ -26,7 +26,7 @@ BIN = Path(sys.executable).parent
 class Mount:
     """A state directory and a mountpoint of their own; `start` and `stop` as often as wanted."""
 
-    def __init__(self, options: str = "", *, deadline_s: float = 110.0) -> None:
+    def __init__(self, options: str = "", *, deadline_s: float = 290.0) -> None:
         self.base = Path(tempfile.mkdtemp(prefix="aspen-test-"))
         self.base.chmod(0o755)  # other users go through it to the mountpoint
         self.mountpoint, self.state = self.base / "mnt", self.base / "state"

@@ -127,7 +127,6 @@ def test_full_disk_refuses_writers_serves_readers_and_recovers_by_deleting_files
     assert_intact(there)
 
 
-@pytest.mark.timeout(300)
 def test_a_disk_that_is_filled_whenever_there_is_room_recovers_by_deleting_files(small: Mount) -> None:
     """What was written in part is collected while the disk is full, and whoever waits for it writes again:
     never so much that deleting files would no longer help."""

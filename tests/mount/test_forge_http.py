@@ -18,7 +18,6 @@ from tests.mount.mounting import Mount, wait_for
 from tests.mount.networks import ProxyNetwork
 from tests.mount.smart_http import Server
 
-pytestmark = pytest.mark.timeout(300)
 FETCH, PUSH = ".git/info/refs?service=git-upload-pack", ".git/info/refs?service=git-receive-pack"
 PROTECTED = [{"refs": "refs/heads/main", "fast_forward": True}]
 

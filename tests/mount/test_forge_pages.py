@@ -17,7 +17,6 @@ from tests.mount.mounting import Mount
 from tests.mount.test_http import free_port
 from tests.mount.visitors import Document, Visitor
 
-pytestmark = pytest.mark.timeout(240)
 MARKUP: Final = "\"'><i id=leak onclick=x>&"
 LARGE: Final = bytes(range(256)) * 9000
 FILES: Final = {

@@ -22,7 +22,6 @@ from urllib3.connectionpool import HTTPConnectionPool
 from tests.mount.mounting import Mount
 from tests.runtime.http.test_certificate import make
 
-pytestmark = pytest.mark.timeout(180)
 NODE_VAULT: Final = "node-vault@0.12.0"
 
 

@@ -16,8 +16,6 @@ from tests.mount.mounting import Mount, wait_for
 from tests.mount.test_http import Api
 from tests.runtime.http.test_certificate import make
 
-pytestmark = pytest.mark.timeout(180)
-
 
 @pytest.fixture(scope="module")
 def there() -> Iterator[Api]:

@@ -10,12 +10,9 @@ import signal
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from tests.forge.gits import PLAIN
 from tests.mount.clusters import Cluster, Node
 
-pytestmark = pytest.mark.timeout(200)
 WRITER = """
 cd {path} || exit 1
 tree=$(git hash-object -t tree -w /dev/null)

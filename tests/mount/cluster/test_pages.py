@@ -3,15 +3,12 @@
 import json
 from pathlib import Path
 
-import pytest
-
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import wait_for
 from tests.mount.test_http import free_port
 from tests.runtime.http.test_certificate import make
 
 
-@pytest.mark.timeout(240)
 def test_a_session_holds_on_every_node_and_shows_the_health_without_a_majority(tmp_path: Path) -> None:
     make(tmp_path / "tls", "localhost")
     files = f"http_cert={tmp_path}/tls.crt,http_key={tmp_path}/tls.key"

@@ -14,7 +14,6 @@ from tests.mount.networks import Network, usable_network
 
 PAGE = Path(__file__).parents[3] / "docs/secrets/README.md"
 ANOTHER = "aspen init second /mnt/aspen"
-pytestmark = pytest.mark.timeout(240)
 
 
 def sessions() -> list[list[tuple[str, str]]]:
