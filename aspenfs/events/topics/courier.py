@@ -18,6 +18,7 @@ from aspenfs.seams import Clock, Entropy
 _REQUEST_BYTES: Final = 2_048  # added to the size of each request, which bounds their number too
 _QUEUE_BYTES_MAX: Final = 128 * MIB  # a largest batch from each connection of the control socket
 _RETRY_S: Final = 0.05
+_GATHER_S_MAX: Final = 0.01
 
 
 class _Letter(NamedTuple):
@@ -31,7 +32,8 @@ class Courier:
         self._node, self._sequencer, self._host = node, sequencer, host
         self._clock, self._entropy = clock, entropy
         self._queue: deque[Promise] = deque()
-        self._queue_bytes = self._serial = 0
+        self._queue_bytes = self._serial = self._expected = 0
+        self._gathered = host.event()
         self._is_running = False
 
     async def ask(self, *request: Any, size: int = 0) -> Any:
@@ -42,6 +44,8 @@ class Courier:
         promise = Promise(_Letter(request, size + _REQUEST_BYTES, deadline_ns), self._host.event())
         self._queue.append(promise)
         self._queue_bytes += promise.work.size
+        if len(self._queue) == self._expected:
+            self._gathered.set()
         if not self._is_running:
             self._is_running = True
             self._host.spawn(self._run)
@@ -62,6 +66,7 @@ class Courier:
         try:
             taken: list[Promise] = []
             while taken := taken or self._take():
+                began_ns = self._clock.monotonic_ns()
                 try:
                     self._serial, results = await self._deliver([promise.work for promise in taken])
                     outcomes = [_error(name, value) if name else value for name, value in results]
@@ -70,8 +75,18 @@ class Courier:
                 for promise, outcome in zip(taken, outcomes, strict=False):
                     promise.keep(outcome)
                 del taken[: len(outcomes)]
+                if not taken and len(outcomes) + len(self._queue) > 2 and self._queue_bytes < BATCH_BYTES_MAX:
+                    await self._gather(len(outcomes), (self._clock.monotonic_ns() - began_ns) / 1e9)
         finally:
             self._is_running = False
+
+    async def _gather(self, answered: int, round_trip_s: float) -> None:
+        """Waits briefly for the next requests of the callers that were just answered.
+
+        Otherwise they just miss the next envelope, and each of their requests takes two round trips.
+        """
+        self._expected, self._gathered = len(self._queue) + answered, self._host.event()
+        await self._host.wait(self._gathered, min(round_trip_s / 2, _GATHER_S_MAX))
 
     async def _deliver(self, letters: Sequence[_Letter]) -> Reply:
         host, requests = self._host, [letter.request for letter in letters]
