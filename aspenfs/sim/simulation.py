@@ -23,6 +23,7 @@ from aspenfs.sim.invariants import Violation
 from aspenfs.sim.network import Quality
 from aspenfs.sim.process import Process
 from aspenfs.sim.scheduler import MS, SECOND, Streams, log_uniform
+from aspenfs.sim.topics import TopicWorkload
 from aspenfs.sim.workload import Mix, Workload
 
 LEADER_WITHIN_NS: Final = 10 * ELECTION_TICKS * TICK_MS * MS
@@ -41,6 +42,7 @@ class Plan:
     swarm: Swarm
     mix: Mix
     left_out: frozenset[int] = frozenset()  # numbers of faults
+    topics: bool = False  # producers and consumers of a topic run too
 
 
 @dataclass(slots=True)
@@ -61,7 +63,7 @@ class Result:
         return bool(self.check)
 
 
-def plan(seed: int, steps: int, nodes: int = 0) -> Plan:
+def plan(seed: int, steps: int, nodes: int = 0, topics: bool = False) -> Plan:
     """The run of a seed. `nodes` 0: as many as the seed says."""
     rng = Streams(seed).stream("swarm")
     chosen = rng.choice((1, 3, 3, 3, 5))
@@ -69,7 +71,9 @@ def plan(seed: int, steps: int, nodes: int = 0) -> Plan:
     if seed % 4 == 0:  # the other seeds stay the runs that they have always been
         kinds += (UPGRADE,)
     swarm = Swarm(kinds, int(log_uniform(rng, 80 * MS, 3 * SECOND)))
-    return Plan(seed, steps, nodes or chosen, _settings(rng), swarm, _mix(rng))
+    settings = _settings(rng)
+    mix = Mix(clients=1, readers=0, think_ns=SECOND) if topics else _mix(rng)
+    return Plan(seed, steps, nodes or chosen, settings, swarm, mix, topics=topics)
 
 
 def _settings(rng: random.Random) -> Settings:
@@ -111,6 +115,7 @@ def run(plan: Plan, sink: Sink | None = None, watch: Callable[[Cluster], object]
         result.check, result.message = "exception", traceback.format_exc(limit=-12)
     finally:
         simulation.report(result)
+        simulation.topics.close()
         simulation.cluster.close()
     return result
 
@@ -124,12 +129,15 @@ class Simulation:
         self.cluster = Cluster(streams, plan.settings, plan.nodes, sink)
         self.faults = Faults(self.cluster, streams, plan.swarm, plan.left_out)
         self.workload = Workload(self.cluster, streams, plan.mix)
+        self.topics = TopicWorkload(self.cluster, streams)
         self.cluster.trace(f"seed {plan.seed} nodes {plan.nodes} faults {','.join(plan.swarm.kinds)} "
                            f"every {plan.swarm.gap_ns // MS} ms")  # fmt: skip
 
     def trouble(self, watch: Callable[[Cluster], object] | None = None) -> None:
         self.faults.start()
         self.workload.start()
+        if self.plan.topics:
+            self.topics.start()
         scheduler = self.cluster.scheduler
         while scheduler.events < self.plan.steps:
             if scheduler.step() is None:
@@ -143,11 +151,15 @@ class Simulation:
         self._until("leader", LEADER_WITHIN_NS, self._has_leader)
         self.workload.stop()
         self._until("answers", ANSWERED_WITHIN_NS, lambda: not self.workload.busy)
+        self.topics.stop()
+        self._until("topics", 10 * ANSWERED_WITHIN_NS, lambda: not self.topics.busy)
         self._probe()
         if UPGRADE in self.plan.swarm.kinds:
             self._until("level", ANSWERED_WITHIN_NS, self._has_newest_level)
         self._until("convergence", ANSWERED_WITHIN_NS, self._converged)
         self.workload.check()
+        if self.plan.topics:
+            self.topics.check()
 
     def _until(self, what: str, within_ns: int, holds: Callable[[], bool]) -> None:
         scheduler = self.cluster.scheduler
@@ -217,6 +229,7 @@ class Simulation:
         result.faults = self.faults.done
         result.events, result.virtual_ns = cluster.scheduler.events, cluster.scheduler.now_ns
         result.committed, result.operations = cluster.invariants.commit, self.workload.operations()
+        result.operations += len(self.topics.published)
         result.terms = len(cluster.invariants.leaders)
         result.transcript = cluster.transcript_hash()
 
