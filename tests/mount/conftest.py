@@ -25,9 +25,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("mount")
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def shared_mount() -> Iterator[Mount]:
-    """One mount for all tests that do not end it; with ASPEN_TEST_NODES=3 that of a follower of three,
+    """One mount for the tests of a file; with ASPEN_TEST_NODES=3 that of a follower of three,
     with 1 that of a node alone that has a network."""
     assert os.path.exists("/dev/fuse"), "no /dev/fuse: load the fuse module, or run `tools/test --fast`"
     nodes = int(os.environ.get("ASPEN_TEST_NODES", "0"))

@@ -2,13 +2,11 @@
 
 import datetime
 import queue
-import random
-import socket
 import ssl
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -18,16 +16,6 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
 from aspenfs.runtime.peers import ca
-
-
-def free_port() -> int:
-    """One below those that the kernel hands out, so that it stays free until it is needed."""
-    while True:
-        with (
-            suppress(OSError),
-            socket.create_server(("127.0.0.1", random.randrange(20_000, 32_000))) as probe,
-        ):
-            return int(probe.getsockname()[1])
 
 
 class Received(NamedTuple):

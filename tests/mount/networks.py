@@ -10,12 +10,14 @@ does, however it ends, and then nothing of it is left. `ProxyNetwork` is for whe
 
 import contextlib
 import os
+import random
 import select
 import socket
 import subprocess
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -346,3 +348,13 @@ def _loopback(node: int) -> str:
 def _free_port(host: str) -> int:
     with socket.create_server((host, 0)) as server:
         return int(server.getsockname()[1])
+
+
+def free_port() -> int:
+    """One below those that the kernel hands out, so that it stays free until it is needed."""
+    while True:
+        with (
+            suppress(OSError),
+            socket.create_server(("127.0.0.1", random.randrange(20_000, 32_000))) as probe,
+        ):
+            return int(probe.getsockname()[1])

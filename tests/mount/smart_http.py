@@ -12,7 +12,7 @@ from typing import Any
 from aspenfs.cli.client import Client
 from tests.forge.gits import run
 from tests.mount.mounting import Mount
-from tests.mount.test_http import free_port
+from tests.mount.networks import free_port
 from tests.runtime.http.test_certificate import make
 
 EVERYTHING = 'path "forge/*" { capabilities = ["read", "update"] }'

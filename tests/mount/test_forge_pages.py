@@ -14,7 +14,7 @@ from aspenfs.cli.client import Client
 from tests.browser import ENTER, TAB, Browser, chromium
 from tests.forge.gits import commit, git, make, run
 from tests.mount.mounting import Mount
-from tests.mount.test_http import free_port
+from tests.mount.networks import free_port
 from tests.mount.visitors import Document, Visitor
 
 MARKUP: Final = "\"'><i id=leak onclick=x>&"

@@ -21,8 +21,9 @@ from aspenfs.events.hooks.recording import Delivery
 from aspenfs.events.stream.envelope import Event
 from aspenfs.runtime.hooks import forward
 from aspenfs.runtime.peers import ca, tickets
-from tests.mount.hooking import free_port, receiving
+from tests.mount.hooking import receiving
 from tests.mount.mounting import Mount, alive, wait_for
+from tests.mount.networks import free_port
 
 SHELL = '[[exec]]\nprogram = "/bin/sh"\nany_arguments = true\nuser = "root"\n'
 TEXT = 'events = ["kv.write"]\nexec.command = ["/bin/true"]\n'

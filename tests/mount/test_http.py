@@ -20,14 +20,10 @@ from urllib3.connection import HTTPConnection
 from urllib3.connectionpool import HTTPConnectionPool
 
 from tests.mount.mounting import Mount
+from tests.mount.networks import free_port
 from tests.runtime.http.test_certificate import make
 
 NODE_VAULT: Final = "node-vault@0.12.0"
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        return int(taken.getsockname()[1])
 
 
 class Api:

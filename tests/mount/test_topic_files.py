@@ -18,7 +18,7 @@ from aspenfs.cli.client import Client
 from aspenfs.fuse.endless import WAITING_READS_MAX
 from aspenfs.limits import MIB
 from tests.mount.mounting import Mount, wait_for
-from tests.mount.test_http import free_port
+from tests.mount.networks import free_port
 from tests.mount.visitors import Visitor
 
 _numbers = itertools.count()

@@ -15,14 +15,14 @@ NODES = 3
 PLACES = 5
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def network() -> Iterator[Network]:
     network = usable_network(PLACES)
     yield network
     network.close()
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def shared_cluster(network: Network) -> Iterator[Cluster]:
     with Cluster(NODES, network=network) as cluster:
         yield cluster.start()

@@ -9,8 +9,7 @@ import pytest
 from tests.browser import chromium
 from tests.forge.gits import PLAIN
 from tests.mount.clusters import Cluster, Node
-from tests.mount.networks import ProxyNetwork
-from tests.mount.test_http import free_port
+from tests.mount.networks import ProxyNetwork, free_port
 from tests.runtime.http.test_certificate import make
 
 PAGE = Path(__file__).parents[3] / "docs/forge/README.md"

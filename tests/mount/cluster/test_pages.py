@@ -5,7 +5,7 @@ from pathlib import Path
 
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import wait_for
-from tests.mount.test_http import free_port
+from tests.mount.networks import free_port
 from tests.runtime.http.test_certificate import make
 
 
