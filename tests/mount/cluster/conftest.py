@@ -1,5 +1,5 @@
-"""Real nodes for the tests in this directory: one cluster of three for all, healthy and empty before and
-after each.
+"""Real nodes for the tests in this directory: one cluster of three for each file, healthy and empty before
+and after each test.
 
 Two more places in its network are free, for nodes that are not members (yet).
 """
