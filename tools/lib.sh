@@ -139,6 +139,8 @@ set_up() {
         quietly "$VENV/bin/python" -m pip check || die "the lock files do not fit together" "tools/lock.py writes them anew"
         environment_digest dev >"$VENV/.dev-digest"
     fi
+    # Where Python may not write bytecode, each daemon and command would compile the source again.
+    "$VENV/bin/python" -m compileall -q "$ROOT/aspenfs" >/dev/null || true
     exec {setup_lock}<&-
 }
 

@@ -25,10 +25,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("mount")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session" if "ASPEN_TEST_NODES" in os.environ else "module")
 def shared_mount() -> Iterator[Mount]:
     """One mount for the tests of a file; with ASPEN_TEST_NODES=3 that of a follower of three,
-    with 1 that of a node alone that has a network."""
+    with 1 that of a node alone that has a network. Those take longer to make, so all files share them."""
     assert os.path.exists("/dev/fuse"), "no /dev/fuse: load the fuse module, or run `tools/test --fast`"
     nodes = int(os.environ.get("ASPEN_TEST_NODES", "0"))
     if nodes:

@@ -1,6 +1,7 @@
 """Nodes of an earlier release, for tests in which old and new ones meet (`tests/compat/`)."""
 
 import functools
+import compileall
 import shutil
 import subprocess
 import tempfile
@@ -20,6 +21,7 @@ class Release:
         self.path = Path(tempfile.mkdtemp(prefix="aspen-release-"))
         with zipfile.ZipFile(COMPAT / wheel) as archive:
             archive.extractall(self.path)
+        compileall.compile_dir(self.path, quiet=1)
 
     def used_by(self, node: Mount) -> None:
         """From its next start on; its commands at once."""
