@@ -1,7 +1,7 @@
 """Nodes of an earlier release, for tests in which old and new ones meet (`tests/compat/`)."""
 
-import functools
 import compileall
+import functools
 import shutil
 import subprocess
 import tempfile
