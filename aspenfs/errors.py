@@ -258,7 +258,7 @@ class OutcomeUnknown(ClusterError):
 
 class PeerFailure(ClusterError):
     """Another node is of no help. `code` and `node` tell programs why, and who is refused, if it is because
-    one of the two refuses the other (`runtime/refusals.py`)."""
+    one of the two refuses the other (`runtime/encoding/refusals.py`)."""
 
     def __init__(self, message: str = "", code: str = "", node: int = 0) -> None:
         super().__init__(message)

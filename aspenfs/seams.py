@@ -1,6 +1,6 @@
 """What floors 0-3 need of the world: time, entropy and a disk, as ports.
 
-Nothing here does anything; `runtime/system.py` and `runtime/disk.py` are the real world,
+Nothing here does anything; `runtime/machine/system.py` and `runtime/machine/disk.py` are the real world,
 `sim/` the simulated one.
 """
 

@@ -27,14 +27,14 @@ from aspenfs.cluster.types import Configuration, NodeId
 from aspenfs.filesystem.garbage import Garbage
 from aspenfs.kv.local import LocalStore
 from aspenfs.limits import BLOB_FETCH_AHEAD_BYTES, KIB, MIB
-from aspenfs.runtime.blob_replication.durable import GroupSync
-from aspenfs.runtime.blob_replication.replicator import BlobReplicator
-from aspenfs.runtime.disk import RealDisk
+from aspenfs.runtime.chunks.durable import GroupSync
+from aspenfs.runtime.chunks.replicator import BlobReplicator
+from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.peers.credentials import load
 from tests.runtime.peers.nodes import CLOCK, ENTROPY, Node, Row, make_authority, make_credentials, until
 
 NODES = (1, 2, 3)
-SWITCH_INTERVAL_SECONDS = 0.0005  # as `host.py` has it while a store runs
+SWITCH_INTERVAL_SECONDS = 0.0005  # as `node_store.py` has it while a store runs
 
 
 class Bench:

@@ -32,13 +32,13 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from aspenfs.cli.mount import MALLOC_ENVIRONMENT
 from aspenfs.cluster.messages import Message, MessageType
-from aspenfs.runtime import identity
-from aspenfs.runtime.identity import Identity, Life
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.machine.identity import Identity, Life
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.runtime.peers import ca, credentials
 from aspenfs.runtime.peers.ca import NodeName
 from aspenfs.runtime.peers.credentials import Credentials
 from aspenfs.runtime.peers.network import PeerNetwork
-from aspenfs.runtime.system import SystemClock, SystemEntropy
 
 MIB = 1 << 20
 AHEAD = 8  # bulk requests under way at once

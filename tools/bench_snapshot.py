@@ -23,14 +23,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import MIB
+from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.runtime.snapshots.client import SnapshotClient
 from aspenfs.runtime.snapshots.server import SnapshotServer, digest_of_state
-from aspenfs.runtime.statedb import StateDb
-from aspenfs.runtime.system import SystemEntropy
+from aspenfs.runtime.state.database import StateDb
 from tests.runtime.snapshot_wire import Wire
 
 BATCH = 16_384
-SWITCH_INTERVAL_SECONDS = 0.0005  # as `host.py` has it while a store runs
+SWITCH_INTERVAL_SECONDS = 0.0005  # as `node_store.py` has it while a store runs
 
 
 def fill(path: Path, rows: int, value_bytes: int) -> StateDb:

@@ -19,8 +19,8 @@ import trio
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from aspenfs.kv.types import absent, add, exists, merge, patch, put
-from aspenfs.runtime.host import NodeStore
-from aspenfs.runtime.system import SystemClock, SystemEntropy
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.runtime.store.node_store import NodeStore
 
 Figures = dict[str, float]
 

@@ -16,9 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from aspenfs.errors import StorageError
-from aspenfs.runtime.disk import RealDisk
-from aspenfs.runtime.wal import verify
-from aspenfs.runtime.wal_format import (
+from aspenfs.runtime.log.format import (
     FIRST_FRAME,
     Kind,
     RawFrame,
@@ -29,6 +27,8 @@ from aspenfs.runtime.wal_format import (
     segment_number,
     walk_frames,
 )
+from aspenfs.runtime.log.wal import verify
+from aspenfs.runtime.machine.disk import RealDisk
 
 
 def frame_rows(disk: RealDisk, directory: str, *, everything: bool) -> Iterator[dict[str, Any]]:

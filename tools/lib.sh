@@ -169,7 +169,7 @@ mounted_at() {
 
 # The name of the cluster that the state directory $1 holds; nothing if there is none.
 cluster_name() {
-    "$VENV/bin/python" -c 'import pathlib, sys; from aspenfs.runtime import identity
+    "$VENV/bin/python" -c 'import pathlib, sys; from aspenfs.runtime.machine import identity
 found = identity.read(pathlib.Path(sys.argv[1])); print(found.name if found else "")' "$1"
 }
 

@@ -25,7 +25,7 @@ from aspenfs.cli.output import (
     print_json,
 )
 from aspenfs.cli.secrets import ask
-from aspenfs.runtime.audit import DIRECTORY, files
+from aspenfs.runtime.audit.trail import DIRECTORY, files
 from aspenfs.secrets.audit_chain import Finding, Link, Verifier
 
 _LOOK_S: Final = 0.25  # between two looks for new records

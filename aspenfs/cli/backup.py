@@ -35,7 +35,7 @@ from aspenfs.cli.output import (
 from aspenfs.cli.reporter import Reporter
 from aspenfs.runtime.backup.format import End, Header
 from aspenfs.runtime.backup.reading import Checker, Progress, read
-from aspenfs.runtime.disk import sync_directory
+from aspenfs.runtime.machine.disk import sync_directory
 
 _WAIT_S = 120.0  # for the daemon's next word: it may have to catch up with its log first
 

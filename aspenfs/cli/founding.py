@@ -23,9 +23,10 @@ from aspenfs.cli.output import Failure
 from aspenfs.daemon.lock import StateLock
 from aspenfs.daemon.options import MountOptions, parse_mount
 from aspenfs.daemon.paths import StateDirectory
-from aspenfs.runtime import identity, peer_settings
-from aspenfs.runtime.peer_settings import PeerSettings
+from aspenfs.runtime.machine import identity
 from aspenfs.runtime.peers import addresses
+from aspenfs.runtime.peers import settings as peer_settings
+from aspenfs.runtime.peers.settings import PeerSettings
 
 # What tells that a directory was a node's, whatever is left of it.
 _REMAINS = ("wal", "state", "blobs", identity.NODE_CERTIFICATE_FILE)

@@ -9,9 +9,10 @@ from aspenfs.cli.founding import Making, NodeOptions, Wanted, node_options
 from aspenfs.cli.kv import json_option
 from aspenfs.cli.mount_line import at_boot
 from aspenfs.cli.output import EXIT_CODES_HELP, failures, print_json
-from aspenfs.runtime import identity, peer_settings
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.runtime.peers import credentials
-from aspenfs.runtime.system import SystemClock, SystemEntropy
+from aspenfs.runtime.peers import settings as peer_settings
 
 
 @click.command(epilog=f"""\b

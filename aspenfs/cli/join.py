@@ -24,12 +24,13 @@ from aspenfs.cli.output import EXIT_CODES_HELP, EXIT_INTERRUPTED, Failure, failu
 from aspenfs.cli.reporter import Reporter
 from aspenfs.errors import TicketMalformed
 from aspenfs.limits import LEARNER_LAG_MAX, PEER_BACKOFF_MS_MAX
-from aspenfs.runtime import contacts, peer_settings
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.runtime.peers import bootstrap as contacts
+from aspenfs.runtime.peers import settings as peer_settings
 from aspenfs.runtime.peers import tickets
 from aspenfs.runtime.peers.join import Joined
 from aspenfs.runtime.peers.join import join as ask_to_join
 from aspenfs.runtime.peers.tickets import Ticket
-from aspenfs.runtime.system import SystemClock, SystemEntropy
 
 _ASK_S = 10.0  # in all, while the cluster does not answer: it may be electing a leader
 _PATIENCE_S = 60.0  # without getting any nearer

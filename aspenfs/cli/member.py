@@ -14,7 +14,7 @@ from aspenfs.cli.aspen import Settings
 from aspenfs.cli.kv import json_option
 from aspenfs.cli.output import EXIT_CODES_HELP, EXIT_REFUSED, failures, flush, print_json, span
 from aspenfs.cli.table import print_table
-from aspenfs.runtime.shown import for_readers
+from aspenfs.runtime.encoding.shown import for_readers
 
 _HEAD = ("NAME", "ID", "ROLE", "STATE", "LAG", "TOPOLOGY", "ADDRESS", "RELEASE")
 

@@ -24,8 +24,8 @@ from aspenfs.daemon.lock import ENDING_S, StateLock, holder_pid, is_dying
 from aspenfs.daemon.options import MountOptions, parse_mount
 from aspenfs.daemon.paths import StateDirectory
 from aspenfs.fuse import mounts
-from aspenfs.runtime import identity, swap
-from aspenfs.runtime.disk import RealDisk
+from aspenfs.runtime.machine import identity, swap
+from aspenfs.runtime.machine.disk import RealDisk
 
 FILE_SYSTEM_TYPE = "fuse.aspen"
 FUSE_DEVICE = "/dev/fuse"

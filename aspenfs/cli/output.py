@@ -17,7 +17,7 @@ import click
 from click.core import ParameterSource
 
 from aspenfs import errors
-from aspenfs.runtime.shown import utc as utc
+from aspenfs.runtime.encoding.shown import utc as utc
 
 # 0 done · 2 wrong usage (click's own)
 EXIT_REFUSED: Final = 1  # not found, or the daemon said no

@@ -15,7 +15,7 @@ from aspenfs.cli.reporter import Reporter
 from aspenfs.daemon.lock import ENDING_S, StateLock
 from aspenfs.daemon.paths import StateDirectory, state_directory
 from aspenfs.runtime.backup.recovering import Found, Recovered, force_new_cluster, inspect
-from aspenfs.runtime.system import SystemClock, SystemEntropy
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 
 _WARNING = """\
 {path} holds node {node} of the cluster {name}.

@@ -17,7 +17,7 @@ from aspenfs.cli.reporter import Reporter
 from aspenfs.daemon.paths import StateDirectory, state_directory
 from aspenfs.runtime.backup.restoring import Restored
 from aspenfs.runtime.backup.restoring import restore as restore_from
-from aspenfs.runtime.system import SystemClock, SystemEntropy
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 
 
 @click.command(epilog=f"""\b

@@ -16,7 +16,7 @@ from aspenfs.cli.kv import json_option
 from aspenfs.cli.output import Failure, failures, print_json
 from aspenfs.cli.secrets import ask
 from aspenfs.cli.secrets_kv import api_path
-from aspenfs.runtime.system import SystemEntropy
+from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.secrets.age.keys import read_identities, secret_text
 from aspenfs.secrets.age.x25519 import Identity
 from aspenfs.secrets.keyring import KEY_BYTES

@@ -21,7 +21,7 @@ from aspenfs import errors
 from aspenfs.cli.output import EXIT_CODES_HELP, Failure, failures, flush, print_bytes
 from aspenfs.cli.secrets_sops_files import editor, private_directory, run_editor, write_file
 from aspenfs.cli.secrets_sops_keys import PLACES_HELP, identities, unwrap
-from aspenfs.runtime.system import SystemClock, SystemEntropy
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.secrets.sops import creation, file, flat, formats
 from aspenfs.secrets.sops.metadata import MasterKey, Metadata
 from aspenfs.secrets.sops.selection import RULES, Selection

@@ -13,7 +13,7 @@ from pathlib import Path
 from types import FrameType
 
 from aspenfs import errors
-from aspenfs.runtime.disk import sync_directory
+from aspenfs.runtime.machine.disk import sync_directory
 
 _IN_MEMORY = ("tmpfs", "ramfs")
 _EDITORS = ("vim", "nano", "vi")

@@ -31,7 +31,7 @@ from aspenfs.cli.unanswered import explain, is_locked
 from aspenfs.daemon import installed
 from aspenfs.daemon.paths import StateDirectory
 from aspenfs.fuse import mounts
-from aspenfs.runtime.cluster_view import Problem
+from aspenfs.runtime.membership.cluster_view import Problem
 
 _FREE_SHARE_MIN: Final = 0.05  # of the disk under the state directory
 _TIMEOUT_S: Final = 10.0  # unless --timeout is given: who asks for the status has trouble already

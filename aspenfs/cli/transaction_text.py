@@ -14,7 +14,7 @@ from typing import Any
 
 from aspenfs.cli.output import from_json_bytes
 from aspenfs.kv.types import prefix_end
-from aspenfs.runtime import strict_json
+from aspenfs.runtime.encoding import strict_json
 
 Body = dict[str, Any]
 Transaction = tuple[list[Body], list[Body], list[Body]]  # compares, then, else

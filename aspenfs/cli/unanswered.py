@@ -14,12 +14,12 @@ from aspenfs.cli.mount_line import mount_line
 from aspenfs.daemon.lock import holder_pid
 from aspenfs.daemon.paths import ROOT_STATE_DIR, StateDirectory
 from aspenfs.fuse import mounts
-from aspenfs.runtime import identity
-from aspenfs.runtime.cluster_view import Problem
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.membership.cluster_view import Problem
 
 UNIX_SOCKETS: Final = Path("/proc/net/unix")
 _TAIL_BYTES: Final = 4096  # of daemon.log, for its last line
-_BOUND: Final = "/ctl.soc~"  # the name that the daemon's socket had when it was bound (runtime/control.py)
+_BOUND: Final = "/ctl.soc~"  # the name under which the daemon binds its socket (runtime/control/server.py)
 _MAKE: Final = "make one: aspen init NAME MOUNTPOINT; or join a cluster: aspen join TICKET MOUNTPOINT"
 
 

@@ -1,8 +1,8 @@
 """ClockRates: whether the clocks of the voters run alike, which a leader's lease rests upon.
 
 Belongs here: bounds on the rate of a peer's clock, leaps of the own one, and what follows for leases on
-this node. Not here: asking the peers (`runtime/clock_watch.py`), the lease itself (`replica.py`). Pure:
-clocks come in as callables.
+this node. Not here: asking the peers (`runtime/consensus/clock_watch.py`), the lease itself (`replica.py`).
+Pure: clocks come in as callables.
 
 *Which pairs.* A lease lasts LEASE by the leader's clock; a follower keeps its promise for an election
 timeout by its own. With rates l and f nobody else is elected while the lease runs if f / l does not exceed

@@ -12,7 +12,7 @@ import trio
 from aspenfs.daemon.tasks import pause
 from aspenfs.fuse import expiry
 from aspenfs.fuse.notifier import Notifier
-from aspenfs.runtime.repeating import repeat
+from aspenfs.runtime.machine.repeating import repeat
 from aspenfs.vfs.filesystem import FileSystem
 
 log = logging.getLogger(__name__)

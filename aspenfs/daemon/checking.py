@@ -23,15 +23,17 @@ from aspenfs.filesystem.damaged import Place, places, replacements
 from aspenfs.filesystem.layout import BLOB_PREFIX, named_digests
 from aspenfs.filesystem.volume import NoReplicas, Replicas
 from aspenfs.kv.types import Record
-from aspenfs.runtime import identity, salvage, scrubbing, swap
-from aspenfs.runtime.control_command import Call
-from aspenfs.runtime.disk import RealDisk
-from aspenfs.runtime.host import NodeStore
-from aspenfs.runtime.host_base import STATE_DIRECTORY
-from aspenfs.runtime.snapshot import Snapshot
-from aspenfs.runtime.statecheck import APPLIED_KEY, Summary
-from aspenfs.runtime.statedb import StateDb
-from aspenfs.runtime.system import SystemClock, SystemEntropy
+from aspenfs.runtime.control.command import Call
+from aspenfs.runtime.machine import identity, swap
+from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.runtime.state import scrubbing
+from aspenfs.runtime.state.check import APPLIED_KEY, Summary
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.readers import Snapshot
+from aspenfs.runtime.store import salvage
+from aspenfs.runtime.store.host_base import STATE_DIRECTORY
+from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.trees import records
 
 BLOBS_A_TURN = 100  # looked for by the online check between two turns of others

@@ -1,7 +1,8 @@
 """What a node tells of the cluster: for `cluster/`, `aspen status`, `aspen join` and Prometheus.
 
 Belongs here: choosing from what is known, and wording it. Not here: the facts themselves
-(`runtime/cluster_view.py`, `runtime/lags.py`), figures of this node alone (`telemetry.py`).
+(`runtime/membership/cluster_view.py`, `runtime/consensus/replication_lag.py`), figures of this node alone
+(`telemetry.py`).
 """
 
 from collections.abc import Callable, Mapping, Sequence, Set
@@ -10,19 +11,19 @@ from typing import Any, NamedTuple
 
 from aspenfs.cluster.clock_rates import ClockRates, Rate
 from aspenfs.kv import levels
-from aspenfs.runtime import cluster_view
-from aspenfs.runtime.cluster_view import Problem
-from aspenfs.runtime.consensus import Consensus
-from aspenfs.runtime.control_cluster import Peering
-from aspenfs.runtime.divergence import Verdict
-from aspenfs.runtime.lags import Lags
-from aspenfs.runtime.members import Members
-from aspenfs.runtime.quarantine import Quarantine
-from aspenfs.runtime.reports import Report, Reports
-from aspenfs.runtime.shown import for_readers, utc
+from aspenfs.runtime.consensus.driver import Consensus
+from aspenfs.runtime.consensus.replication_lag import Lags
+from aspenfs.runtime.encoding.shown import for_readers, utc
+from aspenfs.runtime.membership import cluster_view
+from aspenfs.runtime.membership.cluster_view import Problem
+from aspenfs.runtime.membership.members import Members
+from aspenfs.runtime.membership.reports import Report, Reports
+from aspenfs.runtime.membership.upgrades import Upgrades
+from aspenfs.runtime.membership.wall_clocks import wall_clock_problems
+from aspenfs.runtime.methods.cluster import Peering
 from aspenfs.runtime.snapshots.client import Progress
-from aspenfs.runtime.upgrades import Upgrades
-from aspenfs.runtime.wall_clocks import wall_clock_problems
+from aspenfs.runtime.state.quarantine import Quarantine
+from aspenfs.runtime.store.divergence import Verdict
 
 
 class BlobFacts(NamedTuple):

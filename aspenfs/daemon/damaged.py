@@ -1,7 +1,7 @@
 """Damaged rows of the state, in the words of people: in the log, and in `aspen status`.
 
 Belongs here: finding the names in a thread, once for each row; wording. Not here: finding damage
-(`runtime/damage.py`), what rows are (`filesystem/damaged.py`).
+(`runtime/state/damage.py`), what rows are (`filesystem/damaged.py`).
 """
 
 import logging
@@ -11,8 +11,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.filesystem.damaged import Place, places
-from aspenfs.runtime.cluster_view import Problem
-from aspenfs.runtime.host import NodeStore
+from aspenfs.runtime.membership.cluster_view import Problem
+from aspenfs.runtime.store.node_store import NodeStore
 
 log = logging.getLogger(__name__)
 

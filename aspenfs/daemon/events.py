@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from aspenfs.limits import EVENTS_MAX
-from aspenfs.runtime.shown import utc
+from aspenfs.runtime.encoding.shown import utc
 
 _LOOK_S: Final = 0.5
 

@@ -9,7 +9,7 @@ from aspenfs import errors
 from aspenfs.blobs.store import BlobStore
 from aspenfs.filesystem.collecting import Collector
 from aspenfs.filesystem.volume import Volume
-from aspenfs.runtime.repeating import repeat
+from aspenfs.runtime.machine.repeating import repeat
 
 PERIOD_S: Final = 2.0
 COLLECTIONS_MAX: Final = 20  # of a hundred chunks, each time

@@ -49,31 +49,33 @@ from aspenfs.fuse.ranges import Ranges
 from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.session import serve
 from aspenfs.kv.commands import Command
-from aspenfs.runtime import identity, metrics, peer_settings, swap
 from aspenfs.runtime.backup.writing import OnlineBackup
-from aspenfs.runtime.blob_replication.durable import GroupSync
-from aspenfs.runtime.blob_replication.replicator import BlobReplicator
-from aspenfs.runtime.catching_up import CatchingUp
-from aspenfs.runtime.checkpoints import Checkpoints
-from aspenfs.runtime.clock_watch import ClockWatch
-from aspenfs.runtime.cluster_view import REFUSED, WAS_REMOVED, name_of
-from aspenfs.runtime.control import ControlServer
-from aspenfs.runtime.control_cluster import ClusterControl
-from aspenfs.runtime.control_command import Call
-from aspenfs.runtime.control_command import Command as ControlCommand
-from aspenfs.runtime.disk import RealDisk
-from aspenfs.runtime.divergence import Divergence
-from aspenfs.runtime.host import NodeStore
+from aspenfs.runtime.chunks.durable import GroupSync
+from aspenfs.runtime.chunks.replicator import BlobReplicator
+from aspenfs.runtime.consensus.clock_watch import ClockWatch
+from aspenfs.runtime.consensus.replication_lag import Lags
+from aspenfs.runtime.control.command import Call
+from aspenfs.runtime.control.command import Command as ControlCommand
+from aspenfs.runtime.control.server import ControlServer
+from aspenfs.runtime.http import metrics
 from aspenfs.runtime.http.front import Front
-from aspenfs.runtime.lags import Lags
-from aspenfs.runtime.members import Members
-from aspenfs.runtime.peering import Peering, Switch
+from aspenfs.runtime.machine import identity, swap
+from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.runtime.membership.cluster_view import REFUSED, WAS_REMOVED, name_of
+from aspenfs.runtime.membership.members import Members
+from aspenfs.runtime.membership.peering import Peering, Switch
+from aspenfs.runtime.membership.reports import Reports
+from aspenfs.runtime.membership.upgrades import Upgrades
+from aspenfs.runtime.methods.cluster import ClusterControl
 from aspenfs.runtime.peers import credentials
-from aspenfs.runtime.reports import Reports
-from aspenfs.runtime.reserve import Reserve
+from aspenfs.runtime.peers import settings as peer_settings
 from aspenfs.runtime.snapshots.server import SnapshotServer
-from aspenfs.runtime.system import SystemClock, SystemEntropy
-from aspenfs.runtime.upgrades import Upgrades
+from aspenfs.runtime.store.catching_up import CatchingUp
+from aspenfs.runtime.store.checkpoints import Checkpoints
+from aspenfs.runtime.store.divergence import Divergence
+from aspenfs.runtime.store.node_store import NodeStore
+from aspenfs.runtime.store.reserve import Reserve
 from aspenfs.trees import records
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import ROOT_INODE, FileSystem

@@ -256,7 +256,7 @@ def _address(key: str, text: str) -> str:
 
 
 def _metrics(key: str, text: str) -> str:
-    from aspenfs.runtime import metrics  # here, as above
+    from aspenfs.runtime.http import metrics  # here, as above
 
     try:
         return metrics.check(text)

@@ -17,7 +17,7 @@ from aspenfs.daemon.cluster_status import ClusterFacts, Told, describe_cluster
 from aspenfs.daemon.options import MountOptions
 from aspenfs.filesystem.volume import Volume
 from aspenfs.fuse.notifier import Notifier
-from aspenfs.runtime.host import NodeStore
+from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.vfs.filesystem import FileSystem
 
 _IDS: Final = ("node", "leader")  # of nodes: no figures

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from aspenfs import errors
-from aspenfs.runtime.cluster_view import Problem
-from aspenfs.runtime.control_command import Command
+from aspenfs.runtime.control.command import Command
+from aspenfs.runtime.membership.cluster_view import Problem
 from aspenfs.trees import TreeRecord, records
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Tree

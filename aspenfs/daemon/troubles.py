@@ -1,7 +1,7 @@
 """What this node finds wrong and others cannot see: its disk, its certificate, who claims to be a member.
 
-Its own `aspen status` says so, and, by `runtime/reports.py`, that of every other member. Not here: what is
-wrong between the members (`runtime/cluster_view.py`).
+Its own `aspen status` says so, and, by `runtime/membership/reports.py`, that of every other member. Not here:
+what is wrong between the members (`runtime/membership/cluster_view.py`).
 """
 
 from collections.abc import Callable, Sequence
@@ -12,10 +12,10 @@ from typing import Final
 from aspenfs.blobs.store import BlobStore
 from aspenfs.daemon.cluster_status import BlobFacts
 from aspenfs.daemon.damaged import DamagedRows
-from aspenfs.runtime.cluster_view import Problem, certificate_problem, name_of, second_problems
-from aspenfs.runtime.host import NodeStore
-from aspenfs.runtime.members import Members
-from aspenfs.runtime.peering import Peering
+from aspenfs.runtime.membership.cluster_view import Problem, certificate_problem, name_of, second_problems
+from aspenfs.runtime.membership.members import Members
+from aspenfs.runtime.membership.peering import Peering
+from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.seams import Clock
 
 _DAMAGED: Final = "run `aspen check` to see which files they belong to, and restore those"

@@ -5,7 +5,7 @@ it from the same entry on. It never goes down. A release knows all levels up to 
 less than the level in force can neither evaluate the log nor open the state (docs/design/levels.md).
 
 Belongs here: the levels with their names, and the row. Not here: when a level is raised
-(`runtime/upgrades.py`), what a feature does (its own files, which compare `Store.level`).
+(`runtime/membership/upgrades.py`), what a feature does (its own files, which compare `Store.level`).
 """
 
 from collections.abc import Mapping

@@ -5,7 +5,7 @@
 
 Paths are there as HMAC: the trail does not say which secrets there are, and whoever may ask for the HMAC of
 a path finds its records. Belongs here: who, what, which path, and when a record is written. Not here: how
-records hang together (`audit_chain.py`), files (`runtime/audit.py`).
+records hang together (`audit_chain.py`), files (`runtime/audit/trail.py`).
 """
 
 import hmac

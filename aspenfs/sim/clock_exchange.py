@@ -1,4 +1,4 @@
-"""One process that looks at the clocks of the other voters, as `runtime/clock_watch.py` does.
+"""One process that looks at the clocks of the other voters, as `runtime/consensus/clock_watch.py` does.
 
 What follows from it is decided by the real `ClockRates`. A question that gets lost, either way, is not asked
 again before the next look.

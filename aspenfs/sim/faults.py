@@ -22,7 +22,7 @@ from aspenfs import errors
 from aspenfs.cluster.membership import Change, ChangeKind, ConfigurationChange, Transition
 from aspenfs.cluster.types import Configuration
 from aspenfs.kv import levels
-from aspenfs.runtime.wal_recovery import recover
+from aspenfs.runtime.log.recovery import recover
 from aspenfs.sim import network
 from aspenfs.sim.clock import DRIFT_PPM_MAX
 from aspenfs.sim.cluster import Cluster

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from aspenfs.cluster.types import Configuration
 from aspenfs.errors import Corrupt, NoSpace, StorageError
 from aspenfs.kv import levels
-from aspenfs.runtime.wal_recovery import SPARE
+from aspenfs.runtime.log.recovery import SPARE
 from aspenfs.sim.clock import DRIFT_PPM_MAX, SimClock
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
 from aspenfs.sim.invariants import Violation

@@ -22,12 +22,12 @@ from aspenfs.kv.engine import Engine
 from aspenfs.kv.state import Effect
 from aspenfs.kv.types import Event
 from aspenfs.limits import NOTICE_MS, TICK_MS
-from aspenfs.runtime import recovery
-from aspenfs.runtime.applier import Applier
-from aspenfs.runtime.consensus import META_TERM, Consensus
-from aspenfs.runtime.statedb import StateDb
-from aspenfs.runtime.syncer import Syncer
-from aspenfs.runtime.wal import Wal
+from aspenfs.runtime.consensus.driver import META_TERM, Consensus
+from aspenfs.runtime.log.syncer import Syncer
+from aspenfs.runtime.log.wal import Wal
+from aspenfs.runtime.state import recovery
+from aspenfs.runtime.state.applier import Applier
+from aspenfs.runtime.state.database import StateDb
 from aspenfs.sim.clock_exchange import ClockExchange
 from aspenfs.sim.disk import SimulatedCrash
 from aspenfs.sim.invariants import Violation
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from aspenfs.sim.machine import Machine
 
 CLUSTER_ID: Final = bytes(range(16))
-_IDLE_TICK_NS: Final = 250 * MS  # of a node alone, as `runtime/consensus.py`
+_IDLE_TICK_NS: Final = 250 * MS  # of a node alone, as `runtime/consensus/driver.py`
 
 
 class _Evaluated:
@@ -63,7 +63,7 @@ class _Evaluated:
 
 
 class Process(Consensus):
-    """One life of a node: `runtime.consensus.Consensus` over simulated disk, network and time."""
+    """One life of a node: `runtime.consensus.driver.Consensus` over simulated disk, network and time."""
 
     def __init__(self, machine: "Machine") -> None:
         self.machine, self.cluster, self.node = machine, machine.cluster, machine.node
@@ -86,7 +86,7 @@ class Process(Consensus):
         applied = state.applied_index
         if not wal.first_index - 1 <= applied <= wal.last_index:
             cause = f"the log has {wal.first_index} to {wal.last_index}, the state is at {applied}"
-            raise Corrupt("wal", 0, cause, "see runtime/recovery.py")
+            raise Corrupt("wal", 0, cause, "see runtime/state/recovery.py")
         entries = [Entry(one.term, one.index, one.kind, one.payload) for one in wal.replay(wal.first_index)]
         self.engine = engine = Engine(state, machine.clock, _Entropy(machine), Signal, index=applied)
         engine.observe(self.evaluated.changed)

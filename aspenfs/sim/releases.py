@@ -1,8 +1,8 @@
 """Which release each simulated machine runs, and the feature level that rises with the last upgrade.
 
 Belongs here: older machines among new ones, upgrading one, what the leader's host does once a second
-(`runtime/upgrades.py`). Not here: raising the level (`runtime/consensus.py`), and the check that no older
-member gets to know of it (`invariants.py`).
+(`runtime/membership/upgrades.py`). Not here: raising the level (`runtime/consensus/driver.py`), and the check
+that no older member gets to know of it (`invariants.py`).
 """
 
 import random

@@ -22,7 +22,7 @@ from aspenfs.cluster.taking import Taking
 from aspenfs.cluster.types import Entry, EntryKind, HardState, Ready, Role
 from aspenfs.kv import levels, once
 from aspenfs.kv.watch import Hub
-from aspenfs.runtime.consensus import META_CONFIGURATION, Consensus
+from aspenfs.runtime.consensus.driver import META_CONFIGURATION, Consensus
 from aspenfs.sim import machine
 from aspenfs.sim.faults import Swarm
 from aspenfs.sim.process import Process

@@ -1,4 +1,4 @@
-"""What a node does for its clients: transactions and linearizable reads, as `runtime/host.py` does them.
+"""What a node does for its clients: transactions and linearizable reads, as `NodeStore` does them.
 
 Each is a call into a process (`Process.do`), and gives its answer to a callback; never, if the process ends.
 """

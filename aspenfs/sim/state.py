@@ -1,4 +1,4 @@
-"""The state database of a simulated node: what `runtime/statedb.py` promises, and nothing beyond it.
+"""The state database of a simulated node: what `runtime/state/database.py` promises, and nothing beyond it.
 
 A batch is written with its applied index and its meta in one transaction. Power loss may undo the newest
 transaction, never more and never half; `sync` makes it stay. The end of the process alone undoes nothing. A
@@ -13,7 +13,7 @@ from aspenfs.kv import machine
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.state import Effect
 from aspenfs.kv.types import Record
-from aspenfs.runtime.consensus import (
+from aspenfs.runtime.consensus.driver import (
     META_CONFIGURATION,
     META_TERM,
     decode_configuration,
@@ -89,7 +89,7 @@ class SimState:
         return machine.state_hash(self)
 
 
-# --- its meta, as `runtime/consensus.py` writes it ---
+# --- its meta, as `runtime/consensus/driver.py` writes it ---
 
 
 def meta_of(term: int, configuration: Configuration) -> dict[str, bytes]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aspenfs.trees.record import TreeRecord
 
 if TYPE_CHECKING:
-    from aspenfs.runtime.control_command import Command
+    from aspenfs.runtime.control.command import Command
     from aspenfs.trees.cluster_hooks import ServedClusterTree
     from aspenfs.vfs.tree import Tree
     from aspenfs.views import Resources

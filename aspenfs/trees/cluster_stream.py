@@ -13,9 +13,9 @@ from aspenfs.events.stream.selection import Selection
 from aspenfs.events.stream.stream import Page, Stream
 from aspenfs.events.stream.upkeep import Upkeep
 from aspenfs.limits import KIB
-from aspenfs.runtime.control_command import Call, Command
-from aspenfs.runtime.idle_watchers import IdleWatchers
-from aspenfs.runtime.repeating import repeat
+from aspenfs.runtime.control.command import Call, Command
+from aspenfs.runtime.events.idle_watchers import IdleWatchers
+from aspenfs.runtime.machine.repeating import repeat
 from aspenfs.trees import records
 from aspenfs.views import Resources
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from aspenfs.runtime.repeating import PASSING, repeat
+from aspenfs.runtime.machine.repeating import PASSING, repeat
 from aspenfs.views import Resources
 from aspenfs.views.files import FilesTree
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from aspenfs.events.stream.decoder import Decoder
     from aspenfs.filesystem.check import Problem, Scannable
-    from aspenfs.runtime.control_command import Command
+    from aspenfs.runtime.control.command import Command
     from aspenfs.runtime.forge.service import Service
     from aspenfs.views import Resources
     from aspenfs.views.forge.tree import ForgeTree
@@ -27,7 +27,7 @@ def _make(resources: Resources) -> ForgeTree:
     from aspenfs.forge.forge import Forge
     from aspenfs.runtime.forge.host import GitHost
     from aspenfs.runtime.forge.merging import GitMerger
-    from aspenfs.runtime.system import SystemEntropy
+    from aspenfs.runtime.machine.system import SystemEntropy
     from aspenfs.views.forge.counted import CountedChunks
     from aspenfs.views.forge.people import People
     from aspenfs.views.forge.tree import ForgeTree
@@ -58,8 +58,8 @@ def _service(resources: Resources, tree: ForgeTree) -> Service:
 
 
 def _control(resources: Resources, tree: ForgeTree) -> Mapping[str, Command]:
-    from aspenfs.runtime.control_forge import forge_commands
-    from aspenfs.runtime.control_tracker import tracker_commands
+    from aspenfs.runtime.methods.forge import forge_commands
+    from aspenfs.runtime.methods.tracker import tracker_commands
 
     service = _service(resources, tree)
     return {**forge_commands(service), **tracker_commands(service)}

@@ -9,7 +9,7 @@ from aspenfs.trees.record import TreeRecord
 
 if TYPE_CHECKING:
     from aspenfs.events.stream.decoder import Decoder
-    from aspenfs.runtime.control_command import Command
+    from aspenfs.runtime.control.command import Command
     from aspenfs.vfs.tree import Tree
     from aspenfs.views import Resources
 
@@ -25,7 +25,7 @@ def _make(resources: Resources) -> Tree:
 
 
 def _control(resources: Resources, tree: Tree) -> Mapping[str, Command]:
-    from aspenfs.runtime.control_kv import kv_commands
+    from aspenfs.runtime.methods.kv import kv_commands
 
     return kv_commands(resources.store, resources.clock)
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from aspenfs.filesystem.lock_table import END_MAX, Lock
 from aspenfs.filesystem.locks import Locks
-from aspenfs.runtime.shown import utc
+from aspenfs.runtime.encoding.shown import utc
 from aspenfs.vfs.filesystem import NODE_BITS
 
 

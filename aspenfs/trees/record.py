@@ -11,8 +11,8 @@ if TYPE_CHECKING:  # a record is read by `aspen --help` too, which must stay qui
 
     from aspenfs.events.stream.decoder import Decoder
     from aspenfs.filesystem.check import ChunksOf, Problem, Scannable
-    from aspenfs.runtime.cluster_view import Problem as NodeProblem
-    from aspenfs.runtime.control_command import Command
+    from aspenfs.runtime.control.command import Command
+    from aspenfs.runtime.membership.cluster_view import Problem as NodeProblem
     from aspenfs.vfs.tree import Tree
     from aspenfs.views import Resources
 

@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from starlette.routing import BaseRoute
 
     from aspenfs.events.stream.decoder import Decoder
-    from aspenfs.runtime.audit import AuditTrail
-    from aspenfs.runtime.cluster_view import Problem
-    from aspenfs.runtime.control_command import Command
+    from aspenfs.runtime.audit.trail import AuditTrail
+    from aspenfs.runtime.control.command import Command
+    from aspenfs.runtime.membership.cluster_view import Problem
     from aspenfs.views import Resources
     from aspenfs.views.secrets.tree import SecretsTree
 
@@ -27,9 +27,9 @@ LOOK_S: Final = 10  # between two looks whether anything is due
 def _make(resources: Resources) -> SecretsTree:
     import trio
 
-    from aspenfs.runtime.audit import DIRECTORY, AuditTrail
+    from aspenfs.runtime.audit.trail import DIRECTORY, AuditTrail
     from aspenfs.runtime.keyholder.client import KeyProcess
-    from aspenfs.runtime.system import SystemEntropy
+    from aspenfs.runtime.machine.system import SystemEntropy
     from aspenfs.secrets.audit import Heads
     from aspenfs.secrets.core import Core
     from aspenfs.secrets.members import Members
@@ -64,13 +64,13 @@ def _make(resources: Resources) -> SecretsTree:
 
 
 def _control(resources: Resources, tree: SecretsTree) -> Mapping[str, Command]:
-    from aspenfs.runtime.control_secrets import audit_commands, secrets_commands
+    from aspenfs.runtime.methods.secrets import audit_commands, secrets_commands
 
     return {**secrets_commands(tree.core), **audit_commands(_trail(tree))}
 
 
 def _trail(tree: SecretsTree) -> AuditTrail:
-    from aspenfs.runtime.audit import AuditTrail
+    from aspenfs.runtime.audit.trail import AuditTrail
 
     assert isinstance(tree.core.audit, AuditTrail)
     return tree.core.audit

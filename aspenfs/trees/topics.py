@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from aspenfs.filesystem.check import Problem, Scannable
     from aspenfs.kv.types import Record
-    from aspenfs.runtime.control_command import Command
+    from aspenfs.runtime.control.command import Command
     from aspenfs.runtime.pages.site import Site
     from aspenfs.views import Resources
     from aspenfs.views.topics.tree import TopicsTree
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 def _make(resources: Resources) -> TopicsTree:
     from aspenfs.events.topics.service import Topics
-    from aspenfs.runtime.system import SystemEntropy
-    from aspenfs.runtime.topics import ENVELOPE, NodeHost
+    from aspenfs.runtime.events.topics import ENVELOPE, NodeHost
+    from aspenfs.runtime.machine.system import SystemEntropy
     from aspenfs.views.forge.counted import CountedChunks
     from aspenfs.views.topics.tree import TopicsTree
 
@@ -46,7 +46,7 @@ def _essential() -> Sequence[bytes]:
 
 
 def _control(resources: Resources, tree: TopicsTree) -> Mapping[str, Command]:
-    from aspenfs.runtime.control_topics import topic_commands
+    from aspenfs.runtime.methods.topics import topic_commands
 
     return topic_commands(tree.topics)
 

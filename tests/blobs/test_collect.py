@@ -8,7 +8,7 @@ import pytest
 from aspenfs.blobs.collect import CollectStep
 from aspenfs.blobs.store import BlobStore
 from aspenfs.limits import BLOB_OPEN_FILES_MAX
-from aspenfs.runtime.disk import RealDisk
+from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.sim.disk import SimDisk
 
 SEGMENT_BYTES = 4096  # six of the chunks below

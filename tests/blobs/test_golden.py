@@ -6,7 +6,7 @@
 from pathlib import Path
 
 from aspenfs.blobs.store import BlobStore
-from aspenfs.runtime.disk import RealDisk
+from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.sim.disk import SimDisk
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "blobs-1"

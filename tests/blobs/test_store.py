@@ -10,7 +10,7 @@ from aspenfs.blobs.index import PrefixIndex
 from aspenfs.blobs.store import BlobStore
 from aspenfs.errors import Busy, Corrupt, InvalidArgument, NotFound, TooLarge
 from aspenfs.limits import BLOB_OPEN_FILES_MAX, CHUNK_BYTES_MAX
-from aspenfs.runtime.disk import RealDisk
+from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.sim.disk import SimDisk
 
 

@@ -18,11 +18,11 @@ from aspenfs.cli.aspen import aspen
 from aspenfs.daemon.lock import StateLock
 from aspenfs.daemon.options import parse_mount
 from aspenfs.daemon.paths import StateDirectory
-from aspenfs.runtime import identity, swap
 from aspenfs.runtime.backup.restoring import restore
-from aspenfs.runtime.control_command import Call
-from aspenfs.runtime.statedb import StateDb
-from aspenfs.runtime.system import SystemClock, SystemEntropy
+from aspenfs.runtime.control.command import Call
+from aspenfs.runtime.machine import identity, swap
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.runtime.state.database import StateDb
 from tests.runtime.backed_up import a_backup
 from tests.runtime.controlled import Daemon, short_directory
 from tests.runtime.test_backup_recovering import a_survivor

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
-from aspenfs.runtime.control_command import Call
+from aspenfs.runtime.control.command import Call
 from tests.runtime.controlled import Daemon, short_directory
 
 REFUSED, USAGE, UNREACHABLE = 1, 2, 4

@@ -22,7 +22,7 @@ from aspenfs.cli.aspen import aspen
 from aspenfs.cli.client import Client
 from aspenfs.cli.output import from_json_bytes, json_bytes, shown
 from aspenfs.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from aspenfs.runtime import control_protocol as protocol
+from aspenfs.runtime.control import protocol
 from tests.runtime.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
 
 MISSING, USAGE, COMPARE_FAILED, UNREACHABLE = 1, 2, 3, 4

@@ -12,8 +12,8 @@ from aspenfs.daemon.lock import StateLock
 from aspenfs.daemon.paths import StateDirectory
 from aspenfs.daemon.ready import READY_FD_VARIABLE
 from aspenfs.fuse import mounts
-from aspenfs.runtime import identity
-from aspenfs.runtime.system import SystemEntropy
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.machine.system import SystemEntropy
 
 OK, USAGE, SYSTEM, MOUNT_FAILED = 0, 1, 2, 32  # mount(8)
 NOBODY = 65534

@@ -18,8 +18,8 @@ from aspenfs.cli.unanswered import running_nodes
 from aspenfs.daemon import installed
 from aspenfs.daemon.lock import StateLock
 from aspenfs.daemon.paths import StateDirectory
-from aspenfs.runtime import identity
-from aspenfs.runtime.system import SystemEntropy
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.machine.system import SystemEntropy
 from tests.runtime.controlled import Daemon, short_directory
 
 HEALTHY, NOT_HEALTHY, NOT_RUNNING = 0, 1, 4

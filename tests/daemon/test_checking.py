@@ -14,7 +14,7 @@ from aspenfs.daemon.checking import OnlineCheck
 from aspenfs.filesystem import layout
 from aspenfs.filesystem.volume import NoReplicas
 from aspenfs.kv.types import add, delete, merge
-from aspenfs.runtime.control_command import Call
+from aspenfs.runtime.control.command import Call
 from tests.filesystem.volumes import CALLER
 from tests.runtime.test_blob_garbage import Node
 

@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.blobs.collect import CollectStep
 from aspenfs.blobs.store import BlobStore
 from aspenfs.daemon.garbage import GarbageCollection
-from aspenfs.runtime.disk import RealDisk
+from aspenfs.runtime.machine.disk import RealDisk
 from tests.filesystem.volumes import CALLER, Setup
 
 

@@ -18,7 +18,7 @@ from aspenfs.forge.forge import Forge
 from aspenfs.forge.ports import ROOT_USER, Who
 from aspenfs.forge.reading import name_of
 from aspenfs.kv.types import add, merge, prefix_end
-from aspenfs.runtime.system import SystemEntropy
+from aspenfs.runtime.machine.system import SystemEntropy
 from tests.forge.forges import Bytes, filled, forge, history
 from tests.forge.gits import git, make, run
 from tests.forge.hosted import Hosted, in_trio

@@ -14,11 +14,11 @@ import pytest
 from aspenfs.cluster.types import EntryKind
 from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import Command
-from aspenfs.runtime import identity
-from aspenfs.runtime.disk import RealDisk
-from aspenfs.runtime.host_base import SEALS_FROM
-from aspenfs.runtime.statedb import StateDb
-from aspenfs.runtime.wal import Wal
+from aspenfs.runtime.log.wal import Wal
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.store.host_base import SEALS_FROM
 from tests.mount import releases
 from tests.mount.mounting import Mount, wait_for
 

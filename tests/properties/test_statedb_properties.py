@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import STORE_KEY_BYTES_MAX
-from aspenfs.runtime.longkeys import CHUNK
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.longkeys import CHUNK
 
 # Few letters and lengths around the multiples of CHUNK, so that keys share chunks, end where a
 # chunk ends, and are prefixes of one another.

@@ -9,8 +9,7 @@ from hypothesis import strategies as st
 
 from aspenfs.errors import Corrupt
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
-from aspenfs.runtime.wal import Kind, Wal
-from aspenfs.runtime.wal_format import (
+from aspenfs.runtime.log.format import (
     FIRST_FRAME,
     FRAME_HEADER_BYTES,
     decode_header,
@@ -21,6 +20,7 @@ from aspenfs.runtime.wal_format import (
     segment_name,
     walk_frames,
 )
+from aspenfs.runtime.log.wal import Kind, Wal
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
 from tests.runtime.wal_driver import Driver, open_wal
 

@@ -8,10 +8,10 @@ from typing import Any
 import trio
 
 from aspenfs.kv.types import put
-from aspenfs.runtime import members
 from aspenfs.runtime.backup.writing import OnlineBackup
-from aspenfs.runtime.control_command import Call
-from aspenfs.runtime.members import Member
+from aspenfs.runtime.control.command import Call
+from aspenfs.runtime.membership import members
+from aspenfs.runtime.membership.members import Member
 from aspenfs.runtime.peers import authority, tickets
 from tests.filesystem.volumes import CALLER
 from tests.kv.subject import FakeClock

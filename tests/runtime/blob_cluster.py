@@ -25,7 +25,7 @@ from aspenfs.kv.local import LocalStore
 from aspenfs.kv.store import Dedup
 from aspenfs.kv.types import Compare, Operation, TxnResult
 from aspenfs.limits import KIB, PEER_REQUEST_BYTES_MAX
-from aspenfs.runtime.blob_replication.replicator import BlobReplicator
+from aspenfs.runtime.chunks.replicator import BlobReplicator
 from aspenfs.sim.disk import SimDisk
 from aspenfs.vfs.tree import Usage
 from aspenfs.views.files import FilesTree

@@ -11,14 +11,14 @@ import trio.testing
 from aspenfs.errors import PeerUnreachable
 from aspenfs.kv import levels, records
 from aspenfs.kv.types import Record
-from aspenfs.runtime.catching_up import CatchingUp
-from aspenfs.runtime.checkpoints import Checkpoints
-from aspenfs.runtime.divergence import Divergence, Verdict
-from aspenfs.runtime.host import NodeStore
-from aspenfs.runtime.members import Members
-from aspenfs.runtime.sealing import TAIL
+from aspenfs.runtime.machine.system import SystemClock
+from aspenfs.runtime.membership.members import Members
 from aspenfs.runtime.snapshots.server import SnapshotServer
-from aspenfs.runtime.system import SystemClock
+from aspenfs.runtime.state.checksums import TAIL
+from aspenfs.runtime.store.catching_up import CatchingUp
+from aspenfs.runtime.store.checkpoints import Checkpoints
+from aspenfs.runtime.store.divergence import Divergence, Verdict
+from aspenfs.runtime.store.node_store import NodeStore
 from tests.kv.subject import FakeEntropy
 from tests.runtime.snapshot_wire import End, Wire
 from tests.runtime.store_cluster import StoreCluster, grown, until

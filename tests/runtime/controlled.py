@@ -12,11 +12,11 @@ from typing import Any
 import trio
 
 from aspenfs.kv.local import LocalStore
-from aspenfs.runtime import control_protocol as protocol
-from aspenfs.runtime.control import ControlServer
-from aspenfs.runtime.control_command import Command, Handler
-from aspenfs.runtime.control_kv import kv_commands
-from aspenfs.runtime.system import SystemClock, SystemEntropy
+from aspenfs.runtime.control import protocol
+from aspenfs.runtime.control.command import Command, Handler
+from aspenfs.runtime.control.server import ControlServer
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.runtime.methods.kv import kv_commands
 
 DEADLINE_SECONDS = 20
 CLIENT = b"test-client-0001"

@@ -15,7 +15,7 @@ from aspenfs.filesystem import layout
 from aspenfs.filesystem.check import Check
 from aspenfs.filesystem.collecting import Collector
 from aspenfs.filesystem.volume import Volume
-from aspenfs.runtime.host import NodeStore
+from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.sim.disk import SimDisk
 from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, SetAttr, Usage
 from aspenfs.views.files import FilesTree

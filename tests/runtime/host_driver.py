@@ -11,7 +11,7 @@ import trio
 from aspenfs.errors import NoSpace
 from aspenfs.kv.machine import state_hash
 from aspenfs.kv.types import Operation, append, delete, merge, put
-from aspenfs.runtime.host import NodeStore
+from aspenfs.runtime.store.node_store import NodeStore
 from tests.kv.subject import FakeClock, FakeEntropy
 
 SEGMENT_BYTES = 1 << 16

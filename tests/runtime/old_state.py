@@ -3,9 +3,9 @@
 import os
 from pathlib import Path
 
-from aspenfs.runtime import stateformat
-from aspenfs.runtime.sealing import HEAD, TAIL
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state import format as stateformat
+from aspenfs.runtime.state.checksums import HEAD, TAIL
+from aspenfs.runtime.state.database import StateDb
 
 
 def unseal(directory: Path) -> None:

@@ -11,9 +11,9 @@ import trio
 from aspenfs.errors import PeerUnreachable
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import PEER_REQUEST_BYTES_MAX
-from aspenfs.runtime.snapshot import CONFIGURATION, TERM
 from aspenfs.runtime.snapshots.server import Handler
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.readers import CONFIGURATION, TERM
 
 ITEMS = 3_000
 META: Mapping[str, bytes] = {TERM: (3).to_bytes(8, "big"), CONFIGURATION: b"who votes"}

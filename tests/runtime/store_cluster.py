@@ -12,10 +12,10 @@ import trio
 from aspenfs.cluster.membership import Change, ChangeKind, ConfigurationChange
 from aspenfs.cluster.messages import Message
 from aspenfs.cluster.types import Role
-from aspenfs.runtime import identity
-from aspenfs.runtime.host import NodeStore
-from aspenfs.runtime.identity import Identity
-from aspenfs.runtime.system import SystemClock, SystemEntropy
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.machine.identity import Identity
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.runtime.store.node_store import NodeStore
 
 SECONDS_MAX = 20
 

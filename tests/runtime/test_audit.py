@@ -13,7 +13,7 @@ import trio
 from aspenfs import errors
 from aspenfs.kv.local import LocalStore
 from aspenfs.limits import KIB
-from aspenfs.runtime.audit import AuditTrail, files
+from aspenfs.runtime.audit.trail import AuditTrail, files
 from aspenfs.secrets.audit import Access, Heads
 from aspenfs.secrets.audit_chain import Link, Verifier
 from tests.kv.subject import FakeClock, FakeEntropy

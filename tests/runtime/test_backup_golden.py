@@ -6,12 +6,12 @@ from pathlib import Path
 from aspenfs.blobs.format import digest_of
 from aspenfs.kv.rows import Row
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
-from aspenfs.runtime import identity
 from aspenfs.runtime.backup.format import End, Header
 from aspenfs.runtime.backup.reading import Progress, read
 from aspenfs.runtime.backup.restoring import restore
-from aspenfs.runtime.statedb import StateDb
-from aspenfs.runtime.system import SystemEntropy
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.machine.system import SystemEntropy
+from aspenfs.runtime.state.database import StateDb
 from tests.kv.subject import FakeClock
 
 GOLDEN = Path(__file__).resolve().parent.parent / "golden" / "backup-v1.aspen"

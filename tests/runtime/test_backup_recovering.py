@@ -13,15 +13,16 @@ from aspenfs.filesystem.check import Check
 from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.types import Operation, put
-from aspenfs.runtime import identity, members, swap
 from aspenfs.runtime.backup.recovering import Found, Recovered, force_new_cluster, inspect
-from aspenfs.runtime.consensus import encode_configuration
-from aspenfs.runtime.disk import RealDisk
+from aspenfs.runtime.consensus.driver import encode_configuration
+from aspenfs.runtime.log.wal import Wal
+from aspenfs.runtime.machine import identity, swap
+from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.machine.system import SystemEntropy
+from aspenfs.runtime.membership import members
 from aspenfs.runtime.peers import credentials
-from aspenfs.runtime.snapshot import CONFIGURATION, TERM
-from aspenfs.runtime.statedb import StateDb
-from aspenfs.runtime.system import SystemEntropy
-from aspenfs.runtime.wal import Wal
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.readers import CONFIGURATION, TERM
 from tests.kv.subject import FakeClock
 from tests.runtime.backed_up import FILES, OTHER_NODE, fill, read_file
 from tests.runtime.killed import killed_at

@@ -13,14 +13,15 @@ from aspenfs.blobs.store import BlobStore
 from aspenfs.filesystem.check import Check
 from aspenfs.kv import levels
 from aspenfs.kv.types import put
-from aspenfs.runtime import identity, members, swap
 from aspenfs.runtime.backup.format import FILE_HEAD
 from aspenfs.runtime.backup.restoring import Restored, restore
-from aspenfs.runtime.disk import RealDisk
+from aspenfs.runtime.log.wal import Wal
+from aspenfs.runtime.machine import identity, swap
+from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.machine.system import SystemEntropy
+from aspenfs.runtime.membership import members
 from aspenfs.runtime.peers import authority, tickets
-from aspenfs.runtime.statedb import StateDb
-from aspenfs.runtime.system import SystemEntropy
-from aspenfs.runtime.wal import Wal
+from aspenfs.runtime.state.database import StateDb
 from tests.kv.subject import FakeClock
 from tests.runtime.backed_up import (
     FILES,

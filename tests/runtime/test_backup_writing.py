@@ -19,7 +19,7 @@ from aspenfs.kv.types import put
 from aspenfs.limits import SNAPSHOT_AGE_MAX_S
 from aspenfs.runtime.backup.format import Kind, Reader
 from aspenfs.runtime.backup.reading import Progress, read
-from aspenfs.runtime.control_command import Call
+from aspenfs.runtime.control.command import Call
 from tests.runtime.backed_up import FILES, applied, backup_of, on_a_node, taken, write_file
 from tests.runtime.test_blob_garbage import Node
 

@@ -10,8 +10,8 @@ from aspenfs.blobs.store import BlobStore
 from aspenfs.filesystem import layout
 from aspenfs.filesystem.collecting import Collector
 from aspenfs.filesystem.volume import Volume
-from aspenfs.runtime.disk import RealDisk
-from aspenfs.runtime.host import NodeStore
+from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.vfs.tree import Usage
 from aspenfs.views.files import FilesTree
 from tests.filesystem.volumes import CALLER

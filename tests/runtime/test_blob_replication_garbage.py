@@ -8,8 +8,8 @@ from aspenfs.blobs.format import digest_of
 from aspenfs.filesystem.collecting import Collector
 from aspenfs.filesystem.layout import BLOB_PREFIX
 from aspenfs.limits import BLOB_PIN_S
-from aspenfs.runtime.blob_replication import wire
-from aspenfs.runtime.blob_replication.garbage import PERIOD_S
+from aspenfs.runtime.chunks import wire
+from aspenfs.runtime.chunks.garbage import PERIOD_S
 from tests.runtime.blob_cluster import Cluster, chunk, cluster, run, until
 
 AFTER_PINS_S = 1.3 * BLOB_PIN_S + 2 * PERIOD_S

@@ -10,9 +10,9 @@ from aspenfs.cluster.types import Configuration, NodeId
 from aspenfs.filesystem.garbage import Garbage
 from aspenfs.kv.local import LocalStore
 from aspenfs.limits import KIB, MIB
-from aspenfs.runtime.blob_replication.durable import GroupSync
-from aspenfs.runtime.blob_replication.replicator import BlobReplicator
-from aspenfs.runtime.disk import RealDisk
+from aspenfs.runtime.chunks.durable import GroupSync
+from aspenfs.runtime.chunks.replicator import BlobReplicator
+from aspenfs.runtime.machine.disk import RealDisk
 from tests.runtime.blob_cluster import chunk, on_disk
 from tests.runtime.peers.nodes import CLOCK, ENTROPY, Node, in_trio, make_nodes, running, until
 

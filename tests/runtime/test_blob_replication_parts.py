@@ -15,9 +15,9 @@ from aspenfs.filesystem import layout, references
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.types import GREATER, absent, compare_field, put
 from aspenfs.limits import BLOB_ASK_MAX, CHUNK_BYTES_MAX
-from aspenfs.runtime.blob_replication import wire
-from aspenfs.runtime.blob_replication.durable import GroupSync
-from aspenfs.runtime.blob_replication.pins import Pins
+from aspenfs.runtime.chunks import wire
+from aspenfs.runtime.chunks.durable import GroupSync
+from aspenfs.runtime.chunks.pins import Pins
 from tests.filesystem.volumes import CALLER, Setup
 from tests.filesystem.volumes import run as run_on_volume
 

@@ -7,8 +7,8 @@ from aspenfs import errors
 from aspenfs.blobs.format import digest_of
 from aspenfs.cluster.types import Configuration
 from aspenfs.limits import BLOB_PIN_S, BLOB_PUSH_BYTES_MAX, BLOB_PUSH_QUEUE_MAX, MIB, PROPOSAL_TIMEOUT_MS
-from aspenfs.runtime.blob_replication import wire
-from aspenfs.runtime.blob_replication.push import RENEW_S, has_majority
+from aspenfs.runtime.chunks import wire
+from aspenfs.runtime.chunks.push import RENEW_S, has_majority
 from tests.filesystem.volumes import CALLER
 from tests.runtime.blob_cluster import Cluster, chunk, cluster, damage, on_disk, run, until
 

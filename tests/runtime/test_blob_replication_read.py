@@ -9,8 +9,8 @@ from aspenfs import errors
 from aspenfs.blobs.format import digest_of
 from aspenfs.blobs.store import BlobStore
 from aspenfs.limits import BLOB_FETCH_AHEAD_BYTES, KIB, MIB
-from aspenfs.runtime.blob_replication import wire
-from aspenfs.runtime.blob_replication.fetch import HEDGE_S, REQUEST_TIMEOUT_S
+from aspenfs.runtime.chunks import wire
+from aspenfs.runtime.chunks.fetch import HEDGE_S, REQUEST_TIMEOUT_S
 from tests.runtime.blob_cluster import Cluster, Node, chunk, cluster, damage, run, until
 from tests.views.subject import ROOT
 

@@ -7,7 +7,7 @@ from aspenfs import errors
 from aspenfs.blobs.format import digest_of
 from aspenfs.cluster.types import NodeId
 from aspenfs.limits import KIB
-from aspenfs.runtime.blob_replication import repair, wire
+from aspenfs.runtime.chunks import repair, wire
 from tests.runtime.blob_cluster import Cluster, chunk, cluster, run, until
 
 COUNT = 300

@@ -12,9 +12,9 @@ import trio.testing
 from aspenfs.kv.machine import state_hash
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
-from aspenfs.runtime.applier import Applier
-from aspenfs.runtime.checkpoints import Checkpoints, Digest
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state.applier import Applier
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.store.checkpoints import Checkpoints, Digest
 from tests.runtime.store_cluster import until
 
 PLENTY = 1 << 40

@@ -12,12 +12,12 @@ import trio
 from aspenfs.cluster.types import NodeId
 from aspenfs.daemon.cluster_status import _clock_figures
 from aspenfs.kv.types import put
-from aspenfs.runtime.clock_watch import KIND, ClockWatch
-from aspenfs.runtime.cluster_view import clock_problem
-from aspenfs.runtime.host import NodeStore
-from aspenfs.runtime.identity import Life
-from aspenfs.runtime.peering import Switch
+from aspenfs.runtime.consensus.clock_watch import KIND, ClockWatch
+from aspenfs.runtime.machine.identity import Life
+from aspenfs.runtime.membership.cluster_view import clock_problem
+from aspenfs.runtime.membership.peering import Switch
 from aspenfs.runtime.peers.network import PeerNetwork
+from aspenfs.runtime.store.node_store import NodeStore
 from tests.runtime.peers.nodes import CLOCK, Row, make_authority, make_credentials
 from tests.runtime.store_cluster import StoreCluster, grown, until
 

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from aspenfs.cluster.types import Configuration
-from aspenfs.runtime.cluster_view import certificate_problem, problems, quorum
-from aspenfs.runtime.refusals import COPIED, EXPIRED, OLD_COPY, OUTDATED
+from aspenfs.runtime.encoding.refusals import COPIED, EXPIRED, OLD_COPY, OUTDATED
+from aspenfs.runtime.membership.cluster_view import certificate_problem, problems, quorum
 
 DAY_NS = 86_400 * 1_000_000_000
 NOW_NS = 50 * 365 * DAY_NS

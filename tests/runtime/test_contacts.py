@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs import errors
-from aspenfs.runtime import contacts
+from aspenfs.runtime.peers import bootstrap as contacts
 from aspenfs.runtime.peers.join import Contact
 
 MEMBERS = {1: Contact(("192.0.2.7:7420", "db1:7420"), b"b" * 16), 1 << 62: Contact(("db2:1",), b"c" * 16)}

@@ -31,11 +31,11 @@ from aspenfs.limits import (
     KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
-from aspenfs.runtime import control_protocol as protocol
-from aspenfs.runtime import free_memory
-from aspenfs.runtime.control_command import Call, Command
-from aspenfs.runtime.control_kv import kv_commands
-from aspenfs.runtime.system import SystemClock
+from aspenfs.runtime.control import protocol
+from aspenfs.runtime.control.command import Call, Command
+from aspenfs.runtime.machine import free_memory
+from aspenfs.runtime.machine.system import SystemClock
+from aspenfs.runtime.methods.kv import kv_commands
 from tests.runtime.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
 
 
@@ -148,7 +148,7 @@ def test_a_path_too_long_for_a_socket_is_refused_with_its_length(directory: Path
 
 
 async def _serve_and_flatten(daemon: Daemon) -> None:
-    from aspenfs.runtime.control import ControlServer
+    from aspenfs.runtime.control.server import ControlServer
 
     with trio.fail_after(10):
         await ControlServer(daemon.store, dict).serve(str(daemon.path))
@@ -334,7 +334,7 @@ def test_a_command_of_the_daemon_cannot_take_the_name_of_another() -> None:
 
 
 async def _make_server_with(extra: Any) -> None:
-    from aspenfs.runtime.control import ControlServer
+    from aspenfs.runtime.control.server import ControlServer
 
     daemon = Daemon(Path("/nowhere"))
     commands = {method: Command(handler) for method, handler in extra.items()}

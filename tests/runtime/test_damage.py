@@ -9,10 +9,10 @@ import trio
 from aspenfs import errors
 from aspenfs.kv import keys
 from aspenfs.kv.types import append, delete, get, merge, put
-from aspenfs.runtime.host import NodeStore
-from aspenfs.runtime.sealing import TAIL
 from aspenfs.runtime.snapshots.server import digest_of_state
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state.checksums import TAIL
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.store.node_store import NodeStore
 from tests.runtime.host_driver import open_store, running
 
 

@@ -9,7 +9,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.kv.types import append, merge, put
-from aspenfs.runtime.host import NodeStore
+from aspenfs.runtime.store.node_store import NodeStore
 from tests.runtime.compared import ComparedCluster, compared_cluster
 from tests.runtime.host_driver import hash_of
 from tests.runtime.store_cluster import until

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.runtime.disk import RealDisk
+from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.seams import Disk
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
 from aspenfs.sim.disk_image import SECTOR

@@ -10,11 +10,11 @@ from aspenfs import errors
 from aspenfs.cluster.membership import ChangeKind
 from aspenfs.cluster.types import Configuration
 from aspenfs.kv.types import append, merge, put
-from aspenfs.runtime import quarantine
-from aspenfs.runtime.checkpoints import UNREADABLE
-from aspenfs.runtime.divergence import Verdict, majority, pack, unpack
-from aspenfs.runtime.host import NodeStore
-from aspenfs.runtime.members import Members
+from aspenfs.runtime.membership.members import Members
+from aspenfs.runtime.state import quarantine
+from aspenfs.runtime.store.checkpoints import UNREADABLE
+from aspenfs.runtime.store.divergence import Verdict, majority, pack, unpack
+from aspenfs.runtime.store.node_store import NodeStore
 from tests.runtime.compared import ComparedCluster, compared_cluster
 from tests.runtime.host_driver import hash_of
 from tests.runtime.store_cluster import until

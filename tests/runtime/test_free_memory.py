@@ -8,7 +8,7 @@ from aspenfs.cli.mount import MALLOC_ENVIRONMENT
 
 SCRIPT = """
 from pathlib import Path
-from aspenfs.runtime.free_memory import give_back
+from aspenfs.runtime.machine.free_memory import give_back
 
 def held():
     return int(Path("/proc/self/statm").read_text().split()[1])

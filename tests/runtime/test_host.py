@@ -13,9 +13,9 @@ from aspenfs.kv import commands
 from aspenfs.kv.commands import Command
 from aspenfs.kv.types import absent, put
 from aspenfs.limits import HISTORY_REVISIONS, TXN_OPS_MAX
-from aspenfs.runtime.consensus import META_TERM
-from aspenfs.runtime.host import NodeStore
-from aspenfs.runtime.system import SystemClock, SystemEntropy
+from aspenfs.runtime.consensus.driver import META_TERM
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.runtime.store.node_store import NodeStore
 from tests.runtime.host_driver import SECONDS_MAX, hash_of, load, open_store, running, until
 
 

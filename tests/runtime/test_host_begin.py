@@ -6,7 +6,7 @@ from pathlib import Path
 import trio
 
 from aspenfs.kv.types import TxnResult, absent, put
-from aspenfs.runtime.host import NodeStore
+from aspenfs.runtime.store.node_store import NodeStore
 from tests.runtime.store_cluster import SECONDS_MAX, StoreCluster, store_cluster, until
 
 

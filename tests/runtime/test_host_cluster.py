@@ -11,8 +11,8 @@ from aspenfs.cluster.messages import Message, MessageType
 from aspenfs.kv import commands, types
 from aspenfs.kv.types import absent, append, delete, merge, put
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
-from aspenfs.runtime.host import NodeStore
-from aspenfs.runtime.reserve import Reserve
+from aspenfs.runtime.store.node_store import NodeStore
+from aspenfs.runtime.store.reserve import Reserve
 from tests.runtime.host_driver import hash_of
 from tests.runtime.store_cluster import SECONDS_MAX, store_cluster, until
 

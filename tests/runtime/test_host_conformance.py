@@ -7,7 +7,7 @@ from typing import Any
 import trio
 
 from aspenfs.kv.store import Store
-from aspenfs.runtime.host import NodeStore
+from aspenfs.runtime.store.node_store import NodeStore
 from tests.kv.conformance import Conformance, FakeClock, FakeEntropy, Subject
 
 

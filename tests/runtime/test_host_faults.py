@@ -12,7 +12,7 @@ from aspenfs import errors
 from aspenfs.kv import commands
 from aspenfs.kv.types import Event, delete, put
 from aspenfs.limits import MIB, OVERLAY_BYTES_MAX
-from aspenfs.runtime.host import NodeStore
+from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.sim.disk import SimDisk
 from tests.runtime.host_driver import fill, hash_of, load, open_store, running, until, until_it_accepts
 

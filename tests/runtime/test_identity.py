@@ -7,7 +7,7 @@ import pytest
 
 from aspenfs.errors import Corrupt, IdentityLost, InvalidArgument
 from aspenfs.limits import PEER_FORMER_LIVES_MAX
-from aspenfs.runtime import identity
+from aspenfs.runtime.machine import identity
 from tests.kv.subject import FakeEntropy
 
 

@@ -13,10 +13,10 @@ import trio
 
 from aspenfs import errors
 from aspenfs.kv.types import put
-from aspenfs.runtime import host
-from aspenfs.runtime.disk import RealDisk, RealFile
-from aspenfs.runtime.kernel_sync import Descriptor, Done, KernelSync
-from aspenfs.runtime.wal import Wal
+from aspenfs.runtime.log.kernel_sync import Descriptor, Done, KernelSync
+from aspenfs.runtime.log.wal import Wal
+from aspenfs.runtime.machine.disk import RealDisk, RealFile
+from aspenfs.runtime.store import node_store as host
 from tests.runtime.host_driver import open_store, running, until
 
 CLUSTER = b"c" * 16

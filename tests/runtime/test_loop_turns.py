@@ -9,9 +9,9 @@ import pytest
 import trio
 
 from aspenfs.kv.types import put
-from aspenfs.runtime import loop_turns
-from aspenfs.runtime.loop_turns import LoopTurns
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state import loop_turns
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.loop_turns import LoopTurns
 from tests.runtime.host_driver import open_store, running, until
 
 

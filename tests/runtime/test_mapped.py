@@ -7,8 +7,8 @@ from pathlib import Path
 
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import MAPPED_BYTES_MAX
-from aspenfs.runtime.mapped import MappedFile, mapped_bytes
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.mapped import MappedFile, mapped_bytes
 
 MIB = 1 << 20
 

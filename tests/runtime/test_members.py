@@ -11,8 +11,8 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.types import NodeId
 from aspenfs.kv.types import put
-from aspenfs.runtime.members import CHANGE, Members
-from aspenfs.runtime.refusals import REMOVED
+from aspenfs.runtime.encoding.refusals import REMOVED
+from aspenfs.runtime.membership.members import CHANGE, Members
 from tests.runtime.snapshot_wire import Wire
 from tests.runtime.store_cluster import StoreCluster, store_cluster, until
 

@@ -12,7 +12,7 @@ import trio
 
 from aspenfs.errors import Busy, InvalidArgument
 from aspenfs.limits import METRICS_CONNECTIONS_MAX
-from aspenfs.runtime import metrics
+from aspenfs.runtime.http import metrics
 
 TEXT = "# TYPE aspen_revision counter\naspen_revision 42\n"
 

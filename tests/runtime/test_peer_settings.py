@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from aspenfs import errors
-from aspenfs.runtime import peer_settings
-from aspenfs.runtime.peer_settings import PeerSettings, current, decide, effective
+from aspenfs.runtime.peers import settings as peer_settings
+from aspenfs.runtime.peers.settings import PeerSettings, current, decide, effective
 
 SAID = PeerSettings("db1", "192.0.2.7:7421", ("db1.example.net:7421", "[2001:db8::7]:7420"), False)
 
@@ -89,7 +89,7 @@ def test_addresses_that_nobody_chose_are_looked_up_again() -> None:
 
 def found_with(*commands: str) -> list[str]:
     """What a host advertises whose network these commands have made."""
-    script = "from aspenfs.runtime import peer_settings; print(*peer_settings.decide('a').advertise)"
+    script = "from aspenfs.runtime.peers import settings; print(*settings.decide('a').advertise)"
     lines = "; ".join(["ip link set lo up", *commands, f'{sys.executable} -c "{script}"'])
     command = ["unshare", "--net", "--map-root-user", "sh", "-ec", lines]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from aspenfs.runtime.host import NodeStore
+from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
 from tests.runtime.host_driver import hash_of, load, open_store
 

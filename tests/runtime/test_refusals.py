@@ -3,9 +3,9 @@
 import pytest
 
 from aspenfs import errors
-from aspenfs.runtime import refusals
-from aspenfs.runtime.control_protocol import decode_error, encode_error
-from aspenfs.runtime.refusals import COPIED, OLD_COPY, OUTDATED, REMOVED
+from aspenfs.runtime.control.protocol import decode_error, encode_error
+from aspenfs.runtime.encoding import refusals
+from aspenfs.runtime.encoding.refusals import COPIED, OLD_COPY, OUTDATED, REMOVED
 
 # As release 0.1.0 sends them.
 OLD = [

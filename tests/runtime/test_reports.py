@@ -8,10 +8,10 @@ import trio.testing
 
 from aspenfs import errors
 from aspenfs.limits import REPORT_PROBLEM_BYTES_MAX, REPORT_PROBLEMS_MAX, REPORT_S
-from aspenfs.runtime.cluster_view import Problem
+from aspenfs.runtime.machine.system import SystemClock
+from aspenfs.runtime.membership.cluster_view import Problem
+from aspenfs.runtime.membership.reports import Reports
 from aspenfs.runtime.peers import frames
-from aspenfs.runtime.reports import Reports
-from aspenfs.runtime.system import SystemClock
 from tests.kv.subject import FakeClock
 
 FULL = Problem("the disk is full", "free some space")

@@ -10,8 +10,8 @@ import trio
 from aspenfs.errors import NoSpace
 from aspenfs.kv.types import delete, put
 from aspenfs.limits import MIB, SYNC_INTERVAL_MS
-from aspenfs.runtime.host import NodeStore
-from aspenfs.runtime.reserve import FILE_NAME, Reserve
+from aspenfs.runtime.store.node_store import NodeStore
+from aspenfs.runtime.store.reserve import FILE_NAME, Reserve
 from tests.kv.subject import FakeClock, FakeEntropy
 from tests.runtime.host_driver import running, until, until_it_accepts
 

@@ -13,10 +13,10 @@ import pytest
 from aspenfs.errors import Corrupt
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import SEAL_ROWS
-from aspenfs.runtime import stateformat
-from aspenfs.runtime.longkeys import CHUNK
-from aspenfs.runtime.sealing import Seals, sealed
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state import format as stateformat
+from aspenfs.runtime.state.checksums import Seals, sealed
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.longkeys import CHUNK
 from tests.runtime.old_state import unseal
 
 Items = dict[bytes, Record]
@@ -107,7 +107,7 @@ def test_what_does_not_decode_is_damaged_and_gets_no_seal(tmp_path: Path) -> Non
 
 SEALER = """
     import sys
-    from aspenfs.runtime.statedb import StateDb
+    from aspenfs.runtime.state.database import StateDb
     state = StateDb(sys.argv[1])
     print("open", flush=True)
     while not state.sealed:
@@ -155,7 +155,7 @@ FAILING_SYNC = """
 FULL_VOLUME = """
     import errno, os, sys
     from aspenfs.errors import NoSpace
-    from aspenfs.runtime.statedb import StateDb
+    from aspenfs.runtime.state.database import StateDb
     def fail(code):  # where the library above looks, which knows nothing of os.environ
         os.putenv("SYNC_FAILS_WITH", code)
     state = StateDb(sys.argv[1])

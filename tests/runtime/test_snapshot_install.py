@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.runtime import swap
-from aspenfs.runtime.disk import RealDisk
+from aspenfs.runtime.log.wal import Kind, Wal
+from aspenfs.runtime.machine import swap
+from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.snapshots.client import install, reset_log
-from aspenfs.runtime.statedb import StateDb
-from aspenfs.runtime.wal import Kind, Wal
+from aspenfs.runtime.state.database import StateDb
 from tests.runtime.killed import killed_at
 from tests.runtime.snapshot_wire import filled, record
 

@@ -15,7 +15,7 @@ from aspenfs.errors import ProtocolError
 from aspenfs.kv.machine import state_hash
 from aspenfs.runtime.snapshots.blocks import digest_of, next_block
 from aspenfs.runtime.snapshots.server import SnapshotServer
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state.database import StateDb
 from tests.kv.subject import FakeEntropy
 from tests.runtime.snapshot_wire import filled, items, record
 

@@ -10,12 +10,12 @@ import trio
 
 from aspenfs.errors import Closed, Corrupt, NoSpace, PeerUnreachable
 from aspenfs.kv.machine import state_hash
-from aspenfs.runtime import swap
-from aspenfs.runtime.disk import RealDisk
+from aspenfs.runtime.machine import swap
+from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.snapshots import client
 from aspenfs.runtime.snapshots.client import Fetched, Progress, SnapshotClient
 from aspenfs.runtime.snapshots.server import SnapshotServer
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state.database import StateDb
 from tests.kv.subject import FakeEntropy
 from tests.runtime.snapshot_wire import META, Wire, filled, items, record
 

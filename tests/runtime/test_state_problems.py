@@ -1,9 +1,9 @@
 """What people are told about states of members that are not the same."""
 
 from aspenfs.daemon.cluster_status import _state_figures
-from aspenfs.runtime.cluster_view import state_problems
-from aspenfs.runtime.divergence import IN_QUARANTINE, Verdict
-from aspenfs.runtime.quarantine import Quarantine
+from aspenfs.runtime.membership.cluster_view import state_problems
+from aspenfs.runtime.state.quarantine import Quarantine
+from aspenfs.runtime.store.divergence import IN_QUARANTINE, Verdict
 
 A, B = b"a" * 32, b"b" * 32
 HERE = 1

@@ -12,10 +12,10 @@ import pytest
 from aspenfs.errors import Corrupt
 from aspenfs.kv import records
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
-from aspenfs.runtime import salvage
-from aspenfs.runtime.scrubbing import before_start
-from aspenfs.runtime.statecheck import look_over
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state.check import look_over
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.scrubbing import before_start
+from aspenfs.runtime.store import salvage
 from tests.runtime.old_state import compact
 
 FLIPS = int(os.environ.get("ASPEN_FLIPS", "150"))

@@ -13,10 +13,10 @@ from aspenfs.errors import Closed, Corrupt, InvalidArgument, NoSpace, StorageErr
 from aspenfs.kv import levels, records
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import STORE_KEY_BYTES_MAX
-from aspenfs.runtime import stateformat
-from aspenfs.runtime.longkeys import CHUNK
-from aspenfs.runtime.sealing import sealed
-from aspenfs.runtime.statedb import SLICE_KEYS, StateDb
+from aspenfs.runtime.state import format as stateformat
+from aspenfs.runtime.state.checksums import sealed
+from aspenfs.runtime.state.database import SLICE_KEYS, StateDb
+from aspenfs.runtime.state.longkeys import CHUNK
 
 T = TypeVar("T")
 

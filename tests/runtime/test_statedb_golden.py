@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state.database import StateDb
 
 GOLDEN = Path(__file__).resolve().parent.parent / "golden"
 

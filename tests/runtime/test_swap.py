@@ -5,9 +5,9 @@ from collections.abc import Callable
 import pytest
 
 from aspenfs.errors import Corrupt
-from aspenfs.runtime import swap
-from aspenfs.runtime.disk import RealDisk
-from aspenfs.runtime.swap import MARKER, Swap, SwapDisk
+from aspenfs.runtime.machine import swap
+from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.machine.swap import MARKER, Swap, SwapDisk
 from aspenfs.seams import Disk
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
 

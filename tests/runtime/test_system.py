@@ -2,7 +2,7 @@
 
 import time
 
-from aspenfs.runtime.system import SystemClock, SystemEntropy
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 
 
 def test_monotonic_clock_never_goes_back_and_counts_suspend() -> None:

@@ -11,12 +11,12 @@ from aspenfs import errors
 from aspenfs.cluster.membership import ChangeKind
 from aspenfs.kv import levels
 from aspenfs.kv.types import put
-from aspenfs.runtime import members as rows
-from aspenfs.runtime.host import NodeStore
-from aspenfs.runtime.members import Members
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.runtime.membership import members as rows
+from aspenfs.runtime.membership.members import Members
+from aspenfs.runtime.membership.upgrades import Upgrades
 from aspenfs.runtime.peers.admission import Newcomer
-from aspenfs.runtime.system import SystemClock, SystemEntropy
-from aspenfs.runtime.upgrades import Upgrades
+from aspenfs.runtime.store.node_store import NodeStore
 from tests.runtime.store_cluster import StoreCluster, store_cluster, until
 from tests.runtime.test_members import leader_of
 

@@ -11,9 +11,9 @@ import pytest
 
 from aspenfs.errors import Closed, StorageError, TxnTooLarge
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
-from aspenfs.runtime.disk import RealDisk
-from aspenfs.runtime.wal import Kind, Wal, verify
-from aspenfs.runtime.wal_format import FIRST_FRAME, segment_name
+from aspenfs.runtime.log.format import FIRST_FRAME, segment_name
+from aspenfs.runtime.log.wal import Kind, Wal, verify
+from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.sim.disk import SimDisk
 from tests.runtime.wal_driver import CLUSTER, SEGMENT_BYTES, open_wal
 from tools.inspect_wal import main as inspect

@@ -10,7 +10,7 @@ import random
 import pytest
 
 from aspenfs.errors import SyncFailed
-from aspenfs.runtime.wal import Kind, Wal
+from aspenfs.runtime.log.wal import Kind, Wal
 from aspenfs.sim.disk import SimDisk
 
 CLUSTER = bytes(range(16))

@@ -7,8 +7,8 @@ import pytest
 from crc32c import crc32c
 
 from aspenfs.errors import Corrupt, NoSpace, StorageError, SyncFailed
-from aspenfs.runtime.wal import Kind, Wal, verify
-from aspenfs.runtime.wal_format import FIRST_FRAME, FRAME_HEADER_BYTES, segment_name
+from aspenfs.runtime.log.format import FIRST_FRAME, FRAME_HEADER_BYTES, segment_name
+from aspenfs.runtime.log.wal import Kind, Wal, verify
 from aspenfs.sim.disk import SimDisk
 from tests.runtime.wal_driver import CLUSTER, Driver, open_wal
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.runtime.disk import RealDisk
-from aspenfs.runtime.wal import Kind, Wal, verify
+from aspenfs.runtime.log.wal import Kind, Wal, verify
+from aspenfs.runtime.machine.disk import RealDisk
 
 GOLDEN = Path(__file__).parent.parent / "golden"
 CLUSTER = bytes.fromhex("00112233445566778899aabbccddeeff")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from aspenfs.runtime.wall_clocks import wall_clock_problems
+from aspenfs.runtime.membership.wall_clocks import wall_clock_problems
 
 S, HOUR = 10**9, 3_600 * 10**9
 

@@ -8,7 +8,7 @@ at or after the last step that returned.
 import random
 from typing import NamedTuple
 
-from aspenfs.runtime.wal import Kind, Wal
+from aspenfs.runtime.log.wal import Kind, Wal
 from aspenfs.sim.disk import SimDisk
 
 CLUSTER = bytes(range(16))

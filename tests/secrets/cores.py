@@ -5,7 +5,7 @@ from typing import Any
 import trio
 
 from aspenfs.kv.local import LocalStore
-from aspenfs.runtime.system import SystemEntropy
+from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.secrets.core import Core, Credentials
 from aspenfs.secrets.keyholder import KeyHolder
 from aspenfs.secrets.request import Operation, Response

@@ -5,7 +5,7 @@ from itertools import combinations
 import pytest
 
 from aspenfs import errors
-from aspenfs.runtime.system import SystemEntropy
+from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.secrets.keyholder import Founded, KeyHolder
 
 SALT = b"s" * 24

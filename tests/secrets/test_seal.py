@@ -7,7 +7,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.kv.types import prefix_end
-from aspenfs.runtime.system import SystemEntropy
+from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.secrets.seal import ROW_KEYS_KEPT, Seal
 from aspenfs.secrets.storage import ENTRIES, SealedStorage, term_of
 from tests.secrets.cores import KeysHere, Secrets

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.runtime.system import SystemEntropy
+from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.secrets.shamir import combine, split
 
 # Made by sops 3.11.0 for a file with three key groups and shamir_threshold 2: what each group's age key

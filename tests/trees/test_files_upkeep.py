@@ -8,7 +8,7 @@ import trio
 import trio.testing
 
 from aspenfs import errors
-from aspenfs.runtime.repeating import AFTER_FAILURE_S
+from aspenfs.runtime.machine.repeating import AFTER_FAILURE_S
 from aspenfs.trees import files_upkeep
 from aspenfs.views import Resources
 from tests.filesystem.volumes import CALLER, Setup, run

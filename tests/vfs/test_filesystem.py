@@ -8,7 +8,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.kv.types import Event, put
-from aspenfs.runtime.system import SystemClock
+from aspenfs.runtime.machine.system import SystemClock
 from aspenfs.vfs.coherence import Alone, Coherence
 from aspenfs.vfs.filesystem import KNOWN_KEPT, ROOT_INODE, FileSystem
 from aspenfs.vfs.tree import SetAttr

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import trio
 
 from aspenfs.kv.local import LocalStore
-from aspenfs.runtime.system import SystemClock, SystemEntropy
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.secrets.keyring import Keyring
 from aspenfs.secrets.request import Engine, Operation, Request
 from aspenfs.secrets.storage import SealedStorage

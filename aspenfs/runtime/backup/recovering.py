@@ -20,15 +20,17 @@ from aspenfs.blobs.store import BlobStore
 from aspenfs.cluster.types import Configuration
 from aspenfs.filesystem.layout import BLOB_PREFIX
 from aspenfs.limits import WAL_SEGMENT_BYTES
-from aspenfs.runtime import identity, members, quarantine, swap
 from aspenfs.runtime.backup import refounding
 from aspenfs.runtime.backup.reading import counted
-from aspenfs.runtime.disk import RealDisk
-from aspenfs.runtime.identity import CLUSTER_ID_BYTES, Identity
-from aspenfs.runtime.scrubbing import before_start
+from aspenfs.runtime.log.wal import Wal
+from aspenfs.runtime.machine import identity, swap
+from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.machine.identity import CLUSTER_ID_BYTES, Identity
+from aspenfs.runtime.membership import members
 from aspenfs.runtime.snapshots.client import reset_log
-from aspenfs.runtime.statedb import StateDb
-from aspenfs.runtime.wal import Wal
+from aspenfs.runtime.state import quarantine
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.scrubbing import before_start
 from aspenfs.seams import Clock, Entropy
 
 WAL: Final = "wal"

@@ -29,15 +29,16 @@ from aspenfs.kv.engine import Engine
 from aspenfs.kv.state import nothing_changed
 from aspenfs.kv.types import Operation, delete, prefix_end, put
 from aspenfs.limits import MIB, TXN_OPS_MAX
-from aspenfs.runtime import identity, members, swap
-from aspenfs.runtime.consensus import encode_configuration
-from aspenfs.runtime.disk import RealDisk
-from aspenfs.runtime.identity import Identity
-from aspenfs.runtime.members import Member
+from aspenfs.runtime.consensus.driver import encode_configuration
+from aspenfs.runtime.log.wal import Wal
+from aspenfs.runtime.machine import identity, swap
+from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.machine.identity import Identity
+from aspenfs.runtime.membership import members
+from aspenfs.runtime.membership.members import Member
 from aspenfs.runtime.peers import authority, tickets
-from aspenfs.runtime.snapshot import CONFIGURATION, TERM
-from aspenfs.runtime.statedb import StateDb
-from aspenfs.runtime.wal import Wal
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.readers import CONFIGURATION, TERM
 from aspenfs.seams import Clock, Entropy
 
 PROPOSAL_HEADER_BYTES: Final = 16  # node id and number, before the command
@@ -53,7 +54,7 @@ class Entries:
         self.engine = Engine(state, clock, entropy, trio.Event, index=state.applied_index)
 
     def replay(self, kind: int, payload: bytes) -> None:
-        """The next entry of a log, as every node takes it (`runtime/consensus.py`, apply)."""
+        """The next entry of a log, as every node takes it (`runtime/consensus/driver.py`, apply)."""
         engine, index = self.engine, self.engine.revision + 1
         data = payload[PROPOSAL_HEADER_BYTES:] if kind == EntryKind.PROPOSAL else payload
         if kind == EntryKind.CONFIGURATION or not data:

@@ -16,14 +16,15 @@ from aspenfs.blobs.store import BlobStore
 from aspenfs.cluster.types import Configuration
 from aspenfs.kv.rows import Row
 from aspenfs.limits import WAL_SEGMENT_BYTES
-from aspenfs.runtime import identity, members, swap
 from aspenfs.runtime.backup import refounding
 from aspenfs.runtime.backup.format import End, Header
 from aspenfs.runtime.backup.reading import Progress, read
-from aspenfs.runtime.disk import RealDisk
-from aspenfs.runtime.identity import CLUSTER_ID_BYTES, Identity
+from aspenfs.runtime.machine import identity, swap
+from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.machine.identity import CLUSTER_ID_BYTES, Identity
+from aspenfs.runtime.membership import members
 from aspenfs.runtime.snapshots.blocks import finish_load
-from aspenfs.runtime.statedb import MAP_BYTES, StateDb
+from aspenfs.runtime.state.database import MAP_BYTES, StateDb
 from aspenfs.seams import Clock, Entropy
 
 # What may lie in a directory that counts as empty: files of the command itself, and of mkfs.

@@ -26,10 +26,10 @@ from aspenfs.limits import BACKUP_DIGESTS_BYTES, SNAPSHOT_AGE_MAX_S, SNAPSHOT_BL
 from aspenfs.runtime.backup import format as fmt
 from aspenfs.runtime.backup.format import DIGEST_BYTES, FRAME_HEAD_BYTES, End, Header, Kind, Writer
 from aspenfs.runtime.backup.reading import counted
-from aspenfs.runtime.control_command import Call
-from aspenfs.runtime.identity import Identity
-from aspenfs.runtime.snapshot import Snapshot
+from aspenfs.runtime.control.command import Call
+from aspenfs.runtime.machine.identity import Identity
 from aspenfs.runtime.snapshots.blocks import next_block
+from aspenfs.runtime.state.readers import Snapshot
 from aspenfs.seams import Clock
 
 APPLIED_WITHIN_S: Final = 60.0  # a committed change is in the state database within a second as a rule

@@ -9,5 +9,5 @@ host_file.py   the host's own file
 program.py     the exec handler; `warden.py` is the process between the daemon and the program
 webhook.py     the webhook handler
 forward.py     the forward handler and its ticket; `inlet.py` is the receiving end
-control.py     methods of the control socket
+control/server.py     methods of the control socket
 """

@@ -10,7 +10,7 @@ import trio
 from aspenfs import errors
 from aspenfs.events.hooks import declaration, rows
 from aspenfs.events.stream.envelope import GAP, Position
-from aspenfs.runtime.control_command import Call, Command
+from aspenfs.runtime.control.command import Call, Command
 from aspenfs.runtime.hooks.service import Service
 from aspenfs.secrets.fields import duration_s
 

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives import hashes
 from aspenfs import errors
 from aspenfs.events.hooks.recording import Delivery, Outcome
 from aspenfs.limits import KIB, PEER_HANDSHAKE_S
-from aspenfs.runtime import control_protocol
+from aspenfs.runtime.control import protocol as control_protocol
 from aspenfs.runtime.peers import addresses, ca, credentials
 from aspenfs.runtime.peers.stream import Broken, TlsStream
 

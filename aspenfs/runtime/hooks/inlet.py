@@ -22,9 +22,10 @@ from aspenfs.events.hooks.rows import TICKET
 from aspenfs.events.stream.envelope import Event, from_envelope
 from aspenfs.kv.types import absent, delete, exists, prefix_end, put
 from aspenfs.limits import MIB, PEER_ADDRESSES_MAX, PEER_HANDSHAKE_S
-from aspenfs.runtime import control_protocol, identity
+from aspenfs.runtime.control import protocol as control_protocol
 from aspenfs.runtime.hooks import forward
 from aspenfs.runtime.hooks.handlers import Handlers
+from aspenfs.runtime.machine import identity
 from aspenfs.runtime.peers import addresses, ca, credentials
 from aspenfs.runtime.peers.stream import Broken, TlsStream
 from aspenfs.views import Resources

@@ -12,13 +12,13 @@ from aspenfs.events.hooks import declaration, rows
 from aspenfs.events.hooks.declaration import Hook
 from aspenfs.events.hooks.recording import Recorder, one_line
 from aspenfs.events.hooks.registry import Registry
-from aspenfs.runtime.cluster_view import Problem
 from aspenfs.runtime.hooks.forward import Link
 from aspenfs.runtime.hooks.handlers import Handlers
 from aspenfs.runtime.hooks.inlet import Inlet
 from aspenfs.runtime.hooks.ownership import Ownership
 from aspenfs.runtime.hooks.worker import Worker
-from aspenfs.runtime.repeating import repeat
+from aspenfs.runtime.machine.repeating import repeat
+from aspenfs.runtime.membership.cluster_view import Problem
 from aspenfs.views import Resources
 
 log = logging.getLogger(__name__)

@@ -11,8 +11,8 @@ from aspenfs import errors
 from aspenfs.events.hooks.registry import Registry
 from aspenfs.events.hooks.rows import DECLARATION, TICKET
 from aspenfs.kv.types import prefix_end
-from aspenfs.runtime.cluster_view import Problem
-from aspenfs.runtime.repeating import repeat
+from aspenfs.runtime.machine.repeating import repeat
+from aspenfs.runtime.membership.cluster_view import Problem
 from aspenfs.views import Resources
 from aspenfs.views.secrets.tree import SecretsTree
 from aspenfs.views.topics.tree import TopicsTree

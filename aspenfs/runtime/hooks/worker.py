@@ -12,7 +12,7 @@ from aspenfs.events.hooks.declaration import Hook
 from aspenfs.events.hooks.recording import Delivery, Outcome, Recorder, one_line
 from aspenfs.events.stream.envelope import GAP
 from aspenfs.events.stream.stream import Stream
-from aspenfs.runtime.repeating import PASSING
+from aspenfs.runtime.machine.repeating import PASSING
 
 log = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from aspenfs.limits import (
     HTTP_JSON_VALUES_MAX,
     HTTP_SMALL_BODY_BYTES,
 )
-from aspenfs.runtime import strict_json
+from aspenfs.runtime.encoding import strict_json
 
 # A JSON string; without its end, all the rest. It never goes back, so it takes linear time on any text.
 _STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+(?:"|\\?\Z)', re.DOTALL)

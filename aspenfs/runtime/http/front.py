@@ -19,8 +19,8 @@ import trio
 
 from aspenfs.errors import Busy
 from aspenfs.limits import HTTP_CONNECTIONS_MAX
-from aspenfs.runtime import control
-from aspenfs.runtime.control_protocol import SOCKET_PATH_BYTES_MAX
+from aspenfs.runtime.control import server as control
+from aspenfs.runtime.control.protocol import SOCKET_PATH_BYTES_MAX
 from aspenfs.runtime.http.certificate import Certificate
 from aspenfs.runtime.http.client import Client, Peer
 from aspenfs.runtime.peers import addresses

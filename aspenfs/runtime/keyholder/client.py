@@ -10,7 +10,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.runtime.control_protocol import decode_error
+from aspenfs.runtime.control.protocol import decode_error
 from aspenfs.runtime.keyholder import frames
 
 log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.runtime.keyholder import frames
 from aspenfs.runtime.keyholder.files import FileHolder
-from aspenfs.runtime.system import SystemEntropy
+from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.secrets.keyholder import KeyHolder
 
 _PR_SET_PDEATHSIG, _PR_SET_DUMPABLE = 1, 4

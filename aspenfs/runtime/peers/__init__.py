@@ -1,0 +1,1 @@
+"""Connections between nodes: addresses, certificates, admission, frames and links."""

@@ -27,7 +27,7 @@ from aspenfs.errors import AccessDenied, AspenError, InvalidArgument, NotSupport
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import EQUAL, absent, compare_mod_revision, put
 from aspenfs.limits import CA_CHECK_S, PROPOSAL_TIMEOUT_MS
-from aspenfs.runtime import identity
+from aspenfs.runtime.machine import identity
 from aspenfs.runtime.peers import ca, credentials
 from aspenfs.runtime.peers.ca import Authority, NodeName
 from aspenfs.runtime.peers.credentials import Credentials

@@ -37,8 +37,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from aspenfs.errors import InvalidArgument, PeerRefused
 from aspenfs.limits import CA_CERTIFICATE_S, CERTIFICATE_S
-from aspenfs.runtime.identity import BORN_BYTES, CLUSTER_ID_BYTES
-from aspenfs.runtime.refusals import EXPIRED
+from aspenfs.runtime.encoding.refusals import EXPIRED
+from aspenfs.runtime.machine.identity import BORN_BYTES, CLUSTER_ID_BYTES
 
 FINGERPRINT_BYTES = 32
 NODE_ID_MAX = (1 << 63) - 1

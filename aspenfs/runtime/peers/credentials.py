@@ -18,8 +18,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from aspenfs.errors import Corrupt, InvalidArgument
-from aspenfs.runtime import identity
-from aspenfs.runtime.identity import Identity
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.machine.identity import Identity
 from aspenfs.runtime.peers import ca
 from aspenfs.runtime.peers.ca import Authority, NodeName
 from aspenfs.seams import Clock, Entropy

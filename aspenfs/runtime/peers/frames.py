@@ -24,8 +24,8 @@ from aspenfs.limits import (
     PEER_ITEMS_MAX,
     PEER_REQUEST_BYTES_MAX,
 )
-from aspenfs.runtime.control_protocol import decode_error, encode_error
-from aspenfs.runtime.identity import CLUSTER_ID_BYTES, INCARNATION_MAX
+from aspenfs.runtime.control.protocol import decode_error, encode_error
+from aspenfs.runtime.machine.identity import CLUSTER_ID_BYTES, INCARNATION_MAX
 
 MAGIC: Final = "aspen-peer"
 VERSION: Final = 1

@@ -28,8 +28,8 @@ from aspenfs.limits import (
     PEER_HANDSHAKE_S,
     PROPOSAL_TIMEOUT_MS,
 )
-from aspenfs.runtime import identity
-from aspenfs.runtime.identity import Identity
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.machine.identity import Identity
 from aspenfs.runtime.peers import addresses, ca, credentials, frames
 from aspenfs.runtime.peers.addresses import Address
 from aspenfs.runtime.peers.admission import check_node_name

@@ -32,7 +32,7 @@ from aspenfs.limits import (
     PEER_REQUESTS_BYTES_MAX,
     PEER_REQUESTS_MAX,
 )
-from aspenfs.runtime.identity import Life
+from aspenfs.runtime.machine.identity import Life
 from aspenfs.runtime.peers import addresses, ca, frames
 from aspenfs.runtime.peers.addresses import Address
 from aspenfs.runtime.peers.ca import NodeName

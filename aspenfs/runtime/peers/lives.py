@@ -19,8 +19,8 @@ import trio
 from aspenfs.cluster.messages import Message, MessageType
 from aspenfs.errors import PeerRefused
 from aspenfs.limits import PEER_PING_MS
-from aspenfs.runtime.identity import Life
-from aspenfs.runtime.refusals import COPIED, OLD_COPY, RUNS, WORDS
+from aspenfs.runtime.encoding.refusals import COPIED, OLD_COPY, RUNS, WORDS
+from aspenfs.runtime.machine.identity import Life
 
 _ARRIVED_S: Final = 0.1  # what comes in later than that was sent after the question
 _SIGN_S: Final = 1.5 * PEER_PING_MS / 1000  # each end of a connection says something at least every ping

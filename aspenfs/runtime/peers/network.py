@@ -32,7 +32,8 @@ from aspenfs.errors import (
 )
 from aspenfs.kv import levels
 from aspenfs.limits import PEER_SEEK_S, PEER_SMALL_REQUEST_BYTES
-from aspenfs.runtime.identity import Life
+from aspenfs.runtime.encoding.refusals import REMOVED, RUNS, WORDS, outdated
+from aspenfs.runtime.machine.identity import Life
 from aspenfs.runtime.peers import addresses, frames
 from aspenfs.runtime.peers.addresses import Address
 from aspenfs.runtime.peers.ca import NodeName
@@ -43,7 +44,6 @@ from aspenfs.runtime.peers.links import Link, Outgoing
 from aspenfs.runtime.peers.lives import Lives, Refused
 from aspenfs.runtime.peers.server import Handler, Incoming, Server
 from aspenfs.runtime.peers.stream import TlsStream
-from aspenfs.runtime.refusals import REMOVED, RUNS, WORDS, outdated
 from aspenfs.seams import Clock
 
 log = logging.getLogger(__name__)

@@ -36,7 +36,7 @@ from aspenfs.kv.types import (
     put,
 )
 from aspenfs.limits import PEER_ADDRESSES_MAX, TICKET_KEPT_S, TICKET_TTL_S_MAX, TICKETS_MAX, TXN_OPS_MAX
-from aspenfs.runtime import identity
+from aspenfs.runtime.machine import identity
 from aspenfs.runtime.peers import addresses as peer_addresses
 from aspenfs.runtime.peers.ca import FINGERPRINT_BYTES
 from aspenfs.seams import Entropy

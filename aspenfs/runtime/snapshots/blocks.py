@@ -12,8 +12,8 @@ from blake3 import blake3
 from aspenfs.errors import Corrupt
 from aspenfs.kv import rows
 from aspenfs.limits import KIB, SNAPSHOT_BLOCK_BYTES
-from aspenfs.runtime.snapshot import CONFIGURATION, TERM, Snapshot
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.readers import CONFIGURATION, TERM, Snapshot
 
 _HASHED_BYTES = 64 * KIB  # between two chances for others, where no block is wanted: some 0.2 ms
 

@@ -6,7 +6,7 @@ any more, or is not to be reached for RESUME_SECONDS, costs all of it: then the 
 asked for another one. What is fetched counts for nothing before `install`.
 
 Belongs here: fetching, checking, installing. Not here: what the running node does with its applier,
-its readers and the Raft core meanwhile (`host.py`), the order of the swap (`swap.py`).
+its readers and the Raft core meanwhile (`node_store.py`), the order of the swap (`swap.py`).
 """
 
 import logging
@@ -20,12 +20,13 @@ from blake3 import blake3
 from aspenfs.errors import AspenError, Corrupt, InvalidArgument
 from aspenfs.kv import rows
 from aspenfs.limits import SNAPSHOT_BLOCK_BYTES
-from aspenfs.runtime import quarantine, swap
-from aspenfs.runtime.disk import RealDisk
+from aspenfs.runtime.log.wal import Wal
+from aspenfs.runtime.machine import swap
+from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.snapshots.blocks import finish_load
 from aspenfs.runtime.snapshots.server import DIGEST
-from aspenfs.runtime.statedb import MAP_BYTES, StateDb
-from aspenfs.runtime.wal import Wal
+from aspenfs.runtime.state import quarantine
+from aspenfs.runtime.state.database import MAP_BYTES, StateDb
 
 logger = logging.getLogger(__name__)
 

@@ -35,7 +35,7 @@ from aspenfs.limits import (
     SNAPSHOTS_MAX,
 )
 from aspenfs.runtime.snapshots.blocks import Block, StateDigest, digest_of, next_block
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state.database import StateDb
 from aspenfs.seams import Entropy
 
 logger = logging.getLogger(__name__)

@@ -21,7 +21,7 @@ from aspenfs.kv.local import LocalStore
 from aspenfs.kv.machine import state_hash
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.types import Operation, Record, delete, delete_range, exists, put
-from aspenfs.runtime.idle_watchers import IdleWatchers
+from aspenfs.runtime.events.idle_watchers import IdleWatchers
 from tests.kv.subject import FakeClock, FakeEntropy
 
 ALL = Selection()

@@ -7,7 +7,7 @@ import pytest
 
 from aspenfs.kv import records
 from aspenfs.kv.types import Record
-from aspenfs.runtime.statedb import StateDb
+from aspenfs.runtime.state.database import StateDb
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import BIN, wait_for
 

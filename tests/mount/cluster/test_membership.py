@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 import pytest
 
-from aspenfs.runtime import identity
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.runtime.peers import credentials
-from aspenfs.runtime.system import SystemEntropy
 from tests.mount.clusters import NAME, Cluster, Node
 from tests.mount.mounting import alive
 

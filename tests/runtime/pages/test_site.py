@@ -6,9 +6,9 @@ import sys
 import pytest
 import trio
 
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.runtime.pages.sessions import SESSION_S, Sessions
 from aspenfs.runtime.pages.visit import local_address
-from aspenfs.runtime.system import SystemClock, SystemEntropy
 from aspenfs.secrets.keyring import Keyring
 
 

@@ -15,7 +15,7 @@ import trio
 from aspenfs import errors
 from aspenfs.kv.local import LocalStore
 from aspenfs.kv.types import Compare, Operation, absent, put
-from aspenfs.runtime import identity
+from aspenfs.runtime.machine import identity
 from aspenfs.runtime.peers import credentials, tickets
 from aspenfs.runtime.peers.admission import Newcomer, Reception
 from aspenfs.runtime.peers.authority import Keeper

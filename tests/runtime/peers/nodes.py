@@ -14,13 +14,13 @@ import trio
 
 from aspenfs.cluster.messages import Message, MessageType
 from aspenfs.kv import levels
-from aspenfs.runtime import identity
-from aspenfs.runtime.identity import Identity, Life
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.machine.identity import Identity, Life
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.runtime.peers import ca, credentials
 from aspenfs.runtime.peers.ca import Authority, NodeName
 from aspenfs.runtime.peers.credentials import Credentials
 from aspenfs.runtime.peers.network import PeerNetwork
-from aspenfs.runtime.system import SystemClock, SystemEntropy
 
 CLOCK, ENTROPY = SystemClock(), SystemEntropy()
 CLUSTER_ID = b"c" * 16

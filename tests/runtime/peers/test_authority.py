@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives import hashes
 
 from aspenfs import errors
 from aspenfs.limits import CERTIFICATE_S
-from aspenfs.runtime import identity
+from aspenfs.runtime.machine import identity
 from aspenfs.runtime.peers import ca, credentials
 from aspenfs.runtime.peers.authority import KEYS, RENEW, STATE, Row, read_row
 from aspenfs.runtime.peers.ca import Authority

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from aspenfs.errors import Corrupt, IdentityLost, InvalidArgument
-from aspenfs.runtime import identity
-from aspenfs.runtime.disk import RealDisk
+from aspenfs.runtime.log.wal import Wal
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.peers import ca, credentials
-from aspenfs.runtime.wal import Wal
 from tests.runtime.peers.nodes import CLOCK, ENTROPY, make_authority, make_credentials
 
 FILES = [identity.BORN_FILE, identity.CA_KEY_FILE, identity.CA_BUNDLE_FILE, identity.NODE_KEY_FILE,

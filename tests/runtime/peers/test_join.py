@@ -8,7 +8,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.limits import JOIN_FAILURES_MAX, MEMBERS_MAX
-from aspenfs.runtime import identity
+from aspenfs.runtime.machine import identity
 from aspenfs.runtime.peers import ca, credentials, frames, tickets
 from aspenfs.runtime.peers.admission import Failures
 from aspenfs.runtime.peers.frames import Type

@@ -6,10 +6,10 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.kv import levels
+from aspenfs.runtime.encoding.refusals import OUTDATED
 from aspenfs.runtime.peers import ca, frames
 from aspenfs.runtime.peers.admission import JOIN
 from aspenfs.runtime.peers.frames import Hello, LinkKind, Type, Welcome
-from aspenfs.runtime.refusals import OUTDATED
 from tests.runtime.peers.clusters import running_cluster
 from tests.runtime.peers.nodes import (
     CLUSTER_ID,

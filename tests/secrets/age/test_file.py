@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.runtime.system import SystemEntropy
+from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.secrets.age import armor, file, hybrid, keys, scrypt, x25519
 from aspenfs.secrets.age.payload import CHUNK_BYTES
 

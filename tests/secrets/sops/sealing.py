@@ -6,7 +6,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from aspenfs.runtime.system import SystemClock, SystemEntropy
+from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.secrets.age import keys, x25519
 from aspenfs.secrets.sops import creation, file
 from aspenfs.secrets.sops.selection import Selection

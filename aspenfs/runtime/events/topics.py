@@ -1,0 +1,41 @@
+"""The daemon as the host of topics (`events/topics/ports.py`): trio, the leader, requests between nodes."""
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import trio
+
+from aspenfs.kv.watch import Signal
+from aspenfs.runtime.store.node_store import NodeStore
+from aspenfs.views import Resources
+
+ENVELOPE: Final = "topics.envelope"
+_ANSWER_S: Final = 2.0  # then the envelope is sent again, to the node that leads by then
+
+
+class NodeHost:
+    def __init__(self, resources: Resources) -> None:
+        self._store, self._tasks, self._peers = resources.store, resources.volume.tasks, resources.peers
+
+    def event(self) -> Signal:
+        return trio.Event()
+
+    def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
+        assert self._tasks is not None
+        self._tasks.spawn(work)
+
+    async def wait(self, signal: Signal, timeout_s: float) -> None:
+        with trio.move_on_after(timeout_s):
+            await signal.wait()
+
+    def leader(self) -> int:
+        store = self._store
+        return (
+            store.consensus.replica.raft.leader
+            if isinstance(store, NodeStore) and not store.alone
+            else store.node_id
+        )
+
+    async def send(self, node: int, envelope: Any) -> Any:
+        assert self._peers is not None
+        return await self._peers.request(node, ENVELOPE, envelope, timeout_s=_ANSWER_S)

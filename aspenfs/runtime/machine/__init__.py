@@ -1,0 +1,2 @@
+"""This machine as the other rooms use it: disk, clock, entropy, memory, and the state directory's identity.
+"""

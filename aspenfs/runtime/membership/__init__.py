@@ -1,0 +1,1 @@
+"""The members of the cluster: joining and leaving, their health, clocks and feature levels."""

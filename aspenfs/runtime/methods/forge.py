@@ -1,0 +1,161 @@
+"""Repositories by the control socket: for `aspen forge`."""
+
+import os
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.forge import remotes
+from aspenfs.forge.packed import SYMBOLIC
+from aspenfs.forge.repository import Repository
+from aspenfs.runtime.control.command import Call, Command
+from aspenfs.runtime.forge import mirroring
+from aspenfs.runtime.forge.collecting import collect
+from aspenfs.runtime.forge.copies import run_git
+from aspenfs.runtime.forge.service import Service
+from aspenfs.secrets.fields import duration_s
+
+FSCK_CHARS_MAX: Final = 100_000
+
+
+def forge_commands(service: Service) -> Mapping[str, Command]:
+    forge, who, copies = service.forge, service.people.who, service.host.git
+
+    async def found(call: Call) -> Repository:
+        await forge.store.barrier()
+        repository = forge.find(call.params["name"])
+        if not repository.settings.may_read(who(call.uid)):
+            raise errors.AccessDenied(f"{call.params['name']}: not a reader")
+        return repository
+
+    async def create(call: Call) -> Mapping[str, Any]:
+        repository = await forge.create(call.params["name"], who(call.uid), **_settings(call))
+        await forge.store.committed()
+        return shown(service, repository)
+
+    async def list_(call: Call) -> list[Mapping[str, Any]]:
+        await forge.store.barrier()
+        user = who(call.uid)
+        repositories = [forge.find(name) for name in forge.names(call.params.get("folder", ""))]
+        return [shown(service, one) for one in repositories if one.settings.may_read(user)]
+
+    async def show(call: Call) -> Mapping[str, Any]:
+        return shown(service, await found(call))
+
+    async def change(call: Call) -> Mapping[str, Any]:
+        repository = await found(call)
+        await forge.change(call.params["name"], who(call.uid), **_settings(call))
+        await forge.store.committed()
+        return shown(service, repository)
+
+    async def rename(call: Call) -> None:
+        await found(call)
+        await forge.rename(call.params["name"], call.params["new_name"], who(call.uid))
+        await forge.store.committed()
+
+    async def delete(call: Call) -> None:
+        await found(call)
+        await forge.delete(call.params["name"], who(call.uid))
+        await forge.store.committed()
+
+    async def gc(call: Call) -> Mapping[str, Any]:
+        repository = await found(call)
+        if not repository.settings.may_administer(who(call.uid)):
+            raise errors.NotPermitted(f"{call.params['name']}: not an admin")
+        keep_s = duration_s(call.params, "keep_s", repository.settings.keep_unreachable_s)
+        async with service.host.packing:
+            dropped = await collect(
+                repository, copies.directory, forge.clock, keep_s, force=bool(call.params.get("force"))
+            )
+        await forge.store.committed()
+        return {**shown(service, repository), "dropped": dropped}
+
+    async def mirror(call: Call) -> Mapping[str, Any]:
+        repository = await _set_mirror(service, call)
+        await mirroring.update(forge, service.host, repository)
+        await forge.store.committed()
+        return shown(service, repository)
+
+    async def fsck(call: Call) -> Mapping[str, Any]:
+        repository = await found(call)
+        strict = ["--strict"] * (repository.settings.fsck == "strict")
+        async with service.host.packing, copies.of(repository, cached=False) as path:
+            code, said = await run_git(path, "fsck", "--full", "--no-dangling", "--no-progress", *strict)
+        return {"clean": not code, "said": said[:FSCK_CHARS_MAX]}
+
+    handlers = {"gc": gc, "fsck": fsck, "mirror": mirror,
+                "create": create, "list": list_, "show": show, "set": change, "rename": rename,
+                "delete": delete}  # fmt: skip
+    return {f"forge.{name}": Command(handler) for name, handler in handlers.items()}
+
+
+async def _set_mirror(service: Service, call: Call) -> Repository:
+    """Sets up, changes or ends a mirror; a new one that fetches may create its repository."""
+    forge, params, name, user = service.forge, call.params, call.params["name"], service.people.who(call.uid)
+    if call.uid not in (0, os.geteuid()):
+        raise errors.AccessDenied("a mirror runs with the rights of the daemon's user")
+    await forge.store.barrier()
+    settings: dict[str, Any] = {key: bool(params[key]) for key in ("prune", "push") if key in params}
+    if "every_s" in params:
+        settings["every_s"] = duration_s(params, "every_s")
+        if 0 < settings["every_s"] < mirroring.EVERY_S_MIN:
+            raise errors.InvalidArgument(f"the shortest interval is {mirroring.EVERY_S_MIN}s")
+    address = remotes.check_address(params["address"]) if "address" in params else ""
+    if f"{address}/".startswith(f"{service.resources.status()['mountpoint']}/"):
+        raise errors.InvalidArgument(
+            "the daemon cannot use a path on its own mount: use `aspen forge import`"
+        )
+    try:
+        repository = forge.find(name)
+    except errors.NotFound:
+        if not address or params.get("push"):
+            raise
+        repository = await forge.create(name, user)
+    if not repository.settings.may_administer(user):
+        raise errors.NotPermitted(f"{name}: not an admin")
+    mirror = mirroring.find(repository)
+    if address:
+        kept = {"every_s": mirror.every_s, "prune": mirror.prune} if mirror else {}
+        mirror, settings = mirroring.Mirror(address, forge.store.node_id), kept | settings
+    if mirror is None:
+        raise errors.InvalidArgument(f"{name} is no mirror: a path or URL makes it one")
+    if params.get("stop"):
+        await mirroring.save(repository, None)
+    elif mirror.node != forge.store.node_id:
+        raise errors.InvalidArgument(
+            f"the mirror runs on {_host(service, mirror)}: update it there; with an address it moves here"
+        )
+    else:
+        await mirroring.save(repository, replace(mirror, **settings))
+    return repository
+
+
+def _host(service: Service, mirror: mirroring.Mirror) -> str:
+    unnamed = "this host" if mirror.node == service.forge.store.node_id else "a node that has left"
+    return service.resources.node_names().get(mirror.node) or unnamed
+
+
+def _settings(call: Call) -> dict[str, Any]:
+    return {name: value for name, value in call.params.items() if name != "name" and value is not None}
+
+
+def shown(service: Service, repository: Repository) -> Mapping[str, Any]:
+    """What people see of a repository."""
+    settings, refs = asdict(repository.settings), repository.refs
+    head = refs.get(b"HEAD") or b""
+    packs = [pack for pack in repository.packs.values() if not pack.retired_ns]
+    mirror = mirroring.find(repository)
+    return {
+        **{name: value for name, value in settings.items() if name != "deleted"},
+        "branch": head.removeprefix(SYMBOLIC + b"refs/heads/").decode(errors="replace"),
+        "branches": sum(1 for _ in refs.below(b"refs/heads/")),
+        "tags": sum(1 for _ in refs.below(b"refs/tags/")),
+        "packs": len(packs),
+        "bytes": sum(pack.size + pack.index_size for pack in packs),
+        "retired_bytes": sum(
+            one.size + one.index_size for one in repository.packs.values() if one.retired_ns
+        ),
+        "collected_ns": repository.collection.read()[0].collected_ns,
+        "mirror": mirror and {**asdict(mirror), "host": _host(service, mirror)},
+    }

@@ -1,0 +1,134 @@
+"""The methods `topic.*` of the control socket (docs/design/topics.md).
+
+Most are a method of `Topics` with the same parameters, which checks their values. Belongs here: the names of
+parameters, and messages on the wire.
+"""
+
+import heapq
+import inspect
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.events.topics import model, rows
+from aspenfs.events.topics.catalog import page
+from aspenfs.events.topics.model import Message, check_number
+from aspenfs.events.topics.service import Topics
+from aspenfs.runtime.control.command import Call, Command
+
+_PLAIN: Final = (
+    "create", "configure", "delete", "create_group", "configure_group", "delete_group", "upload", "join",
+    "heartbeat", "leave", "ack", "nack", "extend", "redrive",
+)  # fmt: skip
+_WAIT_MS_MAX: Final = 60_000
+
+
+def _command(method: Callable[..., Awaitable[Any]], *, lasting: bool = False) -> Command:
+    """Calls `method` with the request's parameters, and with the call if its first parameter is `call`."""
+    parameters = dict(inspect.signature(method).parameters)
+    takes_call, takes_settings = parameters.pop("call", None), parameters.pop("settings", None)
+    required = {name for name, one in parameters.items() if one.default is one.empty}
+    known = {*parameters, *(model.Settings._fields + model.GroupSettings._fields if takes_settings else ())}
+
+    async def handle(call: Call) -> Any:
+        params = call.params
+        if missing := required - params.keys():
+            raise errors.InvalidArgument(f"missing parameters: {', '.join(sorted(missing))}")
+        if unknown := params.keys() - known:
+            raise errors.InvalidArgument(f"unknown parameter {unknown.pop()!r:.40}")
+        if type(params.get("topic", "")) is not str or type(params.get("group", "")) is not str:
+            raise errors.InvalidArgument("the names of topics and groups are text")
+        return await (method(call, **params) if takes_call else method(**params))
+
+    return Command(handle, lasting=lasting)
+
+
+class _Methods:
+    def __init__(self, topics: Topics) -> None:
+        self._topics, self._store = topics, topics.store
+
+    async def all(self, call: Call) -> None:
+        await self._store.barrier()
+        for described in [self._topics.describe(name) for name in self._topics.names()]:
+            await call.item(described)
+
+    async def show(self, topic: str) -> Any:
+        await self._store.barrier()
+        return self._topics.describe(topic)
+
+    async def groups(self, call: Call, topic: str, group: str | None = None) -> None:
+        await self._store.barrier()
+        names = [group] if group is not None else self._topics.group_names(topic)
+        for described in [self._topics.describe_group(topic, name) for name in names]:
+            await call.item(described)
+
+    async def publish(self, topic: str, messages: Any, producer: bytes = b"", sequence: int = 0) -> Any:
+        try:
+            batch = [Message(**fields) for fields in messages]
+        except TypeError:
+            raise errors.InvalidArgument("messages is a list of {payload, key, headers, upload}") from None
+        places, repeated = await self._topics.publish_counted(topic, batch, producer, sequence)
+        return {"places": places, "repeated": repeated}
+
+    async def read(self, topic: str, offsets: Any, limit: int = 1, wait_ms: int = 0, id: int = 0) -> Any:
+        check_number("limit", limit, 1, model.BATCH_MESSAGES_MAX)
+        check_number("wait_ms", wait_ms, 0, _WAIT_MS_MAX)
+        deadline = trio.current_time() + wait_ms / 1000
+        await self._store.barrier()
+        while True:
+            found = self._topics.topic(topic)
+            if id and id != found.id:
+                raise errors.NotFound(
+                    f"topic {topic} was deleted and created again: read it from its beginning"
+                )
+            if not isinstance(offsets, list) or len(offsets) != len(found.partitions):
+                raise errors.InvalidArgument("offsets has a number or nil for each partition")
+            readers = []
+            for span, offset in zip(rows.spans(found), offsets, strict=True):
+                if offset is not None:
+                    check_number("an offset", offset)
+                    readers.append(rows.messages(self._store, span, offset))
+            messages = page(heapq.merge(*readers, key=lambda one: (one.log_ms, one.offset)), limit)
+            del readers  # they must not walk the state across an await
+            left_s = deadline - trio.current_time()
+            if messages or left_s <= 0:
+                await self._store.committed()
+                return list(map(_wire, messages))
+            await self._topics.changed(topic, left_s)
+
+    async def receive(
+        self, call: Call, topic: str, group: str, limit: int = 1, wait_ms: int = 0, member: int = 0
+    ) -> None:
+        check_number("wait_ms", wait_ms, 0, _WAIT_MS_MAX)
+        for one in await self._topics.receive(topic, group, limit, wait_ms / 1000, member):
+            await call.item({"id": one.id, "attempt": one.attempt, "token": one.token, **_wire(one.message)})
+
+    async def download(self, call: Call, upload: bytes) -> None:
+        if type(upload) is not bytes or len(upload) != 16:
+            raise errors.InvalidArgument("the id of an upload has 16 bytes")
+        await self._store.barrier()
+        async for part in self._topics.parts(upload):
+            await call.item(part)
+
+
+def _wire(message: model.Stored) -> dict[str, Any]:
+    fields = message._asdict()
+    fields["payload"] = fields.pop("inline")
+    del fields["log_ms"]
+    return fields
+
+
+def topic_commands(topics: Topics) -> Mapping[str, Command]:
+    methods = _Methods(topics)
+    return {
+        **{f"topic.{name}": _command(getattr(topics, name)) for name in _PLAIN},
+        "topic.list": _command(methods.all),
+        "topic.show": _command(methods.show),
+        "topic.groups": _command(methods.groups),
+        "topic.publish": _command(methods.publish),
+        "topic.download": _command(methods.download),
+        "topic.read": _command(methods.read, lasting=True),
+        "topic.receive": _command(methods.receive, lasting=True),
+    }

@@ -1,0 +1,493 @@
+"""The applied state of this node in LMDB: what the log says up to the applied index, in key order.
+
+Belongs here: the environment, the snapshot that readers see, the one transaction that writes a
+batch with its applied index, the sealing of what older releases wrote. Not here: how keys become LMDB keys
+(`longkeys.py`), records as bytes (`kv/records.py`), checksums (`checksums.py`), verification (`check.py`),
+when to apply and what to trim (`applier.py`).
+
+Durability (docs/design/state-store.md): the environment is opened with metasync=False, so `apply`
+syncs the pages of its transaction and leaves the meta page that points to them to the page cache.
+Power loss may therefore undo the newest transaction, never more and never half; `sync` makes it
+durable. `durable_index` is what survives in any case, and the only index below which the log may go.
+
+Threads: reads and `refresh` belong to one thread (the loop's), `apply` and `sync` to another (LMDB
+write transactions are bound to the thread that began them), a snapshot to whoever asked for it.
+One process, one environment a file.
+"""
+
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import islice
+from typing import NamedTuple, Protocol
+
+import lmdb
+from crc32c import crc32c
+
+from aspenfs.errors import Closed, Corrupt, InvalidArgument, NoSpace, SyncFailed
+from aspenfs.kv import keys, records
+from aspenfs.kv.rows import Row
+from aspenfs.kv.types import Record
+from aspenfs.limits import MAPPED_BYTES_MAX, MIB, SEAL_ROWS, STORE_KEY_BYTES_MAX
+from aspenfs.runtime.machine.disk import sync_directory
+from aspenfs.runtime.state import format as stateformat
+from aspenfs.runtime.state import longkeys
+from aspenfs.runtime.state.check import APPLIED_KEY, Summary, decodes, look_over
+from aspenfs.runtime.state.checksums import HEAD, RESIDUE, TAIL, Seals, is_sealed, sealed
+from aspenfs.runtime.state.format import Format
+from aspenfs.runtime.state.longkeys import CHUNK, Databases
+from aspenfs.runtime.state.mapped import MappedFile, mapped_bytes
+from aspenfs.runtime.state.pages import READABLE
+from aspenfs.runtime.state.readers import (
+    DISK_ERRORS,
+    Environment,
+    Snapshot,
+    mapped,
+    read_meta,
+    translated,
+)
+
+MAP_BYTES = 1 << 40  # address space, not disk: the file is as large as what is in it
+_unpack = records.unpack
+SLICE_KEYS = 256  # written by `apply` in one go: a third of a millisecond
+
+
+class Pace(Protocol):
+    """How `StateDb.apply` gets along with others who need the interpreter's lock: `LoopTurns`."""
+
+    def begin(self) -> None:
+        """Before each slice."""
+
+    def end(self) -> None:
+        """Before what waits for the disk."""
+
+
+Items = Sequence[tuple[bytes, Record | None]]
+
+
+class _Place(NamedTuple):
+    """Where the sealing of old values goes on: behind `key` in the database of that number."""
+
+    database: int = 0
+    key: bytes = b""
+
+
+class StateDb:
+    """The ordered map of the state machine, as of the last `refresh`; a `kv.machine.State`."""
+
+    __slots__ = (
+        "_all_sealed", "_databases", "_env", "_environment", "_format", "_free_bytes", "_generation", "_get",
+        "_in_doubt", "_last_loaded", "_path", "_root", "_to_seal", "_txn", "_written_index",
+        "applied_index", "durable_index",
+    )  # fmt: skip
+
+    def __init__(self, path: str | os.PathLike[str], *, map_bytes: int = MAP_BYTES,
+                 readonly: bool = False, syncing: bool = True,
+                 free_bytes: Callable[[], int] | None = None, seals: bool = True) -> None:
+        """Opens the environment in the directory `path`, made if missing (not if `readonly`), then with
+        `seals` or, for as long as release 0.1.0 shall be able to open it, without.
+
+        `free_bytes` tells what may still be written; by default the file system is asked. Without
+        `syncing` nothing is durable before `sync`, and loss of power before it may leave anything: for
+        a state that is being made (`load`).
+        """
+        self._path = os.fspath(path)
+        self._free_bytes = free_bytes or self._free_bytes_of_file_system
+        new = not os.path.exists(os.path.join(self._path, "data.mdb"))
+        if new and readonly:
+            raise Corrupt(self._path, 0, "there is no state here", "is this a state directory?")
+        try:
+            self._open(map_bytes, readonly, new, syncing, seals)
+        except lmdb.Error as error:
+            raise translated(error, self._path) from error
+
+    def _open(self, map_bytes: int, readonly: bool, new: bool, syncing: bool, seals: bool) -> None:
+        if not readonly:
+            os.makedirs(self._path, mode=0o700, exist_ok=True)
+        self._env = mapped(
+            self._path, map_bytes, metasync=False, sync=syncing, mode=0o600, max_dbs=3,
+            max_readers=16, readonly=readonly, lock=not readonly, create=not readonly,
+            lib_version=0)  # fmt: skip
+        open_db = self._env.open_db
+        root, nodes, meta = open_db(b"root"), open_db(b"nodes"), open_db(b"meta")
+        if new:
+            with self._env.begin(write=True) as txn:
+                txn.put(stateformat.KEY, Format(seals=seals, complete=seals).pack(), db=meta)
+            self._env.sync(True)
+            sync_directory(self._path)
+            sync_directory(os.path.dirname(os.path.abspath(self._path)))
+        with self._env.begin() as txn:
+            self._format = stateformat.unpack(self._path, txn.get(stateformat.KEY, db=meta))
+        file = os.path.join(self._path, "data.mdb")
+        self._databases = Databases(root, nodes, meta, Seals(file, *self._format[1:]))
+        self._root = root
+        self._environment = Environment(self._env, self._databases)
+        self._to_seal, self._all_sealed = _Place(), self._format.complete
+        self._generation = 0
+        self._in_doubt = False
+        self._last_loaded = b""
+        self._begin()
+        # What was read may come from the page cache of a process that died before its sync.
+        self._written_index = self.applied_index
+        self.durable_index = 0
+        if not readonly:
+            self.sync()
+
+    # --- reading; the loop's thread ---
+
+    def _begin(self) -> None:
+        if self._format.complete and not self._databases.seals.complete:
+            # All that is read from here on has seals. Snapshots that began before may hold values without.
+            self._databases = self._databases._replace(seals=self._databases.seals.completed())
+            self._environment.databases = self._databases
+        self._txn = self._env.begin(db=self._root)
+        self._get = self._txn.get
+        self.applied_index = int.from_bytes(self.meta(APPLIED_KEY.decode()) or b"", "big")
+
+    def refresh(self) -> None:
+        """Moves readers to the newest applied batch. Walks that are under way go on from their key."""
+        self._txn.abort()
+        self._generation += 1
+        self._begin()
+
+    def get(self, key: bytes) -> Record | None:
+        """Corrupt: the row is damaged."""
+        try:
+            if 0 < len(key) < CHUNK:
+                stored = self._get(key)
+                if stored is None:
+                    return None
+                if crc32c(key + stored) == RESIDUE:  # as `Seals.opened`: this path is hot
+                    return _unpack(stored, HEAD, TAIL)
+                return records.unpack(self._databases.seals.opened(key, stored))
+            raw = longkeys.get(self._txn, self._databases, key) if key else None
+            return None if raw is None else records.unpack(raw)
+        except lmdb.Error as error:
+            raise self._unsound(error) from error
+
+    def _unsound(self, error: lmdb.Error) -> Exception:
+        """What a reader gets when LMDB finds its own pages damaged."""
+        ours = translated(error, self._path)
+        if isinstance(ours, Corrupt):
+            self.damaged(ours)
+        return ours
+
+    def items(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
+        """Keys in [start, end) in byte order, `end` b'' = no end.
+
+        Lazily; no snapshot is pinned: after a `refresh` the walk goes on behind the key it gave
+        last, in the new state.
+        """
+        low, high = start, end or None
+        walk = longkeys.backward if reverse else longkeys.forward
+        unpack = records.unpack
+        while True:
+            generation = self._generation
+            try:
+                for key, raw in walk(self._txn, self._databases, low, high):
+                    yield key, unpack(raw)
+                    if generation != self._generation:
+                        if reverse:
+                            high = key
+                        else:
+                            low = key + b"\0"
+                        break
+                else:
+                    return
+            except lmdb.Error as error:
+                raise self._unsound(error) from error
+
+    def meta(self, name: str) -> bytes | None:
+        """What `apply` was handed under `name`."""
+        return read_meta(self._txn, self._databases, name)
+
+    @property
+    def level(self) -> int:
+        """The feature level of the rows."""
+        return self._format.level
+
+    # --- writing; the applier's thread ---
+
+    def apply(self, items: Items, applied_index: int, meta: Mapping[str, bytes] | None = None, *,
+              pace: Pace | None = None) -> None:
+        """Writes `items` (None deletes) with the applied index in one transaction: all or nothing.
+
+        `pace` is for a thread beside the loop: every put needs the interpreter's lock. NoSpace changes
+        nothing and may be retried; SyncFailed is fatal.
+        """
+        assert applied_index >= self._written_index
+
+        def write(txn: longkeys.Transaction) -> int:
+            record_bytes = 0
+            for at in range(0, len(items), SLICE_KEYS):
+                if pace is not None:
+                    pace.begin()
+                record_bytes += self._write(txn, items[at : at + SLICE_KEYS])
+            about = {name.encode(): value for name, value in (meta or {}).items()}
+            about[APPLIED_KEY] = applied_index.to_bytes(8, "big")
+            for key, value in about.items():
+                txn.put(key, self._databases.seals.stored(key, value), db=self._databases.meta)
+            return record_bytes
+
+        self._commit(write, len(items), applied_index, pace)
+
+    def _commit(self, write: Callable[[longkeys.Transaction], int], keys: int, applied_index: int,
+                pace: Pace | None) -> None:  # fmt: skip
+        """One transaction in which `write` changes at most so many keys, and tells the bytes of their
+        values."""
+        need = 0
+        try:
+            with self._env.begin(write=True, db=self._root) as txn:
+                value_bytes = write(txn)
+                format_ = self._note_format(txn)
+                need = self._bytes_to_write(txn, keys, value_bytes)
+                self._check_room(need)
+                if pace is not None:
+                    pace.end()  # what follows waits for the disk
+        except lmdb.Error as error:
+            if error.code in DISK_ERRORS:
+                # It may have been the sync, and the meta page before may be lost: trust a new one. LMDB calls
+                # a write that a full disk cut short EIO, as it does a real one; and a thin volume without
+                # room says ENOSPC to a sync.
+                self._in_doubt = True
+                self._check_room(need)
+            raise translated(error, self._path) from error
+        self._format = format_
+        before, self._written_index = self._written_index, applied_index
+        if self._in_doubt:
+            self.sync()
+        else:
+            # This commit has synced the file, and with it the meta page of the one before.
+            self.durable_index = before
+
+    def _note_format(self, txn: longkeys.Transaction) -> Format:
+        """In the transaction that changes it: so an earlier release refuses to open what it would misread."""
+        seals, level = self._databases.seals, self._format.level
+        stored = txn.get(keys.LEVEL)
+        if stored is not None:
+            level = records.unpack(seals.opened(keys.LEVEL, stored)).value[-1]
+            stateformat.check_known(self._path, level)
+        found = Format(level, seals.used, self._all_sealed)
+        if found != self._format:
+            txn.put(stateformat.KEY, found.pack(), db=self._databases.meta)
+        return found
+
+    # --- sealing what has no seal; the applier's thread ---
+
+    @property
+    def seals(self) -> bool:
+        """Whether values get a seal, and release 0.1.0 can not open this state any more."""
+        return self._databases.seals.used
+
+    @property
+    def sealed(self) -> bool:
+        """Whether all values have one."""
+        return self._format.complete
+
+    def seal_some(self, pace: Pace | None = None) -> None:
+        """Seals the next old values, SEAL_ROWS at most, in one transaction; notes when these were the last.
+        From the first call on, what is written gets a seal.
+
+        What does not decode gets none, and so counts as damaged in the end. NoSpace changes nothing.
+        """
+        databases, place = self._databases, self._to_seal
+        order = databases[:3]
+
+        def write(txn: longkeys.Transaction) -> int:
+            nonlocal place
+            size = count = 0
+            while count < SEAL_ROWS and place.database < len(order):
+                if pace is not None:
+                    pace.begin()
+                database = order[place.database]
+                found = _behind(txn, database, place.key)
+                for key, stored in found:
+                    if not is_sealed(stored) and self._may_be_sealed(database, key, stored):
+                        txn.put(key, sealed(key, stored), db=database)
+                        size += len(key) + len(stored)
+                        count += 1
+                place = _Place(place.database, found[-1][0]) if found else _Place(place.database + 1)
+            self._all_sealed = place.database == len(order)
+            return size
+
+        databases.seals.used = True
+        try:
+            self._commit(write, SEAL_ROWS + SLICE_KEYS, self._written_index, pace)
+        except BaseException:
+            self._all_sealed = False
+            raise
+        self._to_seal = place
+
+    def _may_be_sealed(self, database: longkeys.Database, key: bytes, stored: bytes) -> bool:
+        if database is self._databases.meta:
+            return key != stateformat.KEY
+        link_bytes = CHUNK if database is self._root else CHUNK + longkeys.NODE_ID_BYTES
+        return len(key) == link_bytes or decodes(stored)
+
+    def _bytes_to_write(self, txn: longkeys.Transaction, keys: int, record_bytes: int) -> int:
+        """At most so much goes to the file at commit: each path copied, and the records."""
+        stat = txn.stat(self._root)
+        pages = min(stat["branch_pages"] + stat["leaf_pages"], keys * (stat["depth"] + 1))
+        return stat["psize"] * (pages + 16) + 2 * record_bytes
+
+    def _check_room(self, need: int) -> None:
+        free = self._free_bytes()
+        if free < need:
+            raise NoSpace(f"{self._path}: {need} bytes to write, {free} free")
+
+    def _free_bytes_of_file_system(self) -> int:
+        status = os.statvfs(self._path)
+        return status.f_bavail * status.f_frsize
+
+    def _write(self, txn: longkeys.Transaction, items: Items) -> int:
+        """Into the open transaction; the bytes of the records."""
+        put, delete, pack, store = txn.put, txn.delete, records.pack, self._databases.seals.stored
+        size = 0
+        for key, record in items:
+            if 0 < len(key) < CHUNK:
+                if record is None:
+                    delete(key)
+                else:
+                    raw = pack(record)
+                    size += len(raw)
+                    put(key, store(key, raw))
+            elif not 0 < len(key) <= STORE_KEY_BYTES_MAX:
+                raise InvalidArgument(f"a key of the store has 1..{STORE_KEY_BYTES_MAX} bytes: {len(key)}")
+            elif record is None:
+                longkeys.delete(txn, self._databases, key)
+            else:
+                raw = pack(record)
+                size += len(raw) + len(key)
+                longkeys.put(txn, self._databases, key, raw)
+        return size
+
+    def load(self, rows: Iterable[Row]) -> int:
+        """Adds rows in one transaction, all of them behind those that are there, and their number.
+
+        For a state that is being made: the applied index stays, for `apply` to set in the end. The file
+        gets as small as it can be. InvalidArgument: a row out of order. NoSpace, StorageError.
+        """
+        size = count = 0
+        last = self._last_loaded
+        try:
+            with self._env.begin(write=True, db=self._root) as txn:
+                for key, raw in rows:
+                    if not 0 < len(key) <= STORE_KEY_BYTES_MAX:
+                        raise InvalidArgument(f"a key of {len(key)} bytes, at most {STORE_KEY_BYTES_MAX}")
+                    if key <= last:
+                        raise InvalidArgument(f"key {key[:80].hex()} does not come behind the one before")
+                    last = key
+                    if len(key) < CHUNK:
+                        txn.put(key, self._databases.seals.stored(key, raw), append=True)
+                    else:
+                        longkeys.put(txn, self._databases, key, raw)
+                    size += len(key) + len(raw)
+                    count += 1
+                format_ = self._note_format(txn)
+                self._check_room(2 * size + MIB)
+        except lmdb.Error as error:
+            if error.code in DISK_ERRORS:
+                self._check_room(2 * size + MIB)  # as in `apply`
+            raise translated(error, self._path) from error
+        self._format, self._last_loaded = format_, last
+        return count
+
+    def sync(self) -> int:
+        """Makes all that was applied durable; the index up to which that is so."""
+        written = self._written_index
+        try:
+            self._env.sync(True)
+        except lmdb.Error as error:
+            raise SyncFailed(f"{self._path}: {error}") from error
+        self.durable_index, self._in_doubt = written, False
+        return written
+
+    # --- looking after it ---
+
+    @property
+    def damaged(self) -> Callable[[Corrupt], object]:
+        """Called with each damaged row that is read, in the thread that read it."""
+        return self._databases.seals.found
+
+    @damaged.setter
+    def damaged(self, found: Callable[[Corrupt], object]) -> None:
+        self._databases.seals.found = found
+
+    def give_back_pages(self) -> None:
+        """Keeps what this process holds of the map small; cheap when there is nothing to do."""
+        if mapped_bytes() > MAPPED_BYTES_MAX:
+            # Looked up anew: LMDB may have mapped the file elsewhere since.
+            MappedFile(os.path.join(self._path, "data.mdb")).give_back()
+
+    def size_bytes(self) -> int:
+        """Bytes of the file that are in use or free for reuse; it never shrinks."""
+        return (self._env.info()["last_pgno"] + 1) * self._env.stat()["psize"]
+
+    def copy_to(self, path: str | os.PathLike[str]) -> None:
+        """What is applied, in a new environment in the directory `path`, made now and not yet durable;
+        as small as it can be. NoSpace, StorageError."""
+        os.mkdir(path, mode=0o700)
+        try:
+            self._env.copy(os.fspath(path), compact=True)
+        except lmdb.Error as error:
+            raise translated(error, self._path) from error
+
+    @contextmanager
+    def snapshot(self) -> Iterator["Snapshot"]:
+        """What is applied now, standing still, for a walk in any thread. It pins pages: end it soon.
+
+        It stays what it is when the state goes on as another one (`adopt`). Closed.
+        """
+        environment = self._environment
+        while not environment.take():
+            if environment is self._environment:
+                raise Closed(f"{self._path}: the state is closed")
+            environment = self._environment  # another one was adopted in between
+        try:
+            with environment.lmdb.begin(db=environment.databases.root) as txn:
+                yield Snapshot(txn, environment.databases)
+        finally:
+            environment.drop()
+
+    def verify(self, breathe: Callable[[], object] = lambda: None) -> Summary:
+        """Looks over what is applied now, in any thread. Corrupt: damage that is not a single row's."""
+        while True:
+            with self.snapshot() as snapshot:
+                if not READABLE:
+                    return snapshot.look_over(breathe)
+                try:
+                    return look_over(os.path.join(self._path, "data.mdb"), snapshot.txn.id(), breathe)
+                except LookupError:
+                    continue  # two more transactions ended since the snapshot began
+
+    def adopt(self, newer: "StateDb") -> None:
+        """Goes on as `newer`, which is of no use afterwards: a snapshot from another node has taken this
+        state's place. The loop's thread; nothing may be applied meanwhile. Walks go on from their key
+        in the new state. The files of the old one are closed once no snapshot of it is open.
+        """
+        self._txn.abort()
+        self._environment.retire()
+        newer._databases.seals.found = self._databases.seals.found
+        self._env, self._databases, self._root = newer._env, newer._databases, newer._root
+        self._format, self._to_seal, self._all_sealed = newer._format, newer._to_seal, newer._all_sealed
+        self._environment, self._path = newer._environment, newer._path
+        self._written_index, self._in_doubt = newer._written_index, newer._in_doubt
+        self.durable_index = newer.durable_index
+        newer._txn.abort()
+        self._generation += 1
+        self._begin()
+
+    def close(self) -> None:
+        """Ends reads; does not sync. The applier's thread must be done. Idempotent.
+
+        The files are closed once no snapshot is open any more.
+        """
+        self._txn.abort()
+        self._generation += 1
+        self._environment.retire()
+
+
+def _behind(txn: longkeys.Transaction, database: longkeys.Database, key: bytes) -> list[longkeys.Item]:
+    """The next SLICE_KEYS entries behind `key`, as they are stored."""
+    with txn.cursor(database) as cursor:
+        return list(islice(cursor.iternext(), SLICE_KEYS)) if cursor.set_range(key + b"\0") else []

@@ -1,0 +1,283 @@
+"""The file of the state database, page by page: is it the set of trees that LMDB wrote?
+
+LMDB 0.9 believes its file. A changed byte in a page can hide rows, bring old ones back, or make it write over
+rows that are in use; a checksum of a row shows none of that. This walk reads the file by itself and finds it:
+
+- each page is used once, no page in use is called free, and none lies beyond the end of the file;
+- the nodes of a page fill it without a gap, their keys ascend, and lie between the keys that lead to the
+  page;
+- each tree has as many levels, pages and entries as LMDB has counted.
+
+Belongs here: the format of the file, as in LMDB's mdb.c (data version 1, 64 bits, little-endian). Not here:
+what an entry means (`check.py`). """
+
+import os
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from struct import Struct
+from typing import Final, NamedTuple
+
+# Elsewhere LMDB writes numbers of other sizes, or in another order.
+READABLE: Final = sys.maxsize > 1 << 32 and sys.byteorder == "little"
+
+_PAGE: Final = Struct("<QHHHH")  # number, pad, flags, lower, upper
+_OVERFLOW_PAGES: Final = Struct("<12xI")  # the same head, of a large value: how many pages it has
+_NODE: Final = Struct("<HHHH")  # bytes of the value, upper half of that, flags, bytes of the key
+_TREE: Final = Struct("<IHHQQQQQ")
+_META: Final = Struct("<II16x")  # magic, version
+_LAST: Final = Struct("<QQ")  # last page, transaction
+_NUMBER: Final = Struct("<Q")
+_TREES_AT: Final = _PAGE.size + _META.size
+_MAGIC, _VERSION = 0xBEEFC0DE, 1
+_BRANCH, _LEAF, _OVERFLOW, _HEAD = 1, 2, 4, 8  # flags of a page
+_BIG, _SUBTREE = 1, 2  # flags of a node: its value has pages of its own; it is a tree
+_NUMBERS: Final = 8  # flag of a tree: its keys are numbers
+_NO_ROOT: Final = (1 << 64) - 1
+_PAGE_BYTES_MIN, _PAGE_BYTES_MAX = 512, 65_536
+
+_Entry = tuple[bytes, bytes]
+Look = Callable[[Sequence[_Entry]], object]  # gets the entries of a page: key and value
+
+
+class DamagedPage(Exception):
+    """`offset` in the file."""
+
+    def __init__(self, offset: int, cause: str) -> None:
+        super().__init__(cause)
+        self.offset = offset
+
+
+class _Tree(NamedTuple):
+    """As LMDB's MDB_db. In the first one of the file `pad` is the size of a page."""
+
+    pad: int
+    flags: int
+    depth: int
+    branch_pages: int
+    leaf_pages: int
+    overflow_pages: int
+    entries: int
+    root: int
+
+
+class _Head(NamedTuple):
+    """As LMDB's MDB_meta. There are two, written in turn."""
+
+    transaction: int
+    last_page: int
+    free: _Tree
+    main: _Tree
+
+
+class _Walk:
+    """Over one tree: what is the same for all its pages, and what was counted."""
+
+    def __init__(self, tree: _Tree, look: Look, *, numbers: bool) -> None:
+        self.tree, self.look, self.numbers = tree, look, numbers  # numbers: keys are little-endian u64
+        self.branch_pages = self.leaf_pages = self.overflow_pages = self.entries = 0
+
+
+class Pages:
+    """The file as of one transaction. Raises DamagedPage at the first thing that is wrong, OSError."""
+
+    def __init__(self, file: int, transaction: int | None = None,
+                 breathe: Callable[[], object] = lambda: None) -> None:  # fmt: skip
+        """`file` is a descriptor. `transaction`: one that a reader pins, LookupError if it is too old by now;
+        by default the newest, and then nobody may write. `breathe` is called for each page."""
+        self._file, self._breathe = file, breathe
+        self._page_bytes = 4096
+        self._head = self._head_of(transaction)
+        self._page_bytes = self._head.free.pad
+        self._used = bytearray(self._head.last_page + 1)
+        self._used[:2] = b"\1\1"
+        self._parent = 0  # page that names the next one
+        self._trees: dict[bytes, _Tree] = {}
+
+    def check_free(self) -> None:
+        """Looks at the list of free pages. Once."""
+        self._walk(_Walk(self._head.free, self._note_free, numbers=True))
+
+    def entries(self, tree: str, look: Look) -> None:
+        """Every entry of the tree of that name goes to `look`, page by page, in order; each tree once."""
+        if not self._trees:
+            self._walk(_Walk(self._head.main, self._note_tree, numbers=False))
+        found = self._trees.get(tree.encode())
+        if found is None:
+            raise DamagedPage(0, f"the tree {tree!r} is missing")
+        self._walk(_Walk(found, look, numbers=False))
+
+    def salvage(self) -> Iterator[_Entry]:
+        """Entries of every page that is not free and still looks like a leaf, whichever tree it belongs to,
+        and whether or not one leads to it. After `check_free`."""
+        free, nobody = bytes(self._used), _Walk(self._head.main, lambda _: None, numbers=False)
+        for number, is_free in enumerate(free):
+            if is_free:
+                continue
+            page = self._read(number)
+            found, _, flags, lower, _ = _PAGE.unpack_from(page)
+            if (found, flags) != (number, _LEAF):
+                continue
+            self._parent = number
+            for at in range(_PAGE.size, min(lower, self._page_bytes) - 1, 2):
+                place = int.from_bytes(page[at : at + 2], "little")
+                if place + _NODE.size <= self._page_bytes:
+                    with suppress(DamagedPage):
+                        yield from self._leaf(nobody, page, (place,))[0]
+
+    # --- the head of the file ---
+
+    def _head_of(self, transaction: int | None) -> _Head:
+        heads = self._heads()
+        while (again := self._heads()) != heads:  # one was being written
+            heads = again
+        found = [self._unpack_head(number, page) for number, page in enumerate(heads)]
+        if transaction is not None:
+            found = [head for head in found if head.transaction == transaction]
+            if not found:
+                raise LookupError(transaction)
+        return max(found, key=lambda head: head.transaction)
+
+    def _heads(self) -> list[bytes]:
+        first = self._read(0)
+        size = _TREE.unpack_from(first, _TREES_AT)[0]
+        if size & (size - 1) or not _PAGE_BYTES_MIN <= size <= _PAGE_BYTES_MAX:
+            raise DamagedPage(0, f"pages of {size} bytes")
+        self._page_bytes = size
+        return [first[:_PAGE_BYTES_MIN], self._read(1)[:_PAGE_BYTES_MIN]]
+
+    def _unpack_head(self, number: int, page: bytes) -> _Head:
+        found, _, flags, _, _ = _PAGE.unpack_from(page)
+        magic, version = _META.unpack_from(page, _PAGE.size)
+        free = _Tree(*_TREE.unpack_from(page, _TREES_AT))
+        main = _Tree(*_TREE.unpack_from(page, _TREES_AT + _TREE.size))
+        last, transaction = _LAST.unpack_from(page, _TREES_AT + 2 * _TREE.size)
+        at = number * self._page_bytes
+        if (found, flags, magic, version, free.pad) != (number, _HEAD, _MAGIC, _VERSION, self._page_bytes):
+            raise DamagedPage(at, "this is no head of a file of LMDB")
+        if (free.flags, main.flags, main.pad) != (_NUMBERS, 0, 0):
+            raise DamagedPage(at, "its first trees are none of LMDB's")
+        if last * self._page_bytes > max(os.fstat(self._file).st_size, self._page_bytes):
+            raise DamagedPage(at, "the file is shorter than its head says")
+        return _Head(transaction, last, free, main)
+
+    def _note_tree(self, entries: Sequence[_Entry]) -> None:
+        for name, value in entries:
+            tree = _Tree(*_TREE.unpack(value)) if len(value) == _TREE.size else None
+            if tree is None or tree.pad or tree.flags:
+                raise DamagedPage(self._parent * self._page_bytes, "an entry that is no tree of ours")
+            self._trees[name] = tree
+
+    def _note_free(self, entries: Sequence[_Entry]) -> None:
+        """Pages that transactions have freed: how many, then their numbers."""
+        for _, value in entries:
+            count = _NUMBER.unpack_from(value)[0] if len(value) >= _NUMBER.size else len(value)
+            if (count + 1) * _NUMBER.size > len(value):
+                raise DamagedPage(self._parent * self._page_bytes, "a list of free pages that is too short")
+            for page in Struct(f"<{count}Q").unpack_from(value, _NUMBER.size):
+                self._use(page)
+
+    # --- pages ---
+
+    def _read(self, number: int, count: int = 1) -> bytes:
+        size = count * self._page_bytes
+        pages = os.pread(self._file, size, number * self._page_bytes)
+        if len(pages) < size:
+            raise DamagedPage(number * self._page_bytes, "the file ends before this page does")
+        return pages
+
+    def _use(self, number: int, count: int = 1) -> None:
+        """Notes that the page `_parent` names these."""
+        used = self._used
+        if number + count > len(used):
+            raise DamagedPage(self._parent * self._page_bytes, f"it names page {number}, beyond the end")
+        if any(used[number : number + count]):
+            raise DamagedPage(self._parent * self._page_bytes, f"it names page {number}, which is in use")
+        used[number : number + count] = b"\1" * count
+
+    def _walk(self, walk: _Walk) -> None:
+        tree = walk.tree
+        if tree.root != _NO_ROOT:
+            self._parent = 0
+            self._use(tree.root)
+            self._page(walk, tree.root, 1, b"", None)
+        counted = (walk.branch_pages, walk.leaf_pages, walk.overflow_pages, walk.entries)
+        if counted != tree[3:7] or (tree.root == _NO_ROOT) != (tree.depth == 0):
+            raise DamagedPage(0, f"a tree of {counted} pages and entries, it should have {tree[3:7]}")
+
+    def _page(self, walk: _Walk, number: int, level: int, low: bytes, high: bytes | None) -> None:
+        """A page of a tree, and all below it; its keys must lie in [low, high)."""
+        self._breathe()
+        page = self._read(number)
+        found, _, flags, lower, upper = _PAGE.unpack_from(page)
+        is_leaf = level == walk.tree.depth
+        at = number * self._page_bytes
+        if (found, flags) != (number, _LEAF if is_leaf else _BRANCH):
+            raise DamagedPage(at, f"another page: number {found}, flags {flags}")
+        if lower & 1 or not _PAGE.size < lower <= upper <= self._page_bytes:
+            raise DamagedPage(at, f"its head makes no sense: nodes from {upper}, their places up to {lower}")
+        places = Struct(f"<{(lower - _PAGE.size) // 2}H").unpack_from(page, _PAGE.size)
+        if min(places) < upper or max(places) + _NODE.size > self._page_bytes:
+            raise DamagedPage(at, "a node outside of it")
+        self._parent = number
+        read = self._leaf if is_leaf else self._branch
+        entries, taken = read(walk, page, places)
+        if taken != self._page_bytes - upper:
+            raise DamagedPage(at, "its nodes do not fill it")
+        keys = [key[::-1] for key, _ in entries] if walk.numbers else [key for key, _ in entries]
+        if not is_leaf:
+            keys[0] = low  # whatever stands there: it is for all that is less than the second key
+        if (keys != sorted(keys) or len(set(keys)) != len(keys) or keys[0] < low
+                or (high is not None and keys[-1] >= high)):  # fmt: skip
+            raise DamagedPage(at, "its keys are out of order")
+        if is_leaf:
+            walk.leaf_pages += 1
+            walk.entries += len(entries)
+            walk.look(entries)
+            return
+        walk.branch_pages += 1
+        for (_, child), start, end in zip(entries, keys, [*keys[1:], high], strict=True):
+            below = int.from_bytes(child, "little")
+            self._parent = number
+            self._use(below)
+            self._page(walk, below, level + 1, start, end)
+
+    def _branch(self, walk: _Walk, page: bytes, places: tuple[int, ...]) -> tuple[list[_Entry], int]:
+        """(key, number of the page below) of each node, and the bytes that they take."""
+        entries, taken = [], 0
+        for place in places:
+            start = place + _NODE.size
+            size = int.from_bytes(page[place + 6 : start], "little")
+            entries.append((page[start : start + size], page[place : place + 6]))
+            taken += _NODE.size + size + (size & 1)
+        return entries, taken
+
+    def _leaf(self, walk: _Walk, page: bytes, places: tuple[int, ...]) -> tuple[list[_Entry], int]:
+        """(key, value) of each node, and the bytes that they take."""
+        entries, taken, unpack, size = [], 0, _NODE.unpack_from, self._page_bytes
+        for place in places:
+            length, more, flags, key_bytes = unpack(page, place)
+            middle = place + 8 + key_bytes
+            end = middle + length
+            if flags == _BIG and middle + _NUMBER.size <= size:
+                end = middle + _NUMBER.size
+                value = self._large(walk, page, middle, length | more << 16)
+            elif more or end > size or flags & ~_SUBTREE:
+                raise DamagedPage(self._parent * self._page_bytes, "a node that makes no sense")
+            else:
+                value = page[middle:end]
+            taken += (end - place + 1) & ~1
+            entries.append((page[place + 8 : middle], value))
+        return entries, taken
+
+    def _large(self, walk: _Walk, page: bytes, at: int, length: int) -> bytes:
+        """A value in pages of its own."""
+        (first,) = _NUMBER.unpack_from(page, at)
+        count = (_PAGE.size + length - 1) // self._page_bytes + 1
+        self._use(first, count)
+        pages = self._read(first, count)
+        found, _, flags, _, _ = _PAGE.unpack_from(pages)
+        if (found, flags, _OVERFLOW_PAGES.unpack_from(pages)[0]) != (first, _OVERFLOW, count):
+            raise DamagedPage(first * self._page_bytes, "not the pages of a large value")
+        walk.overflow_pages += count
+        return pages[_PAGE.size : _PAGE.size + length]

@@ -1,0 +1,160 @@
+"""An LMDB environment with readers in many threads, and what one of them sees: the state at one moment.
+
+Belongs here: opening and closing, reading without the loop, LMDB's errors as ours. Not here: the state of the
+loop's thread, and writing (`database.py`).
+"""
+
+import errno
+import os
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import lmdb
+
+from aspenfs.errors import Corrupt, NoSpace, StorageError, SyncFailed
+from aspenfs.kv import records
+from aspenfs.kv.rows import Row
+from aspenfs.kv.types import Record
+from aspenfs.runtime.state import format as stateformat
+from aspenfs.runtime.state import longkeys
+from aspenfs.runtime.state.check import APPLIED_KEY, Summary
+from aspenfs.runtime.state.longkeys import Databases
+
+# What `StateDb.apply` is handed as meta beside the applied index (docs/design/state-store.md).
+TERM: Final = "term"  # of the entry at the applied index, 8 bytes, big-endian
+CONFIGURATION: Final = "configuration"  # as of the applied index
+MAP_BYTES_MIN: Final = 1 << 30
+DISK_ERRORS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT)
+ADVICE: Final = "restore the state directory from another node or a backup; the log alone may not reach back"
+
+
+class Environment:
+    """An LMDB environment that stays open until it is retired and no snapshot needs it. Thread-safe."""
+
+    __slots__ = ("_lock", "_retired", "_snapshots", "databases", "lmdb")
+
+    def __init__(self, environment: lmdb.Environment, databases: Databases) -> None:
+        self.lmdb, self.databases = environment, databases
+        self._lock = threading.Lock()
+        self._snapshots = 0
+        self._retired = False
+
+    def take(self) -> bool:
+        """For one snapshot more; False once it is retired."""
+        with self._lock:
+            if not self._retired:
+                self._snapshots += 1
+            return not self._retired
+
+    def drop(self) -> None:
+        with self._lock:
+            self._snapshots -= 1
+            if self._retired and not self._snapshots:
+                self.lmdb.close()
+
+    def retire(self) -> None:
+        with self._lock:
+            self._retired = True
+            if not self._snapshots:
+                self.lmdb.close()
+
+
+class Snapshot:
+    """The applied state at one moment. To be used by one thread at a time."""
+
+    __slots__ = ("databases", "txn")
+
+    def __init__(self, txn: longkeys.Transaction, databases: Databases) -> None:
+        self.txn, self.databases = txn, databases
+
+    @property
+    def applied_index(self) -> int:
+        return int.from_bytes(self.meta(APPLIED_KEY.decode()) or b"", "big")
+
+    @property
+    def term(self) -> int:
+        """Of the entry at the applied index; 0 in an empty state."""
+        raw = self.meta(TERM)
+        # A node of the releases that knew no other node wrote none: its log has term 1 throughout.
+        return int.from_bytes(raw, "big") if raw is not None else min(1, self.applied_index)
+
+    @property
+    def level(self) -> int:
+        """The feature level of the rows."""
+        return stateformat.unpack("state", self.txn.get(stateformat.KEY, db=self.databases.meta)).level
+
+    def meta(self, name: str) -> bytes | None:
+        """As `StateDb.meta`."""
+        return read_meta(self.txn, self.databases, name)
+
+    def get(self, key: bytes) -> Record | None:
+        raw = longkeys.get(self.txn, self.databases, key)
+        return None if raw is None else records.unpack(raw)
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
+        for key, raw in longkeys.forward(self.txn, self.databases, start, end or None):
+            yield key, records.unpack(raw)
+
+    def rows(self, after: bytes = b"") -> Iterator[Row]:
+        """Keys above `after` with their packed records, in order."""
+        return longkeys.forward(self.txn, self.databases, after + b"\0" if after else b"", None)
+
+    def look_over(self, breathe: Callable[[], object]) -> Summary:
+        """Every row read by LMDB, where its pages can not be read without it: `StateDb.verify`."""
+        keys = value_bytes = 0
+        damaged: list[bytes] = []
+        after, end = b"", False  # a damaged row ends the walk, which goes on behind it
+        while not end:
+            try:
+                for _, raw in self.rows(after):
+                    keys += 1
+                    value_bytes += len(raw)
+                    breathe()
+                end = True
+            except Corrupt as error:
+                if not error.key:
+                    raise
+                damaged.append(error.key)
+                keys, after = keys + 1, error.key
+        return Summary(self.applied_index, keys, value_bytes, 0, 0, tuple(damaged))
+
+    def size(self) -> tuple[int, int]:
+        """(rows, bytes), both about: parts of long keys count as rows, space within pages as bytes."""
+        entries = pages = 0
+        for database in (self.databases.root, self.databases.nodes):
+            stat = self.txn.stat(database)
+            entries += stat["entries"]
+            pages += stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]
+        return entries, pages * stat["psize"]
+
+
+def read_meta(txn: longkeys.Transaction, databases: Databases, name: str) -> bytes | None:
+    key = name.encode()
+    stored = txn.get(key, db=databases.meta)
+    return None if stored is None else databases.seals.opened(key, stored)
+
+
+def mapped(path: str, map_bytes: int, **settings: Any) -> lmdb.Environment:
+    """An environment with a map of `map_bytes`, or the largest half, quarter, … of it for which there are
+    addresses: Linux on many ARM boards has 39 bits of them for a process, and `ulimit -v` may leave fewer."""
+    while True:
+        try:
+            return lmdb.Environment(path, map_size=map_bytes, **settings)
+        except lmdb.MemoryError:
+            if map_bytes <= MAP_BYTES_MIN:
+                raise
+            map_bytes //= 2
+
+
+def translated(error: lmdb.Error, path: str) -> Exception:
+    """LMDB's error as one of ours."""
+    code = getattr(error, "code", 0)
+    if isinstance(error, lmdb.MapFullError) or code in (errno.ENOSPC, errno.EDQUOT):
+        return NoSpace(f"{path}: {error}")
+    if isinstance(error, (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError,
+                          lmdb.VersionMismatchError)):  # fmt: skip
+        return Corrupt(os.path.join(path, "data.mdb"), 0, str(error), ADVICE)
+    if isinstance(error, (lmdb.PanicError, lmdb.DiskError)) or code == errno.EIO:
+        return SyncFailed(f"{path}: {error}")
+    return StorageError(f"{path}: {error}")
