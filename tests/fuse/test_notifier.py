@@ -372,7 +372,7 @@ def mountpoint(tmp_path: Path) -> Path:
 def _told(toy: ToyDaemon, count: int) -> None:
     def done() -> bool:
         statistics = toy.ask("notifier")
-        return bool(statistics["told"] >= count and not statistics["pending"] and not statistics["busy_s"])
+        return bool(statistics["told"] >= count and statistics["finished"])
 
     _wait_until(done)
 

@@ -331,7 +331,7 @@ def _command(operations: ToyOperations, notifier: Notifier, command: Sequence[by
             _answer(connection=operations.connection)
             return
         case [b"notifier"]:
-            _answer(**notifier.statistics()._asdict())
+            _answer(finished=notifier.is_finished(notifier.mark()), **notifier.statistics()._asdict())
             return
         case [b"stop-notifier"]:
             began_s = time.monotonic()
