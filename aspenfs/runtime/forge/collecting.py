@@ -5,7 +5,7 @@ The steps, and why pushes may go on meanwhile: docs/design/forge-collection.md.
 
 import logging
 import struct
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -15,6 +15,7 @@ import trio
 from aspenfs import errors
 from aspenfs.forge import reflog, rows
 from aspenfs.forge.collection import GRACE_NS, SECOND_NS, Turn
+from aspenfs.forge.ledger import read_item
 from aspenfs.forge.packed import SYMBOLIC
 from aspenfs.forge.reading import Index
 from aspenfs.forge.repository import Repository
@@ -125,7 +126,7 @@ class _Attempt:
         return await shelf.in_use(rows.LOOSE) | await shelf.in_use(rows.PACK)
 
     async def _roots(self) -> set[bytes]:
-        """The objects that refs name, or have named since the cutoff."""
+        """The objects that refs name, and unless nothing is to be kept, their `_former_values`."""
         repository, start = self._repository, rows.REF + self._repository.id
         roots = {
             bytes.fromhex(record.value.decode())
@@ -134,15 +135,26 @@ class _Attempt:
         }
         if not self._keep_ns:
             return roots
+        async for value in self._former_values():
+            name = bytes.fromhex(value)
+            if name not in roots and await repository.find(name):  # or an earlier run dropped it
+                roots.add(name)
+            await repository.chunks.breathe()
+        return roots
+
+    async def _former_values(self) -> AsyncIterator[str]:
+        """Values that refs have had since the cutoff, and those with which patches are compared."""
+        repository, start = self._repository, rows.ITEM + self._repository.id
         for page in reflog.pages(repository):
             for old in {entry.change.old for entry in page if entry.time_ns >= self._cutoff_ns}:
                 if old is not None and not old.startswith(SYMBOLIC):
-                    name = bytes.fromhex(old.decode())
-                    if name not in roots and await repository.find(name):  # or an earlier run dropped it
-                        roots.add(name)
-                    await repository.chunks.breathe()
+                    yield old.decode()
             await repository.chunks.breathe()
-        return roots
+        async for _, record in repository.shelf.walk(start, prefix_end(start)):
+            item = read_item(record.value)
+            if any(map(repository.refs.get, item.own_refs)):
+                for revision in item.revisions:
+                    yield revision.base
 
     async def _pack_young(self, reachable: list[Path], packs: Mapping[bytes, Stored]) -> dict[Path, int]:
         """Packs and times of the other objects that arrived since the cutoff and all they lead to."""
