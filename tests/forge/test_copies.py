@@ -16,7 +16,7 @@ from aspenfs.forge.ports import ROOT_USER
 from aspenfs.limits import MIB
 from aspenfs.runtime.forge.copies import Copies
 from aspenfs.runtime.forge.host import GitHost
-from aspenfs.runtime.forge.pack_cache import FREE_BYTES_MIN
+from aspenfs.runtime.forge.pack_cache import FREE_BYTES_MIN, while_room_lasts
 from aspenfs.runtime.forge.processes import WAITING_MAX, Turns, capture_git, stream_git
 from aspenfs.runtime.forge.spool import FileSpool
 from tests.forge.forges import filled, forge
@@ -190,3 +190,16 @@ async def test_a_full_queue_refuses() -> None:
         with pytest.raises(errors.Overloaded, match="too many clones"), trio.fail_after(20):
             await stay()
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.mount
+@in_trio
+async def test_a_fetch_of_unknown_size_ends_at_the_last_room(small_disk: Path) -> None:
+    await trio.run_process(["mount", "-o", f"remount,size={FREE_BYTES_MIN + 5 * MIB}", small_disk])
+
+    async def fetch() -> None:
+        await trio.Path(small_disk / "pack").write_bytes(bytes(5 * MIB))
+        await trio.sleep(30)
+
+    with pytest.raises(errors.NoSpace, match="free some space"):
+        await while_room_lasts(small_disk, fetch)

@@ -26,6 +26,7 @@ from aspenfs.forge.rows import MIRROR
 from aspenfs.kv.types import EQUAL, compare_mod_revision, delete, exists, prefix_end, put
 from aspenfs.limits import MIB
 from aspenfs.runtime.forge.host import GitHost
+from aspenfs.runtime.forge.pack_cache import while_room_lasts
 from aspenfs.runtime.forge.processes import LONG_S, capture_git
 from aspenfs.runtime.forge.scratch import scratch_in
 
@@ -147,7 +148,8 @@ class _Update:
         copied_ns = self._forge.clock.time_ns()
         async with self._host.git.of(self._repository) as path:
             known = set((path / "objects/pack").glob("*.pack"))
-            await _git(path, "fetch", "--no-tags", "--update-shallow", *self._transfer, *remotes.REFSPECS)
+            fetch = ("fetch", "--no-tags", "--update-shallow", *self._transfer, *remotes.REFSPECS)
+            await while_room_lasts(path, lambda: _git(path, *fetch))
             if (path / "shallow").exists():
                 raise errors.NotSupported(remotes.SHALLOW)
             for pack in set((path / "objects/pack").glob("*.pack")) - known:

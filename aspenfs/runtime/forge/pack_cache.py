@@ -8,7 +8,7 @@ import errno
 import os
 import shutil
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -27,6 +27,7 @@ FREE_SHARE: Final = 4  # the cache keeps a quarter of the space that would be fr
 FILES_MAX: Final = 10_000
 IDLE_S: Final = 24 * 3600
 FREE_BYTES_MIN: Final = 2 * RESERVE_BYTES  # left for the log and the state
+ROOM_CHECK_S: Final = 0.05
 _NO_ROOM: Final = "this host's disk has no room for git's files: free some space, or use another host"
 
 
@@ -149,6 +150,23 @@ def check_room(directory: Path, size: int) -> None:
     """NoSpace unless the node's state has room beside `size` more bytes. A small file is always tried."""
     if size >= MIB and shutil.disk_usage(directory).free < size + FREE_BYTES_MIN:
         raise errors.NoSpace(_NO_ROOM)
+
+
+async def while_room_lasts(directory: Path, write: Callable[[], Awaitable[object]]) -> None:
+    """Runs `write`, whose size is not known beforehand. NoSpace: it was cancelled to leave the state room."""
+
+    async def watch() -> None:
+        while True:
+            await trio.sleep(ROOM_CHECK_S)
+            check_room(directory, MIB)
+
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            await write()
+            nursery.cancel_scope.cancel()
+    except ExceptionGroup as group:
+        raise group.exceptions[0] from None
 
 
 @contextmanager
