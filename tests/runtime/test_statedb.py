@@ -15,7 +15,7 @@ from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import STORE_KEY_BYTES_MAX
 from aspenfs.runtime.state import format as stateformat
 from aspenfs.runtime.state.checksums import sealed
-from aspenfs.runtime.state.database import SLICE_KEYS, StateDb
+from aspenfs.runtime.state.database import StateDb
 from aspenfs.runtime.state.longkeys import CHUNK
 
 T = TypeVar("T")
@@ -140,36 +140,10 @@ def test_a_walk_is_lazy(db: StateDb) -> None:
         next(walk)
 
 
-class Paced:
-    """Notes the turns, and what was in the file at their end."""
-
-    def __init__(self, db: StateDb, fail_at: int = 0) -> None:
-        self.db, self.fail_at = db, fail_at
-        self.turns: list[str] = []
-
-    def begin(self) -> None:
-        self.turns.append("begin")
-        if len(self.turns) == self.fail_at:
-            raise RuntimeError("stop")
-
-    def end(self) -> None:
-        self.db.refresh()
-        self.turns.append(f"end, applied {self.db.applied_index}")
-
-
-def test_apply_takes_a_turn_for_each_slice_and_none_for_the_commit(db: StateDb) -> None:
-    items = [(b"f/%06d" % n, record(b"v")) for n in range(SLICE_KEYS * 3 + 1)]
-    paced = Paced(db)
-    db.apply(items, 1, pace=paced)
-    assert paced.turns == ["begin"] * 4 + ["end, applied 0"]
-    db.refresh()
-    assert db.applied_index == 1
-
-
 def test_a_failure_in_the_middle_of_apply_changes_nothing(db: StateDb) -> None:
-    items = [(b"k/%06d" % n, record(b"v")) for n in range(SLICE_KEYS + 1)]
-    with pytest.raises(RuntimeError, match="stop"):
-        db.apply(items, 1, {"term": b"1"}, pace=Paced(db, fail_at=2))
+    items = [(b"k/%06d" % n, record(b"v")) for n in range(300)]
+    with pytest.raises(InvalidArgument):
+        db.apply([*items, (b"", record(b"v"))], 1, {"term": b"1"})
     db.refresh()
     assert (db.get(b"k/000000"), db.meta("term"), db.applied_index) == (None, None, 0)
 

@@ -1,6 +1,6 @@
 """The thread that writes committed effects into the state, in batches, off the path of any request.
 
-Belongs here: what a batch is, patience with a full disk, giving way to the loop. Not here: when to
+Belongs here: what a batch is, patience with a full disk. Not here: when to
 apply (`node_store.py`), the transaction itself (`database.py`).
 
 The loop hands over effects entry by entry (`add`), then tells how far the log is committed
@@ -23,14 +23,12 @@ from aspenfs.kv.types import Record
 from aspenfs.limits import APPLY_BATCH_KEYS_MAX, MIB
 from aspenfs.runtime.log.syncer import Loop
 from aspenfs.runtime.state.database import StateDb
-from aspenfs.runtime.state.loop_turns import LoopTurns
 
 Effects = Sequence[tuple[bytes, Record | None]]
 
 _APPLY, _SYNC, _SEAL, _STOP = range(4)
 _STEP_EFFECTS = 512  # settled in one go: about 0.2 ms of the loop
 _BATCH_BYTES_MAX = 16 * MIB  # of values in one transaction
-_GATHERED_EFFECTS = 1_024  # in one go, for a batch: about 0.2 ms
 _RETRY_SECONDS = (0.1, 0.2, 0.5, 1.0, 2.0)  # a full disk is looked at again after so long
 
 
@@ -112,7 +110,7 @@ class Applier:
     def apply_now(self, upto: int) -> list[int]:
         """Applies entries up to `upto` in the calling thread; the steps to settle. NoSpace keeps them."""
         steps: list[int] = []
-        while batch := self._next_batch(upto, None):
+        while batch := self._next_batch(upto):
             items, batch_steps = batch
             try:
                 self.state.apply(items, batch_steps[-1], self._meta_at(batch_steps[-1]))
@@ -125,7 +123,6 @@ class Applier:
         return steps
 
     def _run(self, loop: Loop) -> None:
-        turns = LoopTurns(loop)
         try:
             while not self._stopping.is_set():
                 request = self._queue.get()
@@ -133,32 +130,30 @@ class Applier:
                     self.state.sync()
                     loop.run_sync_soon(self._applied, [])
                 elif request == _SEAL:
-                    self._seal(loop, turns)
+                    self._seal(loop)
                 # Up to the newest request, so that those queued meanwhile find nothing to do: many
                 # small batches cost a sync each.
-                while not self._stopping.is_set() and (batch := self._next_batch(self._requested, turns)):
-                    self._apply_patiently(*batch, loop, turns)
+                while not self._stopping.is_set() and (batch := self._next_batch(self._requested)):
+                    self._apply_patiently(*batch, loop)
         except BaseException as error:
-            turns.end()
             loop.run_sync_soon(self._failed, error)
 
-    def _seal(self, loop: Loop, turns: LoopTurns) -> None:
+    def _seal(self, loop: Loop) -> None:
         try:
-            self.state.seal_some(turns)
+            self.state.seal_some()
         except NoSpace:
-            turns.end()  # it can wait: nobody is told
+            pass  # sealing can wait for space
         else:
             loop.run_sync_soon(self._applied, [])  # readers move on, and let go of the pages
 
-    def _apply_patiently(self, items: Effects, steps: list[int], loop: Loop, turns: LoopTurns) -> None:
+    def _apply_patiently(self, items: Effects, steps: list[int], loop: Loop) -> None:
         """Applies one batch; on a full disk again and again, until it works or the applier stops."""
         attempt = 0
         while True:
             try:
-                self.state.apply(items, steps[-1], self._meta_at(steps[-1]), pace=turns)
+                self.state.apply(items, steps[-1], self._meta_at(steps[-1]))
                 break
             except NoSpace as error:
-                turns.end()
                 loop.run_sync_soon(self._stalled, error)
             if self._stopping.wait(_RETRY_SECONDS[min(attempt, len(_RETRY_SECONDS) - 1)]):
                 self._backlog.appendleft((steps[-1], items))
@@ -181,32 +176,26 @@ class Applier:
         self._checkpoints.popleft()
         return True
 
-    def _next_batch(self, upto: int, turns: LoopTurns | None) -> tuple[Effects, list[int]] | None:
+    def _next_batch(self, upto: int) -> tuple[Effects, list[int]] | None:
         """The newest record of each key in the next entries up to `upto`, and the steps to settle them."""
         backlog = self._backlog
         last = min(upto, self._checkpoints[0]) if self._checkpoints else upto
         if not backlog or backlog[0][0] > last:
             return None
-        if turns is not None:
-            turns.begin()
         newest: dict[bytes, Record | None] = {}
         steps: list[int] = []
-        index = in_step = gathered = size = 0
+        index = in_step = size = 0
         while (backlog and backlog[0][0] <= last
                 and len(newest) < APPLY_BATCH_KEYS_MAX and size < _BATCH_BYTES_MAX):  # fmt: skip
             index, effects = backlog.popleft()
             newest.update(effects)
             in_step += len(effects)
-            gathered += len(effects)
             for _, record in effects:
                 if record is not None:
                     size += len(record.value)
             if in_step >= _STEP_EFFECTS:
                 steps.append(index)
                 in_step = 0
-            if gathered >= _GATHERED_EFFECTS and turns is not None:
-                gathered = 0
-                turns.begin()
         if not steps or steps[-1] != index:
             steps.append(index)
         return list(newest.items()), steps

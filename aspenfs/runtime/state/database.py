@@ -19,7 +19,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import lmdb
 from crc32c import crc32c
@@ -49,18 +49,7 @@ from aspenfs.runtime.state.readers import (
 
 MAP_BYTES = 1 << 40  # address space, not disk: the file is as large as what is in it
 _unpack = records.unpack
-SLICE_KEYS = 256  # written by `apply` in one go: a third of a millisecond
-
-
-class Pace(Protocol):
-    """How `StateDb.apply` gets along with others who need the interpreter's lock: `LoopTurns`."""
-
-    def begin(self) -> None:
-        """Before each slice."""
-
-    def end(self) -> None:
-        """Before what waits for the disk."""
-
+_SLICE_KEYS = 256  # read at a time while sealing
 
 Items = Sequence[tuple[bytes, Record | None]]
 
@@ -208,31 +197,24 @@ class StateDb:
 
     # --- writing; the applier's thread ---
 
-    def apply(self, items: Items, applied_index: int, meta: Mapping[str, bytes] | None = None, *,
-              pace: Pace | None = None) -> None:
+    def apply(self, items: Items, applied_index: int, meta: Mapping[str, bytes] | None = None) -> None:
         """Writes `items` (None deletes) with the applied index in one transaction: all or nothing.
 
-        `pace` is for a thread beside the loop: every put needs the interpreter's lock. NoSpace changes
-        nothing and may be retried; SyncFailed is fatal.
+        NoSpace changes nothing and may be retried; SyncFailed is fatal.
         """
         assert applied_index >= self._written_index
 
         def write(txn: longkeys.Transaction) -> int:
-            record_bytes = 0
-            for at in range(0, len(items), SLICE_KEYS):
-                if pace is not None:
-                    pace.begin()
-                record_bytes += self._write(txn, items[at : at + SLICE_KEYS])
+            record_bytes = self._write(txn, items)
             about = {name.encode(): value for name, value in (meta or {}).items()}
             about[APPLIED_KEY] = applied_index.to_bytes(8, "big")
             for key, value in about.items():
                 txn.put(key, self._databases.seals.stored(key, value), db=self._databases.meta)
             return record_bytes
 
-        self._commit(write, len(items), applied_index, pace)
+        self._commit(write, len(items), applied_index)
 
-    def _commit(self, write: Callable[[longkeys.Transaction], int], keys: int, applied_index: int,
-                pace: Pace | None) -> None:  # fmt: skip
+    def _commit(self, write: Callable[[longkeys.Transaction], int], keys: int, applied_index: int) -> None:
         """One transaction in which `write` changes at most so many keys, and tells the bytes of their
         values."""
         need = 0
@@ -242,8 +224,6 @@ class StateDb:
                 format_ = self._note_format(txn)
                 need = self._bytes_to_write(txn, keys, value_bytes)
                 self._check_room(need)
-                if pace is not None:
-                    pace.end()  # what follows waits for the disk
         except lmdb.Error as error:
             if error.code in DISK_ERRORS:
                 # It may have been the sync, and the meta page before may be lost: trust a new one. LMDB calls
@@ -284,7 +264,7 @@ class StateDb:
         """Whether all values have one."""
         return self._format.complete
 
-    def seal_some(self, pace: Pace | None = None) -> None:
+    def seal_some(self) -> None:
         """Seals the next old values, SEAL_ROWS at most, in one transaction; notes when these were the last.
         From the first call on, what is written gets a seal.
 
@@ -297,8 +277,6 @@ class StateDb:
             nonlocal place
             size = count = 0
             while count < SEAL_ROWS and place.database < len(order):
-                if pace is not None:
-                    pace.begin()
                 database = order[place.database]
                 found = _behind(txn, database, place.key)
                 for key, stored in found:
@@ -312,7 +290,7 @@ class StateDb:
 
         databases.seals.used = True
         try:
-            self._commit(write, SEAL_ROWS + SLICE_KEYS, self._written_index, pace)
+            self._commit(write, SEAL_ROWS + _SLICE_KEYS, self._written_index)
         except BaseException:
             self._all_sealed = False
             raise
@@ -488,6 +466,6 @@ class StateDb:
 
 
 def _behind(txn: longkeys.Transaction, database: longkeys.Database, key: bytes) -> list[longkeys.Item]:
-    """The next SLICE_KEYS entries behind `key`, as they are stored."""
+    """The next _SLICE_KEYS entries behind `key`, as they are stored."""
     with txn.cursor(database) as cursor:
-        return list(islice(cursor.iternext(), SLICE_KEYS)) if cursor.set_range(key + b"\0") else []
+        return list(islice(cursor.iternext(), _SLICE_KEYS)) if cursor.set_range(key + b"\0") else []
