@@ -428,9 +428,9 @@ def test_clients_that_die_inside_a_call_do_no_harm(own_mount: Mount) -> None:
 
 
 def held(pid: int) -> tuple[int, int]:
-    """Open descriptors, and resident memory in KiB."""
+    """Open descriptors, and resident memory in KiB without mapped files, which are page cache."""
     status = Path(f"/proc/{pid}/status").read_text()
-    found = re.search(r"^VmRSS:\s+(\d+) kB$", status, re.MULTILINE)
+    found = re.search(r"^RssAnon:\s+(\d+) kB$", status, re.MULTILINE)
     assert found is not None
     return len(os.listdir(f"/proc/{pid}/fd")), int(found[1])
 

@@ -28,7 +28,7 @@ from aspenfs.errors import Closed, Corrupt, InvalidArgument, NoSpace, SyncFailed
 from aspenfs.kv import keys, records
 from aspenfs.kv.rows import Row
 from aspenfs.kv.types import Record
-from aspenfs.limits import MAPPED_BYTES_MAX, MIB, SEAL_ROWS, STORE_KEY_BYTES_MAX
+from aspenfs.limits import MIB, SEAL_ROWS, STORE_KEY_BYTES_MAX
 from aspenfs.runtime.machine.disk import sync_directory
 from aspenfs.runtime.state import format as stateformat
 from aspenfs.runtime.state import longkeys
@@ -36,7 +36,6 @@ from aspenfs.runtime.state.check import APPLIED_KEY, Summary, decodes, look_over
 from aspenfs.runtime.state.checksums import HEAD, RESIDUE, TAIL, Seals, is_sealed, sealed
 from aspenfs.runtime.state.format import Format
 from aspenfs.runtime.state.longkeys import CHUNK, Databases
-from aspenfs.runtime.state.mapped import MappedFile, mapped_bytes
 from aspenfs.runtime.state.pages import READABLE
 from aspenfs.runtime.state.readers import (
     DISK_ERRORS,
@@ -390,12 +389,6 @@ class StateDb:
     @damaged.setter
     def damaged(self, found: Callable[[Corrupt], object]) -> None:
         self._databases.seals.found = found
-
-    def give_back_pages(self) -> None:
-        """Keeps what this process holds of the map small; cheap when there is nothing to do."""
-        if mapped_bytes() > MAPPED_BYTES_MAX:
-            # Looked up anew: LMDB may have mapped the file elsewhere since.
-            MappedFile(os.path.join(self._path, "data.mdb")).give_back()
 
     def size_bytes(self) -> int:
         """Bytes of the file that are in use or free for reuse; it never shrinks."""

@@ -31,7 +31,7 @@ from aspenfs.cluster.types import Configuration, HardState
 from aspenfs.errors import AspenError, NoSpace
 from aspenfs.kv.store import Observer
 from aspenfs.kv.types import Batch
-from aspenfs.limits import GIVE_BACK_S, PROPOSAL_TIMEOUT_MS, SYNC_INTERVAL_MS, TICK_MS, WAL_SEGMENT_BYTES
+from aspenfs.limits import PROPOSAL_TIMEOUT_MS, SYNC_INTERVAL_MS, TICK_MS, WAL_SEGMENT_BYTES
 from aspenfs.runtime.consensus.driver import META_CONFIGURATION, META_TERM, Consensus, decode_configuration
 from aspenfs.runtime.log.kernel_sync import KernelSync
 from aspenfs.runtime.log.syncer import Hook
@@ -201,16 +201,12 @@ class NodeStore(Replacing):
     async def _chores(self) -> None:
         """What nobody asks for: commits nobody waits for, applying, leases, history."""
         engine = self.engine
-        turns = 0
         while self._failure is None:
             await trio.sleep(SYNC_INTERVAL_MS / 1000)
             if engine.revision > engine.committed_revision:
                 self._syncer.request()
             self._applier.request(engine.committed_revision)
             self._take_reserve()
-            turns += 1
-            if turns * SYNC_INTERVAL_MS % (GIVE_BACK_S * 1000) == 0:
-                self._state.give_back_pages()
             if self._state.durable_index < self._state.applied_index == engine.committed_revision:
                 self._applier.request_sync()  # nothing comes that would do it
             elif not self._state.sealed and (self._state.seals or self._may_seal()):
