@@ -1,6 +1,7 @@
 """Many watchers of one store: each gets what its range has, and holds nothing while it does not read."""
 
 import gc
+from types import ModuleType
 
 import trio
 from hypothesis import given, settings
@@ -54,13 +55,24 @@ def test_each_watcher_gets_what_its_range_has(
     trio.run(main)
 
 
+def batches_reachable_from(root: object) -> int:
+    """Follows data only: classes, modules and functions lead to every object of the process."""
+    seen, unvisited = {id(root): root}, [root]
+    while unvisited:
+        for thing in gc.get_referents(unvisited.pop()):
+            if id(thing) not in seen and not callable(thing) and not isinstance(thing, ModuleType):
+                seen[id(thing)] = thing
+                unvisited.append(thing)
+    return sum(type(thing) is Batch for thing in seen.values())
+
+
 def test_watchers_that_do_not_read_hold_nothing() -> None:
     async def main() -> None:
         store = LocalStore(FakeClock(), FakeEntropy(), trio.Event)
         watches = [store.watch(b"k/a", b"k/b") for _ in range(20)]
         for number in range(WATCH_BUFFER_BATCHES + 100):
             await store.txn([], [put(b"k/a", b"%d" % number), put(b"k/c", b"")])
-        assert sum(type(thing) is Batch for thing in gc.get_objects()) < 2 * WATCH_BUFFER_BATCHES
+        assert batches_reachable_from(watches) == WATCH_BUFFER_BATCHES
         assert (await anext(watches[0])).events[0].key == b"k/a"
 
     trio.run(main)
