@@ -4,11 +4,10 @@ Belongs here: the kinds of message, their fields, checking of decoded msgpack. N
 means to who gets it (`raft.py`), framing and links (`runtime/peers/`). Names are etcd's.
 
     kind            from -> to           fields in use, beside to, sender and term
-    APP             leader -> all        index, log_term: of the entry before; entries; commit;
-                                         context: TELL_HELD, if HELD is to be the first answer
+    APP             leader -> all        index, log_term: of the entry before; entries; commit
     APP_RESP        -> leader            index: all up to it are on disk here; or reject: index is the one
                                          refused, reject_hint and log_term an entry that may agree
-    HELD            -> leader            index: all up to it are in the log here, perhaps not yet on disk
+    HELD            -> leader            ignored; see below
     VOTE, PRE_VOTE  candidate -> voters  index, log_term: of its last entry; context: CAMPAIGN_TRANSFER or b""
     …_RESP          -> candidate         reject, and then commit, and log_term of that entry
     SNAP            leader -> all        snapshot: to be fetched
@@ -21,6 +20,9 @@ means to who gets it (`raft.py`), framing and links (`runtime/peers/`). Names ar
     PROP, PROP_RESP for `replica.py`: entries whose index is the proposal's number; index, reject, reject_hint
 
 The term of a PRE_VOTE, and of its grant, is the one that would follow; that of a refusal the refuser's own.
+
+A leader of release 0.1.0 may request HELD, an answer before the sync, by the context of an APP. This release
+ignores the request, and that leader takes the APP_RESP in its place. The number stays reserved.
 """
 
 from enum import IntEnum
@@ -32,7 +34,6 @@ from aspenfs.cluster.types import Entry, Snapshot
 from aspenfs.limits import RAFT_APPEND_ENTRIES_MAX, RAFT_CONTEXT_BYTES_MAX, WAL_FRAME_BYTES_MAX
 
 CAMPAIGN_TRANSFER: Final = b"transfer"  # the leader wants it: stickiness does not hold against this vote
-TELL_HELD: Final = b"held"
 NUMBER_MAX: Final = (1 << 63) - 1
 
 _FIELDS: Final = 12

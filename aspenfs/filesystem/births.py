@@ -25,11 +25,10 @@ Failed = Callable[[int, int, bytes, errors.AspenError], None]
 class _Child:
     """A birth under way, and who waits for it."""
 
-    __slots__ = ("birth", "failure", "ino", "name", "parent", "waiters")
+    __slots__ = ("birth", "ino", "name", "parent", "waiters")
 
     def __init__(self, birth: Birth, ino: int, parent: int, name: bytes) -> None:
         self.birth, self.ino, self.parent, self.name = birth, ino, parent, name
-        self.failure: errors.AspenError | None = None
         self.waiters: list[Signal] = []
 
 
@@ -68,7 +67,6 @@ class Births:
             failure = errors.Lost(f"file {child.name!r} was given up: {error!r}")
             raise
         finally:
-            child.failure = failure
             del self.children[child.ino], self._by_name[child.parent, child.name]
             if failure is not None:
                 self.failed(child.ino, child.parent, child.name, failure)
@@ -95,15 +93,6 @@ class Births:
         return len(times), max(times, default=0)
 
     # --- waiting ---
-
-    async def own(self, ino: int) -> None:
-        """Returns when a file that was begun is its maker's (`Begun.held`). Its error, if another was faster.
-        """
-        child = self.children.get(ino)
-        if child is not None and not await child.birth.begun.held():
-            await self.settled(ino)
-            if child.failure is not None:
-                raise child.failure
 
     async def settled(self, ino: int) -> None:
         """Returns when this file, and those in this directory, are committed or failed."""

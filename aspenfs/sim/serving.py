@@ -16,7 +16,6 @@ from aspenfs.sim.process import Process
 from aspenfs.sim.scheduler import MS
 
 _BEGIN: Final = 0.3  # of the transactions that are not to be repeated
-_ASK_HELD: Final = 0.5  # of those
 
 Done = Callable[[object], object]
 Look = Callable[[Engine], Any]
@@ -51,17 +50,9 @@ def _begin(process: Process, command: Command, encoded: bytes, done: Done) -> bo
             invariants.begun_lost(number)
         done(result)
 
-    term = process.raft.term
-
-    def held(index: object) -> None:
-        assert isinstance(index, int)
-        invariants.held(index, term, process.raft.configuration)
-
     if not replica.begin(encoded, (command, None), ended):
         invariants.begun_lost(number)
         return False
-    if rng.random() < _ASK_HELD:
-        replica.when_held(held)
     process.scheduler.after(rng.randrange(5 * MS), lambda: process.do(replica.pump), "begun")
     return True
 

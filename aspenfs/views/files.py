@@ -426,11 +426,10 @@ class FilesTree(Tree):
         ino = await self.volume.new_id()
         handle = self._handle(ino, flags, caller)  # first: others may remove it as soon as it is there
         try:
-            if self.early_create and self.mount.sends_flush and not flags & COMMITTED:
+            # O_EXCL takes a lock, which a change of leader must not undo: it waits for its commit.
+            if self.early_create and self.mount.sends_flush and not flags & (COMMITTED | os.O_EXCL):
                 begun = self.births.begin(parent, name, mode, caller.uid, caller.gid, ino)
                 if begun is not None:
-                    if flags & os.O_EXCL:  # a lock: nobody else must ever believe to have it
-                        await self.births.own(ino)
                     return to_attr(ino, begun), handle
             _, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid, ino=ino)
         except BaseException:

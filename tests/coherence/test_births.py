@@ -214,57 +214,16 @@ def test_its_directory_counts_it_once_and_the_kernel_keeps_no_count() -> None:
     with_two(test)
 
 
-def test_a_lock_is_open_when_others_have_it_in_memory() -> None:
+def test_a_lock_has_one_owner_though_the_leader_is_deposed_right_after_open() -> None:
     async def test(hosts: Hosts, a: Host, b: Host) -> None:
-        a.store.paused = b.store.paused = True
-        with trio.fail_after(1):
-            ino, file = await create(a, flags=CREATE | os.O_EXCL)
-        assert ino in a.tree.births.children
-        assert a.store.begun[-1].known
-        assert a.store.begun[-1].hurried
-        a.store.depose()  # who leads next has it
-        a.store.go_on()
+        b.store.paused = True
+        ino, file = await create(a, flags=CREATE | os.O_EXCL)
+        a.store.depose()
         b.store.go_on()
         with pytest.raises(errors.AlreadyExists):
             await create(b, flags=CREATE | os.O_EXCL)
         await close(file)
         assert (await b.tree.lookup(1, b"f")).ino == ino
-
-    with_two(test)
-
-
-@pytest.mark.parametrize("theirs", ["the name", "the directory"])
-def test_a_lock_is_not_open_before_others_have_it(theirs: str) -> None:
-    async def test(hosts: Hosts, a: Host, b: Host) -> None:
-        a.store.paused = b.store.paused = True
-        a.store.delay = lambda: 0.2
-
-        async def make() -> int:
-            return (await create(a, flags=CREATE | os.O_EXCL))[0]
-
-        async def depose() -> int:
-            await trio.sleep(0.1)
-            a.store.cut = True  # it has begun, and nobody has heard of it
-            await trio.sleep(0.2)
-            a.store.depose()
-            a.store.cut = False
-            b.store.go_on()
-            if theirs == "the name":
-                await close((await create(b, flags=CREATE | os.O_EXCL))[1])
-            else:
-                await b.tree.setattr(1, SetAttr(mode=0o700), CALLER)
-            a.store.go_on()
-            return (await b.tree.lookup(1, b"f")).ino if theirs == "the name" else 0
-
-        mine, found = await together(make, depose)
-        if theirs == "the name":
-            assert isinstance(mine, errors.AlreadyExists)
-            assert (await a.tree.lookup(1, b"f")).ino == found
-            assert not a.tree.open_counts
-        else:
-            assert (await a.tree.lookup(1, b"f")).ino == mine
-        assert not a.tree.births.children
-        assert not a.tree.writes.failures
 
     with_two(test)
 
@@ -288,8 +247,8 @@ def test_a_file_that_others_made_meanwhile_is_opened_for_who_may_open_all_and_lo
     with_two(test)
 
 
-@pytest.mark.parametrize("flags", [os.O_APPEND, os.O_SYNC, os.O_DSYNC])
-def test_a_synchronous_file_is_committed_before_it_is_open(flags: int) -> None:
+@pytest.mark.parametrize("flags", [os.O_APPEND, os.O_SYNC, os.O_DSYNC, os.O_EXCL])
+def test_a_synchronous_or_exclusive_file_is_committed_before_it_is_open(flags: int) -> None:
     async def test(hosts: Hosts, a: Host, b: Host) -> None:
         _, file = await create(a, flags=CREATE | flags)
         assert not a.tree.births.children

@@ -66,25 +66,14 @@ class _Alone:
 class _Begun:
     """A `kv.store.Begun`."""
 
-    def __init__(self, hurry: Callable[[], None], when_held: Callable[[Done], None]) -> None:
-        self.hurry, self._when_held = hurry, when_held
-        self._done, self._held = trio.Event(), trio.Event()
+    def __init__(self, hurry: Callable[[], None]) -> None:
+        self.hurry = hurry
+        self._done = trio.Event()
         self._result: object = None
 
     def resolve(self, result: object) -> None:
         self._result = result
         self._done.set()
-        self._held.set()
-
-    def _is_held(self, _: object) -> None:
-        self._held.set()
-
-    async def held(self) -> bool:
-        if not self._held.is_set():
-            self._when_held(self._is_held)
-            self.hurry()
-        await self._held.wait()
-        return not self._done.is_set()
 
     async def outcome(self) -> TxnResult:
         await self._done.wait()
@@ -229,7 +218,7 @@ class Consensus:
         """A proposal whose outcome is settled at once; None if it can not be: `Replica.begin`."""
         if self.run_inline:
             return None
-        begun = _Begun(self.wake, self.replica.when_held)
+        begun = _Begun(self.wake)
         return begun if self.replica.begin(encoded, (command, origin), begun.resolve) else None
 
     def raise_level(self, known: Callable[[int], int]) -> bool:

@@ -1,4 +1,4 @@
-"""What release 0.1.0 has no calls for, done on a newer node beside one of that release."""
+"""Calls that release 0.1.0 lacks or handles differently, in a cluster with a node of that release."""
 
 import os
 
@@ -60,5 +60,24 @@ def test_holes_copies_and_unnamed_files_are_the_same_on_a_host_of_release_0_1_0(
         assert len(set(cluster.digests().values())) == 1
         for node in (old, new):
             assert node.sh("aspen check").endswith("clean\n")
+    finally:
+        release.close()
+
+
+def test_lock_files_have_one_owner_whichever_release_leads(own_cluster: Cluster) -> None:
+    """For O_EXCL a leader of release 0.1.0 requests HELD, which neither of its followers sends."""
+    cluster = own_cluster
+    old, new, _ = cluster
+    release = releases.FIRST()
+    try:
+        release.used_by(old)
+        cluster.start()
+        for leader in (old, new):
+            leader.insist("leader", "transfer", f"n{leader.number}")
+            cluster.wait_leader()
+            for count, (owner, rival) in enumerate([(old, new), (new, old)] * 5):
+                name = f"files/lock-{leader.number}-{count}"
+                with (owner.mountpoint / name).open("x"), pytest.raises(FileExistsError):
+                    (rival.mountpoint / name).touch(exist_ok=False)
     finally:
         release.close()
