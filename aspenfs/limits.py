@@ -67,7 +67,7 @@ NOTICE_MS = 12  # after which members have entries, and hear of commits, that no
 HEARTBEAT_TICKS = 2  # a leader's sign of life
 ELECTION_TICKS = 14  # silence after which a follower stands for election: 7 heartbeats; twice that at most
 CLOCK_DRIFT_PPM_MAX = 1_000  # between two voters' clocks, as a lease supposes. ntpd slews one by 500 at most;
-# chronyd by up to 83,333: the margin of a lease covers one such clock until ClockWatch has noticed it.
+# chronyd by up to 83,333. Until ClockWatch has noticed a wrong rate, a lease's margin covers 17,000.
 CLOCK_DOUBT_PPM = CLOCK_DRIFT_PPM_MAX // 2  # between the own clock and a voter's; beyond it no leases here
 CLOCK_SAMPLE_S = 5  # between two looks at a voter's clock
 CLOCK_READINGS = 3  # of it at each look; the one with the shortest round trip counts
