@@ -49,6 +49,12 @@ def test_a_voter_that_is_lost_is_named_and_writes_go_on() -> None:
     assert "aspen member remove n3" in problem.advice
 
 
+def test_the_advice_names_each_lost_voter() -> None:
+    rows = [row(1, "here"), *(row(node, "connected" if node < 4 else "unreachable") for node in range(2, 6))]
+    (problem,) = problems(rows, Configuration((1, 2, 3, 4, 5)), 1, 1, NOW_NS)
+    assert "aspen member remove n4; aspen member remove n5," in problem.advice
+
+
 def test_of_two_members_with_one_name_the_lost_one_is_named_by_its_id() -> None:
     """A disk was replaced, and its host has joined again under its name."""
     rows = [row(1, "here"), row(2, "unreachable") | {"name": "db"}, row(3, "connected") | {"name": "db"}]

@@ -233,7 +233,8 @@ def _problems(rows: Sequence[Row], configuration: Configuration, leader: int, ow
     if not leader:
         told.append(Problem("no leader", _NO_LEADER))
     if names:
-        usual = f"{_LOST}: aspen member remove {names[0]}, then join another one"
+        removals = "; ".join(f"aspen member remove {name}" for name in names)
+        usual = f"{_LOST}: {removals}, then join another one"
         told.append(Problem(f"{lost}; writes go on" if leader else lost, advice or usual))
     learners = {*configuration.learners, *configuration.learners_next}
     told += [_lost_learner(row, _label(row["id"], rows)) for row in rows
