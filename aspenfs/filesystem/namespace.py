@@ -78,7 +78,6 @@ _RENAME_FLAGS: Final = (
     RENAME_WHITEOUT,
     RENAME_WHITEOUT | RENAME_NOREPLACE,
 )
-_new = tuple.__new__
 
 
 def _check_length(name: bytes) -> None:
@@ -143,7 +142,7 @@ class Namespace:
         start = prefix if after is None else prefix + after + b"\0"
         found = self.store.range(start, prefix_end(prefix), limit=limit)
         unpack = DIRENT.unpack
-        return [_new(Entry, (key[11:], *unpack(record[0]))) for key, record in found]
+        return [Entry(key[11:], *unpack(record[0])) for key, record in found]
 
     # --- making ---
 
@@ -212,7 +211,7 @@ class Namespace:
             merge(USAGE_KEY, add(0, 1)),
             *inherited,
         )
-        return _new(Inode, fields), (absent(name_key), *compares), then
+        return Inode(*fields), (absent(name_key), *compares), then
 
     def _heritage(
         self, parent: int, ino: int, mode: int, gid: int

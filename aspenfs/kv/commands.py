@@ -34,7 +34,6 @@ _INT64_MIN, _INT64_MAX = -(1 << 63), (1 << 63) - 1
 
 _packer = msgpack.Packer()  # one for all: a new one costs as much as a command
 
-TxnBody = tuple[Sequence[Compare], Sequence[Operation], Sequence[Operation]]
 
 
 class Command(NamedTuple):

@@ -1,8 +1,8 @@
 """Everything of the Store port that does not depend on where the log is kept.
 
 An engine lives over a base state, the applied one. It gives each command its index, evaluates it on the
-overlay, shows it to reads and observers, and, once the owner says how far the log is committed, to
-watchers and to those who wait. The owner does the input and output: it writes the entry to the log
+overlay, shows it to reads and observers, and, once the owner reports how far the log is committed, to
+watchers and waiters. The owner does the input and output: it writes the entry to the log
 between `prepare` and `accept`, calls `committed_to` when it is durable, applies `overlay.pending` to the
 base, and calls `overlay.settle`.
 
@@ -12,7 +12,7 @@ All methods run in one thread. None suspends but the two marked async, so each i
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 from itertools import islice
 
 from aspenfs import errors
@@ -34,14 +34,6 @@ _NEVER = 1 << 63
 _COMPACT_EVERY = 1_000  # revisions of history above HISTORY_REVISIONS that make a compaction due
 
 
-class _Waiter:
-    __slots__ = ("error", "signal")
-
-    def __init__(self, signal: Signal) -> None:
-        self.signal = signal
-        self.error: errors.AspenError | None = None
-
-
 class Engine:
     """The store of one node, without its log. `index` is that of the last entry in `base`."""
 
@@ -55,7 +47,7 @@ class Engine:
         index: int = 0,
         observer_failed: Callable[[Exception], object] | None = None,
     ) -> None:
-        """`observer_failed` hears of an observer that raised, and the entry stands; without it the error
+        """`observer_failed` gets the error of an observer, and the entry stands; without it the error
         is raised from `accept`, after all observers were called (for tests)."""
         self.overlay = Overlay(base)
         self._clock, self._entropy, self._event_factory = clock, entropy, event_factory
@@ -64,14 +56,14 @@ class Engine:
         self._last = index
         self._uncommitted: deque[Batch] = deque()
         self._hub = Hub(self.overlay, index, event_factory)
-        self._observers: list[tuple[Observer, Collection[bytes]]] = []
-        self._hearers: dict[bytes, list[Observer]] = {}  # by keyspace, as far as it was asked for
-        self._waiters: list[tuple[int, int, _Waiter]] = []  # a heap; the number keeps order among equals
+        # Replaced, never changed in place: an observer may be added or ended during a notification.
+        self._observers: list[tuple[Observer, frozenset[bytes]]] = []
+        self._waiters: list[tuple[int, int, Signal]] = []  # a heap; the number keeps order among equals
         self._waited = 0
         self._closed: errors.AspenError | None = None
-        self.level = levels.FIRST  # in force, as reads here see it
+        self.level = levels.FIRST  # in force, as local reads see it
         self.level_changed: list[Callable[[], object]] = []
-        self._recall()
+        self._reload_caches()
         self.observe(self._note_journal, (journal.KEYSPACE,))
 
     # --- commands ---
@@ -118,11 +110,11 @@ class Engine:
         return self._command(commands.COMPACT, revision)
 
     def checkpoint_command(self) -> Command:
-        """Changes nothing; its index is the result. Every node has its state at that very index looked at."""
+        """Changes nothing; its index is the result. Every node digests its state at that index."""
         return self._command(commands.CHECKPOINT)
 
     def level_command(self, level: int) -> Command:
-        """Every member must know that level, whoever joins later too."""
+        """Every member must support that level, including those that join later."""
         commands.check_level(level)
         return self._command(commands.LEVEL, level)
 
@@ -136,7 +128,7 @@ class Engine:
 
     # --- changing ---
     def prepare(self, command: Command) -> tuple[int, Outcome]:
-        """What `command` would do as the next entry. Changes nothing.
+        """The index and outcome of `command` as the next entry. Changes nothing.
 
         An outcome without effects need not be logged: raise or return its result and go on.
         """
@@ -147,7 +139,7 @@ class Engine:
         return index, outcome
 
     def accept(self, index: int, outcome: Outcome, origin: object = None) -> None:
-        """Takes in what `prepare` gave, with nothing prepared or accepted in between."""
+        """Stages the result of `prepare`. Nothing may have been prepared or accepted in between."""
         assert index == self._last + 1, f"entry {index} after {self._last}"
         _, effects, events = outcome
         self._last = index
@@ -167,7 +159,7 @@ class Engine:
         return index, outcome
 
     def committed_to(self, index: int) -> None:
-        """Everything up to `index` is durable: feeds watchers, wakes those who wait."""
+        """Everything up to `index` is durable: feeds watchers, wakes waiters."""
         if index <= self._hub.committed:
             return
         assert index <= self._last, f"commit {index} beyond {self._last}"
@@ -181,88 +173,48 @@ class Engine:
     def _wake_waiters(self, index: int) -> None:
         waiters = self._waiters
         while waiters and waiters[0][0] <= index:
-            heappop(waiters)[2].signal.set()
-
-    def discard_after(self, index: int) -> None:
-        """Accepted entries above `index` are lost: shows what they hid, and fails who waits for them."""
-        assert index >= self._hub.committed, "committed entries are never lost"
-        if index >= self._last:
-            return
-        lost = self.overlay.discard_after(index)
-        while self._uncommitted and self._uncommitted[-1].revision > index:
-            self._uncommitted.pop()
-        self._last = index
-        self._recall()
-        self._fail_waiters(index, errors.Lost(f"accepted work above revision {index} was lost"))
-        self._notify(
-            index,
-            [Event(key, self.overlay.get(key), record) for key, record in lost if key >= keys.USER_START],
-            None,
-        )
+            heappop(waiters)[2].set()
 
     def rebase(self, index: int) -> None:
-        """The base is another state now, that of entry `index`, not behind what was accepted here.
+        """Continues on a replaced base, the state of entry `index`, which is not below `revision`.
 
-        What was accepted and is not in it is forgotten: its fate is not known here. Who waits for a
-        revision up to `index` is told that it is committed; watchers get Lagged, and watch again from
-        where they were. Observers are not called: the owner has them look at everything anew.
+        The overlay is emptied. Waiters for a revision up to `index` return; watchers get Lagged, and watch
+        again from their last revision. Observers are not called: the owner has them read the state anew.
         """
         assert index >= self._last, f"a state of entry {index} after {self._last}"
-        self.overlay.discard_after(-1)
+        self.overlay.clear()
         self._uncommitted.clear()
         self._last = index
-        self._recall()
+        self._reload_caches()
         self._hub.rebase(index)
         self._wake_waiters(index)
 
     def close(self, error: errors.AspenError) -> None:
-        """Fails everybody who waits or watches, now and later, with `error`."""
+        """Fails all waiters and watchers, now and later, with `error`."""
         self._closed = error
         self._hub.close(error)
-        self._fail_waiters(-1, error)
-
-    def _fail_waiters(self, index: int, error: errors.AspenError) -> None:
-        kept = []
-        for entry in self._waiters:
-            if entry[0] <= index:
-                kept.append(entry)
-            else:
-                entry[2].error = error
-                entry[2].signal.set()
-        heapify(kept)
-        self._waiters = kept
+        while self._waiters:
+            heappop(self._waiters)[2].set()
 
     def _notify(self, index: int, events: Sequence[Event], origin: object) -> None:
         failure = None
-        for observer in self._heard_by(events):
+        keyspaces = {event[0][:2] for event in events}
+        for observer, wanted in self._observers:
+            if wanted and wanted.isdisjoint(keyspaces):
+                continue
             try:
                 observer(index, events, origin)
-            except Exception as error:  # the entry stands, and the others must hear of it
+            except Exception as error:  # the entry stands, and the other observers must get it
                 failure = error
                 if self._observer_failed is not None:
                     self._observer_failed(error)
         if failure is not None and self._observer_failed is None:
             raise failure
 
-    def _heard_by(self, events: Sequence[Event]) -> Sequence[Observer]:
-        """The observers who want to hear of these, in order."""
-        spaces = {event[0][:2] for event in events}
-        if len(spaces) == 1:
-            (space,) = spaces
-            heard = self._hearers.get(space)
-            if heard is None:
-                heard = self._hearers[space] = self._who_wants(spaces)
-            return heard
-        return self._who_wants(spaces)
-
-    def _who_wants(self, spaces: Collection[bytes]) -> list[Observer]:
-        return [observer for observer, wanted in self._observers
-                if not wanted or any(space in wanted for space in spaces)]  # fmt: skip
-
-    def _recall(self) -> None:
-        """What is kept in memory beside the state, read from it again."""
+    def _reload_caches(self) -> None:
+        """Reads from the state everything that the engine caches of it."""
         self._history: deque[int] = deque()  # revisions that changed a key with history
-        self._expiry_ns = 0  # no lease ends before; 0 = look
+        self._expiry_ns = 0  # no lease ends before; 0 = unknown
         with suppress(errors.Corrupt):  # a damaged row: compaction comes no further than that either
             for key, _ in self.overlay.items(keys.CHANGED_AT, history.CHANGED_END):
                 self._history.append(int.from_bytes(key[2:], "big"))
@@ -276,7 +228,7 @@ class Engine:
             self._may_journal = self.overlay.get(journal.HEAD) is not None
 
     def _note(self, effects: Sequence[Effect]) -> None:
-        """Keeps what is held in memory true after effects on internal keys: those behind the events'."""
+        """Updates the caches from effects on internal keys, which follow the effects that have events."""
         for key, record in effects:
             kind = key[:2]
             if kind == keys.CHANGED_AT:
@@ -295,23 +247,26 @@ class Engine:
         level = levels.in_force(self.overlay)
         if level != self.level:
             self.level = level
-            for tell in self.level_changed:
-                tell()
+            for callback in self.level_changed:
+                callback()
 
     # --- waiting ---
     async def committed(self, revision: int | None = None) -> int:
-        """See Store.committed. Lost if the work was lost meanwhile."""
-        if self._closed is not None:
-            raise self._closed
+        """See Store.committed."""
+        self._check_open()
         wanted = self._last if revision is None else revision
         if wanted > self._hub.committed:
-            waiter = _Waiter(self._event_factory())
+            signal = self._event_factory()
             self._waited += 1
-            heappush(self._waiters, (wanted, self._waited, waiter))
-            await waiter.signal.wait()
-            if waiter.error is not None:
-                raise waiter.error
+            heappush(self._waiters, (wanted, self._waited, signal))
+            await signal.wait()
+            if wanted > self._hub.committed:  # woken by `close`
+                self._check_open()
         return self._hub.committed
+
+    def _check_open(self) -> None:
+        if self._closed is not None:
+            raise self._closed
 
     # --- reading ---
     @property
@@ -376,15 +331,12 @@ class Engine:
         return self._hub.watch(start, end, from_revision)
 
     def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:
-        """See Store.observe. When accepted work is lost, observers get what is visible instead, with the
-        revision that it fell back to. It must not submit commands."""
-        entry = observer, keyspaces
-        self._observers.append(entry)
-        self._hearers.clear()
+        """See Store.observe. An observer must not submit commands."""
+        entry = observer, frozenset(keyspaces)
+        self._observers = [*self._observers, entry]
 
         def end() -> None:
             self._observers = [one for one in self._observers if one is not entry]
-            self._hearers.clear()
 
         return end
 

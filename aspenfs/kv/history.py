@@ -22,7 +22,6 @@ from aspenfs.kv.types import NO_ATTRIBUTES, Batch, Event, Record, prefix_end
 from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX
 
 CHANGED_END = prefix_end(keys.CHANGED_AT)
-_new = tuple.__new__
 _packer = msgpack.Packer()  # one for all: a new one costs three times what there is to pack
 _MANY = 100  # changes that are not packed by it: it would keep the memory
 
@@ -48,7 +47,7 @@ def recorded(index: int, events: Sequence[Event]) -> list[Effect]:
             effects.append((keys.version_key(key, replaced), previous))
         if record is None:
             effects.append((keys.version_key(key, index), Record(b"", 0, index, 0, 0, 0, NO_ATTRIBUTES)))
-        changes.append(_new(Change, (key, replaced, record is None)))
+        changes.append((key, replaced, record is None))
     if changes:
         pack = _packer.pack if len(changes) < _MANY else msgpack.packb
         effects.append((keys.changed_key(index), internal(index, pack(changes))))
@@ -176,4 +175,4 @@ def _event(state: State, change: Change, at: int) -> Event:
 
 
 def _changes(row: Record) -> list[Change]:
-    return [_new(Change, fields) for fields in msgpack.unpackb(row.value)]
+    return [Change(*fields) for fields in msgpack.unpackb(row.value)]

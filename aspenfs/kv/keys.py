@@ -8,7 +8,7 @@ under it (`history.py`, `leases.py`, `once.py`).
 
 from aspenfs import errors
 
-INTERNAL_END = USER_START = b"\x01"  # internal keys are below it, all others at or above
+USER_START = b"\x01"  # internal keys are below it, all others at or above
 
 LOG_TIME = b"\x00t"
 COMPACTED = b"\x00c"

@@ -109,9 +109,6 @@ class LocalStore:
     async def barrier(self) -> int:
         return self.engine.revision
 
-    async def fence(self, revision: int) -> None:
-        await self.engine.committed(revision)
-
     # --- not of the port ---
     async def expire_leases(self) -> None:
         """Ends the leases whose time is over by the clock: what a node does now and then."""

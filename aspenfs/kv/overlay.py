@@ -83,22 +83,13 @@ class Overlay:
         self._settles += 1
         self._trim_order()
 
-    def discard_after(self, index: int) -> list[Effect]:
-        """Drops what was staged above `index` and shows what it hid; the newest lost effect per key."""
-        lost: dict[bytes, Record | None] = {}
-        entries = self._entries
-        while entries and entries[-1][0] > index:
-            _, effects, size = entries.pop()
-            self.bytes -= size
-            for key, record in effects:
-                lost.setdefault(key, record)
+    def clear(self) -> None:
+        """Drops all staged effects: the base has been replaced."""
+        self._entries.clear()
         self._staged.clear()
-        for at, effects, _ in entries:
-            for key, record in effects:
-                self._staged[key] = at if record is None else record
+        self.bytes = 0
         self._settles += 1
         self._trim_order()
-        return sorted(lost.items(), key=_key_of)
 
     def pending(self, upto: int) -> list[Effect]:
         """The newest staged effect of each key at or below `upto`, sorted by key."""

@@ -137,8 +137,3 @@ class Store(Protocol):
 
     async def barrier(self) -> int:
         """Waits until reads here see everything committed anywhere before the call; the revision."""
-
-    async def fence(self, revision: int) -> None:
-        """Waits until `revision` is applied here."""
-
-

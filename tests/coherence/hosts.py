@@ -295,9 +295,6 @@ class HostStore:
             await self._until(end)
         return self.revision
 
-    async def fence(self, revision: int) -> None:
-        await self._until(revision)
-
 
 class Beside:
     """The Tasks port over a nursery; an error of ours is for those who wait, any other fails the test."""

@@ -208,7 +208,6 @@ class CommitCases(Suite):
         assert await store.committed() >= later.revision
         assert await store.committed(result.revision) >= later.revision, "it never goes back"
         assert await store.barrier() >= later.revision
-        await store.fence(later.revision)
 
     @case
     async def test_waiting_for_a_revision_to_come_ends_when_it_came(self, subject: Subject) -> None:
@@ -216,7 +215,6 @@ class CommitCases(Suite):
         wanted = store.revision + 2
         async with trio.open_nursery() as nursery:
             nursery.start_soon(store.committed, wanted)
-            nursery.start_soon(store.fence, wanted)
             await trio.testing.wait_all_tasks_blocked()
             for step in range(2):
                 await store.txn([], [put(b"k/a", b"%d" % step)])

@@ -12,7 +12,7 @@ from aspenfs.kv import commands, keys
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.memory import MemoryState
-from aspenfs.kv.types import Operation, delete, put
+from aspenfs.kv.types import Operation, put
 from aspenfs.limits import HISTORY_REVISIONS, LEASE_EXPIRE_MAX
 from tests.kv.subject import FakeClock, FakeEntropy, nothing_more
 
@@ -88,44 +88,6 @@ def test_those_who_wait_are_woken_in_turn() -> None:
             assert sorted(done) == [(1, 1), (1, 1)]
             engine.committed_to(3)
         assert sorted(done) == [(1, 1), (1, 1), (2, 3), (3, 3)]
-
-    trio.run(main)
-
-
-def test_lost_work_is_uncovered_told_and_fails_who_waits_for_it() -> None:
-    async def main() -> None:
-        engine = an_engine()
-        run(engine, put(b"k/a", b"kept"), put(b"f/b", b"kept"))
-        engine.committed_to(1)
-        batches = engine.watch(b"k/", b"k0")
-        run(engine, put(b"k/a", b"lost"), put(b"k/c", b"lost"))
-        run(engine, delete(b"f/b"))
-        outcomes: list[object] = []
-
-        async def wait(revision: int) -> None:
-            try:
-                outcomes.append(await engine.committed(revision))
-            except errors.Lost as error:
-                outcomes.append(type(error))
-
-        heard: list[Any] = []
-        engine.observe(lambda revision, events, origin: heard.append((revision, list(events))))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(wait, 3)
-            await trio.testing.wait_all_tasks_blocked()
-            engine.discard_after(1)
-        assert outcomes == [errors.Lost]
-        assert engine.revision == 1
-        assert [(key, record.value) for key, record in engine.range(b"", b"")] == [
-            (b"f/b", b"kept"), (b"k/a", b"kept")]  # fmt: skip
-        ((revision, events),) = heard
-        assert revision == 1
-        assert [(event.key, event.record) for event in events] == [
-            (b"f/b", engine.get(b"f/b")), (b"k/a", engine.get(b"k/a")), (b"k/c", None)]  # fmt: skip
-        assert run(engine, put(b"k/d", b"")) == 2
-        engine.committed_to(2)
-        batch = await anext(batches)
-        assert [event.key for event in batch.events] == [b"k/d"], "lost work never reaches a watcher"
 
     trio.run(main)
 

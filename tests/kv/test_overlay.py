@@ -78,17 +78,16 @@ def test_pending_is_the_newest_of_each_key_up_to_an_index_in_key_order() -> None
     assert overlay.pending(0) == []
 
 
-def test_discarding_uncovers_what_was_staged_before_and_names_what_was_lost() -> None:
+def test_clearing_uncovers_the_base() -> None:
     _, overlay = overlay_over(b"a", b"b")
     overlay.stage(1, [effect(b"a", b"1")])
-    held = overlay.bytes
     overlay.stage(2, [effect(b"a", b"2"), effect(b"b", None)])
     overlay.stage(3, [effect(b"a", b"3"), effect(b"c", b"3")])
-    assert overlay.discard_after(1) == [effect(b"a", b"3"), effect(b"b", None), effect(b"c", b"3")]
-    assert shown(overlay) == {b"a": b"1", b"b": b"base"}
-    assert overlay.bytes == held
-    overlay.stage(2, [effect(b"c", b"again")])
-    assert shown(overlay) == {b"a": b"1", b"b": b"base", b"c": b"again"}
+    overlay.clear()
+    assert shown(overlay) == {b"a": b"base", b"b": b"base"}
+    assert overlay.bytes == 0
+    overlay.stage(4, [effect(b"c", b"again")])
+    assert shown(overlay) == {b"a": b"base", b"b": b"base", b"c": b"again"}
 
 
 def test_bytes_follow_what_is_held() -> None:

@@ -75,13 +75,10 @@ class OverlayMachine(RuleBasedStateMachine):
         ]
 
     @precondition(lambda self: bool(self.entries))
-    @rule(data=st.data())
-    def discard(self, data: st.DataObject) -> None:
-        index = data.draw(st.integers(self.entries[0][0] - 1, self.last))
-        lost = {key: record for at, effects in self.entries if at > index for key, record in effects}
-        assert dict(self.overlay.discard_after(index)) == lost
-        self.entries = [entry for entry in self.entries if entry[0] <= index]
-        self.last = index
+    @rule()
+    def clear(self) -> None:
+        self.overlay.clear()
+        self.entries = []
         self.must &= set(self.shown())
 
     @rule(start=bounds, end=bounds, reverse=st.booleans())

@@ -37,7 +37,7 @@ def test_after_a_failed_sync_every_call_raises_and_run_ends(tmp_path: Path) -> N
                 for call in calls:
                     with pytest.raises(errors.SyncFailed):
                         call()
-                for attempt in (store.txn([], [put(b"f/a", b"3")]), store.barrier(), store.fence(99)):
+                for attempt in (store.txn([], [put(b"f/a", b"3")]), store.barrier(), store.committed(99)):
                     with pytest.raises(errors.SyncFailed):
                         await attempt
         with pytest.raises(errors.SyncFailed):

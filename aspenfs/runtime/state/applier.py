@@ -66,11 +66,6 @@ class Applier:
         """A batch is to end with entry `index`, which is the next to be added."""
         self._checkpoints.append(index)
 
-    def discard_after(self, index: int) -> None:
-        """Forget entries above `index`, none of which is committed."""
-        while self._backlog and self._backlog[-1][0] > index:
-            self._backlog.pop()
-
     def rebase(self, index: int) -> None:
         """The state has all up to `index` from elsewhere; no thread runs. What waits is forgotten."""
         self._backlog.clear()

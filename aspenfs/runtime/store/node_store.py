@@ -302,9 +302,6 @@ class NodeStore(Replacing):
             await self.consensus.read_index()
         return self.engine.revision
 
-    async def fence(self, revision: int) -> None:
-        await self.committed(revision)
-
     def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:
         return self.engine.observe(observer, keyspaces)
 
