@@ -25,7 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from aspenfs.blobs.store import BlobStore
 from aspenfs.cluster.types import Configuration, NodeId
 from aspenfs.filesystem.garbage import Garbage
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import BLOB_FETCH_AHEAD_BYTES, KIB, MIB
 from aspenfs.runtime.chunks.durable import GroupSync
 from aspenfs.runtime.chunks.replicator import BlobReplicator
@@ -47,7 +47,7 @@ class Bench:
         self.number, self.ports = number, ports
         disk = RealDisk(directory)
         self.blobs = BlobStore.open(disk)
-        store = LocalStore(CLOCK, ENTROPY, trio.Event)
+        store = MemoryStore(CLOCK, ENTROPY, trio.Event)
         self.sync = GroupSync(self.blobs.sync, lambda: self.blobs.dirty)
         self.replicator = BlobReplicator(
             self.blobs, store, self.node.network, lambda: Configuration(NODES), NodeId(number), CLOCK,

@@ -57,7 +57,7 @@ class Births:
     async def _see_to(self, child: _Child, uid: int, gid: int) -> None:
         failure: errors.AspenError | None = None
         try:
-            if not (await child.birth.begun.outcome()).succeeded:
+            if not (await child.birth.submission.result()).succeeded:
                 # Another host led in between. Perhaps it only changed the directory.
                 inode = child.birth.inode
                 await self.names.make(child.parent, child.name, inode.mode, uid, gid, ino=child.ino)
@@ -94,7 +94,7 @@ class Births:
 
     # --- waiting ---
 
-    async def settled(self, ino: int) -> None:
+    async def wait_committed(self, ino: int) -> None:
         """Returns when this file, and those in this directory, are committed or failed."""
         some = [child for child in self.children.values() if ino in (child.ino, child.parent)]
         await self._all_over(some)
@@ -105,7 +105,7 @@ class Births:
         if child is not None:
             await self._over(child)
 
-    async def all_settled(self) -> None:
+    async def wait_all_committed(self) -> None:
         await self._all_over(list(self.children.values()))
 
     async def _all_over(self, some: Sequence[_Child]) -> None:
@@ -119,5 +119,5 @@ class Births:
         assert tasks is not None  # else nothing is ever under way
         signal = tasks.event()
         child.waiters.append(signal)
-        child.birth.begun.hurry()
+        child.birth.submission.flush()
         await signal.wait()

@@ -40,7 +40,7 @@ class Collector:
         # barrier and the deletion.
         await self.store.barrier()
         floor = self.store.replay_floor
-        doomed: dict[bytes, int] = {}
+        to_delete: dict[bytes, int] = {}
         rows: list[bytes] = []
         for digest in list(islice(candidates, most)):
             noticed = candidates.pop(digest)
@@ -50,16 +50,16 @@ class Collector:
             if volume.garbage.is_protected(digest) or (noticed if row is None else row.mod_revision) > floor:
                 candidates[digest] = noticed  # behind the others
             elif not count_in(row):
-                doomed[digest] = noticed
+                to_delete[digest] = noticed
                 if row is not None and replicas.removes_rows:
                     rows.append(BLOB_PREFIX + digest)
         try:
-            self.blobs.delete(list(doomed))
+            self.blobs.delete(list(to_delete))
             if rows:
                 compares = [compare_field(key, 0, EQUAL, 0) for key in rows]
                 if not (await volume.txn(compares, [delete(key) for key in rows])).succeeded:
-                    candidates.update(doomed)
+                    candidates.update(to_delete)
         except BaseException:
-            candidates.update(doomed)
+            candidates.update(to_delete)
             raise
-        return len(doomed)
+        return len(to_delete)

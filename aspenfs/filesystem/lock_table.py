@@ -134,7 +134,7 @@ def waiting(table: Table, wanted: Lock) -> Table:
     return (*table, wanted._replace(ticket=ticket))
 
 
-def settled(table: Table) -> Table:
+def promoted(table: Table) -> Table:
     """After something has gone: all requests have their locks that nothing is in the way of any more."""
     while True:
         for request in sorted((lock for lock in table if lock.ticket), key=_ticket):

@@ -26,9 +26,9 @@ from aspenfs.filesystem.lock_table import (
     cycle,
     granted,
     holders,
+    promoted,
     released,
     restored,
-    settled,
     waiting,
 )
 from aspenfs.filesystem.session import Session
@@ -289,7 +289,7 @@ class Locks:
                 if victim.found:
                     request.error = errors.WouldDeadlock("it would wait for itself")
                     raise request.error
-            self._look(ino)
+            self._wake_granted(ino)
             await request.over.wait()
         finally:
             self._waiting[ino].remove(request)
@@ -297,7 +297,7 @@ class Locks:
                 del self._waiting[ino]
         return self.session.created == session
 
-    def _look(self, ino: int) -> None:
+    def _wake_granted(self, ino: int) -> None:
         """Wakes those here who wait no longer for a lock of this file."""
         if ino in self._waiting:
             left = {lock.ticket for lock in self._rows(ino).table}
@@ -308,18 +308,18 @@ class Locks:
     def on_change(self, event: Event) -> None:
         """Any change of the store, at apply, whoever made it; behind `Session.on_change`."""
         if event.key.startswith(LOCK_PREFIX):
-            self._look(int.from_bytes(event.key[3:11], "big"))
+            self._wake_granted(int.from_bytes(event.key[3:11], "big"))
         elif event.key.startswith(SESSION_PREFIX):
-            self._look_everywhere()
+            self._sessions_changed()
 
-    def _look_everywhere(self) -> None:
+    def _sessions_changed(self) -> None:
         """A session has begun or ended, perhaps ours: what hung on it is free."""
         self._check_lost()
         for ino in list(self._waiting):
-            self._look(ino)
+            self._wake_granted(ino)
             self._enter(ino, _Change())
 
-    leapt = _look_everywhere  # the state is another one, without the changes in between
+    state_replaced = _sessions_changed  # the state is another one, without the changes in between
 
     # --- cut off ---
 
@@ -401,7 +401,7 @@ class Locks:
             table = rows.table
             for change in changes:
                 table = change.made(table, conditions)
-            table = settled(table)
+            table = promoted(table)
             operations = rows.operations(table, own, session)
             if self._kept is not None and self.store.alone:
                 self._keep(ino, table)
@@ -448,7 +448,7 @@ class Locks:
     def _keep(self, ino: int, table: Table) -> None:
         """In memory."""
         assert self._kept is not None
-        table = settled(table)
+        table = promoted(table)
         if table:
             self._kept[ino] = table
         else:
@@ -461,7 +461,7 @@ class Locks:
             self.volume.fences[ino] = session
         else:
             self.volume.fences.pop(ino, None)
-        self._look(ino)
+        self._wake_granted(ino)
 
     def _rows(self, ino: int) -> lock_rows.Rows:
         """The locks of a file as they are now, and its rows, which may lack those that are kept in memory."""

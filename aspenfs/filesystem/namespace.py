@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.filesystem import acl
-from aspenfs.filesystem.change import Change
 from aspenfs.filesystem.content import Content
 from aspenfs.filesystem.layout import (
     CTIME,
@@ -43,8 +42,9 @@ from aspenfs.filesystem.layout import (
     xattr_key,
 )
 from aspenfs.filesystem.references import References
+from aspenfs.filesystem.transaction import Transaction
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
-from aspenfs.kv.store import Begun
+from aspenfs.kv.store import Submission
 from aspenfs.kv.types import (
     EQUAL,
     Compare,
@@ -106,7 +106,7 @@ class Birth(NamedTuple):
 
     inode: Inode
     row: bytes
-    begun: Begun
+    submission: Submission
 
 
 class Namespace:
@@ -122,7 +122,7 @@ class Namespace:
     ) -> None:
         self.volume, self.content, self.store = volume, content, volume.store
         self.in_use, self.is_known = in_use, is_known
-        self.going: set[int] = (
+        self.deleting: set[int] = (
             set()
         )  # files that a transaction under way destroys, because nobody has them open
 
@@ -176,8 +176,8 @@ class Namespace:
         (`Store.begin`). The caller sees to it that nobody else on this host changes the directory until
         this returns (the kernel's lock of it), nor uses the file before it is there."""
         inode, compares, then = self._making(parent, name, mode, uid, gid, 0, b"", ino)
-        begun = self.store.begin(compares, then, origin=self.volume)
-        return None if begun is None else Birth(inode, INODE.pack(*inode), begun)
+        submission = self.store.begin(compares, then, origin=self.volume)
+        return None if submission is None else Birth(inode, INODE.pack(*inode), submission)
 
     def _making(
         self,
@@ -287,7 +287,7 @@ class Namespace:
             if self.store.get(name_key) is not None:
                 raise errors.AlreadyExists(name)
             now = self.volume.now()
-            change = Change()
+            change = Transaction()
             change.compares += (
                 absent(name_key),
                 exists(parent_key),
@@ -315,7 +315,7 @@ class Namespace:
             if kind == DIRECTORY:
                 raise errors.IsADirectory(name)
             now = self.volume.now()
-            change = Change()
+            change = Transaction()
             removed = self._drop_name(change, parent, name, ino, kind, now)
             change.then.append(merge(inode_key(parent), *_parent_edits(-1, 0, now)))
             if await self._apply(change):
@@ -329,7 +329,7 @@ class Namespace:
             if kind != DIRECTORY:
                 raise errors.NotADirectory(name)
             now = self.volume.now()
-            change = Change()
+            change = Transaction()
             removed = self._drop_name(change, parent, name, ino, kind, now)
             change.then.append(merge(inode_key(parent), *_parent_edits(-1, -1, now)))
             if await self._apply(change):
@@ -337,7 +337,7 @@ class Namespace:
         raise conflict("rmdir")
 
     def _drop_name(
-        self, change: Change, parent: int, name: bytes, ino: int, kind: int, now: int, keep: bool = False
+        self, change: Transaction, parent: int, name: bytes, ino: int, kind: int, now: int, keep: bool = False
     ) -> Removed:
         """Adds to `change` what removing this name does to the entry and its inode, not to the parent.
 
@@ -380,18 +380,18 @@ class Namespace:
         change.destroy(ino, inode, released[0])
         change.count(-1)
         change.references.append(released[1])
-        change.going = ino
+        change.deleting = ino
         return Removed(ino, after, True)
 
-    async def _apply(self, change: Change) -> bool:
-        self.going.add(change.going)
+    async def _apply(self, change: Transaction) -> bool:
+        self.deleting.add(change.deleting)
         try:
             return await change.apply(self.volume)
         finally:
-            self.going.discard(change.going)
+            self.deleting.discard(change.deleting)
 
     async def keep(self, ino: int) -> None:
-        """For who has just opened a file that is `going`: that transaction fails and is made anew, as one
+        """For who has just opened a file that is `deleting`: that transaction fails and is made anew, as one
         that leaves an orphan; or it was first. Stale."""
         key = inode_key(ino)
         if not (await self.volume.txn([exists(key)], [merge(key, add(NLINK, 0))])).succeeded:
@@ -426,7 +426,7 @@ class Namespace:
             if flags & RENAME_NOREPLACE and victim:
                 raise errors.AlreadyExists(new_name)
             now = self.volume.now()
-            change = Change()
+            change = Transaction()
             if flags & RENAME_EXCHANGE:
                 if not victim:
                     raise errors.NotFound(new_name)
@@ -445,7 +445,7 @@ class Namespace:
         raise conflict("rename")
 
     def _leave_whiteout(
-        self, change: Change, parent: int, name: bytes, ino: int, owner: tuple[int, int], now: int
+        self, change: Transaction, parent: int, name: bytes, ino: int, owner: tuple[int, int], now: int
     ) -> None:
         """Adds to a rename away from `name` a character device 0/0 of that name. In an upper layer of
         overlayfs it says that the name is gone, whatever lower layers have."""
@@ -463,7 +463,7 @@ class Namespace:
 
     def _move(
         self,
-        change: Change,
+        change: Transaction,
         source: tuple[int, bytes, int, int],
         target: tuple[int, bytes, int, int],
         now: int,
@@ -505,7 +505,7 @@ class Namespace:
 
     def _exchange(
         self,
-        change: Change,
+        change: Transaction,
         one: tuple[int, bytes, int, int],
         other: tuple[int, bytes, int, int],
         now: int,
@@ -521,7 +521,9 @@ class Namespace:
         if one[0] == other[0]:
             change.then.append(merge(inode_key(one[0]), *_parent_edits(0, 0, now)))
 
-    def _moved(self, change: Change, ino: int, kind: int, parent: int, new_parent: int, now: int) -> None:
+    def _moved(
+        self, change: Transaction, ino: int, kind: int, parent: int, new_parent: int, now: int
+    ) -> None:
         """The moved inode's own ctime and, for a directory that changes place, its parent."""
         edits: list[Edit] = [patch(CTIME, I64(now))]
         if kind == DIRECTORY and parent != new_parent:

@@ -6,7 +6,7 @@ does. On several nodes the inode always becomes an orphan first, and these rules
 
 1. A host that applies the unlink notes the orphan. It may be opened here for a moment yet: a lookup of the
    old name may be under way, and a rename must look atomic to it.
-2. A round later the host settles what it has noted: a hold row for each orphan that is open here, and,
+2. A round later the host decides on noted orphans: a hold row for each orphan that is open here, and,
    in the same transaction, its session acknowledges all up to that revision. From just before then on
    an orphan without a hold row is never opened here again.
 3. An orphan ends when no row holds it and every session older than it has acknowledged its revision. The
@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final
 
-from aspenfs.filesystem.change import Change
 from aspenfs.filesystem.content import EXTENTS_A_STEP, INLINE_BYTES_A_STEP, OPS_ROOM, Content
 from aspenfs.filesystem.layout import (
     HOLD_PREFIX,
@@ -35,6 +34,7 @@ from aspenfs.filesystem.layout import (
     unpack_inode,
 )
 from aspenfs.filesystem.session import HOLDS_A_STEP, Mounted, Session
+from aspenfs.filesystem.transaction import Transaction
 from aspenfs.filesystem.volume import Volume
 from aspenfs.kv.types import (
     EQUAL,
@@ -71,14 +71,14 @@ class Orphans:
         self.volume, self.content, self.store = volume, content, volume.store
         self.is_open, self.is_known = is_open, is_known
         self.session = Session(volume)
-        self.kept: dict[int, int] = {}  # that may be opened here yet -> revision that made them orphans
+        self.openable: dict[int, int] = {}  # that may be opened here yet -> revision that made them orphans
         self.held: set[int] = set()  # of those, the ones that a row of ours holds
-        self.doomed: dict[int, None] = {}  # ours to end, in this order
+        self.to_delete: dict[int, None] = {}  # ours to end, in this order
         self._letting_go: set[int] = set()  # rows of ours to be taken away
         self._marks: deque[int] = deque(maxlen=GRACE_ROUNDS)  # the revision at each of the last rounds
         self._rounds = 0
-        self._shared = False  # as of the last round
-        self._settled = self._acknowledged = 0  # up to which revision, here, and as the others know
+        self._is_clustered = False  # as of the last round
+        self._decided = self._acknowledged = 0  # revisions: decided on this node, and noted in its session
         self._cared_for = 0  # up to which revision all orphans are somebody's to end
 
     # --- at once, when a change is applied or a handle closed ---
@@ -91,57 +91,57 @@ class Orphans:
             if record is None:
                 self.over(ino)
             elif previous is None and not self.store.alone:
-                self.kept[ino] = record.mod_revision
+                self.openable[ino] = record.mod_revision
         else:
             self.session.on_change(event)
 
     def over(self, ino: int) -> None:
         """It is no orphan any more: it has ended, or got a name."""
-        self.kept.pop(ino, None)
+        self.openable.pop(ino, None)
         self.held.discard(ino)
-        self.doomed.pop(ino, None)
+        self.to_delete.pop(ino, None)
 
     def may_open(self, ino: int) -> bool:
         """Whether an inode without a name may be opened here."""
-        return ino in self.kept
+        return ino in self.openable
 
     def removed(self, ino: int) -> None:
         """This mount took its last name, or made it without one, and left it as an orphan."""
         if self.store.alone and (self.is_open(ino) or self.is_known(ino)):
-            self.kept[ino] = self.store.revision
+            self.openable[ino] = self.store.revision
         else:
-            self.doomed[ino] = None
+            self.to_delete[ino] = None
 
     def unused(self, ino: int) -> None:
         """No handle is open on it here any more, and the kernel has forgotten it."""
-        if self.store.alone and ino in self.kept:
-            self._doom(ino)
+        if self.store.alone and ino in self.openable:
+            self._schedule_deletion(ino)
 
     def unmounted(self) -> None:
         """The kernel holds nothing any more, and will not say so."""
-        for ino in list(self.kept):
-            self._doom(ino)
+        for ino in list(self.openable):
+            self._schedule_deletion(ino)
 
-    def _doom(self, ino: int) -> None:
-        del self.kept[ino]
+    def _schedule_deletion(self, ino: int) -> None:
+        del self.openable[ino]
         if ino in self.held:
             self.held.discard(ino)
             self._letting_go.add(ino)
-        self.doomed[ino] = None
+        self.to_delete[ino] = None
 
     def recover(self) -> int:
         """At start: what was open and without a name when the last daemon ended is to be ended; how many.
         On several hosts whoever takes care of them finds them."""
         found = list(self._rows()) if self.store.alone else []
-        self.doomed.update(dict.fromkeys(ino for ino, _ in found))
+        self.to_delete.update(dict.fromkeys(ino for ino, _ in found))
         return len(found)
 
-    def leapt(self) -> None:
+    def state_replaced(self) -> None:
         """The state is another one, without the changes in between: what is an orphan in it."""
         found = {ino: row.create_revision for ino, row in self._rows()}
-        seen = self._settled
+        seen = self._decided
         self.held &= found.keys()
-        self.kept = {ino: at for ino, at in found.items() if at > seen or ino in self.kept}
+        self.openable = {ino: at for ino, at in found.items() if at > seen or ino in self.openable}
         row = self.store.get(self.session.key)
         if row is None or row.create_revision != self.session.created:
             self.session.created = 0
@@ -153,17 +153,17 @@ class Orphans:
     # --- every now and then ---
 
     async def round(self) -> None:
-        """Keeps the session, and settles what was noted GRACE_ROUNDS ago. NoQuorum: next time."""
-        if self._shared is self.store.alone:
+        """Keeps the session, and acknowledges the orphans of GRACE_ROUNDS ago. NoQuorum: next time."""
+        if self._is_clustered is self.store.alone:
             self._changed()
         if not self.session.created:
             self.held.clear()
             self._letting_go.clear()
-        in_use = [ino for ino in self.kept if self.is_open(ino)]
+        in_use = [ino for ino in self.openable if self.is_open(ino)]
         self.held.update(await self.session.refresh(in_use))
         if not self.store.alone:
             if len(self._marks) == GRACE_ROUNDS:
-                await self._settle(self._marks[0])
+                await self._acknowledge(self._marks[0])
             self._marks.append(self.store.revision)
         elif self._letting_go:
             await self._hold([], None)
@@ -173,36 +173,36 @@ class Orphans:
 
     def _changed(self) -> None:
         """This node is alone no more, or again: then what others left may be ours to end."""
-        self._shared = not self.store.alone
+        self._is_clustered = not self.store.alone
         self._marks.clear()
-        if not self._shared:
-            for ino in list(self.kept):
+        if not self._is_clustered:
+            for ino in list(self.openable):
                 if not self.is_open(ino) and not self.is_known(ino):
-                    self._doom(ino)
+                    self._schedule_deletion(ino)
 
-    async def _settle(self, upto: int) -> None:
+    async def _acknowledge(self, upto: int) -> None:
         """Holds by rows what is used here of the orphans up to a revision, and acknowledges that revision."""
         for ino in [ino for ino in self.held if not self.is_open(ino)]:
-            self._doom(ino)
-        due = [ino for ino, revision in self.kept.items() if revision <= upto and ino not in self.held]
+            self._schedule_deletion(ino)
+        due = [ino for ino, revision in self.openable.items() if revision <= upto and ino not in self.held]
         if due:
-            self._settled = upto
-        if self._settled <= self._acknowledged and not self._letting_go:
+            self._decided = upto
+        if self._decided <= self._acknowledged and not self._letting_go:
             return
         # From here on nobody opens those that nobody has open.
         holding = [ino for ino in due if self.is_open(ino)]
         for ino in due:
             if not self.is_open(ino):
-                del self.kept[ino]
+                del self.openable[ino]
         while len(holding) > HOLDS_A_STEP:
             some, holding = holding[:HOLDS_A_STEP], holding[HOLDS_A_STEP:]
             if not await self._hold(some, None):
                 return
-        if await self._hold(holding, self._settled):
-            self._acknowledged = max(self._acknowledged, self._settled)
+        if await self._hold(holding, self._decided):
+            self._acknowledged = max(self._acknowledged, self._decided)
 
     async def _hold(self, inos: list[int], upto: int | None) -> bool:
-        session, change = self.session, Change()
+        session, change = self.session, Transaction()
         change.compares.append(session.is_ours)
         change.then += session.holds(inos, session.lease)
         gone = list(islice(self._letting_go, HOLDS_A_STEP - len(inos)))
@@ -215,7 +215,7 @@ class Orphans:
         self._letting_go.difference_update(gone)
         for ino in inos:
             # One that got a name meanwhile needs no row, which would keep it when it loses that name.
-            (self.held if ino in self.kept else self._letting_go).add(ino)
+            (self.held if ino in self.openable else self._letting_go).add(ino)
         return True
 
     async def _take_care(self) -> None:
@@ -226,25 +226,25 @@ class Orphans:
             return  # all of them are its own already
         if all(other.created > self.session.created for other in self.session.others()):
             left = [ino for ino, row in self._rows() if row.create_revision <= cared_for]
-            self.doomed.update(dict.fromkeys(left))
+            self.to_delete.update(dict.fromkeys(left))
 
     # --- ending them ---
 
     async def reap(self, most: int = 64) -> int:
         """Ends up to `most` orphans that nobody holds any more; how many it ended."""
         others, ended = self.session.others(), 0
-        looked_at = list(islice(self.doomed, most))
+        looked_at = list(islice(self.to_delete, most))
         ready = [ino for ino in looked_at if self._is_free(ino, others)]
-        if len(ready) < most < len(self.doomed):  # those in use step behind the others
+        if len(ready) < most < len(self.to_delete):  # those in use step behind the others
             for ino in looked_at:
-                self.doomed[ino] = self.doomed.pop(ino)
+                self.to_delete[ino] = self.to_delete.pop(ino)
         while ready:
             change, batch = self._batch(ready, others)
             if batch:
                 if not change.then or await change.apply(self.volume):
                     ended += len(batch)
                     for ino in batch:
-                        self.doomed.pop(ino, None)
+                        self.to_delete.pop(ino, None)
             else:
                 ended += await self._empty(ready.pop(0), others)
         return ended
@@ -252,7 +252,7 @@ class Orphans:
     def _is_free(self, ino: int, others: list[Mounted]) -> bool:
         """As far as can be told from here; the transaction compares it."""
         row = self.store.get(orphan_key(ino))
-        if row is None or self.is_open(ino) or ino in self.kept:
+        if row is None or self.is_open(ino) or ino in self.openable:
             return row is None
         prefix = hold_prefix(ino)
         return not self.store.range(prefix, prefix_end(prefix), limit=1) and all(
@@ -260,9 +260,9 @@ class Orphans:
             for other in others
         )
 
-    def _batch(self, ready: list[int], others: list[Mounted]) -> tuple[Change, list[int]]:
+    def _batch(self, ready: list[int], others: list[Mounted]) -> tuple[Transaction, list[int]]:
         """Takes as many from `ready` as one transaction can end; none if the first is too large for one."""
-        change, batch, revision, extents, inline_bytes = Change(), list[int](), 0, 0, 0
+        change, batch, revision, extents, inline_bytes = Transaction(), list[int](), 0, 0, 0
         while ready and len(batch) < BATCH:
             ino = ready[0]
             record, row = self.store.get(inode_key(ino)), self.store.get(orphan_key(ino))
@@ -293,7 +293,7 @@ class Orphans:
         return change, batch
 
     @staticmethod
-    def _condition(change: Change, ino: int, record: Record, row: Record) -> None:
+    def _condition(change: Transaction, ino: int, record: Record, row: Record) -> None:
         prefix = hold_prefix(ino)
         change.compares += (
             compare_mod_revision(inode_key(ino), EQUAL, record.mod_revision),
@@ -307,7 +307,7 @@ class Orphans:
         if record is None or row is None:
             return 0
         if row.value == ORPHAN_LIVE:
-            change = Change()
+            change = Transaction()
             self._condition(change, ino, record, row)
             _acknowledged(change, others, row.create_revision)
             change.then.append(put(orphan_key(ino), ORPHAN_GOING))
@@ -317,7 +317,7 @@ class Orphans:
         change, batch = self._batch([ino], others)
         if not batch or not await change.apply(self.volume):
             return 0
-        self.doomed.pop(ino, None)
+        self.to_delete.pop(ino, None)
         return 1
 
     def holders(self) -> int:
@@ -325,8 +325,8 @@ class Orphans:
         return len(self.store.range(HOLD_PREFIX, prefix_end(HOLD_PREFIX), keys_only=True))
 
 
-def _acknowledged(change: Change, others: list[Mounted], revision: int) -> None:
-    """Sessions older than the orphans have settled them; younger ones could never open them."""
+def _acknowledged(change: Transaction, others: list[Mounted], revision: int) -> None:
+    """Sessions older than the orphans have acknowledged them; younger ones could never open them."""
     change.compares += [
         compare_field(other.key, 0, GREATER, revision - 1) for other in others if other.created < revision
     ]

@@ -33,7 +33,7 @@ _NS_PER_MS: Final = 1_000_000
 
 
 class Mounted(NamedTuple):
-    """Another host's session: the revision that made it, and up to which it has settled orphans."""
+    """Another host's session: the revision that made it, and up to which it has acknowledged orphans."""
 
     key: bytes
     created: int

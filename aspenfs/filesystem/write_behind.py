@@ -7,7 +7,7 @@ few commits, however small they are, and this host's writers of one file never c
 A write may return before its commit where something later waits for it and can tell its error: where the
 kernel sends FLUSH at close(2) (`Kernel.sends_flush`, docs/design/writes.md). Otherwise it waits itself.
 Changes of attributes may come in between (`change`). Either way reads here must show what was written: who
-reads a file first waits until it is `settled`. Not here: what a write does to a file (`writing.py`), and who
+reads a file first calls `wait_committed`. Not here: what a write does to a file (`writing.py`), and who
 asks for errors (`views/files.py`).
 """
 
@@ -234,14 +234,14 @@ class WriteBehind:
 
     # --- waiting ---
 
-    async def settled(self, ino: int) -> None:
+    async def wait_committed(self, ino: int) -> None:
         """Returns when what was written to a file before the call is committed, or given up: then reads
         show it. What comes meanwhile is not waited for."""
         file = self.files.get(ino)
         if file is not None:
             await self._over(file, file.taken)
 
-    async def settled_between(self, ino: int, start: int, end: int) -> None:
+    async def wait_range_committed(self, ino: int, start: int, end: int) -> None:
         """The same for who reads these bytes: of writes that touch them, or that move an end within them."""
         file = self.files.get(ino)
         if file is not None:
@@ -253,9 +253,9 @@ class WriteBehind:
             )
             await self._over(file, file.taken if moves else file.last_between(start, end))
 
-    async def all_settled(self) -> None:
+    async def wait_all_committed(self) -> None:
         while self.files:
-            await self.settled(next(iter(self.files)))
+            await self.wait_committed(next(iter(self.files)))
 
     async def _room(self, tasks: Tasks, ino: int, size: int) -> None:
         while (file := self.files.get(ino)) is not None and file.bytes + size > WRITE_BEHIND_FILE_BYTES_MAX:

@@ -224,7 +224,7 @@ class Writer:
                     self.volume.unreference(references.lost())
                 return starts
             if birth:
-                await self.births.settled(ino)
+                await self.births.wait_committed(ino)
         raise conflict(f"write to inode {ino}")
 
     async def _write_halves(self, ino: int, inode: Inode, piece: Piece) -> int:

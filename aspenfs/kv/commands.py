@@ -2,7 +2,7 @@
 
 Belongs here: the kinds of command, encoding, decoding, and every check that needs nothing but the
 command. A command that passed `check_size` or `decode` is well-formed: evaluation trusts it. Not
-here: what a command does (`machine.py`). Byte by byte: `docs/design/store.md`.
+here: what a command does (`apply.py`). Byte by byte: `docs/design/store.md`.
 """
 
 from collections.abc import Sequence

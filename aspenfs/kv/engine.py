@@ -4,7 +4,7 @@ An engine lives over a base state, the applied one. It gives each command its in
 overlay, shows it to reads and observers, and, once the owner reports how far the log is committed, to
 watchers and waiters. The owner does the input and output: it writes the entry to the log
 between `prepare` and `accept`, calls `committed_to` when it is durable, applies `overlay.pending` to the
-base, and calls `overlay.settle`.
+base, and calls `overlay.evict`.
 
 All methods run in one thread. None suspends but the two marked async, so each is atomic.
 """
@@ -17,9 +17,9 @@ from itertools import islice
 
 from aspenfs import errors
 from aspenfs.kv import commands, history, journal, keys, leases, levels
+from aspenfs.kv.apply import evaluate
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.log_clock import LogClock
-from aspenfs.kv.machine import evaluate
 from aspenfs.kv.overlay import Overlay
 from aspenfs.kv.state import Effect, Outcome, State
 from aspenfs.kv.store import Dedup, Observer

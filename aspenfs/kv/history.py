@@ -37,7 +37,7 @@ class Change(NamedTuple):
 def recorded(index: int, events: Sequence[Event]) -> list[Effect]:
     """The history of `events`, all made by the entry `index`; those of other keyspaces are left out."""
     effects: list[Effect] = []
-    changes: list[Change] = []
+    changes: list[tuple[bytes, int, bool]] = []  # the fields of `Change`
     for key, record, previous in events:
         if key[:2] not in keys.HISTORY_KEYSPACES:
             continue

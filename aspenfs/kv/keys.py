@@ -3,7 +3,7 @@
 They share the one ordered keyspace with everything else, under the prefix 0x00 that no user key may
 have, so that a snapshot, a state hash and a replay cover them without further ado. Belongs here: how
 such a key is built and taken apart (byte by byte in `docs/design/store.md`). Not here: what is stored
-under it (`history.py`, `leases.py`, `once.py`).
+under it (`history.py`, `leases.py`, `dedup.py`).
 """
 
 from aspenfs import errors

@@ -4,7 +4,7 @@ A transaction is visible to this node's reads from the moment it is accepted; th
 later, in batches. The overlay holds the difference. It is a `State`: the machine evaluates on it.
 
 All methods run in one thread, and each is atomic for the others. The base may be changed by another
-thread: it must show an entry before `settle` is called for it.
+thread: it must show an entry before `evict` is called for it.
 """
 
 from collections import deque
@@ -25,7 +25,7 @@ class Overlay:
     """A `State` made of a base and the effects staged on it. Each record that is staged under a key is an
     object of its own: by that it is known again."""
 
-    __slots__ = ("_base", "_base_get", "_entries", "_fresh", "_order", "_settles", "_staged", "bytes")
+    __slots__ = ("_base", "_base_get", "_entries", "_evictions", "_fresh", "_order", "_staged", "bytes")
 
     def __init__(self, base: State) -> None:
         self._base = base
@@ -36,7 +36,7 @@ class Overlay:
         # that are no longer staged.
         self._order: SortedList = SortedList()
         self._fresh: list[bytes] = []
-        self._settles = 0
+        self._evictions = 0
         self.bytes = 0  # held, an estimate
 
     def get(self, key: bytes) -> Record | None:
@@ -67,7 +67,7 @@ class Overlay:
         self._entries.append((index, effects, size))
         self.bytes += size
 
-    def settle(self, index: int) -> None:
+    def evict(self, index: int) -> None:
         """Drops what was staged at or below `index`: the base has it now."""
         entries, staged = self._entries, self._staged
         while entries and entries[0][0] <= index:
@@ -80,7 +80,7 @@ class Overlay:
                         del staged[key]
                 elif staged.get(key) is record:
                     del staged[key]
-        self._settles += 1
+        self._evictions += 1
         self._trim_order()
 
     def clear(self) -> None:
@@ -88,7 +88,7 @@ class Overlay:
         self._entries.clear()
         self._staged.clear()
         self.bytes = 0
-        self._settles += 1
+        self._evictions += 1
         self._trim_order()
 
     def pending(self, upto: int) -> list[Effect]:
@@ -118,12 +118,12 @@ class Overlay:
 
     def _merged(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, Record]]:
         staged = self._staged
-        while True:  # again after each settle: the base iterator may not show what the base has since
-            settles = self._settles
+        while True:  # again after each eviction: the base iterator may not show what the base has since
+            evictions = self._evictions
             base = self._base.items(start, end, reverse=reverse)
             over = self._walk(start, end, reverse)
             there, mine = next(base, None), next(over, None)
-            while settles == self._settles:
+            while evictions == self._evictions:
                 if there is None and mine is None:
                     return
                 if mine is None or (there is not None and there[0] != mine and (there[0] < mine) != reverse):

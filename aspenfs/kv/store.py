@@ -20,20 +20,20 @@ Dedup = tuple[bytes, int]  # (client id of 16 bytes, sequence number from 1)
 Observer = Callable[[int, Sequence[Event], object], None]
 
 
-class Begun(Protocol):
-    """A transaction that has its place, and so its outcome, and is not committed yet."""
+class Submission(Protocol):
+    """A transaction whose position in the log, and so its result, is fixed before its commit."""
 
-    def hurry(self) -> None:
-        """Somebody waits: it need not wait any longer for others to share its sync."""
+    def flush(self) -> None:
+        """Replicates it now, without waiting for other transactions to share its sync."""
 
-    async def outcome(self) -> TxnResult:
+    async def result(self) -> TxnResult:
         """Waits until it is committed and applied here. NoQuorum, OutcomeUnknown, Closed."""
 
 
 class Store(Protocol):
     @property
     def node_id(self) -> int:
-        """Who this node is in its cluster; never anybody else's, and never 0."""
+        """The id of this node in its cluster; never reused, and never 0."""
 
     @property
     def alone(self) -> bool:
@@ -55,7 +55,7 @@ class Store(Protocol):
 
     @property
     def level_changed(self) -> list[Callable[[], object]]:
-        """Called at once and synchronously when `level` is another one. They must not change anything."""
+        """Called at once and synchronously when `level` has changed. They must not change anything."""
 
     async def require_level(self, level: int) -> None:
         """Returns when `level` is in force; raises it if all members know it. There is no way back.
@@ -90,16 +90,15 @@ class Store(Protocol):
         """
 
     def begin(self, compares: Sequence[Compare], then: Sequence[Operation], *,
-              origin: object = None) -> Begun | None:
-        """On several nodes: a transaction that has its place at once, before anything that others propose.
+              origin: object = None) -> Submission | None:
+        """In a cluster: submits a transaction ahead of everything that other nodes propose.
 
-        Only if that is so: this node leads, reads here are current, and nothing of others is under way.
-        Then it does `then` if its compares hold by what is read here, as long as nothing of this node's own
-        that is under way changes that, which only the caller can know; and other nodes' barriers wait for
-        it. Only if this node ceases to lead before it is committed may others' come before it. It is not
-        visible to reads before it is committed. It names no chunks.
+        This needs a leader whose reads are current, with no proposal of another node in flight. Otherwise,
+        and on a node alone, it returns None: use `txn`.
 
-        None if it is not so: `txn`. Always None alone, where `txn` does not suspend.
+        The local state decides the result. The caller must make sure that no transaction of this node in
+        flight changes the compared keys, and must name no chunks. Other nodes' barriers wait for it, and
+        reads see it once it is committed. Other transactions overtake it only if this node ceases to lead.
         """
 
     async def committed(self, revision: int | None = None) -> int:

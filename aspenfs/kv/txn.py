@@ -100,10 +100,10 @@ def run(
     result = _new(TxnResult, (index, succeeded, responses))
     if not after:
         return _new(Outcome, (result, (), ()))
-    return _settled(index, result, before, after)
+    return _outcome(index, result, before, after)
 
 
-def _settled(index: int, result: TxnResult, before: Known, after: Known) -> Outcome:
+def _outcome(index: int, result: TxnResult, before: Known, after: Known) -> Outcome:
     """The outcome of changes `after`, with the history and the attachments that they entail."""
     effects: list[Effect] = []
     events: list[Event] = []
@@ -130,10 +130,10 @@ def _settled(index: int, result: TxnResult, before: Known, after: Known) -> Outc
     return _new(Outcome, (result, effects, events))
 
 
-def removal(state: State, index: int, doomed: Sequence[bytes], result: int | None) -> Outcome:
-    """The outcome of deleting the keys `doomed`, all of them there, as entry `index`."""
-    before = {key: state.get(key) for key in doomed}
-    changes = _settled(index, TxnResult(index, True, ()), before, dict.fromkeys(doomed))
+def removal(state: State, index: int, to_delete: Sequence[bytes], result: int | None) -> Outcome:
+    """The outcome of deleting the keys `to_delete`, all of them there, as entry `index`."""
+    before = {key: state.get(key) for key in to_delete}
+    changes = _outcome(index, TxnResult(index, True, ()), before, dict.fromkeys(to_delete))
     return Outcome(result, changes.effects, changes.events)
 
 
@@ -151,14 +151,14 @@ def _other(state: State, before: Known, after: Known, operation: Operation) -> A
             rows = _visible(state, after, start, end)
             return list(islice(rows, limit) if limit else rows)
         case (types.DELETE_RANGE, start, end):
-            doomed = list(islice(_visible(state, after, start, end), TXN_DELETED_KEYS_MAX + 1))
-            if len(doomed) > TXN_DELETED_KEYS_MAX:
+            to_delete = list(islice(_visible(state, after, start, end), TXN_DELETED_KEYS_MAX + 1))
+            if len(to_delete) > TXN_DELETED_KEYS_MAX:
                 raise errors.TxnTooLarge(f"more than {TXN_DELETED_KEYS_MAX} keys to delete")
-            for key, record in doomed:
+            for key, record in to_delete:
                 if key not in after:
                     before[key] = record
                 after[key] = None
-            return len(doomed)
+            return len(to_delete)
     raise AssertionError(f"unchecked operation {operation!r}")
 
 

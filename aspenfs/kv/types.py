@@ -1,6 +1,6 @@
 """The nouns of the store: records, compares, operations, results, events.
 
-Belongs here: values that cross the Store port. Not here: how they are evaluated (`machine.py`).
+Belongs here: values that cross the Store port. Not here: how they are evaluated (`apply.py`).
 
 Compares and operations are tagged tuples, because that is their wire form (a command is packed
 as it stands) and because a request makes several of them: a frozen dataclass costs four times as

@@ -399,7 +399,7 @@ class Process(Consensus):
         if upto > state.applied_index:
             self._effect()
             state.apply(engine.overlay.pending(upto), upto, self.meta_at(upto))
-            engine.overlay.settle(upto)
+            engine.overlay.evict(upto)
         elif state.durable_index < upto or machine.rng.random() < 0.3:
             state.sync()
         durable = state.durable_index

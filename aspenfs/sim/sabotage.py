@@ -20,7 +20,7 @@ from aspenfs.cluster.replica import Replica
 from aspenfs.cluster.replica_base import Done
 from aspenfs.cluster.taking import Taking
 from aspenfs.cluster.types import Entry, EntryKind, HardState, Ready, Role
-from aspenfs.kv import levels, once
+from aspenfs.kv import dedup, levels
 from aspenfs.kv.watch import Hub
 from aspenfs.runtime.consensus.driver import META_CONFIGURATION, Consensus
 from aspenfs.sim import machine
@@ -361,7 +361,7 @@ _ALL: Final = (
              [(Taking, "_take_proposals", _take_repetitions)], frozenset({"answers", "violation"}),
              kinds=("lossy", "slow", "pause")),
     Sabotage("no-dedup", "a client's retry is applied again",
-             [(once, "first_result", lambda *_: None)], frozenset({"answers", "violation"})),
+             [(dedup, "first_result", lambda *_: None)], frozenset({"answers", "violation"})),
     Sabotage("forget-configuration", "the state does not keep the configuration (etcd #14571)",
              [(Consensus, "meta_at", _forget_configuration)], frozenset({"configuration-kept"}),
              kinds=("crash", *_MEMBERS)),

@@ -9,7 +9,7 @@ import random
 from collections.abc import Iterator, Mapping, Sequence
 
 from aspenfs.cluster.types import Configuration
-from aspenfs.kv import machine
+from aspenfs.kv.apply import state_hash
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.state import Effect
 from aspenfs.kv.types import Record
@@ -86,7 +86,7 @@ class SimState:
         self.applied_index = self.durable_index = image.applied_index
 
     def digest(self) -> bytes:
-        return machine.state_hash(self)
+        return state_hash(self)
 
 
 # --- its meta, as `runtime/consensus/driver.py` writes it ---

@@ -54,7 +54,7 @@ async def run(resources: Resources, tree: FilesTree) -> None:
 
 async def _reap(tree: FilesTree) -> float | None:
     # With other nodes, orphans that are held somewhere are looked at again only now and then.
-    if await tree.reap() or (tree.store.alone and tree.orphans.doomed):
+    if await tree.reap() or (tree.store.alone and tree.orphans.to_delete):
         return REAP_AGAIN_S
     return None
 
@@ -70,7 +70,8 @@ async def end(resources: Resources, tree: FilesTree) -> None:
     orphans = tree.orphans
     orphans.unmounted()
     for work in (
-        *(tree.births.all_settled, tree.writes.all_settled, tree.locks.end, orphans.session.close),
+        *(tree.births.wait_all_committed, tree.writes.wait_all_committed),
+        *(tree.locks.end, orphans.session.close),
         partial(_reap_all, tree),
     ):
         with trio.move_on_after(STEP_MAX_S):

@@ -122,7 +122,7 @@ class FilesTree(Tree):
 
     async def settled(self, ino: int) -> None:
         if self.births.children:
-            await self.births.settled(ino)
+            await self.births.wait_committed(ino)
 
     async def _named(self, parent: int, name: bytes) -> None:
         if self.births.children:
@@ -132,14 +132,14 @@ class FilesTree(Tree):
         """Before a file gets another name: returns when earlier writes and changes of it are committed."""
         if self.writes.files:
             with suppress(errors.NotFound):
-                await self.writes.settled(self.names.find(parent, name)[0])
+                await self.writes.wait_committed(self.names.find(parent, name)[0])
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         await self._named(parent, name)
         ino, _ = self.names.find(parent, name)
         settled = 0
         while ino in self.writes.files and ino != settled:
-            await self.writes.settled(ino)
+            await self.writes.wait_committed(ino)
             settled = ino
             ino, _ = self.names.find(parent, name)
         return self._attr(ino)
@@ -151,7 +151,7 @@ class FilesTree(Tree):
             if expected is not None:
                 return self._shown(ino, expected)
             await self.settled(ino)
-            await self.writes.settled(ino)
+            await self.writes.wait_committed(ino)
         attr = self._attr(ino)
         if children and stat.S_ISDIR(attr.mode):
             # It is asked for on the way to each file that is made in it, and does not wait for those.
@@ -201,7 +201,7 @@ class FilesTree(Tree):
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         """Stale if a rename or unlink came between the kernel's lookup and this call: it looks up again."""
         if self.births.children:
-            await self.births.settled(ino)
+            await self.births.wait_committed(ino)
         # First, so that an unlink of the last name from now on leaves an orphan.
         handle = self._handle(ino, flags, caller)
         try:
@@ -212,10 +212,10 @@ class FilesTree(Tree):
                 self._admit_orphan(ino, flags, caller)
             elif self.refused_once:
                 self.refused_once.pop(caller.pid, None)
-            if ino in self.names.going:
+            if ino in self.names.deleting:
                 await self.names.keep(ino)
             if flags & os.O_TRUNC:
-                await self.writes.settled(ino)
+                await self.writes.wait_committed(ino)
                 await self.content.truncate(ino, 0)
                 await self.attributes.drop_privileges(ino, set_ids=caller.uid != 0)
         except BaseException:
@@ -275,7 +275,7 @@ class FilesTree(Tree):
     async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
         directory, revision, children = self.just_listed
         for child in self.writes.files.keys() & children.values():
-            await self.writes.settled(child)
+            await self.writes.wait_committed(child)
         record = self.store.get(layout.inode_key(ino))
         if directory != ino or record is None or record.mod_revision != revision:
             return await super().lookup_all(ino, names)
@@ -328,7 +328,7 @@ class FilesTree(Tree):
                 return await self.getattr(ino)
         await self.settled(ino)
         if self.writes.files:
-            await self.writes.settled(ino)
+            await self.writes.wait_committed(ino)
         inode = None
         # Owner first, size, then times and mode, which also undo what a size change did to the times.
         if size is not None:
@@ -357,7 +357,7 @@ class FilesTree(Tree):
         mode = self.writes.mode(ino, inode.mode) if unprivileged else 0
         if without_set_ids(mode) != mode or self.attributes.lends(ino, inode):
             await self.settled(ino)
-            await self.writes.settled(ino)
+            await self.writes.wait_committed(ino)
             await self.attributes.drop_privileges(ino, set_ids=unprivileged)
 
     def _attr_expected(self, ino: int) -> Attr:
@@ -470,7 +470,7 @@ class FilesTree(Tree):
 
     async def link(self, ino: int, parent: int, name: bytes) -> Attr:
         await self.settled(ino)
-        await self.writes.settled(ino)
+        await self.writes.wait_committed(ino)
         inode = await self.names.link(ino, parent, name, first=ino in self.unnamed)
         if ino in self.unnamed:
             self.unnamed.discard(ino)
@@ -536,16 +536,16 @@ class FilesTree(Tree):
             self.locks.on_change(event)
 
     def replaced(self) -> None:
-        self.orphans.leapt()
-        self.locks.leapt()
+        self.orphans.state_replaced()
+        self.locks.state_replaced()
 
     # --- locks ---
 
     async def _all_written(self, ino: int) -> None:
         if self.births.children:
-            await self.births.settled(ino)
+            await self.births.wait_committed(ino)
         if self.writes.files:
-            await self.writes.settled(ino)
+            await self.writes.wait_committed(ino)
 
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
         await self.locks.lock(ino, wanted, waits=waits, readable=partial(self.mount.wait_invalidated, ino))
@@ -585,7 +585,7 @@ class FilesTree(Tree):
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
         await self.settled(ino)
-        await self.writes.settled(ino)  # a mode that was set before
+        await self.writes.wait_committed(ino)  # a mode that was set before
         keeps_group = self._may_set_acl(ino, name, caller)
         await self.attributes.set(ino, name, value, keeps_group=keeps_group)
 
@@ -599,7 +599,7 @@ class FilesTree(Tree):
 
     async def removexattr(self, ino: int, name: bytes, caller: Caller | None = None) -> None:
         await self.settled(ino)
-        await self.writes.settled(ino)
+        await self.writes.wait_committed(ino)
         self._may_set_acl(ino, name, caller)
         try:
             await self.attributes.remove(ino, name)
@@ -610,7 +610,7 @@ class FilesTree(Tree):
     # --- life ---
 
     async def sync(self) -> None:
-        await self.births.all_settled()
+        await self.births.wait_all_committed()
         await self.flush_atimes()
         await self.store.committed()
 

@@ -39,7 +39,7 @@ class OpenInode(OpenFile):
         tree = self.tree
         await tree.settled(self.ino)
         if tree.writes.files:
-            await tree.writes.settled_between(self.ino, offset, offset + size)
+            await tree.writes.wait_range_committed(self.ino, offset, offset + size)
         try:
             inode = tree.volume.inode(self.ino)
             try:
@@ -82,7 +82,7 @@ class OpenInode(OpenFile):
     async def _place(self, offset: int, size: int, mapped: bool | None) -> int | None:
         """Where a write by a handle that appends goes; None: to the end, wherever that is at apply."""
         if mapped is None and self.flags & os.O_ACCMODE == os.O_RDWR:
-            await self.tree.writes.settled(self.ino)  # else the end is not known here
+            await self.tree.writes.wait_committed(self.ino)  # else the end is not known here
             mapped = is_write_back(self.flags, offset, size, self.tree.size_of(self.ino))
         return offset if mapped else None
 
@@ -163,7 +163,7 @@ class OpenInode(OpenFile):
         """Returns when what was written is committed or given up, and the file itself."""
         tree = self.tree
         if tree.writes.files:
-            await tree.writes.settled(self.ino)
+            await tree.writes.wait_committed(self.ino)
         await tree.settled(self.ino)
 
     async def flush(self, thread: int = 0) -> None:

@@ -59,8 +59,8 @@ class Entry(NamedTuple):
     origin: object
 
 
-class HostBegun:
-    """A `kv.store.Begun`: entry `index`, unless the leader was deposed meanwhile (`Hosts.depose`)."""
+class HostSubmission:
+    """A `kv.store.Submission`: entry `index`, unless the leader was deposed meanwhile (`Hosts.depose`)."""
 
     def __init__(self, store: "HostStore", index: int) -> None:
         self.store, self.index = store, index
@@ -68,10 +68,10 @@ class HostBegun:
         self.lost: Command | None = None  # and is to be proposed again
         self.origin: object = None
 
-    def hurry(self) -> None:
+    def flush(self) -> None:
         self.hurried = True
 
-    async def outcome(self) -> TxnResult:
+    async def result(self) -> TxnResult:
         store = self.store
         while self.lost is None:
             if store.revision >= self.index:
@@ -105,7 +105,7 @@ class HostStore:
         self.cut = False  # and reaches nobody: a partition
         self.belated: list[Entry] | None = None  # what is proposed while `cut`, and arrives afterwards
         self.leads = False
-        self.begun: list[HostBegun] = []
+        self.begun: list[HostSubmission] = []
         self._moved = trio.Event()
 
     @property
@@ -141,7 +141,7 @@ class HostStore:
         index, outcome = self.engine.submit(entry.command, origin)
         self.engine.committed_to(index)
         self.state.apply(self.engine.overlay.pending(index))
-        self.engine.overlay.settle(index)
+        self.engine.overlay.evict(index)
         if index in self.outcomes:
             self.outcomes[index] = outcome
         self._moved.set()
@@ -201,7 +201,7 @@ class HostStore:
 
     def begin(
         self, compares: Sequence[Compare], then: Sequence[Operation], *, origin: object = None
-    ) -> HostBegun | None:
+    ) -> HostSubmission | None:
         log = self.hosts.log
         under_way = log[self.revision :]
         if not self.leads or self.cut or any(entry.proposer != self.node_id for entry in under_way):
@@ -210,7 +210,7 @@ class HostStore:
         log.append(Entry(commands.decode(encoded), self.node_id, origin))
         index = len(log)
         self.outcomes[index] = Outcome(None, (), ())
-        begun = HostBegun(self, index)
+        begun = HostSubmission(self, index)
         self.begun.append(begun)
         self.hosts.tell()
         return begun

@@ -504,10 +504,10 @@ def test_a_state_that_was_replaced_makes_all_doubtful() -> None:
         inode = await a.make(b"f", b"data")
         await b.fs.lookup(b.files, b"f")
         fh, file, _ = await b.fs.open(inode, 0, CALLER)
-        b.store.engine._hearers[b"f/"] = []
+        observers, b.store.engine._observers = b.store.engine._observers, []
         await a.fs.unlink(a.files, b"f")
         await b.caught_up()
-        b.store.engine._hearers.clear()
+        b.store.engine._observers = observers
         b.fs.replaced()
         assert b.noted.all == 1
         await trio.sleep(30)

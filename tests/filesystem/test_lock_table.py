@@ -10,9 +10,9 @@ from aspenfs.filesystem.lock_table import (
     cycle,
     granted,
     holders,
+    promoted,
     released,
     restored,
-    settled,
     waiting,
 )
 
@@ -55,18 +55,18 @@ def test_flock_and_fcntl_do_not_see_each_other() -> None:
 def test_a_reader_does_not_overtake_a_writer_that_waits() -> None:
     table = waiting((lock(1, write=False),), lock(2))
     assert ahead(table, lock(3, write=False)) == [table[-1]]
-    table = settled(waiting(table, lock(3, write=False)))
+    table = promoted(waiting(table, lock(3, write=False)))
     assert queue(table) == [2, 3]
-    table = settled(released(table, lock(1)))
+    table = promoted(released(table, lock(1)))
     assert (held(table, 2), queue(table)) == ([(0, END_MAX, True)], [3])
 
 
 def test_who_is_waited_for_gets_a_stronger_lock_first() -> None:
     table = waiting((lock(1, write=False),), lock(2))
     assert ahead(table, lock(1)) == []
-    table = settled(waiting((*table, lock(3, write=False)), lock(1)))
+    table = promoted(waiting((*table, lock(3, write=False)), lock(1)))
     assert queue(table) == [2, 1]
-    table = settled(released(table, lock(3)))
+    table = promoted(released(table, lock(3)))
     assert (held(table, 1), queue(table)) == ([(0, END_MAX, True)], [2])
 
 
@@ -74,7 +74,7 @@ def test_several_get_their_locks_at_once_when_nothing_is_in_the_way() -> None:
     table: Table = (lock(1),)
     for owner in (2, 3, 4):
         table = waiting(table, lock(owner, write=owner == 4))
-    assert queue(settled(released(table, lock(1)))) == [4]
+    assert queue(promoted(released(table, lock(1)))) == [4]
 
 
 def test_what_nobody_was_told_of_is_taken_back() -> None:

@@ -1,4 +1,4 @@
-"""A file system on a LocalStore, for tests of the domain: real code, memory below."""
+"""A file system on a MemoryStore, for tests of the domain: real code, memory below."""
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
@@ -8,7 +8,7 @@ import trio
 from aspenfs import errors
 from aspenfs.filesystem.check import Check, Problem
 from aspenfs.filesystem.volume import Volume
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.vfs.tree import Usage
 from aspenfs.views.files import FilesTree
 from tests.vfs.mounts import TestMount
@@ -46,7 +46,7 @@ CALLER = User()
 class Setup:
     def __init__(self) -> None:
         self.clock = StepClock()
-        self.store = LocalStore(self.clock, CountingEntropy(), trio.Event)
+        self.store = MemoryStore(self.clock, CountingEntropy(), trio.Event)
         self.blobs = MemoryBlobs()
         self.volume = Volume(self.store, self.blobs, self.clock)
         self.mount = TestMount()

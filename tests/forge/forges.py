@@ -10,7 +10,7 @@ import trio
 from aspenfs.forge.forge import Forge
 from aspenfs.forge.ports import ROOT_USER
 from aspenfs.forge.repository import Repository
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Compare, Operation, TxnResult
 from tests.forge.gits import git
 from tests.kv.subject import FakeClock, FakeEntropy
@@ -19,7 +19,7 @@ from tests.kv.subject import FakeClock, FakeEntropy
 class ChunksHere:
     """`Chunks` that counts what transactions name."""
 
-    def __init__(self, store: LocalStore) -> None:
+    def __init__(self, store: MemoryStore) -> None:
         self._store, self.held = store, dict[bytes, bytes]()
         self.counts: dict[bytes, int] = {}
 
@@ -59,7 +59,7 @@ class Bytes:
 
 def forge() -> Forge:
     clock = FakeClock()
-    store = LocalStore(clock, FakeEntropy(), trio.Event)
+    store = MemoryStore(clock, FakeEntropy(), trio.Event)
     made = Forge(store, ChunksHere(store), clock, FakeEntropy(), lambda: "n1")
     store.observe(made.apply, (b"g/",))
     return made

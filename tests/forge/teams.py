@@ -15,7 +15,7 @@ from aspenfs.forge.checking import RowCheck
 from aspenfs.forge.forge import Forge
 from aspenfs.forge.ports import Who
 from aspenfs.forge.tracker import Merger
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import TxnResult
 from tests.forge.forges import Bytes, ChunksHere
 from tests.kv.subject import FakeClock, FakeEntropy
@@ -28,7 +28,7 @@ ADMIN, ANN, BOB, CY, CONTRIBUTOR, CI, READER = (
 )
 
 
-class SharedStore(LocalStore):
+class SharedStore(MemoryStore):
     """As in a cluster, a transaction suspends before it is evaluated. `overtaking` runs then, once."""
 
     overtaking: Callable[[], Awaitable[object]] | None = None

@@ -1,6 +1,6 @@
 """The suite that every Store passes.
 
-A test class derives from `Conformance` and gives `open`; `tests/kv/test_local.py` shows how. Cases use
+A test class derives from `Conformance` and gives `open`; `test_memory_store.py` shows how. Cases use
 nothing but the Store port: no revision is assumed to be a given number, keys of `c/` may be there from
 the start, and an entry of the store's own may come in between.
 """

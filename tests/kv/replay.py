@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from aspenfs.kv import commands
-from aspenfs.kv.machine import evaluate, state_hash
+from aspenfs.kv.apply import evaluate, state_hash
 from aspenfs.kv.memory import MemoryState
 
 

@@ -30,7 +30,7 @@ def run(engine: Engine, *operations: Operation, origin: object = None) -> int:
 def settle(engine: Engine, base: MemoryState) -> None:
     engine.committed_to(engine.revision)
     base.apply(engine.overlay.pending(engine.revision))
-    engine.overlay.settle(engine.revision)
+    engine.overlay.evict(engine.revision)
 
 
 def test_preparing_changes_nothing() -> None:

@@ -37,33 +37,33 @@ def test_staged_effects_hide_the_base_and_the_newest_wins() -> None:
     assert shown(overlay, b"b", b"c") == {}
 
 
-def test_settling_shows_the_base_again_but_keeps_what_was_staged_later() -> None:
+def test_evicting_shows_the_base_again_but_keeps_what_was_staged_later() -> None:
     base, overlay = overlay_over(b"a")
     overlay.stage(1, [effect(b"a", b"1"), effect(b"b", b"1")])
     overlay.stage(2, [effect(b"a", None)])
     overlay.stage(3, [effect(b"a", b"3")])
     base.apply(overlay.pending(1))
-    overlay.settle(1)
+    overlay.evict(1)
     assert shown(overlay) == {b"a": b"3", b"b": b"1"}
     base.apply(overlay.pending(2))
-    overlay.settle(2)
-    assert overlay.get(b"a") == record(b"3"), "a deletion settled does not uncover the base"
+    overlay.evict(2)
+    assert overlay.get(b"a") == record(b"3"), "a deletion evicted does not uncover the base"
     base.apply(overlay.pending(3))
-    overlay.settle(3)
+    overlay.evict(3)
     assert base.get(b"a") == record(b"3")
     assert overlay.bytes == 0
 
 
-def test_settling_in_steps_drops_no_deletion_that_the_base_does_not_have() -> None:
-    """The base has a batch before its first step is settled."""
+def test_evicting_in_steps_drops_no_deletion_that_the_base_does_not_have() -> None:
+    """The base has a batch before its first step is evicted."""
     base, overlay = overlay_over(b"a")
     overlay.stage(1, [effect(b"a", None)])
     overlay.stage(2, [effect(b"a", b"2")])
     overlay.stage(3, [effect(b"a", None)])
     base.apply(overlay.pending(2))
-    overlay.settle(1)
+    overlay.evict(1)
     assert overlay.get(b"a") is None
-    overlay.settle(2)
+    overlay.evict(2)
     assert overlay.get(b"a") is None
     assert shown(overlay) == {}
 
@@ -95,8 +95,8 @@ def test_bytes_follow_what_is_held() -> None:
     assert overlay.bytes == 0
     overlay.stage(1, [effect(b"a", bytes(10_000))])
     overlay.stage(2, [effect(b"a", bytes(10_000))])
-    assert 20_000 <= overlay.bytes < 21_000, "the older value is held until it is settled"
-    overlay.settle(1)
+    assert 20_000 <= overlay.bytes < 21_000, "the older value is held until it is evicted"
+    overlay.evict(1)
     assert 10_000 <= overlay.bytes < 10_500
 
 
@@ -111,7 +111,7 @@ class Snapshots:
         return iter(list(self.state.items(start, end, reverse=reverse)))
 
 
-def test_a_walk_sees_keys_that_are_settled_under_it() -> None:
+def test_a_walk_sees_keys_that_are_evicted_under_it() -> None:
     """They leave the overlay for a base that a walk begun earlier would not show them in."""
     for reverse in (False, True):
         base = Snapshots()
@@ -125,18 +125,18 @@ def test_a_walk_sees_keys_that_are_settled_under_it() -> None:
             if place % 50 == 0:
                 upto = (place + 1) * 300 // 251
                 base.state.apply(overlay.pending(upto))
-                overlay.settle(upto)
+                overlay.evict(upto)
         assert seen == (keys[::-1] if reverse else keys)
 
 
-def test_a_key_staged_again_after_it_was_settled_is_shown_once() -> None:
+def test_a_key_staged_again_after_it_was_evicted_is_shown_once() -> None:
     for reverse in (False, True):
         base, overlay = overlay_over()
         overlay.stage(1, [effect(b"a", b"1"), effect(b"b", b"1")])
         overlay.stage(2, [effect(b"c", b"2")])
         list(overlay.items(b"", b""))
         base.apply(overlay.pending(1))
-        overlay.settle(1)
+        overlay.evict(1)
         overlay.stage(3, [effect(b"a", b"3")])
         assert [key for key, _ in overlay.items(b"", b"", reverse=reverse)].count(b"a") == 1
 
@@ -145,7 +145,7 @@ def test_the_order_of_keys_does_not_grow_without_bound() -> None:
     _, overlay = overlay_over()
     for index in range(1, 20_000):
         overlay.stage(index, [effect(b"%d" % index, b"")])
-        overlay.settle(index - 5)
+        overlay.evict(index - 5)
         if index % 100 == 0:
             assert len(shown(overlay)) == 5
     assert len(overlay._order) + len(overlay._fresh) < 3_000

@@ -7,7 +7,7 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Batch, prefix_end, put
 from aspenfs.limits import WATCH_BUFFER_BATCHES
 from tests.kv.subject import FakeClock, FakeEntropy
@@ -29,7 +29,7 @@ def test_each_watcher_gets_what_its_range_has(
     ranges: list[tuple[bytes, bytes]], writes: list[list[bytes]]
 ) -> None:
     async def main() -> None:
-        store = LocalStore(FakeClock(), FakeEntropy(), trio.Event)
+        store = MemoryStore(FakeClock(), FakeEntropy(), trio.Event)
         watches = [(start, end, store.watch(start, end)) for start, end in ranges]
         for number, keys in enumerate(writes):
             await store.txn([], [put(key, b"") for key in keys])
@@ -68,7 +68,7 @@ def batches_reachable_from(root: object) -> int:
 
 def test_watchers_that_do_not_read_hold_nothing() -> None:
     async def main() -> None:
-        store = LocalStore(FakeClock(), FakeEntropy(), trio.Event)
+        store = MemoryStore(FakeClock(), FakeEntropy(), trio.Event)
         watches = [store.watch(b"k/a", b"k/b") for _ in range(20)]
         for number in range(WATCH_BUFFER_BATCHES + 100):
             await store.txn([], [put(b"k/a", b"%d" % number), put(b"k/c", b"")])

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from aspenfs import errors
 from aspenfs.kv import keys as internal
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Record
 from tests.kv.subject import FakeClock, FakeEntropy
 from tests.properties.kv_commands import KEYS, transactions
@@ -26,11 +26,11 @@ def _plain(response: Any) -> Any:
     return (*response[:6], dict(response.attributes)) if isinstance(response, Record) else response
 
 
-def _shown(store: LocalStore, start: bytes = b"", end: bytes = b"", **options: Any) -> Rows:
+def _shown(store: MemoryStore, start: bytes = b"", end: bytes = b"", **options: Any) -> Rows:
     return {key: list(_plain(record)) for key, record in store.range(start, end, **options)}
 
 
-async def _run(store: LocalStore, model: Model, transaction: Any) -> None:
+async def _run(store: MemoryStore, model: Model, transaction: Any) -> None:
     compares, then, else_ = transaction
     index = store.revision + 1
     try:
@@ -48,7 +48,7 @@ async def _run(store: LocalStore, model: Model, transaction: Any) -> None:
 @given(st.lists(transactions, max_size=12), st.data())
 def test_transactions_do_what_a_dict_does(script: Sequence[Any], data: st.DataObject) -> None:
     async def main() -> None:
-        store = LocalStore(FakeClock(), FakeEntropy(), trio.Event)
+        store = MemoryStore(FakeClock(), FakeEntropy(), trio.Event)
         for lease in LEASES:
             await store.lease_grant(1_000, lease)
         model = Model(LEASES)
@@ -69,7 +69,7 @@ def test_transactions_do_what_a_dict_does(script: Sequence[Any], data: st.DataOb
     trio.run(main)
 
 
-async def _check_history(store: LocalStore, past: dict[int, Rows], mark: int) -> None:
+async def _check_history(store: MemoryStore, past: dict[int, Rows], mark: int) -> None:
     """Old reads and a resumed watch show the snapshots, from `mark` on."""
     first, newest = min(past), max(past)
     rows: Rows = {}
@@ -107,7 +107,7 @@ async def _check_history(store: LocalStore, past: dict[int, Rows], mark: int) ->
         assert before == past[revision]
 
 
-def _check_attachments(store: LocalStore, model: Model) -> None:
+def _check_attachments(store: MemoryStore, model: Model) -> None:
     """The lease table names exactly the keys that hang on leases."""
     attached = {key[2:] for key, _ in store.state.items(internal.ATTACHED, b"\x00b")}
     expected = {row[4].to_bytes(8, "big") + key for key, row in model.rows.items() if row[4]}

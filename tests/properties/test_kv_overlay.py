@@ -1,4 +1,4 @@
-"""The overlay shows base plus staged effects, under any order of staging, settling and discarding."""
+"""The overlay shows base plus staged effects, under any order of staging, evicting and discarding."""
 
 from collections.abc import Iterator
 
@@ -54,7 +54,7 @@ class OverlayMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: bool(self.entries))
     @rule(data=st.data())
-    def settle(self, data: st.DataObject) -> None:
+    def evict(self, data: st.DataObject) -> None:
         index = data.draw(st.sampled_from([index for index, _ in self.entries]))
         pending = self.overlay.pending(index)
         assert [key for key, _ in pending] == sorted({key for _, _, key in self._staged_upto(index)})
@@ -63,7 +63,7 @@ class OverlayMachine(RuleBasedStateMachine):
         assert dict(self.base.items(b"", b"")) == self.applied
         for step in sorted({data.draw(st.integers(0, index)), index}):  # the base is ahead of the first one
             self.entries = [entry for entry in self.entries if entry[0] > step]
-            self.overlay.settle(step)
+            self.overlay.evict(step)
             self.gets_agree()
 
     def _staged_upto(self, upto: int) -> list[tuple[int, Record | None, bytes]]:

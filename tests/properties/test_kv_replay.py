@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from aspenfs import errors
 from aspenfs.kv import commands
+from aspenfs.kv.apply import state_hash
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
-from aspenfs.kv.machine import state_hash
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.types import Record
 from tests.kv.replay import replayed, write_log
@@ -35,7 +35,7 @@ def _state_by_engine(log: Sequence[bytes], batches: random.Random) -> MemoryStat
             upto = batches.randint(engine.committed_revision, engine.revision)
             engine.committed_to(upto)
             base.apply(engine.overlay.pending(upto))
-            engine.overlay.settle(upto)
+            engine.overlay.evict(upto)
     base.apply(engine.overlay.pending(engine.revision))
     return base
 

@@ -10,10 +10,10 @@ from aspenfs.filesystem.lock_table import (
     conflict,
     granted,
     holders,
+    promoted,
     released,
     restored,
     same_owner,
-    settled,
     waiting,
 )
 
@@ -84,7 +84,7 @@ def test_nobody_waits_without_a_reason_and_nobody_shares_what_is_exclusive(
         elif what == "wait":
             table = waiting(table, lock)
         before = model_of(table)
-        table = settled(table)
+        table = promoted(table)
         after = model_of(table)
         assert before.keys() <= after.keys(), "who gets a lock takes nothing from anybody"
         held = [one for one in table if not one.ticket]
@@ -97,4 +97,4 @@ def test_nobody_waits_without_a_reason_and_nobody_shares_what_is_exclusive(
         owners = [one for one in table if not one.ticket]
         assert owners, "somebody always has his lock"
         for one in owners:
-            table = settled(tuple(other for other in table if other.ticket or not same_owner(one, other)))
+            table = promoted(tuple(other for other in table if other.ticket or not same_owner(one, other)))

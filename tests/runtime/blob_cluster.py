@@ -21,7 +21,7 @@ from aspenfs.filesystem.layout import BLOB_PREFIX
 from aspenfs.filesystem.volume import Volume
 from aspenfs.kv import commands
 from aspenfs.kv.commands import Command
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.store import Dedup
 from aspenfs.kv.types import Compare, Operation, TxnResult
 from aspenfs.limits import KIB, PEER_REQUEST_BYTES_MAX
@@ -115,7 +115,7 @@ class Log:
         self.stores: list[LoggedStore] = []
 
 
-class LoggedStore(LocalStore):
+class LoggedStore(MemoryStore):
     """A replica's store, as far as chunks are concerned: proposals go by the log to all who follow it."""
 
     def __init__(self, log: Log) -> None:

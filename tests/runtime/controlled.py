@@ -11,7 +11,7 @@ from typing import Any
 
 import trio
 
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.runtime.control import protocol
 from aspenfs.runtime.control.command import Command, Handler
 from aspenfs.runtime.control.server import ControlServer
@@ -23,14 +23,14 @@ CLIENT = b"test-client-0001"
 
 
 class Daemon:
-    """Serves one LocalStore at `path`; it can be stopped and started again over the same store."""
+    """Serves one MemoryStore at `path`; it can be stopped and started again over the same store."""
 
     def __init__(
         self,
         path: Path,
         status: Callable[[], Mapping[str, Any]] = dict,
         extra: Mapping[str, Handler] | None = None,
-        store: type[LocalStore] = LocalStore,
+        store: type[MemoryStore] = MemoryStore,
         release: str = "",
     ) -> None:
         self.path, self._status, self._extra, self._release = path, status, extra, release

@@ -9,7 +9,7 @@ from typing import Any
 import trio
 
 from aspenfs.errors import NoSpace
-from aspenfs.kv.machine import state_hash
+from aspenfs.kv.apply import state_hash
 from aspenfs.kv.types import Operation, append, delete, merge, put
 from aspenfs.runtime.store.node_store import NodeStore
 from tests.kv.subject import FakeClock, FakeEntropy

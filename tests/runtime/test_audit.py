@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import KIB
 from aspenfs.runtime.audit.trail import AuditTrail, files
 from aspenfs.secrets.audit import Access, Heads
@@ -26,7 +26,7 @@ class Place:
 
     def __init__(self, directory: Path) -> None:
         self.directory, self.clock = directory, FakeClock()
-        self.heads = Heads(LocalStore(self.clock, FakeEntropy(), trio.Event))
+        self.heads = Heads(MemoryStore(self.clock, FakeEntropy(), trio.Event))
 
     def open(self, **options: int) -> AuditTrail:
         return AuditTrail(self.directory, self.clock, self.heads, **{"file_bytes": FILE_BYTES, **options})

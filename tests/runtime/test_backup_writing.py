@@ -14,7 +14,7 @@ from aspenfs.blobs.cache import ChunkCache
 from aspenfs.filesystem import layout
 from aspenfs.filesystem.collecting import Collector
 from aspenfs.kv import rows
-from aspenfs.kv.machine import state_hash
+from aspenfs.kv.apply import state_hash
 from aspenfs.kv.types import put
 from aspenfs.limits import SNAPSHOT_AGE_MAX_S
 from aspenfs.runtime.backup.format import Kind, Reader

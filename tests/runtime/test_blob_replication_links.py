@@ -8,7 +8,7 @@ from aspenfs.blobs.format import digest_of
 from aspenfs.blobs.store import BlobStore
 from aspenfs.cluster.types import Configuration, NodeId
 from aspenfs.filesystem.garbage import Garbage
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import KIB, MIB
 from aspenfs.runtime.chunks.durable import GroupSync
 from aspenfs.runtime.chunks.replicator import BlobReplicator
@@ -20,7 +20,7 @@ from tests.runtime.peers.nodes import CLOCK, ENTROPY, Node, in_trio, make_nodes,
 class Host:
     def __init__(self, directory: Path, node: Node) -> None:
         self.blobs = BlobStore.open(RealDisk(directory))
-        store = LocalStore(CLOCK, ENTROPY, trio.Event)
+        store = MemoryStore(CLOCK, ENTROPY, trio.Event)
         self.replicator = BlobReplicator(
             self.blobs, store, node.network, lambda: Configuration((1, 2, 3)), NodeId(node.id), CLOCK,
             Garbage(store),

@@ -9,7 +9,7 @@ import trio
 import trio.lowlevel
 import trio.testing
 
-from aspenfs.kv.machine import state_hash
+from aspenfs.kv.apply import state_hash
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.runtime.state.applier import Applier

@@ -20,7 +20,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import TxnResult
 from aspenfs.limits import (
     CONTROL_CONNECTIONS_MAX,
@@ -376,7 +376,7 @@ def test_a_number_that_is_under_way_ends_the_connection(daemon: Daemon) -> None:
 # --- keys ---
 
 
-class Unsteady(LocalStore):
+class Unsteady(MemoryStore):
     """As on a node that has to ask another one: each transaction waits, the earlier the longer."""
 
     waits = 240

@@ -30,7 +30,7 @@ def test_what_has_begun_is_seen_elsewhere_before_it_is_committed_here(tmp_path: 
             other = next(store for store in cluster.stores.values() if store is not leader)
             await other.barrier()
             assert other.get(b"k/new") is not None
-            result = await begun.outcome()
+            result = await begun.result()
             assert isinstance(result, TxnResult)
             assert result.succeeded
             assert leader.get(b"k/new") is not None
@@ -57,7 +57,7 @@ def test_only_the_leader_begins_and_nothing_of_others_may_be_under_way(tmp_path:
             own = [leader.begin([], [put(b"k/%d" % number, b"own")]) for number in range(3)]
             for begun in own:
                 assert begun is not None
-                await begun.outcome()
+                await begun.result()
             assert leader.get(b"k/2").value == b"own"  # type: ignore[union-attr]
 
     trio.run(main)

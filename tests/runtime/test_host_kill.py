@@ -8,8 +8,8 @@ from pathlib import Path
 
 import trio
 
-from aspenfs.kv.local import LocalStore
-from aspenfs.kv.machine import state_hash
+from aspenfs.kv.apply import state_hash
+from aspenfs.kv.memory_store import MemoryStore
 from tests.kv.subject import FakeClock, FakeEntropy
 from tests.runtime.host_driver import load
 
@@ -42,7 +42,7 @@ def _accepted(writer: "subprocess.Popen[bytes]", words_before_kill: int) -> int:
 
 def test_a_killed_process_loses_nothing_that_it_accepted(tmp_path: Path) -> None:
     rng = random.Random(9)
-    model = LocalStore(FakeClock(), FakeEntropy(), trio.Event)
+    model = MemoryStore(FakeClock(), FakeEntropy(), trio.Event)
 
     async def follow(revision: int) -> bytes:
         while model.revision < revision:

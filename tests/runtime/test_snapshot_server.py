@@ -12,7 +12,7 @@ import trio.testing
 
 from aspenfs import limits
 from aspenfs.errors import ProtocolError
-from aspenfs.kv.machine import state_hash
+from aspenfs.kv.apply import state_hash
 from aspenfs.runtime.snapshots.blocks import digest_of, next_block
 from aspenfs.runtime.snapshots.server import SnapshotServer
 from aspenfs.runtime.state.database import StateDb

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from aspenfs.errors import Closed, Corrupt, NoSpace, PeerUnreachable
-from aspenfs.kv.machine import state_hash
+from aspenfs.kv.apply import state_hash
 from aspenfs.runtime.machine import swap
 from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.snapshots import client

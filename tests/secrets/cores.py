@@ -4,7 +4,7 @@ from typing import Any
 
 import trio
 
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.secrets.core import Core, Credentials
 from aspenfs.secrets.keyholder import KeyHolder
@@ -38,9 +38,9 @@ class KeysHere:
 class Secrets:
     """`await secrets("update", "secret/data/a", {...}, token=...)`"""
 
-    def __init__(self, store: LocalStore | None = None) -> None:
+    def __init__(self, store: MemoryStore | None = None) -> None:
         self.clock = FakeClock()
-        self.store = store or LocalStore(self.clock, FakeEntropy(), trio.Event)
+        self.store = store or MemoryStore(self.clock, FakeEntropy(), trio.Event)
         self.core = Core(self.store, KeysHere(), self.clock, FakeEntropy(), lambda: "n1")
         self.shares: list[str] = []
         self.root_token = ""

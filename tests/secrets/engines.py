@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import trio
 
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.secrets.keyring import Keyring
 from aspenfs.secrets.request import ROOT, Engine, Identity, Operation, Request, Response
 from aspenfs.secrets.storage import SealedStorage
@@ -15,7 +15,7 @@ from tests.kv.subject import FakeClock, FakeEntropy
 class Bench(NamedTuple):
     """All that an engine is made of."""
 
-    store: LocalStore
+    store: MemoryStore
     storage: SealedStorage
     clock: FakeClock
     entropy: FakeEntropy
@@ -23,7 +23,7 @@ class Bench(NamedTuple):
 
 def bench(mount: bytes = b"mount--1") -> Bench:
     clock, entropy = FakeClock(), FakeEntropy()
-    store = LocalStore(clock, entropy, trio.Event)
+    store = MemoryStore(clock, entropy, trio.Event)
     storage = SealedStorage(store, Keyring.new(entropy), entropy, bytes(16), mount)
     return Bench(store, storage, clock, entropy)
 

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import delete, put
 from aspenfs.secrets.keyring import Keyring
 from aspenfs.secrets.storage import ENTRIES, HEADER_BYTES, VALUE_BYTES_MAX, SealedStorage
@@ -57,7 +57,7 @@ def test_a_commit_is_refused_if_what_it_read_has_changed() -> None:
     run(main)
 
 
-class BusyStore(LocalStore):
+class BusyStore(MemoryStore):
     """Somebody else writes before each commit returns."""
 
     async def committed(self, revision: int | None = None) -> int:

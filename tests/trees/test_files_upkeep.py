@@ -33,7 +33,7 @@ async def orphans(setup: Setup, count: int) -> None:
         await handle.write(0, index.to_bytes(2, "big") * 10_000)
         await setup.tree.unlink(1, b"%d" % index)
     setup.tree.open_counts.clear()
-    setup.tree.orphans.kept.clear()
+    setup.tree.orphans.openable.clear()
     setup.tree.orphans.recover()
 
 
@@ -55,7 +55,7 @@ def test_an_orphan_that_cannot_go_now_goes_later_and_does_not_hold_up_the_others
         failing(setup, [errors.NoSpace("full")])
         with pytest.raises(errors.NoSpace):
             await setup.tree.reap()
-        assert len(setup.tree.orphans.doomed) == 3
+        assert len(setup.tree.orphans.to_delete) == 3
         assert await setup.tree.reap() == 3
         assert setup.volume.inode_count() == 1
 
@@ -88,7 +88,7 @@ def test_a_full_disk_at_the_end_is_left_to_the_next_start() -> None:
         await orphans(setup, 1)
         failing(setup, [errors.NoSpace("full")])
         await files_upkeep.end(resources(setup), setup.tree)
-        assert len(setup.tree.orphans.doomed) == 1
+        assert len(setup.tree.orphans.to_delete) == 1
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 

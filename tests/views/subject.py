@@ -7,7 +7,7 @@ from itertools import count
 import trio
 
 from aspenfs import errors
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Event
 from aspenfs.vfs.listings import Listings
 from aspenfs.vfs.tree import Attr, Invalidation, OpenFile, SetAttr, Tree
@@ -160,7 +160,7 @@ class KVSetup:
 
     def __init__(self) -> None:
         self.clock = StepClock()
-        self.store = LocalStore(self.clock, CountingEntropy(), trio.Event)
+        self.store = MemoryStore(self.clock, CountingEntropy(), trio.Event)
         self.tree = KVTree(self.store, self.clock, uid=1000, gid=1000)
         self.mounted = Mounted(self.tree)
         self.stale: list[Invalidation] = []

@@ -4,14 +4,14 @@ from collections.abc import Iterator
 
 import trio
 
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Record, put
 from aspenfs.views.kv import KVTree
 from aspenfs.views.kv_walk import SKIP_STEPS, components
 from tests.views.subject import CountingEntropy, KVSetup, Mounted, StepClock, run
 
 
-class Counting(LocalStore):
+class Counting(MemoryStore):
     """Counts what a listing reads."""
 
     def __init__(self) -> None:
@@ -24,7 +24,7 @@ class Counting(LocalStore):
             yield item
 
 
-async def fill(store: LocalStore, keys: list[bytes]) -> None:
+async def fill(store: MemoryStore, keys: list[bytes]) -> None:
     for start in range(0, len(keys), 100):
         await store.txn([], [put(b"k/" + key, b"") for key in keys[start:start + 100]])
 

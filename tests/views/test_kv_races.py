@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.store import Dedup
 from aspenfs.kv.types import Compare, Operation, TxnResult, delete, put
 from aspenfs.vfs.tree import SetAttr
@@ -21,7 +21,7 @@ from aspenfs.views.kv import KVTree
 from tests.views.subject import ROOT, CountingEntropy, KVSetup, Mounted, StepClock, whole
 
 
-class Interposed(LocalStore):
+class Interposed(MemoryStore):
     """`before`: transactions of others, one let in before each of ours."""
 
     def __init__(self) -> None:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import trio
 
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.secrets.keyring import Keyring
 from aspenfs.secrets.request import Engine, Operation, Request
@@ -28,7 +28,7 @@ class Figure(NamedTuple):
 class Place:
     def __init__(self) -> None:
         self.clock, self.entropy = SystemClock(), SystemEntropy()
-        store = LocalStore(self.clock, self.entropy, trio.Event)
+        store = MemoryStore(self.clock, self.entropy, trio.Event)
         self.storage = SealedStorage(store, Keyring.new(self.entropy), self.entropy, bytes(16), b"measured")
 
 

@@ -60,7 +60,7 @@ class End(NamedTuple):
 
     rows: int
     row_bytes: int  # of ROWS payloads
-    state_digest: bytes  # BLAKE3 of all of them, as kv.machine.state_hash has it
+    state_digest: bytes  # BLAKE3 of all of them, as kv.apply.state_hash has it
     blobs: int
     blob_bytes: int
     lost: int

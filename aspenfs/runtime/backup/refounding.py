@@ -94,7 +94,7 @@ class Entries:
             engine.committed_to(index)
             self._state.apply(engine.overlay.pending(index), index)
             self._state.refresh()
-            engine.overlay.settle(index)
+            engine.overlay.evict(index)
 
 
 def refound(entries: Entries, node: int) -> None:

@@ -63,11 +63,11 @@ class _Alone:
         pass
 
 
-class _Begun:
-    """A `kv.store.Begun`."""
+class _Submission:
+    """A `kv.store.Submission`."""
 
-    def __init__(self, hurry: Callable[[], None]) -> None:
-        self.hurry = hurry
+    def __init__(self, flush: Callable[[], None]) -> None:
+        self.flush = flush
         self._done = trio.Event()
         self._result: object = None
 
@@ -75,7 +75,7 @@ class _Begun:
         self._result = result
         self._done.set()
 
-    async def outcome(self) -> TxnResult:
+    async def result(self) -> TxnResult:
         await self._done.wait()
         result = self._result
         if isinstance(result, errors.AspenError):
@@ -214,11 +214,11 @@ class Consensus:
         return await self._answer(lambda resolve: self.replica.propose(
             encoded, (command, origin), resolve, repeatable=command.dedup is not None))  # fmt: skip
 
-    def begin_proposal(self, command: Command, encoded: bytes, origin: object) -> _Begun | None:
+    def begin_proposal(self, command: Command, encoded: bytes, origin: object) -> _Submission | None:
         """A proposal whose outcome is settled at once; None if it can not be: `Replica.begin`."""
         if self.run_inline:
             return None
-        begun = _Begun(self.wake)
+        begun = _Submission(self.wake)
         return begun if self.replica.begin(encoded, (command, origin), begun.resolve) else None
 
     def raise_level(self, known: Callable[[int], int]) -> bool:

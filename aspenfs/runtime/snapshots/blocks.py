@@ -41,7 +41,7 @@ def next_block(snapshot: Snapshot, after: bytes, bytes_max: int = SNAPSHOT_BLOCK
 
 
 class StateDigest(NamedTuple):
-    """`digest` is that of `kv.machine.state_hash`, for what entries up to `index` made."""
+    """`digest` is that of `kv.apply.state_hash`, for what entries up to `index` made."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs
     digest: bytes

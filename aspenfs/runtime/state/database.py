@@ -61,7 +61,7 @@ class _Place(NamedTuple):
 
 
 class StateDb:
-    """The ordered map of the state machine, as of the last `refresh`; a `kv.machine.State`."""
+    """The ordered map of the state machine, as of the last `refresh`; a `kv.state.State`."""
 
     __slots__ = (
         "_all_sealed", "_databases", "_env", "_environment", "_format", "_free_bytes", "_generation", "_get",

@@ -94,7 +94,7 @@ def _apply(state: StateDb, engine: Engine, applier: Applier, index: int) -> None
             raise
         return  # serve what there is: deleting is how space comes back
     state.refresh()
-    engine.overlay.settle(index)
+    engine.overlay.evict(index)
 
 
 def _decoded(frame: Frame) -> Command:

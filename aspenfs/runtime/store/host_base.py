@@ -190,7 +190,7 @@ class HostBase:
         """Drops a part of what the state has; the rest in later turns of the loop."""
         if self._failure is not None or not self._to_settle:
             return
-        self._overlay.settle(self._to_settle.popleft())
+        self._overlay.evict(self._to_settle.popleft())
         if self._overlay.bytes <= OVERLAY_BYTES_MAX:
             self._room.set()
         if self._to_settle and self._token is not None:

@@ -13,7 +13,7 @@ from aspenfs.errors import AspenError, NoSpace, SyncFailed
 from aspenfs.kv import commands, types
 from aspenfs.kv.commands import Command
 from aspenfs.kv.state import Outcome
-from aspenfs.kv.store import Begun, Dedup
+from aspenfs.kv.store import Dedup, Submission
 from aspenfs.kv.types import Compare, Operation, TxnResult
 from aspenfs.limits import OVERLAY_BYTES_MAX, PROPOSAL_TIMEOUT_MS, PROPOSALS_BYTES_MAX
 from aspenfs.runtime.log.wal import Kind
@@ -45,7 +45,7 @@ class Writing(HostBase):
         return result
 
     def begin(self, compares: Sequence[Compare], then: Sequence[Operation], *,
-              origin: object = None) -> Begun | None:
+              origin: object = None) -> Submission | None:
         replica = self._replica
         if (replica.alone or self._failure is not None or self.quarantine is not None
                 or self._wal.short_of_space or self._refusal is not None

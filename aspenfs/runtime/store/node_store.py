@@ -187,7 +187,7 @@ class NodeStore(Replacing):
             self._token = self.damage.token = None
             sys.setswitchinterval(interval)
             if self._to_settle:
-                self._overlay.settle(self._to_settle[-1])
+                self._overlay.evict(self._to_settle[-1])
                 self._to_settle.clear()
             if self._failure is not None:
                 self._raise_failure()  # even if cancelled meanwhile: it decides how the process ends

@@ -16,10 +16,10 @@ from aspenfs.events.stream.notices import Member, View
 from aspenfs.events.stream.selection import Selection
 from aspenfs.events.stream.stream import Stream
 from aspenfs.kv import commands, journal
+from aspenfs.kv.apply import state_hash
 from aspenfs.kv.engine import Engine
-from aspenfs.kv.local import LocalStore
-from aspenfs.kv.machine import state_hash
 from aspenfs.kv.memory import MemoryState
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Operation, Record, delete, delete_range, exists, put
 from aspenfs.runtime.events.idle_watchers import IdleWatchers
 from tests.kv.subject import FakeClock, FakeEntropy
@@ -31,7 +31,7 @@ class World:
     def __init__(self) -> None:
         self.clock = FakeClock()
         self.log: list[bytes] = []
-        self.store = LocalStore(self.clock, FakeEntropy(), trio.Event, lambda _, one: self.log.append(one))
+        self.store = MemoryStore(self.clock, FakeEntropy(), trio.Event, lambda _, one: self.log.append(one))
         self.view = View(1, 1, {1: Member("a", "voter", True)})
         decoders = [keys.DECODER, notices.DECODER]
         self.stream = Stream(

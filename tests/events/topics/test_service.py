@@ -11,7 +11,7 @@ from aspenfs.events.topics import checking, rows
 from aspenfs.events.topics.model import Message, batches
 from aspenfs.events.topics.service import Topics
 from aspenfs.events.topics.upkeep import Upkeep
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import delete
 from aspenfs.kv.watch import Signal
 from tests.forge.forges import ChunksHere
@@ -23,7 +23,7 @@ class Node:
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery, self.clock = nursery, FakeClock()
-        self.store = LocalStore(self.clock, FakeEntropy(), trio.Event)
+        self.store = MemoryStore(self.clock, FakeEntropy(), trio.Event)
         self.chunks = ChunksHere(self.store)
         self.topics = Topics(self.store, self.chunks, self.clock, FakeEntropy(), self)
         self.upkeep = Upkeep(self.topics, lambda error: pytest.fail(str(error)))

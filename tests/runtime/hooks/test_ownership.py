@@ -17,7 +17,7 @@ from aspenfs.events.hooks.registry import Registry
 from aspenfs.events.stream import keys
 from aspenfs.events.stream.envelope import Event, Position
 from aspenfs.events.stream.stream import Stream
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import delete, put
 from aspenfs.runtime.hooks.ownership import BEAT_S, SILENCE_S, Ownership
 from aspenfs.runtime.hooks.running import Running
@@ -33,7 +33,7 @@ class Member:
 
     alone = False
 
-    def __init__(self, store: LocalStore, node_id: int) -> None:
+    def __init__(self, store: MemoryStore, node_id: int) -> None:
         self.node_id, self.get, self.range, self._store = node_id, store.get, store.range, store
         self.is_cut_off = False
 
@@ -45,7 +45,7 @@ class Member:
 
 class Scene:
     def __init__(self) -> None:
-        store = LocalStore(FakeClock(), FakeEntropy(), trio.Event)
+        store = MemoryStore(FakeClock(), FakeEntropy(), trio.Event)
         self.registry = Registry(
             store, Stream(store, FakeClock(), "demo", [keys.DECODER], trio.lowlevel.checkpoint)
         )

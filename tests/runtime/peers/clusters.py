@@ -1,4 +1,4 @@
-"""A cluster for tests of joining and certificates: real networks, keepers and receptions over one LocalStore.
+"""A cluster for tests of joining and certificates: real networks, keepers and receptions over a MemoryStore.
 
 The one store stands for the replicated one: what one node commits, all have applied. Who leads and who
 votes, the test says.
@@ -13,7 +13,7 @@ import msgpack
 import trio
 
 from aspenfs import errors
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Compare, Operation, absent, put
 from aspenfs.runtime.machine import identity
 from aspenfs.runtime.peers import credentials, tickets
@@ -57,7 +57,7 @@ class Cluster:
     """What `authority.Cluster` and `admission.Cluster` want, for all nodes of a test."""
 
     def __init__(self) -> None:
-        self.store = LocalStore(CLOCK, ENTROPY, trio.Event)
+        self.store = MemoryStore(CLOCK, ENTROPY, trio.Event)
         self.leader = 1
         self.voters = {1}
         self.learners: set[int] = set()

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aspenfs.errors import InvalidArgument, TicketMalformed
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import TICKET_KEPT_S, TICKET_TTL_S_MAX, TICKETS_MAX
 from aspenfs.runtime.peers import tickets
 from aspenfs.runtime.peers.tickets import Ticket
@@ -114,7 +114,7 @@ def test_the_cluster_keeps_a_hash_that_no_other_cluster_has_for_that_secret() ->
 
 def test_of_two_that_use_a_ticket_at_once_one_succeeds() -> None:
     async def main() -> None:
-        store, ticket = LocalStore(FakeClock(), FakeEntropy(), trio.Event), make()
+        store, ticket = MemoryStore(FakeClock(), FakeEntropy(), trio.Event), make()
         assert (await store.txn(*tickets.create(store, ticket, NOW_NS))).succeeded
         found = tickets.find(store, ticket.hash)
         assert found is not None
@@ -131,7 +131,7 @@ def test_of_two_that_use_a_ticket_at_once_one_succeeds() -> None:
 
 def test_old_rows_are_forgotten_when_a_ticket_is_made_and_open_ones_are_bounded() -> None:
     async def main() -> None:
-        store = LocalStore(FakeClock(), FakeEntropy(), trio.Event)
+        store = MemoryStore(FakeClock(), FakeEntropy(), trio.Event)
         old = make(60)
         await store.txn(*tickets.create(store, old, NOW_NS))
         late = NOW_NS + (60 + TICKET_KEPT_S) * 10**9

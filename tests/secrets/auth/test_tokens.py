@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.secrets.auth.tokens import Tokens
 from aspenfs.secrets.request import Identity, Response
 from tests.kv.subject import FakeClock
@@ -19,7 +19,7 @@ from tests.secrets.engines import Bench, ask, bench, run
 class Subject(NamedTuple):
     tokens: Tokens
     clock: FakeClock
-    store: LocalStore
+    store: MemoryStore
     ended: list[str]  # accessors
     place: Bench
 

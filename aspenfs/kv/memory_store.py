@@ -1,4 +1,4 @@
-"""LocalStore: the Store port in one process, in memory, every transaction committed at once.
+"""MemoryStore: the Store port in one process, in memory, every transaction committed at once.
 
 For tests and simulation. It passes the same conformance suite as the stores with a log.
 """
@@ -11,7 +11,7 @@ from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.state import Outcome
-from aspenfs.kv.store import Begun, Dedup, Observer
+from aspenfs.kv.store import Dedup, Observer, Submission
 from aspenfs.kv.types import Batch, Compare, Operation, Record, TxnResult
 from aspenfs.kv.watch import Signal
 from aspenfs.seams import Clock, Entropy
@@ -19,7 +19,7 @@ from aspenfs.seams import Clock, Entropy
 Journal = Callable[[int, bytes], None]
 
 
-class LocalStore:
+class MemoryStore:
     """A Store without a log. `event_factory` makes one-shot events of the caller's loop (trio.Event);
     `journal`, if given, gets the index and the bytes of each entry before it is accepted."""
 
@@ -78,7 +78,7 @@ class LocalStore:
 
     def begin(
         self, compares: Sequence[Compare], then: Sequence[Operation], *, origin: object = None
-    ) -> Begun | None:
+    ) -> Submission | None:
         return None
 
     async def committed(self, revision: int | None = None) -> int:
@@ -138,5 +138,5 @@ class LocalStore:
         engine.accept(index, outcome, origin)
         engine.committed_to(index)
         self.state.apply(engine.overlay.pending(index))
-        engine.overlay.settle(index)
+        engine.overlay.evict(index)
         return outcome

@@ -6,8 +6,8 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.kv import commands, history, keys, leases
+from aspenfs.kv.apply import evaluate
 from aspenfs.kv.commands import Command
-from aspenfs.kv.machine import evaluate
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.state import Outcome
 from aspenfs.kv.types import Operation, append, delete, delete_range, merge, prefix_end, put

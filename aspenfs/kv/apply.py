@@ -8,7 +8,7 @@ the lease commands. Not here: transactions (`txn.py`), history, apply-once, dura
 from blake3 import blake3
 
 from aspenfs import errors
-from aspenfs.kv import commands, history, leases, levels, once, records, rows, txn
+from aspenfs.kv import commands, dedup, history, leases, levels, records, rows, txn
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.leases import Lease
 from aspenfs.kv.state import Effect as Effect
@@ -26,13 +26,13 @@ def evaluate(state: State, index: int, command: Command) -> Outcome:
     The command must have been checked (`commands.check_size` or `decode`). An error of the store is the
     outcome's result; StorageError from the state itself is raised, for it is not the command's doing.
     """
-    kind, time_ns, dedup, body = command
+    kind, time_ns, request_id, body = command
     try:
         if kind == TXN:
             compares, then, else_ = body
-            if dedup is None:
+            if request_id is None:
                 return txn.run(state, index, compares, then, else_)
-            return _run_once(state, index, command, *dedup)
+            return _run_once(state, index, command, *request_id)
         if kind == commands.LEASE_GRANT:
             return _grant(state, index, time_ns, *body)
         if kind == commands.LEASE_KEEPALIVE:
@@ -59,12 +59,12 @@ def evaluate(state: State, index: int, command: Command) -> Outcome:
 
 
 def _run_once(state: State, index: int, command: Command, client: bytes, sequence: int) -> Outcome:
-    earlier = once.first_result(state, index, client, sequence)
+    earlier = dedup.first_result(state, index, client, sequence)
     if earlier is not None:
         return nothing_changed(earlier)
     outcome = txn.run(state, index, *command.body)
     assert isinstance(outcome.result, TxnResult)
-    remembered = once.remembered(state, index, client, sequence, outcome.result)
+    remembered = dedup.remembered(state, index, client, sequence, outcome.result)
     return Outcome(outcome.result, [*outcome.effects, *remembered], outcome.events)
 
 
@@ -96,8 +96,8 @@ def _expire(state: State, index: int, time_ns: int, candidates: tuple[int, ...])
 
 def _end(state: State, index: int, ended: list[Lease], effects: list[Effect]) -> Outcome:
     """Removes the leases and every key that hangs on them."""
-    doomed = [key for lease in ended for key in leases.attached(state, lease.lease)]
-    removed = txn.removal(state, index, doomed, None)
+    to_delete = [key for lease in ended for key in leases.attached(state, lease.lease)]
+    removed = txn.removal(state, index, to_delete, None)
     gone: list[Effect] = [(leases.written(index, lease)[0], None) for lease in ended]
     return Outcome(None, [*removed.effects, *gone, *effects], removed.events)
 

@@ -6,7 +6,7 @@ from aspenfs.filesystem.volume import Volume
 from aspenfs.kv.types import Compare, Operation, add, delete, delete_range, merge, prefix_end
 
 
-class Change:
+class Transaction:
     """What must hold, and what happens then. `references`: of blobs, that it takes away."""
 
     def __init__(self) -> None:
@@ -14,7 +14,7 @@ class Change:
         self.then: list[Operation] = []
         self.references: list[References] = []
         self.locked = False  # it changes the lock of renames
-        self.going = 0  # the inode that it ends while nobody here has it open
+        self.deleting = 0  # the inode that it ends while nobody here has it open
 
     def destroy(self, ino: int, inode: Inode, released: list[Operation]) -> None:
         """Ends an inode whose extents `released` drops, but for its names and the count of inodes."""

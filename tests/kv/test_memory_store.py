@@ -1,4 +1,4 @@
-"""LocalStore passes the conformance suite, and what only it promises."""
+"""MemoryStore passes the conformance suite, and what only it promises."""
 
 import pytest
 import trio
@@ -6,15 +6,15 @@ import trio.testing
 
 from aspenfs import errors
 from aspenfs.kv import commands
-from aspenfs.kv.local import LocalStore
+from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import put
 from tests.kv.conformance import Conformance, FakeClock, FakeEntropy, Subject
 
 
-class TestLocalStore(Conformance):
+class TestMemoryStore(Conformance):
     async def open(self, nursery: trio.Nursery, clock: FakeClock) -> Subject:
-        store = LocalStore(clock, FakeEntropy(), trio.Event)
+        store = MemoryStore(clock, FakeEntropy(), trio.Event)
         port: Store = store
 
         async def close() -> None:
@@ -25,7 +25,7 @@ class TestLocalStore(Conformance):
 
 def test_txn_does_not_suspend() -> None:
     async def main() -> None:
-        store = LocalStore(FakeClock(), FakeEntropy(), trio.Event)
+        store = MemoryStore(FakeClock(), FakeEntropy(), trio.Event)
         with pytest.raises(StopIteration) as ended:
             store.txn([], [put(b"k/a", b"")]).send(None)
         assert ended.value.value.succeeded
@@ -37,7 +37,7 @@ def test_the_journal_has_each_entry_that_changed_something() -> None:
     journal: list[tuple[int, bytes]] = []
 
     async def main() -> None:
-        store = LocalStore(
+        store = MemoryStore(
             FakeClock(), FakeEntropy(), trio.Event, lambda index, data: journal.append((index, data))
         )
         await store.txn([], [put(b"k/a", b"")])
@@ -52,7 +52,7 @@ def test_the_journal_has_each_entry_that_changed_something() -> None:
 
 def test_closing_ends_watches_and_waits() -> None:
     async def main() -> None:
-        store = LocalStore(FakeClock(), FakeEntropy(), trio.Event)
+        store = MemoryStore(FakeClock(), FakeEntropy(), trio.Event)
         batches = store.watch(b"k/", b"k0")
         await store.txn([], [put(b"k/a", b"")])
 
