@@ -34,7 +34,7 @@ from aspenfs.runtime.peers.credentials import load
 from tests.runtime.peers.nodes import CLOCK, ENTROPY, Node, Row, make_authority, make_credentials, until
 
 NODES = (1, 2, 3)
-SWITCH_INTERVAL_SECONDS = 0.0005  # as `node_store.py` has it while a store runs
+SWITCH_INTERVAL_SECONDS = 0.0005  # as `store/pipeline.py` has it while a store runs
 
 
 class Bench:

@@ -30,7 +30,7 @@ from aspenfs.runtime.state.database import StateDb
 from tests.runtime.snapshot_wire import Wire
 
 BATCH = 16_384
-SWITCH_INTERVAL_SECONDS = 0.0005  # as `node_store.py` has it while a store runs
+SWITCH_INTERVAL_SECONDS = 0.0005  # as `store/pipeline.py` has it while a store runs
 
 
 def fill(path: Path, rows: int, value_bytes: int) -> StateDb:

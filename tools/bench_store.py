@@ -61,7 +61,7 @@ async def committed(store: NodeStore, figures: Figures) -> None:
         await store.committed()
         spent = (time.perf_counter() - start) * 1e6
         total.append(spent)
-        above.append(spent - store._syncer.last_ns / 1000)
+        above.append(spent - store.pipeline.syncer.last_ns / 1000)
     figures["committed_p50_us"] = round(statistics.median(total))
     figures["above_fdatasync_p50_us"] = round(statistics.median(above))
     figures["above_fdatasync_p90_us"] = round(statistics.quantiles(above, n=10)[8])
@@ -88,9 +88,9 @@ async def stall(store: NodeStore, figures: Figures, keys: int = 50_000) -> None:
         if number % 4 == 0:
             await trio.lowlevel.checkpoint()
     gaps = []
-    before = store._applier.batches
+    before = store.pipeline.applier.batches
     last = time.perf_counter()
-    while store.status()["overlay_bytes"] or store._to_settle:
+    while store.status()["overlay_bytes"] or store.pipeline._to_evict:
         for _ in range(200):
             await trio.lowlevel.checkpoint()
             now = time.perf_counter()
@@ -99,7 +99,7 @@ async def stall(store: NodeStore, figures: Figures, keys: int = 50_000) -> None:
     gaps.sort()
     figures["stall_max_ms"] = round(gaps[-1] * 1e3, 2)
     figures["stall_p999_ms"] = round(gaps[len(gaps) * 999 // 1000] * 1e3, 2)
-    figures["stall_batches"] = store._applier.batches - before
+    figures["stall_batches"] = store.pipeline.applier.batches - before
 
 
 async def fill(store: NodeStore, figures: Figures, keys: int) -> None:

@@ -26,13 +26,13 @@ from aspenfs.kv.types import Record
 from aspenfs.runtime.control.command import Call
 from aspenfs.runtime.machine import identity, swap
 from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.machine.swap import STATE_DIRECTORY
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.runtime.state import scrubbing
 from aspenfs.runtime.state.check import APPLIED_KEY, Summary
 from aspenfs.runtime.state.database import StateDb
 from aspenfs.runtime.state.readers import Snapshot
 from aspenfs.runtime.store import salvage
-from aspenfs.runtime.store.host_base import STATE_DIRECTORY
 from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.trees import records
 
@@ -138,7 +138,7 @@ def _verify_opened(
     store: NodeStore, blobs: BlobStore, repair: bool, done: Callable[[Totals], None], unnamed: list[bytes]
 ) -> Iterator[Finding]:
     try:
-        seen = store.verify()
+        seen = store.state.verify()
     except errors.Corrupt as error:
         yield Finding("state", error.file, str(error))
         return
@@ -282,7 +282,7 @@ class OnlineCheck:
 
     def _look_over(self) -> tuple[Summary, list[Finding]]:
         """In a thread."""
-        seen = self.store.verify()
+        seen = self.store.state.verify()
         with self.store.snapshot() as snapshot:
             return seen, list(_damaged_rows(snapshot, seen))
 

@@ -73,9 +73,9 @@ from aspenfs.runtime.peers import settings as peer_settings
 from aspenfs.runtime.snapshots.server import SnapshotServer
 from aspenfs.runtime.store.catching_up import CatchingUp
 from aspenfs.runtime.store.checkpoints import Checkpoints
+from aspenfs.runtime.store.disk_space import Reserve
 from aspenfs.runtime.store.divergence import Divergence
 from aspenfs.runtime.store.node_store import NodeStore
-from aspenfs.runtime.store.reserve import Reserve
 from aspenfs.trees import records
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import ROOT_INODE, FileSystem
@@ -178,7 +178,7 @@ class Node:
             owners_shown=self.overrides.shows_owners,
             page_bytes=mmap.PAGESIZE,
         )
-        self.collection = GarbageCollection(self.volume, self.blobs, self.store.short_of_room)
+        self.collection = GarbageCollection(self.volume, self.blobs, self.store.space.note_collection)
         self.handshake = Handshake(
             handshake.PARALLEL_DIROPS
             | handshake.CACHE_SYMLINKS
@@ -212,7 +212,7 @@ class Node:
             self.garbage,
             sync=self.blob_sync,
             leads=lambda: consensus.leading,
-            refusal=lambda: store.refusal,
+            refusal=lambda: store.space.refusal,
         )
         store.observe(replicator.observe, (BLOB_PREFIX[:2],))
         store.replaced.append(replicator.state_replaced)
@@ -239,7 +239,7 @@ class Node:
                                         lambda: store.quarantine and store.quarantine.error())  # fmt: skip
         self.snapshots.register(switch)
         store.suspended.append(self.snapshots.look)
-        self.checkpoints = Checkpoints(store.state, store.applier, disk.free_bytes)
+        self.checkpoints = Checkpoints(store.state, store.pipeline.applier, disk.free_bytes)
         self.divergence = Divergence(store, self.checkpoints, switch, clock, self.members.step_down)
 
     # --- ports that the floors below are given ---
@@ -257,7 +257,7 @@ class Node:
 
     def _usage(self) -> Usage:
         disk = os.statvfs(self.directory.path)
-        free = disk.f_bavail if self.store.refusal is None else 0  # else it is for what deletes
+        free = disk.f_bavail if self.store.space.refusal is None else 0  # else it is for what deletes
         return Usage(disk.f_frsize, disk.f_blocks, free, 0, 0)
 
     def status(self) -> Mapping[str, Any]:
@@ -408,7 +408,7 @@ class Node:
 
     async def _formatted(self) -> None:
         """There is a file system to serve: made here by the founder, else fetched from the others."""
-        await self.store.well()
+        await self.store.health.wait_recovered()
         if self.store.alone:
             await self.volume.format(uid=os.geteuid(), gid=os.getegid())
             return

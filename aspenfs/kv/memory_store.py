@@ -3,7 +3,7 @@
 For tests and simulation. It passes the same conformance suite as the stores with a log.
 """
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from aspenfs import errors
 from aspenfs.kv import commands
@@ -12,8 +12,8 @@ from aspenfs.kv.engine import Engine
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.state import Outcome
 from aspenfs.kv.store import Dedup, Observer, Submission
-from aspenfs.kv.types import Batch, Compare, Operation, Record, TxnResult
-from aspenfs.kv.watch import Signal
+from aspenfs.kv.types import Compare, Operation, Record, TxnResult
+from aspenfs.kv.watch import Signal, Watcher
 from aspenfs.seams import Clock, Entropy
 
 Journal = Callable[[int, bytes], None]
@@ -87,7 +87,7 @@ class MemoryStore:
     def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:
         return self.engine.observe(observer, keyspaces)
 
-    def watch(self, start: bytes, end: bytes, *, from_revision: int | None = None) -> AsyncIterator[Batch]:
+    def watch(self, start: bytes, end: bytes, *, from_revision: int | None = None) -> Watcher:
         return self.engine.watch(start, end, from_revision=from_revision)
 
     async def lease_grant(self, ttl_ms: int, lease: int = 0) -> int:

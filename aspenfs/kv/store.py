@@ -11,10 +11,11 @@ returns when it is durable on a majority and applied (it survives the loss of po
 Every implementation passes `tests/kv/conformance.py`.
 """
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Protocol
 
-from aspenfs.kv.types import Batch, Compare, Event, Operation, Record, TxnResult
+from aspenfs.kv.types import Compare, Event, Operation, Record, TxnResult
+from aspenfs.kv.watch import Watcher
 
 Dedup = tuple[bytes, int]  # (client id of 16 bytes, sequence number from 1)
 Observer = Callable[[int, Sequence[Event], object], None]
@@ -111,7 +112,7 @@ class Store(Protocol):
         `keyspaces`, by the two bytes with which their keys begin: only for changes that have a key in one
         of them; it gets all events of those."""
 
-    def watch(self, start: bytes, end: bytes, *, from_revision: int | None = None) -> AsyncIterator[Batch]:
+    def watch(self, start: bytes, end: bytes, *, from_revision: int | None = None) -> Watcher:
         """Committed changes in [start, end), one batch per revision, never split, never a gap.
 
         `from_revision` is inclusive and replays history (Compacted carries the oldest left);

@@ -11,7 +11,7 @@ decided by a seed, in virtual time (`trio.testing.MockClock`), so a run that fai
 """
 
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -27,7 +27,8 @@ from aspenfs.kv.engine import Engine
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.state import Outcome
 from aspenfs.kv.store import Dedup, Observer
-from aspenfs.kv.types import Batch, Compare, Event, Operation, Record, TxnResult
+from aspenfs.kv.types import Compare, Event, Operation, Record, TxnResult
+from aspenfs.kv.watch import Watcher
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
 from aspenfs.vfs.tree import Usage
 from aspenfs.views.files import FilesTree
@@ -261,7 +262,7 @@ class HostStore:
     def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:
         return self.engine.observe(observer, keyspaces)
 
-    def watch(self, start: bytes, end: bytes, *, from_revision: int | None = None) -> AsyncIterator[Batch]:
+    def watch(self, start: bytes, end: bytes, *, from_revision: int | None = None) -> Watcher:
         return self.engine.watch(start, end, from_revision=from_revision)
 
     async def require_level(self, level: int) -> None:

@@ -54,7 +54,7 @@ def on_a_node(place: Path, test: Callable[[Node, OnlineCheck, list[Any], Call], 
 
 async def applied(node: Node) -> None:
     await node.store.committed()
-    node.store.apply()
+    node.store.pipeline.apply_now()
 
 
 def test_the_blobs_are_asked_in_the_loop_that_owns_them(tmp_path: Path) -> None:

@@ -220,12 +220,12 @@ class WatchCases(Suite):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(read)
             await trio.testing.wait_all_tasks_blocked()
-            await batches.aclose()  # type: ignore[attr-defined]
+            await batches.aclose()
         assert got == []
 
     @case
     async def test_a_closed_watch_ends(self, subject: Subject) -> None:
-        async with aclosing(subject.store.watch(b"k/", b"k0")) as batches:  # type: ignore[type-var]
+        async with aclosing(subject.store.watch(b"k/", b"k0")) as batches:
             pass
         await subject.store.txn([], [put(b"k/a", b"")])
         await subject.store.committed()

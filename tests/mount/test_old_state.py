@@ -18,7 +18,7 @@ from aspenfs.runtime.log.wal import Wal
 from aspenfs.runtime.machine import identity
 from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.state.database import StateDb
-from aspenfs.runtime.store.host_base import SEALS_FROM
+from aspenfs.runtime.state.readers import SEALS_FROM
 from tests.mount import releases
 from tests.mount.mounting import Mount, wait_for
 

@@ -61,7 +61,7 @@ async def fill(node: Node) -> None:
 
 async def applied(node: Node) -> None:
     await node.store.committed()
-    node.store.apply()
+    node.store.pipeline.apply_now()
 
 
 def backup_of(node: Node, directory: Path) -> OnlineBackup:

@@ -68,7 +68,7 @@ class ComparedCluster(StoreCluster):
                                    lambda: store.quarantine and store.quarantine.error())  # fmt: skip
         snapshots.register(line)
         store.suspended.append(snapshots.look)
-        checkpoints = Checkpoints(store.state, store.applier, lambda: PLENTY)
+        checkpoints = Checkpoints(store.state, store.pipeline.applier, lambda: PLENTY)
         divergence = Divergence(store, checkpoints, line, SystemClock(),
                                 Members(store, store.consensus).step_down, period_s=self.period_s,
                                 again_s=min(self.period_s, 0.2))  # fmt: skip
@@ -127,7 +127,7 @@ class ComparedCluster(StoreCluster):
         """Ends the time in which release 0.1.0 could be needed: every value gets its checksum."""
         leader = self.leader()
         assert leader is not None
-        await leader._command(leader.engine.level_command(levels.KNOWN))
+        await leader._writer.execute(leader.engine.level_command(levels.KNOWN))
         await until(lambda: all(store.state.sealed for store in self.stores.values()))
 
     def damage(self, node: int, key: bytes) -> None:

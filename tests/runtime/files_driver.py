@@ -58,7 +58,7 @@ class Stack:
         await self.tree.flush_atimes()
         while await self.tree.reap():
             pass
-        self.store.apply()
+        self.store.pipeline.apply_now()
         await Collector(self.volume).collect()
         for step in self.blobs.collect(step_bytes=1 << 16):
             if step.needs_sync:
@@ -303,7 +303,7 @@ class Life:
         """The process is gone; with the power also what LMDB had not synced: any copy since then is found."""
         assert self.stack is not None
         floor = self.stack.store.replay_floor
-        self.stack.store._state.close()
+        self.stack.store.state.close()
         if power:
             candidates = [place for applied, place in self.copies if applied >= floor]
             shutil.rmtree(self.directory / "state")

@@ -32,7 +32,7 @@ def test_it_holds_what_was_committed_when_it_was_asked_for(tmp_path: Path) -> No
         data, result = await taken(backup_of(node, tmp_path))
         header, end = read(io.BytesIO(data), "a backup")
         assert header.index == result["index"] == node.store.revision
-        assert end.state_digest == result["state_digest"] == state_hash(node.store._state)
+        assert end.state_digest == result["state_digest"] == state_hash(node.store.state)
         assert (end.rows, end.blobs) == (result["rows"], 4)
         assert header.cluster_id == node.store.identity.cluster_id
 
@@ -42,7 +42,7 @@ def test_it_holds_what_was_committed_when_it_was_asked_for(tmp_path: Path) -> No
 def test_it_is_one_revision_with_its_chunks_whatever_happens_meanwhile(tmp_path: Path) -> None:
     async def test(node: Node) -> None:
         await applied(node)
-        wanted, before = state_hash(node.store._state), node.store.revision
+        wanted, before = state_hash(node.store.state), node.store.revision
         number = 0
 
         async def meanwhile(item: dict[str, Any]) -> None:
@@ -104,7 +104,7 @@ def test_there_is_one_at_a_time_and_one_that_is_cancelled_holds_nothing_back(tmp
             await taken(backup, meanwhile)
         assert scope.cancelled_caught
         assert not any(map(node.volume.garbage.is_protected, node.blobs.digests()))
-        assert node.store._state._environment._snapshots == 0
+        assert node.store.state._environment._snapshots == 0
         await taken(backup)
 
     on_a_node(tmp_path, test)
@@ -120,7 +120,7 @@ def test_who_takes_the_rows_too_slowly_gets_an_error(tmp_path: Path) -> None:
 
         with pytest.raises(errors.Overloaded, match="faster disk"):
             await taken(backup_of(node, tmp_path), meanwhile)
-        assert node.store._state._environment._snapshots == 0
+        assert node.store.state._environment._snapshots == 0
         late: list[bool] = []
 
         async def slowly_later(item: dict[str, Any]) -> None:

@@ -44,7 +44,7 @@ class Node:
 
     def die(self) -> None:
         """As after SIGKILL: nothing is written any more. (LMDB allows one environment a process.)"""
-        self.store._state.close()
+        self.store.state.close()
 
     def close(self) -> None:
         self.store.close()
@@ -102,7 +102,7 @@ def test_bytes_wait_until_the_log_cannot_ask_for_them(tmp_path: Path) -> None:
             while node.store.replay_floor < node.store.revision - 1:
                 await node.volume.txn([], [])
                 await node.store.committed()
-                node.store.apply()
+                node.store.pipeline.apply_now()
             assert await Collector(node.volume).collect() == 1
             assert node.blobs.stats().chunks == 0
             assert list(node.store.scan(layout.BLOB_PREFIX, b"f/c")) == []
@@ -118,7 +118,7 @@ def test_bytes_that_are_spared_go_when_they_are_not_any_more(tmp_path: Path) -> 
             while node.store.replay_floor < node.store.revision - 1:
                 await node.volume.txn([], [])
                 await node.store.committed()
-                node.store.apply()
+                node.store.pipeline.apply_now()
             asked: list[bytes] = []
 
             def spares(digest: bytes) -> bool:

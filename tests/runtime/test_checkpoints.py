@@ -166,14 +166,12 @@ def test_what_is_about_to_be_looked_at_was_not_missed(tmp_path: Path) -> None:
     """The loop may see in the state what the applier has not told it of."""
 
     async def test(looked: Looked) -> None:
-        reached, goes_on = looked.applier.at_checkpoint, threading.Event()
-        assert reached is not None
+        goes_on = threading.Event()
 
         def late(index: int) -> None:
             assert goes_on.wait(30)
-            reached(index)
 
-        looked.applier.at_checkpoint = late
+        looked.applier.at_checkpoint.insert(0, late)
         looked.write(5)
         index = looked.checkpoint()
         looked.applier.request(index)
@@ -195,8 +193,9 @@ def test_what_was_not_looked_at_is_told(tmp_path: Path) -> None:
         looked.write(5)
         index = looked.checkpoint()
         assert looked.checkpoints.find(index) is None
-        looked.applier.at_checkpoint = None
+        listener = looked.applier.at_checkpoint.pop()
         looked.applier.request(index)
         assert await looked.found(index) == "it did not look at its state there"
+        looked.applier.at_checkpoint.append(listener)
 
     on(tmp_path, test)

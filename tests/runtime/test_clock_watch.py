@@ -144,7 +144,7 @@ def test_a_clock_that_runs_otherwise_ends_leases_and_reads_go_on(
             for store in cluster.stores.values():
                 done = await store.txn([], [put(b"k/a", b"%d" % store.node_id)])
                 assert await store.barrier() >= done.revision
-                assert not store._replica.read_now()
+                assert not store.consensus.replica.read_now()
             assert not leader._replica._has_lease()
             problem = clock_problem(watches[node].rates.doubts, names)
             assert problem is not None

@@ -102,13 +102,13 @@ def test_the_nodes_own_chores_live_with_a_damaged_row(tmp_path: Path, key: bytes
 
 
 async def _chores_have_run(store: NodeStore) -> None:
-    again, expire = trio.Event(), store.expire_leases
+    again, expire = trio.Event(), store.chores.expire_leases
 
-    def noted() -> None:
+    async def noted() -> None:
         again.set()
-        expire()
+        await expire()
 
-    store.expire_leases = noted  # type: ignore[method-assign]
+    store.chores.expire_leases = noted  # type: ignore[method-assign]
     with trio.fail_after(10):
         await again.wait()
 

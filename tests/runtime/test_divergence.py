@@ -135,7 +135,7 @@ def test_the_odd_one_answers_nothing_and_gets_well(
             store.replaced.append(lambda: replaced.append(True))
             cluster.refused = lambda sender, to, kind: False
             with trio.fail_after(20):
-                await store.well()
+                await store.health.wait_recovered()
             assert replaced
             assert not (tmp_path / str(bad) / quarantine.FILE_NAME).exists()
             assert await store.barrier() >= done.revision
@@ -210,7 +210,7 @@ def test_one_that_was_away_finds_out_when_it_comes_back(tmp_path: Path) -> None:
             store.suspended.append(lambda: suspended.append(True))
             await until(lambda: suspended)
             with trio.fail_after(20):
-                await store.well()
+                await store.health.wait_recovered()
             record = store.get(b"k/7")
             assert record is not None
             assert record.value == b"value"
@@ -254,7 +254,7 @@ def test_it_starts_in_quarantine_and_gets_well(tmp_path: Path) -> None:
             assert store.revision < revision, "it has built upon a bad state"
             cluster.refused = lambda sender, to, kind: False
             with trio.fail_after(20):
-                await store.well()
+                await store.health.wait_recovered()
             await store.barrier()
             assert store.get(b"k/meanwhile") is not None
             await cluster.settled()
@@ -283,7 +283,7 @@ def test_its_vote_and_its_log_count_meanwhile(tmp_path: Path) -> None:
             if last.node_id not in (store.quarantine.sources if store.quarantine else ()):
                 pytest.fail("the other node was found to be good")
             with trio.fail_after(20):
-                await store.well()
+                await store.health.wait_recovered()
                 await store.barrier()
             record = store.get(b"k/log")
             assert record is not None
@@ -316,7 +316,7 @@ def test_what_it_had_proposed_is_answered_and_applied_at_most_once(tmp_path: Pat
                         number += 1
                         writers.start_soon(write, number)
                         await trio.sleep(0.001)
-                await store.well()
+                await store.health.wait_recovered()
                 for number in range(10_000, 10_020):
                     await write(number)
             await store.barrier()
@@ -349,7 +349,7 @@ def test_what_comes_while_the_state_is_on_its_way_is_applied_upon_it(tmp_path: P
                 await cluster.stores[heir].txn([], [merge(b"k/log", append(b"%d," % number))])
             cluster.refused = lambda sender, to, kind: False
             with trio.fail_after(20):
-                await store.well()
+                await store.health.wait_recovered()
                 await store.barrier()
             assert cluster.wire.count("snapshot.open") == opened
             await cluster.settled()
@@ -378,7 +378,7 @@ def test_a_log_that_does_not_reach_the_new_state_is_emptied(tmp_path: Path) -> N
                     await other.applied(applied)
             assert last < applied
             cluster.refused = lambda sender, to, kind: False
-            await store.well()
+            await store.health.wait_recovered()
             assert int(store.status()["wal_first"]) > last
             assert store.revision >= applied
             cluster.cut.clear()
@@ -406,7 +406,7 @@ def test_changes_of_the_configuration_that_it_passes_over_count(tmp_path: Path) 
             await cluster.settled_but(bad)
             cluster.refused = lambda sender, to, kind: False
             with trio.fail_after(20):
-                await store.well()
+                await store.health.wait_recovered()
                 await store.barrier()
             assert store.consensus.replica.raft.configuration.learners == (4,)
             await cluster.change(ChangeKind.ADD_VOTER, 4)

@@ -331,10 +331,10 @@ def test_a_durable_entry_that_names_what_was_lost_is_corrupt(tmp_path: Path) -> 
 
 def _abandon(store: NodeStore) -> None:
     """As a killed process leaves it: nothing is synced or applied, files are closed."""
-    store._fail(errors.StorageError("killed"))
-    store._wal._dead = errors.Closed("killed")  # or `close` would sync
-    store._wal._pool.close()
-    store._state.close()
+    store.health.fail(errors.StorageError("killed"))
+    store._storage.wal._dead = errors.Closed("killed")  # or `close` would sync
+    store._storage.wal._pool.close()
+    store.state.close()
 
 
 def test_hooks_run_before_recovered_entries_are_committed(tmp_path: Path) -> None:
@@ -392,8 +392,8 @@ def test_the_state_keeps_the_term_of_its_last_entry(tmp_path: Path) -> None:
             store = open_store(tmp_path)
             await store.txn([], [put(b"f/a", b"1")])
             await store.committed()
-            store.apply()
-            last = list(store._wal.replay(store.revision))[-1]
+            store.pipeline.apply_now()
+            last = list(store._storage.wal.replay(store.revision))[-1]
             stored = store.state.meta(META_TERM)
             assert stored == last.term.to_bytes(8, "big") == life.to_bytes(8, "big")
             assert store.consensus.term_at(store.revision) == last.term

@@ -11,8 +11,8 @@ from aspenfs.cluster.messages import Message, MessageType
 from aspenfs.kv import commands, types
 from aspenfs.kv.types import absent, append, delete, merge, put
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
+from aspenfs.runtime.store.disk_space import Reserve
 from aspenfs.runtime.store.node_store import NodeStore
-from aspenfs.runtime.store.reserve import Reserve
 from tests.runtime.host_driver import hash_of
 from tests.runtime.store_cluster import SECONDS_MAX, store_cluster, until
 
@@ -115,14 +115,14 @@ def test_without_majority_calls_fail_after_a_bounded_time_and_stale_reads_go_on(
         async with store_cluster(tmp_path) as cluster:
             store = followers(cluster)[0]
             await store.txn([], [put(b"k/a", b"1")])
-            settings = store._replica._settings
-            store._replica._settings = settings._replace(timeout_ns=10**9)
+            settings = store.consensus.replica._settings
+            store.consensus.replica._settings = settings._replace(timeout_ns=10**9)
             cluster.isolate(store.node_id)
             with trio.fail_after(BOUND_S), pytest.raises(errors.NoQuorum):
                 await store.txn([], [put(b"k/a", b"2")])
             with trio.fail_after(BOUND_S), pytest.raises(errors.NoQuorum):
                 await store.barrier()
-            store._replica._settings = settings  # on a busy machine a second is soon over
+            store.consensus.replica._settings = settings  # on a busy machine a second is soon over
             assert store.get(b"k/a") is not None
             others = [other for other in cluster.stores.values() if other is not store]
             with trio.fail_after(SECONDS_MAX):
@@ -142,7 +142,7 @@ def test_a_member_with_a_full_disk_refuses_writes_but_not_its_part_in_what_all_d
             reserve = Reserve(tmp_path / "3", bytes_max=1 << 20)
             store = await cluster.start(3, reserve=reserve, essential=[b"f/s"])
             await until(lambda: not store.consensus.run_inline)
-            store.short_of_room(errors.NoSpace("the disk is full"))
+            store.space.note_collection(errors.NoSpace("the disk is full"))
             for refused in ([put(b"f/i", b"")], [put(b"f/s", b""), put(b"k/a", b"")]):
                 with pytest.raises(errors.NoSpace):
                     await store.txn([], refused)

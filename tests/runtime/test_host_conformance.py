@@ -27,7 +27,7 @@ class TestNodeStore(Conformance):
         await nursery.start(run)
 
         async def expire() -> None:
-            store.expire_leases()
+            await store.chores.expire_leases()
 
         async def close() -> None:
             running.cancel()

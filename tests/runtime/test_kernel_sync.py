@@ -16,7 +16,7 @@ from aspenfs.kv.types import put
 from aspenfs.runtime.log.kernel_sync import Descriptor, Done, KernelSync
 from aspenfs.runtime.log.wal import Wal
 from aspenfs.runtime.machine.disk import RealDisk, RealFile
-from aspenfs.runtime.store import node_store as host
+from aspenfs.runtime.store import chores, pipeline
 from tests.runtime.host_driver import open_store, running, until
 
 CLUSTER = b"c" * 16
@@ -182,14 +182,14 @@ def noted(monkeypatch: pytest.MonkeyPatch) -> list[Noted]:
             made.append(kernel)
             return kernel
 
-    monkeypatch.setattr(host, "KernelSync", Opening)
+    monkeypatch.setattr(pipeline, "KernelSync", Opening)
     return made
 
 
 @pytest.fixture
 def no_chores(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody asks for a sync but the test, however slow the machine is."""
-    monkeypatch.setattr(host, "SYNC_INTERVAL_MS", 1_000_000)
+    monkeypatch.setattr(chores, "SYNC_INTERVAL_MS", 1_000_000)
 
 
 @pytest.mark.usefixtures("no_chores")
@@ -288,14 +288,14 @@ def test_what_is_under_way_when_a_store_stops_is_waited_for(tmp_path: Path, note
         for life in range(20):  # one store may run more than once
             async with running(store):
                 revision = (await store.txn([], [put(b"k", b"%d" % life)])).revision
-                store._syncer.request()
+                store.pipeline.syncer.request()
                 under_way = noted[-1].under_way
                 if life == 0:
                     assert under_way
             assert not noted[-1].under_way
             assert store.engine.committed_revision == revision
             await store.txn([], [put(b"l", b"%d" % life)])
-            store._syncer.request()
+            store.pipeline.syncer.request()
             assert not noted[-1].under_way, "nobody would hear of it"
         store.close()
         again = open_store(tmp_path)
@@ -314,20 +314,20 @@ def test_a_failure_of_the_sync_under_way_when_a_store_stops_is_told_in_the_loop(
 
     async def main() -> None:
         store = open_store(tmp_path)
-        fail = store._syncer._failed
+        fail = store.pipeline.syncer._failed
 
         def noting(error: BaseException) -> None:
             told_in.append(threading.current_thread())
             fail(error)
 
-        monkeypatch.setattr(store._syncer, "_failed", noting)
+        monkeypatch.setattr(store.pipeline.syncer, "_failed", noting)
         with pytest.raises(errors.SyncFailed):  # noqa: PT012 – raised at its end
             async with running(store):
                 await store.txn([], [put(b"k", b"1")])
                 await store.committed()
                 noted[0].fails = OSError(errno.EIO, os.strerror(errno.EIO))
                 await store.txn([], [put(b"k", b"2")])
-                store._syncer.request()
+                store.pipeline.syncer.request()
                 assert noted[0].under_way
         store.close()
 
@@ -339,7 +339,7 @@ def test_what_was_asked_for_before_a_store_runs_is_done_then(tmp_path: Path) -> 
     async def main() -> None:
         store = open_store(tmp_path)
         revision = (await store.txn([], [put(b"k", b"")])).revision
-        store._syncer.request()
+        store.pipeline.syncer.request()
         async with running(store):
             done: Callable[[], bool] = lambda: store.engine.committed_revision >= revision  # noqa: E731
             await until(done)
@@ -362,11 +362,11 @@ def test_a_sync_that_somebody_else_makes_is_waited_for_by_the_thread(tmp_path: P
         async with running(store):
             revision = (await store.txn([], [put(b"k", b"1")])).revision
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(trio.to_thread.run_sync, store._wal.sync, hold)
+                nursery.start_soon(trio.to_thread.run_sync, store._storage.wal.sync, hold)
                 await until(in_sync.is_set)
                 second = (await store.txn([], [put(b"k", b"2")])).revision
-                store._syncer.request()
-                assert store._syncer._queued == 1
+                store.pipeline.syncer.request()
+                assert store.pipeline.syncer._queued == 1
                 with trio.move_on_after(0.05):
                     await store.committed(second)
                 assert store.engine.committed_revision < revision

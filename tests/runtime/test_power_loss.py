@@ -47,7 +47,7 @@ class Run:
             if self.rng.random() < 0.2:
                 self.committed = await store.committed()
             if self.rng.random() < 0.1:
-                store.apply()
+                store.pipeline.apply_now()
                 self._copy()
 
     def _copy(self) -> None:
@@ -71,7 +71,7 @@ class Run:
     def die(self) -> None:
         """The process ends: only the address space goes."""
         assert self.store is not None
-        self.store._state.close()
+        self.store.state.close()
 
     async def come_back(self, at_least: int) -> None:
         """What is found is a prefix of what was accepted, with `at_least`, and the store goes on from it."""

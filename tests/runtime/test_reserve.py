@@ -10,8 +10,8 @@ import trio
 from aspenfs.errors import NoSpace
 from aspenfs.kv.types import delete, put
 from aspenfs.limits import MIB, SYNC_INTERVAL_MS
+from aspenfs.runtime.store.disk_space import FILE_NAME, Reserve
 from aspenfs.runtime.store.node_store import NodeStore
-from aspenfs.runtime.store.reserve import FILE_NAME, Reserve
 from tests.kv.subject import FakeClock, FakeEntropy
 from tests.runtime.host_driver import running, until, until_it_accepts
 
@@ -75,13 +75,13 @@ def test_who_gives_space_back_may_have_the_reserve_until_that_is_done(tmp_path: 
         )
         async with running(store):
             assert blocks(tmp_path) >= 4 * MIB
-            store.short_of_room(NoSpace("no room to move to"))
+            store.space.note_collection(NoSpace("no room to move to"))
             assert blocks(tmp_path) == 0
             await trio.sleep(5 * SYNC_INTERVAL_MS / 1000)  # several looks at it
             assert blocks(tmp_path) == 0
             with pytest.raises(NoSpace, match="no room to move to"):
                 await store.txn([], [put(b"f/b", b"")])
-            store.short_of_room(None)
+            store.space.note_collection(None)
             await until_it_accepts(store)
             assert blocks(tmp_path) >= 4 * MIB
         store.close()
@@ -105,11 +105,11 @@ def test_a_full_state_gives_up_the_reserve_and_refuses_writers_until_it_is_back(
             free_bytes=lambda: room,
             reserve=reserve,
         )
-        assert store.refusal is None
+        assert store.space.refusal is None
         async with running(store):
             room = 0
             await store.txn([], [put(b"f/a", bytes(3000))])
-            await until(lambda: store.refusal is not None)
+            await until(lambda: store.space.refusal is not None)
             assert blocks(tmp_path) == 0
             assert store.status()["state"] == "full"
             with pytest.raises(NoSpace) as refused:
@@ -118,7 +118,7 @@ def test_a_full_state_gives_up_the_reserve_and_refuses_writers_until_it_is_back(
             await store.txn([], [delete(b"f/a")])
             assert store.get(b"f/a") is None
             room = 1 << 40
-            await until(lambda: store.refusal is None)
+            await until(lambda: store.space.refusal is None)
             await until_it_accepts(store)
             assert blocks(tmp_path) >= 4 * MIB
         store.close()

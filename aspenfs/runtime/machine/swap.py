@@ -24,7 +24,9 @@ from aspenfs.seams import Disk
 
 FORMAT: Final = 1
 MARKER: Final = "swap.json"
-PARTS: Final = ("cluster.json", "wal", "state", "blobs")  # what can be replaced
+WAL_DIRECTORY: Final = "wal"
+STATE_DIRECTORY: Final = "state"
+PARTS: Final = ("cluster.json", WAL_DIRECTORY, STATE_DIRECTORY, "blobs")  # what can be replaced
 NEW: Final = ".new"
 
 _ADVICE = "restore it: it says which of the parts ending in .new, if any, shall take their places"

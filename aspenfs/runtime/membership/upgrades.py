@@ -34,7 +34,7 @@ class Upgrades:
 
     def __init__(self, store: NodeStore, members: Members, greeted: Callable[[int], int | None]) -> None:
         self._store, self._members, self._greeted = store, members, greeted
-        store.outdated = self.outdated
+        store.level_checks.append(self.outdated)
 
     @property
     def level(self) -> int:

@@ -6,7 +6,7 @@ any more, or is not to be reached for RESUME_SECONDS, costs all of it: then the 
 asked for another one. What is fetched counts for nothing before `install`.
 
 Belongs here: fetching, checking, installing. Not here: what the running node does with its applier,
-its readers and the Raft core meanwhile (`node_store.py`), the order of the swap (`swap.py`).
+its readers and the Raft core meanwhile (`store/replacement.py`), the order of the swap (`swap.py`).
 """
 
 import logging

@@ -1,13 +1,12 @@
 """The thread that writes committed effects into the state, in batches, off the path of any request.
 
-Belongs here: what a batch is, patience with a full disk. Not here: when to
-apply (`node_store.py`), the transaction itself (`database.py`).
+Belongs here: forming batches, retrying on a full disk. Not here: when to apply (`store/pipeline.py`), the
+transaction itself (`database.py`).
 
-The loop hands over effects entry by entry (`add`), then tells how far the log is committed
-(`request`). A batch is a whole number of entries, each key once with its newest record, and ends where a
-checkpoint is: so all nodes have, for a moment, the state at that very entry on their disks. When it is
-in the state the loop gets the indices at which the overlay may be settled step by step: dropping
-tens of thousands of effects at once would stall it.
+The loop hands over effects entry by entry (`add`), then reports how far the log is committed (`request`). A
+batch is a whole number of entries, each key once with its newest record. It ends at a checkpoint, so that
+every node has the state of exactly that entry for a moment. After a batch the loop gets its *steps*: indices
+up to which it evicts the overlay in turn. Evicting tens of thousands of effects at once would stall the loop.
 
 Threads: `add` and `request` are called by the loop's thread, all else that changes is the applier's.
 The deque between them needs no lock: one thread appends, the other takes from the left.
@@ -27,9 +26,9 @@ from aspenfs.runtime.state.database import StateDb
 Effects = Sequence[tuple[bytes, Record | None]]
 
 _APPLY, _SYNC, _SEAL, _STOP = range(4)
-_STEP_EFFECTS = 512  # settled in one go: about 0.2 ms of the loop
+_STEP_EFFECTS = 512  # evicted in one go: about 0.2 ms of the loop
 _BATCH_BYTES_MAX = 16 * MIB  # of values in one transaction
-_RETRY_SECONDS = (0.1, 0.2, 0.5, 1.0, 2.0)  # a full disk is looked at again after so long
+_RETRY_SECONDS = (0.1, 0.2, 0.5, 1.0, 2.0)  # pauses between attempts on a full disk
 
 
 class Applier:
@@ -38,15 +37,14 @@ class Applier:
     def __init__(self, state: StateDb, applied: Callable[[list[int]], object],
                  stalled: Callable[[NoSpace], object], failed: Callable[[BaseException], object],
                  meta_at: Callable[[int], Mapping[str, bytes]] | None = None) -> None:
-        """In the loop's thread: `applied` gets the steps of a batch, the last one its applied index,
-        and is called after a sync;
-        `stalled` the reason why there will be none for a while; `failed` what ended the thread.
-        `meta_at`, in any thread, tells what the state keeps beside the entries up to an index."""
+        """Three callbacks run in the loop's thread. `applied` gets the steps of a batch, the last of which is
+        the applied index, and no steps after a sync or sealing. `stalled` gets the error of a full disk, and
+        `failed` the error that ended the thread. `meta_at`, in any thread, gives the meta for an index."""
         self.state = state
         self._meta_at = meta_at or _no_meta
         self._applied, self._stalled, self._failed = applied, stalled, failed
-        # Called in the thread, when the state has everything up to a checkpoint and nothing behind it.
-        self.at_checkpoint: Callable[[int], object] | None = None
+        # Called in the thread, when the state has everything up to a checkpoint and no later entry.
+        self.at_checkpoint: list[Callable[[int], object]] = []
         self._backlog: deque[tuple[int, Effects]] = deque()
         self._checkpoints: deque[int] = deque()  # entries with which a batch ends
         self._queue: SimpleQueue[int] = SimpleQueue()  # wakes the thread: _APPLY, _SYNC, _SEAL, _STOP
@@ -54,7 +52,7 @@ class Applier:
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
         self.batches = 0
-        self.told = state.applied_index  # of the last batch that the loop has heard of
+        self.reported_index = state.applied_index  # of the last batch that was passed to `applied`
 
     # --- the loop's thread ---
 
@@ -67,10 +65,10 @@ class Applier:
         self._checkpoints.append(index)
 
     def rebase(self, index: int) -> None:
-        """The state has all up to `index` from elsewhere; no thread runs. What waits is forgotten."""
+        """Drops the backlog: a replaced state has all entries up to `index`. The thread must be stopped."""
         self._backlog.clear()
         self._checkpoints.clear()
-        self._requested = self.told = index
+        self._requested = self.reported_index = index
 
     def request(self, index: int) -> None:
         """Entries up to `index` are committed and shall be applied."""
@@ -79,7 +77,7 @@ class Applier:
             self._queue.put(_APPLY)
 
     def request_sync(self) -> None:
-        """What is applied shall be durable in the state; `applied` gets no steps then."""
+        """Has the thread make the applied batches durable."""
         self._queue.put(_SYNC)
 
     def request_sealing(self) -> None:
@@ -103,7 +101,7 @@ class Applier:
     # --- the applier's thread; the caller's when there is none ---
 
     def apply_now(self, upto: int) -> list[int]:
-        """Applies entries up to `upto` in the calling thread; the steps to settle. NoSpace keeps them."""
+        """Applies entries up to `upto` in the calling thread; their steps. NoSpace keeps the entries."""
         steps: list[int] = []
         while batch := self._next_batch(upto):
             items, batch_steps = batch
@@ -112,8 +110,9 @@ class Applier:
             except NoSpace:
                 self._backlog.appendleft((batch_steps[-1], items))
                 raise
-            self._is_checkpoint(batch_steps[-1])
-            self.told = batch_steps[-1]
+            if self._is_checkpoint(batch_steps[-1]):
+                self._checkpoints.popleft()
+            self.reported_index = batch_steps[-1]
             steps += batch_steps
         return steps
 
@@ -155,24 +154,23 @@ class Applier:
                 return
             attempt += 1
         self.batches += 1
-        if self._is_checkpoint(steps[-1]) and self.at_checkpoint is not None:
-            self.at_checkpoint(steps[-1])
-        loop.run_sync_soon(self._tell, steps)
+        if self._is_checkpoint(steps[-1]):
+            self._checkpoints.popleft()
+            for callback in tuple(self.at_checkpoint):  # the loop may change the list
+                callback(steps[-1])
+        loop.run_sync_soon(self._report, steps)
 
-    def _tell(self, steps: list[int]) -> None:
-        """In the loop's thread, after what `at_checkpoint` has told it."""
-        self.told = steps[-1]
+    def _report(self, steps: list[int]) -> None:
+        """In the loop's thread, after anything that `at_checkpoint` has scheduled on the loop."""
+        self.reported_index = steps[-1]
         self._applied(steps)
 
     def _is_checkpoint(self, index: int) -> bool:
-        """Whether the batch that ends with `index`, now in the state, had to end there."""
-        if not self._checkpoints or index < self._checkpoints[0]:
-            return False
-        self._checkpoints.popleft()
-        return True
+        """Whether a batch that ends with `index` has reached the next checkpoint."""
+        return bool(self._checkpoints) and index >= self._checkpoints[0]
 
     def _next_batch(self, upto: int) -> tuple[Effects, list[int]] | None:
-        """The newest record of each key in the next entries up to `upto`, and the steps to settle them."""
+        """The newest record of each key in the next entries up to `upto`, and their steps."""
         backlog = self._backlog
         last = min(upto, self._checkpoints[0]) if self._checkpoints else upto
         if not backlog or backlog[0][0] > last:

@@ -1,10 +1,12 @@
-"""Damage: what is known to be wrong with this node's state database, from whoever came upon it.
+"""The known damage of this node's state database.
 
-Belongs here: keeping it, and passing the news on in the loop's thread. Not here: finding damage
-(`checksums.py`, `check.py`, `scrubbing.py`), naming files (`daemon/damaged.py`), getting another state
-(`divergence.py`). """
+Belongs here: collecting reports from any thread, and notifying listeners in the loop's thread. Not here:
+finding damage (`checksums.py`, `check.py`, `scrubbing.py`), naming the affected files (`daemon/damaged.py`),
+getting another state (`store/divergence.py`).
+"""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 
 import trio
 
@@ -18,14 +20,23 @@ class Damage:
         self._unsound = unsound
         self.rows: dict[bytes, None] = {}  # keys of the store, in the order in which they were found
         self.noticed: list[Callable[[], object]] = []  # called in the loop's thread when `rows` has changed
-        self.token: trio.lowlevel.TrioToken | None = None  # while a loop runs
+        self._token: trio.lowlevel.TrioToken | None = None
+
+    @contextmanager
+    def notifying(self) -> Iterator[None]:
+        """Callbacks run in the current loop within this block. Outside it, rows are only recorded."""
+        self._token = trio.lowlevel.current_trio_token()
+        try:
+            yield
+        finally:
+            self._token = None
 
     def note(self, error: Corrupt) -> None:
-        """From any thread: what reading the database has raised."""
+        """From any thread: records an error that a read of the database raised."""
         if error.key:
             self.note_rows((error.key,))
-        elif self.token is not None:
-            self.token.run_sync_soon(self._unsound, error)
+        elif self._token is not None:
+            self._token.run_sync_soon(self._unsound, error)
 
     def note_rows(self, keys: Iterable[bytes]) -> None:
         """From any thread. Beyond DAMAGED_ROWS_MAX they are not kept."""
@@ -33,14 +44,14 @@ class Damage:
         for key in keys:
             if len(self.rows) < DAMAGED_ROWS_MAX:
                 self.rows.setdefault(key)
-        if len(self.rows) > before and self.token is not None:
-            self.token.run_sync_soon(self._tell)
+        if len(self.rows) > before and self._token is not None:
+            self._token.run_sync_soon(self._notify)
 
     def forget(self) -> None:
         """Another state has taken the place of the damaged one."""
         self.rows.clear()
-        self._tell()
+        self._notify()
 
-    def _tell(self) -> None:
-        for tell in self.noticed:
-            tell()
+    def _notify(self) -> None:
+        for callback in self.noticed:
+            callback()

@@ -157,7 +157,7 @@ class StateDb:
         """What a reader gets when LMDB finds its own pages damaged."""
         ours = translated(error, self._path)
         if isinstance(ours, Corrupt):
-            self.damaged(ours)
+            self._databases.seals.found(ours)
         return ours
 
     def items(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
@@ -381,13 +381,8 @@ class StateDb:
 
     # --- looking after it ---
 
-    @property
-    def damaged(self) -> Callable[[Corrupt], object]:
-        """Called with each damaged row that is read, in the thread that read it."""
-        return self._databases.seals.found
-
-    @damaged.setter
-    def damaged(self, found: Callable[[Corrupt], object]) -> None:
+    def report_damage_to(self, found: Callable[[Corrupt], object]) -> None:
+        """`found` is called with any damage that a read meets, in the thread of that read."""
         self._databases.seals.found = found
 
     def size_bytes(self) -> int:

@@ -8,13 +8,11 @@
 The file lies in the state directory from when a node learns it until another state has taken the place of
 the bad one, in one step with that (`swap.py`): so a node that is killed in between starts in quarantine.
 
-Belongs here: the file, the words, and which part of the Store port is left to the node itself meanwhile. Not
-here: finding out (`divergence.py`), getting well (`catching_up.py`), what stops and goes on
-(`node_store.py`).
+Belongs here: the file and the error. Not here: detection (`store/divergence.py`), fetching another state
+(`store/catching_up.py`), which calls are refused meanwhile (`store/health.py`).
 """
 
 import json
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -77,17 +75,3 @@ def check_others(marker: Quarantine, configuration: Configuration, node: int) ->
     if configuration == Configuration((node,)):
         cause = f"the state was found to be bad at entry {marker.index}, and no other member is left"
         raise Corrupt(FILE_NAME, 0, cause, "restore a backup")
-
-
-Read = Callable[..., Any]
-
-
-def narrowed(read: Read, quarantine: Quarantine) -> Read:
-    """`read(first key, ...)` of the Store port, for a node in quarantine."""
-
-    def own_rows(start: bytes = b"", *arguments: Any, **named: Any) -> Any:
-        if start[:2] != OWN_ROWS:
-            raise quarantine.error()
-        return read(start, *arguments, **named)
-
-    return own_rows

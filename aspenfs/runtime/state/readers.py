@@ -24,6 +24,7 @@ from aspenfs.runtime.state.longkeys import Databases
 # What `StateDb.apply` is handed as meta beside the applied index (docs/design/state-store.md).
 TERM: Final = "term"  # of the entry at the applied index, 8 bytes, big-endian
 CONFIGURATION: Final = "configuration"  # as of the applied index
+SEALS_FROM: Final = "seals-from"  # wall clock in ns from which a node alone writes checksums
 MAP_BYTES_MIN: Final = 1 << 30
 DISK_ERRORS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT)
 ADVICE: Final = "restore the state directory from another node or a backup; the log alone may not reach back"

@@ -1,7 +1,7 @@
 """Fetching another node's state: when the log alone does not lead there any more, or this one is a bad one.
 
 Belongs here: when it is done, from whom, and what is told of it. Not here: the transfer
-(`snapshots/client.py`), putting the state in place (`node_store.py`), when it is needed
+(`snapshots/client.py`), putting the state in place (`replacement.py`), when it is needed
 (`cluster/following.py`, `divergence.py`).
 """
 
@@ -84,7 +84,7 @@ class CatchingUp:
         assert wanted is not None
         logger.info("index=%d the log does not reach back: fetching the state", wanted.index)
         fetched = await self._client.fetch(lambda: replica.raft.leader, wanted.index, self._note)
-        await self._store.replace_state(fetched)
+        await self._store.replacement.replace(fetched)
         logger.info("index=%d state fetched rows=%d bytes=%d", fetched.index, fetched.rows, fetched.bytes)
 
     async def _get_well(self) -> None:
@@ -94,7 +94,7 @@ class CatchingUp:
             fetched = await self._client.fetch(self._next_source, store.revision, self._note)
             if store.consensus.replica.installing is not None:
                 return  # the leader has offered a newer one in this very moment
-            await store.replace_state(fetched)
+            await store.replacement.replace(fetched)
             logger.warning("index=%d the quarantine is over: the state was fetched rows=%d bytes=%d",
                            fetched.index, fetched.rows, fetched.bytes)  # fmt: skip
 

@@ -70,7 +70,8 @@ class Checkpoints:
     async def run(self) -> None:
         """Looks at the state at each checkpoint, until cancelled."""
         self._token = trio.lowlevel.current_trio_token()
-        self._running, self._applier.at_checkpoint = True, self._reached
+        self._running = True
+        self._applier.at_checkpoint.append(self._reached)
         try:
             while True:
                 await self._came.wait()
@@ -79,14 +80,15 @@ class Checkpoints:
                 if pin is not None:
                     await self._walk(pin)
         finally:
-            self._running, self._applier.at_checkpoint = False, None
+            self._running = False
+            self._applier.at_checkpoint.remove(self._reached)
             self._drop_next("this node stops")
 
     def find(self, index: int) -> Digest | str | None:
         """At the checkpoint `index`; or why there is none; None: not yet."""
         found = self._digests.get(index) or self._missed.get(index)
         pinned = any(pin is not None and pin.index == index for pin in (self._walked, self._next))
-        if found is None and not pinned and self._applier.told >= index:
+        if found is None and not pinned and self._applier.reported_index >= index:
             return "it did not look at its state there"
         return found
 

@@ -187,7 +187,7 @@ class Divergence:
             bad, self._bad = self._bad, None
             if bad is None or self._store.quarantine is not None:
                 continue
-            self._store.suspend(bad)
+            self._store.replacement.suspend(bad)
             try:
                 await trio.to_thread.run_sync(quarantine.write, self._store.directory, bad)
             except OSError as error:
@@ -208,7 +208,7 @@ class Divergence:
                 except AspenError as error:
                     logger.info("a row is damaged, and states were not compared: %s", error)
                 with trio.move_on_after(pause_s):
-                    await store.ill()
+                    await store.health.wait_quarantined()
                 pause_s = min(2 * pause_s, self._period_s)
 
     def _unreadable(self, error: Corrupt) -> None:
@@ -216,7 +216,7 @@ class Divergence:
         members = _members(self._store.consensus.replica.raft.configuration)
         others = tuple(node for node in members if node != self._store.node_id)
         if not others:
-            self._store.fail(error)
+            self._store.health.fail(error)
             return
         self._bad = Quarantine(self._store.revision, b"", UNREADABLE, others)
         self._found.set()

@@ -1,69 +1,81 @@
-"""NodeStore: the Store port on one durable replica, where engine, log, state and consensus meet.
+"""NodeStore: the Store port on one durable replica. It opens, runs and closes its parts:
 
-Belongs here: opening and closing, the node's own chores, the port as others see it. In files of their own:
-what the parts share and what stops them (`host_base.py`), the path of a transaction (`host_writing.py`),
-another state in place of this one (`host_replacing.py`). Not here: evaluation (`kv/`), the log's bytes
-(`wal.py`), LMDB (`state/database.py`), what the threads do inside (`syncer.py`, `applier.py`), agreeing with
-other nodes (`consensus/driver.py`).
+    storage.py      the open log and state database      health.py       sound, in quarantine, or stopped
+    writer.py       a command's path into the log        disk_space.py   what a full disk refuses
+    pipeline.py     sync, commit, apply, evict           replacement.py  quarantine and another node's state
+    chores.py       the periodic work
 
-A transaction on a node that is alone, all without suspending: checked -> evaluated on the overlay ->
-appended to the log -> staged on the overlay and told to observers. So an append that fails leaves no
-trace, and what is visible is in the log. Then, behind its back: sync thread -> commit -> applier thread
--> settle. In a cluster of several nodes: checked -> proposed -> in the logs of a majority, durably ->
-evaluated on every node, staged and told; the proposer's `txn` returns then.
-
-All methods belong to the loop's thread. Three indices, each behind the one before:
-accepted (`revision`) >= committed (durable on a majority) >= applied (in the state).
+Three indices, each at or below the one before: accepted (`revision`), committed (durable on a majority),
+applied (in the state database). All methods belong to the loop's thread. `kv/store.py` documents the port.
 """
 
 import logging
-import sys
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.raft import Raft
-from aspenfs.cluster.types import Configuration, HardState
-from aspenfs.errors import AspenError, NoSpace
+from aspenfs.kv.commands import Command
+from aspenfs.kv.engine import Engine
+from aspenfs.kv.keys import USER_START
 from aspenfs.kv.store import Observer
-from aspenfs.kv.types import Batch
-from aspenfs.limits import PROPOSAL_TIMEOUT_MS, SYNC_INTERVAL_MS, TICK_MS, WAL_SEGMENT_BYTES
-from aspenfs.runtime.consensus.driver import META_CONFIGURATION, META_TERM, Consensus, decode_configuration
-from aspenfs.runtime.log.kernel_sync import KernelSync
+from aspenfs.kv.types import Record
+from aspenfs.kv.watch import Watcher
+from aspenfs.limits import PROPOSAL_TIMEOUT_MS, TICK_MS, WAL_SEGMENT_BYTES
 from aspenfs.runtime.log.syncer import Hook
-from aspenfs.runtime.log.wal import Wal
-from aspenfs.runtime.machine import identity, swap
-from aspenfs.runtime.machine.disk import RealDisk
-from aspenfs.runtime.snapshots.client import reset_log
-from aspenfs.runtime.state import quarantine, recovery, scrubbing
-from aspenfs.runtime.state.applier import Applier
-from aspenfs.runtime.state.check import Summary
-from aspenfs.runtime.state.database import MAP_BYTES, StateDb
+from aspenfs.runtime.state.damage import Damage
+from aspenfs.runtime.state.database import MAP_BYTES
 from aspenfs.runtime.state.quarantine import Quarantine
 from aspenfs.runtime.state.readers import Snapshot
 from aspenfs.runtime.state.recovery import VerifyEntry
 from aspenfs.runtime.state.scrubbing import Scrubber
-from aspenfs.runtime.store import salvage
-from aspenfs.runtime.store import status as store_status
-from aspenfs.runtime.store.host_base import FOUNDER, STATE_DIRECTORY, BeforePropose
-from aspenfs.runtime.store.host_replacing import Replacing
-from aspenfs.runtime.store.reserve import Reserve
-from aspenfs.runtime.store.status import WAL_DIRECTORY
+from aspenfs.runtime.store.chores import Chores
+from aspenfs.runtime.store.disk_space import DiskSpace, Reserve
+from aspenfs.runtime.store.health import Health
+from aspenfs.runtime.store.pipeline import Pipeline
+from aspenfs.runtime.store.replacement import StateReplacement
+from aspenfs.runtime.store.status import figures
+from aspenfs.runtime.store.storage import Storage, open_storage
+from aspenfs.runtime.store.writer import BeforePropose, Writer
 from aspenfs.seams import Clock, Disk, Entropy
 
 logger = logging.getLogger(__name__)
 
-_SWITCH_INTERVAL_SECONDS = 0.0005  # how long a thread of ours may keep the loop from running
 
+class NodeStore:
+    """A durable `kv.store.Store`. It syncs and applies in the background while `run` runs."""
 
-class NodeStore(Replacing):
-    """A durable `kv.store.Store`. Made by `open`; durable in the background while `run` runs."""
-
-    _seen: Summary | None = None  # of the state before the start
+    def __init__(self, storage: Storage, clock: Clock, entropy: Entropy, *, incarnation: int,
+                 verify_entry: VerifyEntry | None, pre_sync: Sequence[Hook],
+                 pre_sync_due: Callable[[], bool] | None, before_propose: BeforePropose | None,
+                 reserve: Reserve | None, essential: Sequence[bytes]) -> None:  # fmt: skip
+        """Recovers the store from `storage`. Blocks. `open` describes the options."""
+        self._storage = storage
+        self.identity, self.directory, self.state = storage.identity, storage.directory, storage.state
+        self.damage = Damage(self._on_unreadable_state)
+        self.state.report_damage_to(self.damage.note)
+        if storage.check_at_start is not None:
+            self.damage.note_rows(storage.check_at_start.damaged)
+        self.engine = engine = Engine(self.state, clock, entropy, trio.Event, index=self.state.applied_index,
+                                      observer_failed=_log_observer_error)  # fmt: skip
+        self.health = health = Health(engine)
+        self.space = space = DiskSpace(storage.wal, reserve, essential, lambda: engine.revision)
+        self.pipeline = pipeline = Pipeline(
+            storage, engine, health, space, clock, entropy, incarnation=incarnation,
+            verify_entry=verify_entry, pre_sync=pre_sync, pre_sync_due=pre_sync_due)  # fmt: skip
+        self.consensus, self._replica = pipeline.consensus, pipeline.consensus.replica
+        self.replacement = StateReplacement(storage, engine, pipeline, health, self.damage)
+        self.suspended, self.replaced = self.replacement.suspended, self.replacement.replaced
+        self._writer = writer = Writer(storage.wal, engine, pipeline, health, space, before_propose)
+        # Bound once: a wrapper would cost every write a second coroutine.
+        self.txn, self.begin, self.compact = writer.txn, writer.begin, writer.compact
+        self.chores = Chores(engine, pipeline, writer, health, space)
+        # Each returns the names of the members whose release lacks a feature level.
+        self.level_checks: list[Callable[[int], Sequence[str]]] = []
+        space.refill_reserve()
 
     @classmethod
     def open(cls, state_directory: str | Path, clock: Clock, entropy: Entropy, *, name: str = "aspen",
@@ -75,266 +87,121 @@ class NodeStore(Replacing):
              essential: Sequence[bytes] = ()) -> "NodeStore":  # fmt: skip
         """The store in `state_directory`, recovered; a new cluster `name` if there is none yet.
 
-        Blocks. `pre_sync` runs in the sync thread before each sync of the log: what log entries name must be
-        durable before they are. `pre_sync_due` tells, in the loop, whether it has anything to do (without:
-        always). `verify_entry` tells whether what an entry names is here. `disk` holds the log (default: the
-        directory itself), `free_bytes` limits the state, `reserve` is used up when that finds no room.
-        `incarnation` is greater with each start. `salvages`: a member of a cluster whose state is damaged as
-        a whole starts in quarantine. `before_propose` is awaited before a command is proposed to other nodes:
-        a majority must have the chunks that it names. `essential`: prefixes of the keys that are written on a
-        full disk too. Corrupt, NoSpace, SyncFailed; the caller holds the lock on the directory.
+        Blocks. The caller holds the lock on the directory. Corrupt, NoSpace, SyncFailed.
+
+        disk            holds the log; by default the directory itself
+        pre_sync        run in the sync thread before each sync: chunks must be durable before their entries
+        pre_sync_due    called in the loop: whether `pre_sync` has any work; by default always
+        verify_entry    whether this node has the chunks that a replayed entry names
+        before_propose  awaited before each proposal: a majority must have the chunks that it names
+        free_bytes      limits the growth of the state
+        reserve         released when the disk is full
+        essential       prefixes of the keys that may be written on a full disk
+        incarnation     greater with each start
+        salvages        a member of a cluster whose state is damaged as a whole starts in quarantine
         """
-        directory = Path(state_directory)
-        reset_to = swap.recover(RealDisk(directory)) if directory.exists() else None
-        marker = quarantine.read(directory)
-        found = identity.read(directory)
-        node = found or identity.create(directory, name, entropy)
-        log = RealDisk(directory) if disk is None else disk
-        wal = Wal.open(log, WAL_DIRECTORY, node.cluster_id, segment_bytes=segment_bytes,
-                       background=background, claim=False)  # fmt: skip
+        storage = open_storage(Path(state_directory), entropy, name=name, disk=disk,
+                               segment_bytes=segment_bytes, background=background, map_bytes=map_bytes,
+                               free_bytes=free_bytes, salvages=salvages)  # fmt: skip
+        applied = storage.state.applied_index
         try:
-            if reset_to is not None:
-                reset_log(directory, wal, reset_to)
-            try:
-                seen = scrubbing.before_start(directory / STATE_DIRECTORY)
-            except errors.Corrupt as error:
-                if not salvages:
-                    raise
-                marker, seen = salvage.quarantined(directory, node.node_id, error), None
-                logger.error("the state is damaged, and another one will be fetched: %s", error)
-            # A node that joins others may be needed by release 0.1.0 until they have all been upgraded.
-            state = StateDb(directory / STATE_DIRECTORY, map_bytes=map_bytes, free_bytes=free_bytes,
-                            seals=found is None)  # fmt: skip
-            try:
-                store = cls(node, wal, state, clock, entropy, pre_sync, log, reserve, directory, free_bytes,
-                            pre_sync_due, before_propose, essential)  # fmt: skip
-                store._seen = seen
-                store.damage.note_rows(seen.damaged if seen is not None else ())
-                replayed = store._recover(verify_entry, incarnation, marker)
-            except BaseException:
-                state.close()
-                raise
+            store = cls(storage, clock, entropy, incarnation=incarnation, verify_entry=verify_entry,
+                        pre_sync=pre_sync, pre_sync_due=pre_sync_due, before_propose=before_propose,
+                        reserve=reserve, essential=essential)  # fmt: skip
         except BaseException:
-            wal.close()
+            storage.close()
             raise
-        store._take_reserve()
-        logger.info("store opened cluster=%s revision=%d replayed=%d", node.name, store.revision, replayed)
+        logger.info("store opened cluster=%s revision=%d replayed=%d", store.identity.name, store.revision,
+                    store.revision - applied)  # fmt: skip
         return store
 
-    def _recover(self, verify_entry: VerifyEntry | None, incarnation: int, marker: Quarantine | None) -> int:
-        """Brings engine and replica to where the log and the state are; the entries evaluated."""
-        wal, state, node = self._wal, self._state, self.identity.node_id
-        stored = state.meta(META_CONFIGURATION)
-        # A log that is read from its beginning starts with its founder alone, on whatever node.
-        configuration = Configuration((FOUNDER,)) if stored is None else decode_configuration(stored)
-        if marker is not None:
-            quarantine.check_others(marker, configuration, node)
-        applied = state.applied_index
-        term = state.meta(META_TERM)
-        terms = [(applied, int.from_bytes(term, "big") if term is not None else min(1, applied))]
-        self.consensus = Consensus(wal, self.engine, self._applier, self._syncer, self._fail, terms,
-                                   configuration)  # fmt: skip
-        found = recovery.replay(wal, WAL_DIRECTORY, state, self.engine, self._applier, self._syncer,
-                                verify_entry, alone=configuration == Configuration((node,)),
-                                note_term=self.consensus.note_term)  # fmt: skip
-        if configuration == Configuration((node,)):
-            with suppress(errors.Corrupt):  # its row is damaged: leases can not be used, all else can
-                self.engine.log_clock.count_downtime()
-        revision = self.engine.revision
-        written_term, vote = wal.hard_state or (0, b"")
-        last_term = found.tail[-1].term if found.tail else self.consensus.term_at(revision)
-        voted = int.from_bytes(vote, "little") if written_term >= last_term else 0
-        hard_state = HardState(max(written_term, last_term), voted)
-        raft = Raft(node, configuration, hard_state=hard_state, entries=found.tail, base_index=revision,
-                    base_term=self.consensus.term_at(revision), applied=revision,
-                    random=self._random_below)  # fmt: skip
-        self._replica = self.consensus.start(raft, self._clock.monotonic_ns, incarnation)
-        self.consensus.state_is_at(state.applied_index)
-        if marker is not None:
-            self.suspend(marker)
-        if configuration.voters == (node,) and not configuration.outgoing:
-            raft.campaign(quietly=not found.tail and not configuration.learners)
-            self._replica.pump()
-        return found.evaluated
-
-    def _random_below(self, bound: int) -> int:
-        return int.from_bytes(self._entropy.random_bytes(8), "big") % bound
-
-    # --- running ---
-
     async def run(self, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
-        """Keeps the store durable, applied, expired and compacted until cancelled; raises what stops it."""
-        interval = sys.getswitchinterval()
-        sys.setswitchinterval(min(interval, _SWITCH_INTERVAL_SECONDS))
-        self._token = self.damage.token = trio.lowlevel.current_trio_token()
-        if isinstance(self._disk, RealDisk):
-            self._syncer.use_kernel(KernelSync.open(self._directory), self._pre_sync_due)
-        self._syncer.start(self._token)
-        self._applier.start(self._token)
+        """Keeps the store durable, applied, expired and compacted until cancelled; raises its failure."""
+        scrubber = Scrubber(self.state, self.damage, due=self._storage.check_at_start is None)
         try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._chores)
-                nursery.start_soon(self._proposed_chores)
-                nursery.start_soon(self.consensus.run)
-                nursery.start_soon(self._syncer.run)
-                nursery.start_soon(Scrubber(self._state, self.damage, due=self._seen is None).run)
-                task_status.started()
-                await self._failed.wait()
-                nursery.cancel_scope.cancel()
+            with self.damage.notifying():
+                async with trio.open_nursery() as nursery:
+                    await nursery.start(self.pipeline.run)
+                    nursery.start_soon(self.chores.run)
+                    nursery.start_soon(scrubber.run)
+                    task_status.started()
+                    await self.health.wait_stopped()
+                    nursery.cancel_scope.cancel()
         finally:
-            with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(self._stop_threads)
-            self._token = self.damage.token = None
-            sys.setswitchinterval(interval)
-            if self._to_settle:
-                self._overlay.evict(self._to_settle[-1])
-                self._to_settle.clear()
-            if self._failure is not None:
-                self._raise_failure()  # even if cancelled meanwhile: it decides how the process ends
-            self._flush_log()  # whoever waits for a commit gets it
+            self.health.check_not_stopped()  # even if cancelled: the failure decides how the process ends
+            self.pipeline.sync_now()  # for callers that wait for a commit
             self._replica.stop(errors.Closed("the store is closed"))
 
-    def _stop_threads(self) -> None:
-        self._syncer.stop()
-        self._applier.stop()
-
-    async def _chores(self) -> None:
-        """What nobody asks for: commits nobody waits for, applying, leases, history."""
-        engine = self.engine
-        while self._failure is None:
-            await trio.sleep(SYNC_INTERVAL_MS / 1000)
-            if engine.revision > engine.committed_revision:
-                self._syncer.request()
-            self._applier.request(engine.committed_revision)
-            self._take_reserve()
-            if self._state.durable_index < self._state.applied_index == engine.committed_revision:
-                self._applier.request_sync()  # nothing comes that would do it
-            elif not self._state.sealed and (self._state.seals or self._may_seal()):
-                self._applier.request_sealing()
-            if not self._replica.alone:
-                continue
-            try:
-                if self._wal.short_of_space:
-                    self._look_for_space()
-                self.expire_leases()
-                revision = engine.compaction_due()
-                while revision is not None and self._run_command(engine.compact_command(revision)).result:
-                    await trio.lowlevel.checkpoint()
-            except (NoSpace, errors.Compacted, errors.Corrupt) as error:
-                logger.debug("revision=%d a chore waits: %s", engine.revision, error)
-            except Exception as error:
-                self._fail(error)
-
-    async def _proposed_chores(self) -> None:
-        """The same chores in a cluster of several nodes, where the leader does them for all."""
-        engine = self.engine
-        while self._failure is None:
-            await trio.sleep(SYNC_INTERVAL_MS / 1000)
-            if self._replica.alone or not self.consensus.leading or self.quarantine is not None:
-                continue
-            try:
-                expire, revision = engine.expire_command(), engine.compaction_due()
-                if expire is not None:
-                    await self._command(expire)
-                if revision is not None:
-                    await self.compact(revision)
-            except AspenError as error:
-                logger.debug("revision=%d a chore waits: %s", engine.revision, error)
-
-    def expire_leases(self) -> None:
-        """Ends the leases whose time is over by the clock. `run` does it now and then."""
-        command = self.engine.expire_command()
-        if command is not None:
-            self._run_command(command)
-
     def close(self) -> None:
-        """Makes everything durable and applied, then lets go of all files. After `run` has ended. Blocks.
+        """Makes everything durable and applied, then closes all files. After `run` has ended. Blocks.
 
         Waiters and watchers get Closed. After a failure nothing is written any more. Idempotent.
         """
-        if isinstance(self._failure, errors.Closed):
+        if self.health.is_closed:
             return
-        assert not self._syncer.running, "close while the store runs"
+        assert not self.pipeline.is_running, "close while the store runs"
         try:
-            if self._failure is None:
-                self._flush_log()
+            if self.health.failure is None:
+                self.pipeline.sync_now()
                 self._flush_state()
         finally:
-            sound = self._failure is None
-            self._stop_serving(errors.Closed("the store is closed"))
-            self._state.close()
-            self._wal.close(sync=sound)
+            may_sync = self.health.failure is None
+            self.health.close()
+            self._storage.close(sync=may_sync)
 
     def _flush_state(self) -> None:
-        """Applies what is committed and trims the log. NoSpace: the next start applies it from the log."""
+        """Applies the committed entries and trims the log. On a full disk the next start replays them."""
         try:
-            self.apply()
-            self._wal.trim(self._state.sync() + 1)
-        except NoSpace as error:
+            self.pipeline.apply_now()
+            self._storage.wal.trim(self.state.sync() + 1)
+        except errors.NoSpace as error:
             logger.warning("revision=%d closing with a full disk: %s", self.revision, error)
+
+    def _on_unreadable_state(self, error: errors.Corrupt) -> None:
+        """A node alone stops; a member of a cluster fetches another member's state."""
+        if self.alone:
+            self.health.fail(error)
+        else:
+            self.consensus.unreadable(error)
 
     # --- the Store port ---
 
-    async def applied(self, revision: int) -> None:
-        """Waits until the state database has everything up to `revision`, which is committed."""
-        if not self._syncer.running:
-            self.apply()
-        while self._state.applied_index < revision:
-            if self._failure is not None:
-                self._raise_failure()
-            await trio.sleep(0.02)
+    @property
+    def node_id(self) -> int:
+        return self.identity.node_id
 
-    async def committed(self, revision: int | None = None) -> int:
-        engine = self.engine
-        wanted = engine.revision if revision is None else revision
-        if wanted > engine.committed_revision and self._failure is None:
-            if self._syncer.running:
-                self._syncer.request()
-            else:
-                self._flush_log()
-        return await engine.committed(wanted)
+    @property
+    def alone(self) -> bool:
+        return self._replica.alone
 
-    async def barrier(self) -> int:
-        if self._failure is not None:
-            self._raise_failure()
-        self._check_well()
-        if not self._replica.read_now():
-            await self.consensus.read_index()
+    @property
+    def revision(self) -> int:
         return self.engine.revision
 
-    def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:
-        return self.engine.observe(observer, keyspaces)
+    @property
+    def replay_floor(self) -> int:
+        return self.state.durable_index
 
-    def watch(self, start: bytes, end: bytes, *, from_revision: int | None = None) -> AsyncIterator[Batch]:
-        if not start.startswith(quarantine.OWN_ROWS):
-            self._check_well()
-        return self.engine.watch(start, end, from_revision=from_revision)
+    @property
+    def level(self) -> int:
+        return self.engine.level
 
-    async def lease_grant(self, ttl_ms: int, lease: int = 0) -> int:
-        return await self._number(self.engine.grant_command(ttl_ms, lease))
-
-    async def lease_keepalive(self, lease: int) -> int:
-        return await self._number(self.engine.keepalive_command(lease))
-
-    async def lease_revoke(self, lease: int) -> None:
-        await self._command(self.engine.revoke_command(lease))
-
-    async def compact(self, revision: int) -> None:
-        while await self._number(self.engine.compact_command(revision)):
-            await trio.lowlevel.checkpoint()
+    @property
+    def level_changed(self) -> list[Callable[[], object]]:
+        return self.engine.level_changed
 
     async def require_level(self, level: int) -> None:
-        self._check_well()
+        self.health.check_sound()
         if level <= self.level:
             return
         command = self.engine.level_command(level)
-        if self._replica.alone:
-            self._run_command(command)
+        if self.alone:
+            await self._writer.execute(command)
             return
-        await self.barrier()  # what members know stands in their rows
+        await self.barrier()  # the members' rows record their levels
         with trio.move_on_after(PROPOSAL_TIMEOUT_MS / 1000):
             while self.level < level:  # the leader raises it by itself
-                if outdated := self.outdated(level):
+                if outdated := [name for check in self.level_checks for name in check(level)]:
                     raise errors.UpgradeNeeded(
                         f"this needs feature level {level}, which not all members know: install this release "
                         f"of aspenfs on {', '.join(outdated)}")  # fmt: skip
@@ -342,49 +209,113 @@ class NodeStore(Replacing):
             return
         raise errors.NoQuorum(f"feature level {level} is not in force yet: `aspen status` says why")
 
+    def get(self, key: bytes, *, revision: int | None = None) -> Record | None:
+        if revision is None and self.health.is_sound and key >= USER_START:
+            return self.engine.overlay.get(key)  # as below, in two calls less: this path is hot
+        self.health.check_sound(key)
+        return self.engine.get(key, revision=revision)
+
+    def range(self, start: bytes, end: bytes, *, limit: int = 0, revision: int | None = None,
+              keys_only: bool = False, reverse: bool = False) -> list[tuple[bytes, Record]]:  # fmt: skip
+        self.health.check_sound(start)
+        return self.engine.range(
+            start, end, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse
+        )
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
+        self.health.check_sound(start)
+        return self.engine.scan(start, end)
+
+    async def committed(self, revision: int | None = None) -> int:
+        wanted = self.engine.revision if revision is None else revision
+        if wanted > self.engine.committed_revision and self.health.failure is None:
+            if self.pipeline.is_running:
+                self.pipeline.syncer.request()
+            else:
+                self.pipeline.sync_now()
+        return await self.engine.committed(wanted)
+
+    async def barrier(self) -> int:
+        self.health.check_sound()
+        if not self._replica.read_now():
+            await self.consensus.read_index()
+        return self.engine.revision
+
+    def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:
+        return self.engine.observe(observer, keyspaces)
+
+    def watch(self, start: bytes, end: bytes, *, from_revision: int | None = None) -> Watcher:
+        self.health.check_sound(start)
+        return self.engine.watch(start, end, from_revision=from_revision)
+
+    async def lease_grant(self, ttl_ms: int, lease: int = 0) -> int:
+        return await self._execute_for_int(self.engine.grant_command(ttl_ms, lease))
+
+    async def lease_keepalive(self, lease: int) -> int:
+        return await self._execute_for_int(self.engine.keepalive_command(lease))
+
+    async def lease_revoke(self, lease: int) -> None:
+        await self._writer.execute(self.engine.revoke_command(lease))
+
+    def leases(self) -> list[tuple[int, int, int]]:
+        self.health.check_sound()
+        return self.engine.leases()
+
+    async def _execute_for_int(self, command: Command) -> int:
+        result = await self._writer.execute(command)
+        assert isinstance(result, int)
+        return result
+
+    # --- beyond the port ---
+
+    async def applied(self, revision: int) -> None:
+        """Waits until the state database has everything up to `revision`, which is committed."""
+        if not self.pipeline.is_running:
+            self.pipeline.apply_now()
+        while self.state.applied_index < revision:
+            self.health.check_not_stopped()
+            await trio.sleep(0.02)
+
     async def checkpoint(self) -> int:
-        """Has every node look at its state at one and the same entry; the index of that."""
-        return await self._number(self.engine.checkpoint_command())
-
-    # --- looking at it ---
-
-    @property
-    def directory(self) -> Path:
-        return self._directory
-
-    @property
-    def applier(self) -> Applier:
-        """For who looks at the state at checkpoints: `checkpoints.Checkpoints`."""
-        return self._applier
-
-    @property
-    def state(self) -> StateDb:
-        """What is applied, for those who hand it out whole: `snapshots.SnapshotServer`."""
-        return self._state
+        """Commits an entry at which every node computes the digest of its state; the entry's index."""
+        return await self._execute_for_int(self.engine.checkpoint_command())
 
     def snapshot(self) -> AbstractContextManager[Snapshot]:
-        """What is applied, standing still: for a walk in a thread (`aspen check`). Diverged."""
-        self._check_well()
-        return self._state.snapshot()
+        """A fixed view of the applied state, for a walk in any thread. Diverged."""
+        self.health.check_sound()
+        return self.state.snapshot()
 
-    def verify(self) -> Summary:
-        """Walks the state database; Corrupt names the first thing that is wrong. In any thread."""
-        return self._state.verify()
+    @property
+    def committing(self) -> bool:
+        """Whether a sync or a proposal is in flight."""
+        return self.pipeline.syncer.busy or self._replica.proposed_bytes > 0
 
-    def status(self) -> dict[str, int | str]:
-        """Figures for `cluster/` and `aspen status`: see `store/status.py`."""
-        if isinstance(self._failure, errors.Closed):
-            self._raise_failure()
-        figures = store_status.figures(self.identity, self.engine, self._wal, self._disk, self._state,
-                                       self._syncer, self._applier, self.condition)  # fmt: skip
-        return figures | self.consensus.status() | {"state_damaged_rows": len(self.damage.rows)}
+    @property
+    def leaderless(self) -> bool:
+        """Whether there has been no leader for as long as a call waits for one."""
+        return self._replica.leaderless
+
+    @property
+    def quarantine(self) -> Quarantine | None:
+        return self.health.quarantine
 
     @property
     def condition(self) -> str:
         """ok, full, quarantine or failed."""
-        if self._failure is not None:
+        if self.health.failure is not None:
             return "failed"
         if self.quarantine is not None:
             return "quarantine"
-        full = self._stall is not None or self._refusal is not None or self._wal.short_of_space
-        return "full" if full else "ok"
+        return "full" if self.space.is_full else "ok"
+
+    def status(self) -> dict[str, int | str]:
+        """Figures for `cluster/` and `aspen status`, also after a failure. Closed."""
+        if self.health.is_closed:
+            raise errors.Closed("the store is closed")
+        own = figures(self._storage, self.engine, self.pipeline, self.condition)
+        return own | self.consensus.status() | {"state_damaged_rows": len(self.damage.rows)}
+
+
+def _log_observer_error(error: Exception) -> None:
+    """An observer that fails misses a change; the entry stands, and the store goes on."""
+    logger.error("an observer of the store failed", exc_info=error)

@@ -16,9 +16,10 @@ from typing import Final, NamedTuple
 from aspenfs.cluster.types import Configuration
 from aspenfs.errors import Corrupt
 from aspenfs.kv.types import Record
-from aspenfs.runtime.consensus.driver import META_CONFIGURATION, META_TERM, decode_configuration
+from aspenfs.runtime.consensus.driver import decode_configuration
 from aspenfs.runtime.machine import swap
 from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.machine.swap import STATE_DIRECTORY
 from aspenfs.runtime.state import format as stateformat
 from aspenfs.runtime.state import quarantine
 from aspenfs.runtime.state.check import APPLIED_KEY
@@ -27,17 +28,17 @@ from aspenfs.runtime.state.database import StateDb
 from aspenfs.runtime.state.longkeys import CHUNK, LAST_NODE, NODE_ID_BYTES
 from aspenfs.runtime.state.pages import DamagedPage, Pages
 from aspenfs.runtime.state.quarantine import Quarantine
+from aspenfs.runtime.state.readers import CONFIGURATION, SEALS_FROM, TERM
 
-_STATE: Final = "state"
-_META: Final = frozenset((APPLIED_KEY, META_TERM.encode(), META_CONFIGURATION.encode()))
-_OWN_META: Final = frozenset((LAST_NODE, b"seals-from"))  # of the old database: the new one has its own
+_META: Final = frozenset((APPLIED_KEY, TERM.encode(), CONFIGURATION.encode()))
+_OWN_META: Final = frozenset((LAST_NODE, SEALS_FROM.encode()))  # not copied: the new database has its own
 _BLOCK_ROWS: Final = 10_000
 _ADVICE: Final = "restore a backup (aspen restore)"
 
 Replace = Callable[[StateDb, Sequence[bytes]], Sequence[tuple[bytes, Record]]]
 
 
-class Found(NamedTuple):
+class Salvaged(NamedTuple):
     """What is left. `lost`: keys of the store whose values are damaged; others may be lost without a
     trace."""
 
@@ -46,7 +47,7 @@ class Found(NamedTuple):
     lost: list[bytes]
 
 
-def collect(path: Path) -> Found:
+def collect(path: Path) -> Salvaged:
     """What is left in the file `path`. Corrupt: too little, or of a release without checksums."""
     found = _Collected()
     with path.open("rb") as file:
@@ -95,13 +96,13 @@ class _Collected:
         elif is_sealed(stored) and has_its_key(key, stored):
             self._lost.append(key)
 
-    def whole(self) -> Found:
+    def whole(self) -> Salvaged:
         """With long keys put together again."""
         for key, value in self._nodes.items():
             if (name := self._name(key)) is not None:
                 self._rows[name] = value
         names = (self._name(key) if key.startswith(b"\0\0") else key for key in self._lost)
-        return Found(self._rows, self.meta, sorted(name for name in names if name is not None))
+        return Salvaged(self._rows, self.meta, sorted(name for name in names if name is not None))
 
     def _name(self, key: bytes) -> bytes | None:
         """Of a row in a node; None if the way to it is lost."""
@@ -115,19 +116,19 @@ class _Collected:
         return key + name
 
 
-def is_alone(found: Found, node: int) -> bool:
+def is_alone(found: Salvaged, node: int) -> bool:
     """Whether no other node has the state, which would be the better source."""
-    return decode_configuration(found.meta[META_CONFIGURATION.encode()]) == Configuration((node,))
+    return decode_configuration(found.meta[CONFIGURATION.encode()]) == Configuration((node,))
 
 
 def quarantined(directory: Path, node: int, damage: Corrupt) -> Quarantine:
     """Makes the state directory one with which a member can start: in quarantine, as the file there says
     then. `damage`, if that can not be, or if the node is alone."""
     try:
-        found = collect(directory / _STATE / "data.mdb")
+        found = collect(directory / STATE_DIRECTORY / "data.mdb")
     except Corrupt:
         raise damage from None
-    configuration = decode_configuration(found.meta[META_CONFIGURATION.encode()])
+    configuration = decode_configuration(found.meta[CONFIGURATION.encode()])
     others = sorted(set().union(*configuration[:4]) - {node})
     if not others:
         raise damage
@@ -137,12 +138,12 @@ def quarantined(directory: Path, node: int, damage: Corrupt) -> Quarantine:
     return marker
 
 
-def rebuild(directory: Path, found: Found, replace: Replace) -> None:
+def rebuild(directory: Path, found: Salvaged, replace: Replace) -> None:
     """Puts a state of these rows in the place of the damaged one in the state directory, all at once.
     `replace` gives rows for those that are lost. NoSpace, StorageError."""
     disk = RealDisk(directory)
-    swap.remove_tree(disk, _STATE + swap.NEW)
-    state = StateDb(directory / (_STATE + swap.NEW), syncing=False)
+    swap.remove_tree(disk, STATE_DIRECTORY + swap.NEW)
+    state = StateDb(directory / (STATE_DIRECTORY + swap.NEW), syncing=False)
     try:
         rows = sorted(found.rows.items())
         for at in range(0, len(rows), _BLOCK_ROWS):
@@ -153,7 +154,7 @@ def rebuild(directory: Path, found: Found, replace: Replace) -> None:
         state.sync()
     finally:
         state.close()
-    swap.sync_tree(disk, _STATE + swap.NEW)
-    swap.commit(disk, swap.Swap((_STATE,)))
+    swap.sync_tree(disk, STATE_DIRECTORY + swap.NEW)
+    swap.commit(disk, swap.Swap((STATE_DIRECTORY,)))
     swap.carry_out(disk)
     swap.finish(disk)

@@ -1,25 +1,22 @@
 """The figures by which a node's store is judged: `aspen status`, `cluster/status`, tests."""
 
 from aspenfs.kv.engine import Engine
-from aspenfs.runtime.log.syncer import Syncer
-from aspenfs.runtime.log.wal import Wal
-from aspenfs.runtime.machine.identity import Identity
-from aspenfs.runtime.state.applier import Applier
-from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.machine.swap import WAL_DIRECTORY
+from aspenfs.runtime.store.pipeline import Pipeline
+from aspenfs.runtime.store.storage import Storage
 from aspenfs.seams import Disk
 
-WAL_DIRECTORY = "wal"
 
-
-def figures(node: Identity, engine: Engine, wal: Wal, disk: Disk, state: StateDb,
-            syncer: Syncer, applier: Applier, condition: str) -> dict[str, int | str]:
+def figures(storage: Storage, engine: Engine, pipeline: Pipeline, condition: str) -> dict[str, int | str]:
     """Indices, counts, bytes (`_bytes`) and microseconds (`_us`)."""
+    node, disk, wal, state = storage.identity, storage.disk, storage.wal, storage.state
+    syncer, applier = pipeline.syncer, pipeline.applier
     segments = [_size_bytes(disk, f"{WAL_DIRECTORY}/{name}") for name in disk.list(WAL_DIRECTORY)]
     return {
         "cluster": node.name,
         "cluster_id": node.cluster_id.hex(),
         "node": node.node_id,
-        "state": condition,  # ok, full, failed
+        "state": condition,
         "revision": engine.revision,
         "committed": engine.committed_revision,
         "applied": state.applied_index,

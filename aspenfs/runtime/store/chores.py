@@ -1,0 +1,66 @@
+"""The periodic work of a store, every SYNC_INTERVAL_MS.
+
+Every node syncs and applies the entries that no caller waits for, and refills its reserve of disk space. The
+leader, or a node alone, also expires leases and compacts history, by commands in the log.
+"""
+
+import logging
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.kv.engine import Engine
+from aspenfs.limits import SYNC_INTERVAL_MS
+from aspenfs.runtime.store.disk_space import DiskSpace
+from aspenfs.runtime.store.health import Health
+from aspenfs.runtime.store.pipeline import Pipeline
+from aspenfs.runtime.store.writer import Writer
+
+logger = logging.getLogger(__name__)
+
+# Any other error of a chore stops a node alone. ClusterError: another node joined during the chore.
+_TOLERATED_ALONE: Final = (errors.NoSpace, errors.Compacted, errors.Corrupt, errors.ClusterError)
+
+
+class Chores:
+    def __init__(
+        self, engine: Engine, pipeline: Pipeline, writer: Writer, health: Health, space: DiskSpace
+    ) -> None:
+        self._engine, self._pipeline, self._writer = engine, pipeline, writer
+        self._consensus, self._health, self._space = pipeline.consensus, health, space
+        self._is_writing = False
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                await trio.sleep(SYNC_INTERVAL_MS / 1000)
+                self._pipeline.advance()
+                self._space.refill_reserve()
+                if self._consensus.leading and self._health.is_sound and not self._is_writing:
+                    self._is_writing = True
+                    nursery.start_soon(self._write)  # its wait for a quorum must not delay the local chores
+
+    async def expire_leases(self) -> None:
+        """Ends the leases whose time is over."""
+        command = self._engine.expire_command()
+        if command is not None:
+            await self._writer.execute(command)
+
+    async def _write(self) -> None:
+        alone = self._consensus.replica.alone
+        tolerated = _TOLERATED_ALONE if alone else (errors.AspenError,)
+        try:
+            if alone and self._space.is_log_full:
+                await self._writer.probe_log_space()
+            await self.expire_leases()
+            revision = self._engine.compaction_due()
+            if revision is not None:
+                await self._writer.compact(revision)
+        except tolerated as error:
+            logger.debug("revision=%d a chore waits: %s", self._engine.revision, error)
+        except Exception as error:
+            self._health.fail(error)
+        finally:
+            self._is_writing = False

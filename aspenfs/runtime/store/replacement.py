@@ -1,0 +1,95 @@
+"""Taking a bad state out of service, and putting another node's state in place under a running store.
+
+Not here: detecting a bad state (`divergence.py`), fetching another (`catching_up.py`), the file that marks a
+quarantine (`state/quarantine.py`), the swap on disk (`snapshots/client.py`).
+"""
+
+import logging
+from collections.abc import Callable
+from functools import partial
+
+import trio
+
+from aspenfs.cluster.types import Snapshot
+from aspenfs.kv.engine import Engine
+from aspenfs.limits import TICK_MS
+from aspenfs.runtime.machine.swap import STATE_DIRECTORY
+from aspenfs.runtime.snapshots.client import Fetched, install
+from aspenfs.runtime.state.damage import Damage
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.quarantine import Quarantine
+from aspenfs.runtime.store.health import Health
+from aspenfs.runtime.store.pipeline import Pipeline, stored_configuration
+from aspenfs.runtime.store.storage import Storage
+
+logger = logging.getLogger(__name__)
+
+
+class StateReplacement:
+    def __init__(
+        self, storage: Storage, engine: Engine, pipeline: Pipeline, health: Health, damage: Damage
+    ) -> None:
+        self._storage, self._engine, self._pipeline = storage, engine, pipeline
+        self._health, self._damage = health, damage
+        self._consensus, self._replica = pipeline.consensus, pipeline.consensus.replica
+        self.suspended: list[Callable[[], object]] = []  # called when a quarantine begins
+        self.replaced: list[Callable[[], object]] = []  # called after `replace`: every cached row is stale
+        if storage.quarantine_at_start is not None:
+            self.suspend(storage.quarantine_at_start)
+
+    def suspend(self, marker: Quarantine) -> None:
+        """Begins a quarantine: until `replace`, no entry is evaluated, and callers get Diverged.
+
+        The node still appends to its log, and votes.
+        """
+        if not self._health.is_sound:
+            return
+        logger.error("index=%d quarantine: %s (%s here, %s at nodes %s): it serves nothing until it has "
+                     "fetched their state. If that does not come to its end, look at aspen status",
+                     marker.index, marker.cause, marker.found.hex()[:16] or "unreadable",
+                     marker.digest.hex()[:16] or "a sound one",
+                     " ".join(map(str, marker.sources)))  # fmt: skip
+        self._health.begin_quarantine(marker)
+        self._replica.suspend(marker.error())
+        for callback in self.suspended:
+            callback()
+
+    async def replace(self, fetched: Fetched) -> None:
+        """Continues with the state in `state.new`, fetched from another node. An error stops the store.
+
+        No entry may be evaluated meanwhile: the replica must be suspended, or waiting for this snapshot.
+        Waiters for a revision that the new state contains return.
+        """
+        assert fetched.index >= self._engine.revision, "a state of the past"
+        snapshot = Snapshot(fetched.index, fetched.term, stored_configuration(fetched.configuration))
+        raft, storage = self._replica.raft, self._storage
+        keeps_log = raft.keeps_log(snapshot)
+        while keeps_log and raft.log.persisted < fetched.index:
+            self._pipeline.syncer.request()  # after a loss of power the log must still continue that state
+            await trio.sleep(TICK_MS / 1000)
+        put_in_place = partial(install, storage.directory, storage.wal, fetched.index, keeps_log=keeps_log)
+        try:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(self._pipeline.applier.stop)
+                await trio.to_thread.run_sync(put_in_place)
+            self._switch_to(snapshot, keeps_log=keeps_log)
+        except BaseException as error:
+            self._health.fail(error)
+            raise
+        self._consensus.wake()  # the replica may have messages to send and entries to sync
+        for callback in self.replaced:
+            callback()
+
+    def _switch_to(self, snapshot: Snapshot, *, keeps_log: bool) -> None:
+        """Does not suspend, so readers see either the old state or the new one."""
+        self._storage.state.adopt(StateDb(self._storage.directory / STATE_DIRECTORY))
+        self._engine.rebase(snapshot.index)
+        self._consensus.rebase(snapshot, keeps_log=keeps_log)
+        self._pipeline.restart_applier(snapshot.index)
+        self._health.check_not_stopped()
+        self._health.end_quarantine()
+        self._damage.forget()
+        if keeps_log:
+            self._replica.resume()
+        else:
+            self._replica.snapshot_installed(snapshot)

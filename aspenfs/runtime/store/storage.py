@@ -1,0 +1,71 @@
+"""The log and the state database of a node, opened from its state directory.
+
+Belongs here: the order in which they are opened, completing an interrupted swap, and salvage at a start. Not
+here: replaying the log (`pipeline.py`), damage inside either of them (`log/recovery.py`, `state/check.py`).
+"""
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from aspenfs.errors import Corrupt
+from aspenfs.runtime.log.wal import Wal
+from aspenfs.runtime.machine import identity, swap
+from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.machine.identity import Identity
+from aspenfs.runtime.machine.swap import STATE_DIRECTORY, WAL_DIRECTORY
+from aspenfs.runtime.snapshots.client import reset_log
+from aspenfs.runtime.state import quarantine, scrubbing
+from aspenfs.runtime.state.check import Summary
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.quarantine import Quarantine
+from aspenfs.runtime.store import salvage
+from aspenfs.seams import Disk, Entropy
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Storage:
+    directory: Path
+    identity: Identity
+    disk: Disk  # holds the log
+    wal: Wal
+    state: StateDb
+    check_at_start: Summary | None  # None: the state was not checked before it was opened
+    quarantine_at_start: Quarantine | None
+
+    def close(self, *, sync: bool = True) -> None:
+        self.state.close()
+        self.wal.close(sync=sync)
+
+
+def open_storage(directory: Path, entropy: Entropy, *, name: str, disk: Disk | None, segment_bytes: int,
+                 background: bool, map_bytes: int, free_bytes: Callable[[], int] | None,
+                 salvages: bool) -> Storage:  # fmt: skip
+    """Blocks. `NodeStore.open` describes the arguments and errors."""
+    reset_to = swap.recover(RealDisk(directory)) if directory.exists() else None
+    marker = quarantine.read(directory)
+    existing = identity.read(directory)
+    node = existing or identity.create(directory, name, entropy)
+    disk = RealDisk(directory) if disk is None else disk
+    wal = Wal.open(disk, WAL_DIRECTORY, node.cluster_id, segment_bytes=segment_bytes,
+                   background=background, claim=False)  # fmt: skip
+    try:
+        if reset_to is not None:
+            reset_log(directory, wal, reset_to)
+        try:
+            summary = scrubbing.before_start(directory / STATE_DIRECTORY)
+        except Corrupt as error:
+            if not salvages:
+                raise
+            marker, summary = salvage.quarantined(directory, node.node_id, error), None
+            logger.error("the state is damaged, and another one will be fetched: %s", error)
+        # Release 0.1.0 may have to open the state of a joining node, until all members are upgraded.
+        state = StateDb(directory / STATE_DIRECTORY, map_bytes=map_bytes, free_bytes=free_bytes,
+                        seals=existing is None)  # fmt: skip
+    except BaseException:
+        wal.close()
+        raise
+    return Storage(directory, node, disk, wal, state, summary, marker)

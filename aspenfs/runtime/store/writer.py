@@ -1,0 +1,158 @@
+"""The path of a command into the log, and the backpressure on that path.
+
+On a node alone, without suspending: check -> evaluate on the overlay -> append to the log -> stage on the
+overlay and notify observers. So an append that fails leaves no trace, and everything visible is in the log.
+In a cluster: check -> propose -> durable on a majority -> evaluated on every node; the call returns then.
+
+Not here: syncing and applying (`pipeline.py`), which transactions a full disk refuses (`disk_space.py`).
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+import trio
+
+from aspenfs.errors import AspenError, NoQuorum, SyncFailed
+from aspenfs.kv import commands
+from aspenfs.kv.commands import Command
+from aspenfs.kv.engine import Engine
+from aspenfs.kv.store import Dedup, Submission
+from aspenfs.kv.types import Compare, Operation, TxnResult
+from aspenfs.limits import OVERLAY_BYTES_MAX, PROPOSAL_TIMEOUT_MS, PROPOSALS_BYTES_MAX
+from aspenfs.runtime.log.wal import Kind, Wal
+from aspenfs.runtime.store.disk_space import DiskSpace
+from aspenfs.runtime.store.health import Health
+from aspenfs.runtime.store.pipeline import FLUSH_BYTES, Pipeline
+
+BeforePropose = Callable[[Command], Awaitable[object]]
+
+_ENTRY: Final = int(Kind.ENTRY)
+_POLL_S: Final = 0.005  # while too many bytes are in flight
+
+
+class Writer:
+    """The writing half of the Store port. All methods belong to the loop's thread."""
+
+    def __init__(self, wal: Wal, engine: Engine, pipeline: Pipeline, health: Health, space: DiskSpace,
+                 before_propose: BeforePropose | None) -> None:  # fmt: skip
+        self._wal, self._engine, self._overlay, self._pipeline = wal, engine, engine.overlay, pipeline
+        self._consensus, self._replica = pipeline.consensus, pipeline.consensus.replica
+        self._health, self._space, self._before_propose = health, space, before_propose
+        self._unsynced_bytes = 0  # appended since this writer last requested a sync
+
+    async def txn(self, compares: Sequence[Compare], then: Sequence[Operation],
+                  else_: Sequence[Operation] = (), *, dedup: Dedup | None = None,
+                  origin: object = None) -> TxnResult:  # fmt: skip
+        """See `Store.txn`."""
+        if self._replica.alone and (
+            self._overlay.bytes > OVERLAY_BYTES_MAX or self._space.is_refusing or not self._health.is_sound
+        ):
+            await self._wait_to_accept(then)
+        command, encoded = self._engine.txn_command(compares, then, else_, dedup)
+        if self._replica.alone:  # tested again: a node may have joined during the wait
+            result = self._accept(command, encoded, origin)
+        else:
+            result = await self._propose(command, encoded, then, origin)
+        assert type(result) is TxnResult
+        return result
+
+    def begin(self, compares: Sequence[Compare], then: Sequence[Operation], *,
+              origin: object = None) -> Submission | None:  # fmt: skip
+        """See `Store.begin`."""
+        if self._replica.alone or not self._health.is_sound or self._space.is_refusing or self._is_congested:
+            return None
+        command, encoded = self._engine.txn_command(compares, then)
+        return self._consensus.begin_proposal(command, encoded, origin)
+
+    async def execute(self, command: Command) -> object:
+        """The result of a command other than a transaction. `DiskSpace` refuses none of these."""
+        if self._replica.alone:
+            self._health.check_not_stopped()
+            return self._accept(command, commands.encode(command), None)
+        return await self._propose(command, commands.encode(command), (), None)
+
+    async def compact(self, revision: int) -> None:
+        """See `Store.compact`."""
+        while await self.execute(self._engine.compact_command(revision)):
+            await trio.lowlevel.checkpoint()
+
+    async def probe_log_space(self) -> None:
+        """Appends an empty entry: a full log retries its next segment only after a sync of new entries."""
+        await self.execute(Command(commands.NOOP, 0, None, ()))
+
+    # --- on a node alone ---
+
+    def _accept(self, command: Command, encoded: bytes, origin: object) -> object:
+        """Evaluates, logs and stages a command; its result. NoSpace and EIO of the append leave no trace."""
+        index, outcome = self._engine.prepare(command)
+        result = outcome[0]
+        if isinstance(result, AspenError):
+            raise result
+        term = self._replica.raft.term
+        try:
+            self._wal.append(_ENTRY, term, index, encoded)
+        except SyncFailed as error:
+            self._health.fail(error)
+            raise
+        try:
+            self._consensus.note_term(index, term)
+            self._replica.accept(_ENTRY, encoded)
+            self._engine.accept(index, outcome, origin)
+        except BaseException as error:
+            self._health.fail(error)  # the log has the entry, the overlay has not
+            raise
+        self._pipeline.applier.add(index, outcome[1])
+        self._unsynced_bytes += len(encoded)
+        if self._unsynced_bytes > FLUSH_BYTES:
+            self._unsynced_bytes = 0
+            self._pipeline.syncer.request()
+        return result
+
+    async def _wait_to_accept(self, operations: Sequence[Operation]) -> None:
+        """Waits until the overlay has room. NoSpace, if only space on the disk would help."""
+        while True:
+            self._health.check_not_stopped()
+            if self._wal.short_of_space and not self._pipeline.is_running:
+                await self.probe_log_space()
+                self._pipeline.sync_now()
+            self._space.check(operations)
+            if self._overlay.bytes <= OVERLAY_BYTES_MAX:
+                return
+            if self._space.stall is not None:
+                if self._space.is_exempt(operations) and self._overlay.bytes <= 2 * OVERLAY_BYTES_MAX:
+                    return
+                raise self._space.stall.with_traceback(None)
+            await self._pipeline.wait_for_room()
+
+    # --- in a cluster ---
+
+    @property
+    def _is_congested(self) -> bool:
+        return self._replica.proposed_bytes > PROPOSALS_BYTES_MAX or self._overlay.bytes > OVERLAY_BYTES_MAX
+
+    async def _propose(
+        self, command: Command, encoded: bytes, operations: Sequence[Operation], origin: object
+    ) -> object:
+        """The result of a command, once it is committed and this node has evaluated it."""
+        self._health.check_sound()
+        self._space.check(operations)
+        if self._is_congested:
+            await self._wait_to_propose()
+        if self._before_propose is not None:
+            await self._before_propose(command)
+        result = await self._consensus.propose(command, encoded, origin)
+        if isinstance(result, AspenError):
+            raise result.with_traceback(None)
+        return result
+
+    async def _wait_to_propose(self) -> None:
+        """Waits until fewer bytes are in flight. NoQuorum after the time that a proposal may take."""
+        deadline = trio.current_time() + PROPOSAL_TIMEOUT_MS / 1000
+        while self._is_congested:
+            self._health.check_not_stopped()
+            if self._space.stall is not None:
+                raise self._space.stall.with_traceback(None)
+            if trio.current_time() > deadline:
+                raise NoQuorum("what was proposed before is still under way: `aspen status` tells why")
+            self._pipeline.applier.request(self._engine.committed_revision)
+            await trio.sleep(_POLL_S)
