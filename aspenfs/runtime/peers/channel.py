@@ -72,6 +72,14 @@ class Channel:
         self.queued_bytes += sum(map(len, frame))
         self._filled.set()
 
+    def push_now(self, *frame: bytes) -> None:
+        """As `push`, but a small frame on an idle connection leaves in this turn of the loop."""
+        is_busy = self.queued_bytes or self._writing or self.nursery is None
+        if is_busy or sum(map(len, frame)) > _NOW_BYTES_MAX:
+            self.push(*frame)
+        else:
+            self._send_now(b"".join(frame))
+
     def push_message(self, packed: bytes) -> None:
         """To be followed by `flush`."""
         assert len(packed) + _MESSAGE_OVERHEAD <= PEER_FRAME_BYTES_MAX
@@ -87,13 +95,16 @@ class Channel:
             self._filled.set()
             return
         parts, size = self._take()
+        self._send_now(parts[0])
+        self.queued_bytes -= size
+        self._drained.set()
+
+    def _send_now(self, data: bytes) -> None:
         try:
-            if not self.stream.send_now(parts[0]):
+            if not self.stream.send_now(data):
                 self._filled.set()
         except Broken as error:
             self.end(str(error))
-        self.queued_bytes -= size
-        self._drained.set()
 
     async def drained_to(self, queued_bytes: int) -> None:
         """Waits until no more than that waits to be sent."""

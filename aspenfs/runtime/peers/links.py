@@ -122,7 +122,7 @@ class Outgoing(Channel):
         await self._await_turn(size)
         self._asked[number] = asked = _Asked()
         self._asked_bytes += size
-        self.push(*frame)
+        self.push_now(*frame)
         try:
             await asked.answered.wait()
         finally:

@@ -139,7 +139,7 @@ class Incoming(Channel):
         finally:
             del self._running[number]
         if frame:
-            self.push(*frame)
+            self.push_now(*frame)
 
     async def _answer(self, number: int, kind: str, body: Any) -> Parts:
         handler = self._owner.handlers.get(kind)
