@@ -122,6 +122,12 @@ class Node:
         return self._process.raft.leader
 
     async def send(self, node: int, envelope: Any) -> Any:
+        return await self._request(node, lambda topics: topics.sequencer.submit(envelope))
+
+    async def announce(self, node: int, waiters: Sequence[Any]) -> None:
+        await self._request(node, lambda topics: topics.sequencer.waitlist.replace(self.node_id, waiters))
+
+    async def _request(self, node: int, act: Act) -> Any:
         nodes = self._nodes
 
         def begin(done: Done) -> None:
@@ -130,7 +136,7 @@ class Node:
 
             def arrive() -> None:
                 if (process := nodes.cluster.machines[node].process) is not None:
-                    nodes.call(process, lambda topics: topics.sequencer.submit(envelope), reply)
+                    nodes.call(process, act, reply)
 
             nodes.carry(self.node_id, node, arrive)
             self._soon(done, errors.PeerUnreachable("no reply"), after_ns=_ANSWER_NS)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def _make(resources: Resources) -> TopicsTree:
     from aspenfs.events.topics.service import Topics
-    from aspenfs.runtime.events.topics import ENVELOPE, NodeHost
+    from aspenfs.runtime.events.topics import ENVELOPE, WAITERS, NodeHost
     from aspenfs.runtime.machine.system import SystemEntropy
     from aspenfs.views.forge.counted import CountedChunks
     from aspenfs.views.topics.tree import TopicsTree
@@ -29,6 +29,7 @@ def _make(resources: Resources) -> TopicsTree:
     topics = Topics(resources.store, chunks, resources.clock, SystemEntropy(), NodeHost(resources))
     if resources.peers is not None:
         resources.peers.handle(ENVELOPE, lambda _, envelope: topics.sequencer.submit(envelope))
+        resources.peers.handle(WAITERS, topics.sequencer.waitlist.replace)
     return TopicsTree(topics, resources)
 
 
@@ -39,10 +40,10 @@ def _chunks_of(key: bytes, record: Record) -> Iterable[bytes]:
 
 
 def _essential() -> Sequence[bytes]:
-    """Deleting messages may have to begin with these: a restarted node's first envelope, a lower limit."""
+    """Consumers must be able to drain a topic, and deleting messages may begin with a lower limit."""
     from aspenfs.events.topics import rows
 
-    return rows.CLOCK, rows.NODE, rows.TOPIC
+    return rows.CLOCK, rows.NODE, rows.TOPIC, rows.GROUP
 
 
 def _control(resources: Resources, tree: TopicsTree) -> Mapping[str, Command]:

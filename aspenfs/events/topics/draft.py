@@ -1,12 +1,14 @@
 """Draft: the next transaction of the sequencer, while requests are evaluated on it.
 
 Topics and groups are decoded once, changed in place, and written back if they differ. New messages of one
-partition share rows, and can be read only after the commit. A draft lives between two awaits.
+partition share rows, and only their keys can be read before the commit. A draft is made between two awaits.
 """
 
 from collections import Counter
+from collections.abc import Iterator
 from typing import Any
 
+from aspenfs import errors
 from aspenfs.events.topics import rows
 from aspenfs.events.topics.group import Group
 from aspenfs.events.topics.model import SEGMENT_BYTES, Message, Topic, weight
@@ -14,9 +16,11 @@ from aspenfs.kv.types import EQUAL, Compare, Operation, compare_mod_revision, de
 
 
 class Draft:
-    def __init__(self, state: rows.Readable, now_ms: int, time_ns: int) -> None:
-        """`now_ms` is log time, `time_ns` the wall clock."""
-        self.state, self._time_ns = state, time_ns
+    def __init__(self, state: rows.Readable, now_ms: int, time_ns: int, no_space: str = "") -> None:
+        """`now_ms` is log time, `time_ns` the wall clock, `no_space` the store's message on a full disk."""
+        self.state, self._time_ns, self._no_space = state, time_ns, no_space
+        self.published: set[str] = set()  # names of topics
+        self.served: set[int] = set()  # ids of waiters that have or had leases
         clock = state.get(rows.CLOCK)
         written_ms, token = rows.unpack(clock.value) if clock else (0, 0)
         self._token: int = token
@@ -77,6 +81,22 @@ class Draft:
     def drop(self, start: bytes, end: bytes) -> None:
         """Deletes a range, after all other changes. No later request may read it."""
         self._ranges.append(delete_range(start, end))
+
+    def require_space(self) -> None:
+        """NoSpace if the disk has no room for messages."""
+        if self._no_space:
+            raise errors.NoSpace(self._no_space)
+
+    def message_keys(self, span: rows.Span, offset: int) -> Iterator[bytes]:
+        """The key of each message of `span` from `offset` on, this draft's new messages included."""
+        appended = self._appended.get(span[:2], [])
+        stored_end = min(appended[0][0], span.end) if appended else span.end
+        for message in rows.messages(self.state, span._replace(end=stored_end), offset):
+            offset += 1
+            yield message.key
+        if offset >= stored_end:  # otherwise a row is missing
+            for _, _, (_, key, *_) in appended[offset - stored_end : span.end - stored_end]:
+                yield key
 
     def append(self, topic: Topic, index: int, message: Message) -> int:
         """Adds a message to a partition; its offset."""

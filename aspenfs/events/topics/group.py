@@ -49,6 +49,7 @@ class Pending(NamedTuple):
     deliveries: int = 0
     token: int = 0
     due_ms: int = 0
+    waiter: int = 0  # the id of the call of `receive` that the lease is for
 
 
 class Member(NamedTuple):
@@ -202,7 +203,7 @@ class Group:
         has_new = any(lane.next < end for lane, end in zip(self.lanes, ends, strict=True))
         return (has_new and len(self.pending) < PENDING_MAX) or any(self._ready())
 
-    def lease(self, limit: int, now_ms: int, keys: Keys) -> list[tuple[Receipt, int]]:
+    def lease(self, limit: int, now_ms: int, keys: Keys, waiter: int = 0) -> list[tuple[Receipt, int]]:
         """Up to `limit` messages, each with the number of this delivery. Those that waited come first."""
         places = list(islice(self._ready(), limit))
         seen = {one.key for one in self.pending.values()}
@@ -219,13 +220,35 @@ class Group:
             if not key or key not in seen:
                 places.append(place)
             seen.add(key)
-        leased = []
+        leased, due_ms = [], now_ms + self.settings.timeout_ms
         for place in places:
-            key, deliveries, _, _ = self.pending[place]
+            key, deliveries, *_ = self.pending[place]
             token = self._new_token()
-            self.pending[place] = Pending(key, deliveries + 1, token, now_ms + self.settings.timeout_ms)
+            self.pending[place] = Pending(key, deliveries + 1, token, due_ms, waiter)
             leased.append((Receipt(*place, token), deliveries + 1))
         return leased
+
+    def leased_to(self, waiter: int) -> list[tuple[Receipt, int]]:
+        """The running leases of a waiter, as `lease` returns them."""
+        return [
+            (Receipt(*place, one.token), one.deliveries)
+            for place, one in self.pending.items()
+            if one.waiter == waiter and one.token
+        ]
+
+    def give_back(self, waiter: int) -> None:
+        """Ends leases that reached no consumer. They do not count as deliveries."""
+        for receipt, deliveries in self.leased_to(waiter):
+            self.pending[receipt[:2]] = Pending(self.pending[receipt[:2]].key, deliveries - 1)
+
+    def can_lease_ahead(self) -> bool:
+        """Whether the next leases are first deliveries that are not also the last.
+
+        Only those go to a waiter whose node may have failed, so that this alone makes no dead letter.
+        """
+        return self.settings.max_deliveries != 1 and not any(
+            self.pending[place].deliveries for place in self._ready()
+        )
 
     # --- verdicts: False, and no change, unless the receipt is valid ---
 

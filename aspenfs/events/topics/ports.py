@@ -22,6 +22,9 @@ class Host(Protocol):
     async def send(self, node: int, envelope: Any) -> Any:
         """What `Sequencer.submit` returns or raises on another node. PeerUnreachable after a few seconds."""
 
+    async def announce(self, node: int, waiters: Sequence[Any]) -> None:
+        """Calls `Waitlist.replace` for this node on another node. PeerUnreachable after a few seconds."""
+
 
 class Chunks(Protocol):
     def put(self, data: bytes) -> bytes:

@@ -5,6 +5,7 @@ its first change. Results are plain data, because they are stored and sent to ot
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 from zlib import crc32
 
@@ -54,6 +55,7 @@ def publish(
     draft: Draft, name: str, messages: Sequence[Any], producer: bytes, sequence: int
 ) -> tuple[list[Any], int]:
     topic = _topic(draft, name)
+    draft.published.add(name)
     if not producer:
         return _append(draft, topic, messages), 0
     day = draft.now_ms // rows.DAY_MS
@@ -69,6 +71,7 @@ def publish(
 
 
 def _append(draft: Draft, topic: Topic, fields: Sequence[Any]) -> list[tuple[int, int]]:
+    draft.require_space()
     messages, count, places = list(map(Message._make, fields)), len(topic.partitions), []
     if any(one.upload and draft.get(rows.UPLOAD + one.upload) is None for one in messages):
         raise errors.NotFound("the upload of a payload has expired: publish the message again")
@@ -142,14 +145,34 @@ def leave(draft: Draft, topic: str, name: str, member: int) -> None:
     _group(draft, topic, name)[0].leave(member)
 
 
-def lease(draft: Draft, topic: str, name: str, limit: int) -> list[tuple[Receipt, int]]:
+def lease(draft: Draft, topic: str, name: str, limit: int, waiter: int) -> None:
+    """The waiter finds its leases in the row of the group."""
+    _lease(draft, *_group(draft, topic, name), limit, waiter)
+
+
+def lease_ahead(draft: Draft, topic: str, name: str, limit: int, waiter: int) -> bool:
+    """`lease` for the waitlist, without a request; whether the waiter has leases now."""
     group, lanes = _group(draft, topic, name)
+    return group.can_lease_ahead() and _lease(draft, group, lanes, limit, waiter)
 
+
+def _lease(draft: Draft, group: Group, lanes: Sequence[rows.Span], limit: int, waiter: int) -> bool:
     def keys(lane: int, offset: int) -> Iterator[int]:
-        for message in rows.messages(draft.state, lanes[lane], offset):
-            yield crc32(message.key) + 1 if message.key else 0
+        for key in draft.message_keys(lanes[lane], offset):
+            yield crc32(key) + 1 if key else 0
 
-    return [] if group.is_partitioned else group.lease(limit, draft.now_ms, keys)
+    if group.is_partitioned or not (
+        group.leased_to(waiter) or group.lease(limit, draft.now_ms, keys, waiter)
+    ):
+        return False
+    draft.served.add(waiter)
+    return True
+
+
+def give_back(draft: Draft, topic: str, name: str, waiters: Sequence[int]) -> None:
+    group, _ = _group(draft, topic, name)
+    for waiter in waiters:
+        group.give_back(waiter)
 
 
 def decide(
@@ -161,13 +184,16 @@ def decide(
     def is_taken(receipt: Receipt) -> bool:
         if receipt.lane >= len(lanes) or receipt.offset >= lanes[receipt.lane].end:
             return False
+        if pending := group.pending.get(receipt[:2]):
+            draft.served.add(pending.waiter)  # a former leader may have made the lease
         if verdict == "nack":
             return group.nack(receipt, delay_ms and draft.now_ms + delay_ms)
         return group.ack(receipt) if verdict == "ack" else group.extend(receipt, draft.now_ms)
 
     taken = [is_taken(Receipt(*fields)) for fields in receipts]
     if verdict == "nack":
-        tend(draft, topic, name)
+        with suppress(errors.NoSpace):  # upkeep makes the dead letters when there is room
+            tend(draft, topic, name)
     return taken
 
 
@@ -179,6 +205,7 @@ def tend(draft: Draft, topic: str, name: str) -> None:
         message = next(rows.messages(draft.state, lanes[lane], offset), None)
         if message is None or size > model.INLINE_BYTES_MAX:
             return
+        draft.require_space()
         size += model.weight(message)
         dead = _dead(draft, topic, name)
         if dead is None:  # offsets continue after those of a deleted one, so the last lane never goes back
@@ -198,6 +225,6 @@ def redrive(draft: Draft, topic: str, name: str) -> int:
 
 _ALL: Final[Sequence[Callable[..., Any]]] = (
     create, configure, delete, publish, create_group, configure_group, delete_group, join, heartbeat, release,
-    leave, lease, decide, tend, redrive, retention.trim, retention.sweep,
+    leave, lease, give_back, decide, tend, redrive, retention.trim, retention.sweep,
 )  # fmt: skip
 BY_NAME: Final = {function.__name__: function for function in _ALL}

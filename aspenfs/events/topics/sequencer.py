@@ -12,12 +12,15 @@ from aspenfs import errors
 from aspenfs.events.topics import requests, rows
 from aspenfs.events.topics.draft import Draft
 from aspenfs.events.topics.ports import Chunks, Host
+from aspenfs.events.topics.waitlist import Waitlist
 from aspenfs.kv.keys import number
 from aspenfs.kv.store import Store
+from aspenfs.kv.types import Operation
 from aspenfs.kv.watch import Signal
 from aspenfs.seams import Clock
 
 _ATTEMPTS: Final = 16  # at a transaction whose compare fails
+GATHER_NS_MAX: Final = 10_000_000  # that a courier or the sequencer waits for more requests
 
 
 class Envelope(NamedTuple):
@@ -38,12 +41,12 @@ class Reply(NamedTuple):
 
 
 class Promise:
-    """The outcome of `work`, which another task carries out."""
+    """The outcome of work that another task carries out."""
 
-    __slots__ = ("_outcome", "_signal", "is_abandoned", "work")
+    __slots__ = ("_outcome", "_signal")
 
-    def __init__(self, work: Any, signal: Signal) -> None:
-        self.work, self._signal, self.is_abandoned = work, signal, False
+    def __init__(self, signal: Signal) -> None:
+        self._signal = signal
         self._outcome: Any = None
 
     def keep(self, outcome: Any) -> None:
@@ -51,10 +54,7 @@ class Promise:
         self._signal.set()
 
     async def outcome(self) -> Any:
-        try:
-            await self._signal.wait()
-        finally:
-            self.is_abandoned = True
+        await self._signal.wait()
         if isinstance(self._outcome, Exception):
             raise self._outcome
         return self._outcome
@@ -89,16 +89,32 @@ class Sequencer:
     def __init__(self, store: Store, chunks: Chunks, clock: Clock, host: Host) -> None:
         self._store, self._chunks, self._clock, self._host = store, chunks, clock, host
         self.time = LogTime(store, clock)
-        self._waiting: dict[int, Promise] = {}  # by node: each waits for its newest envelope only
+        self._waiting: dict[int, tuple[Envelope, Promise]] = {}  # the newest of each node
+        self.waitlist = Waitlist(clock)
         self._is_running = False
+        self._direct: Signal | None = None  # while a caller commits its own envelope; set at the end of that
+        self._expected: set[int] = set()  # busy nodes that have their reply and have sent nothing since
+        self._gathered = host.event()
         self.transactions = self.conflicts = 0
 
     async def submit(self, fields: Sequence[Any]) -> Reply:
         """Returns when the envelope's changes are committed. After a ClusterError, send it again."""
         envelope = Envelope(*fields)
+        if not self._is_running and self._direct is None and len(envelope.requests) == 1:
+            # Saves two turns of the loop. If the caller is cancelled, the next compare fails at worst.
+            self._direct = direct = self._host.event()
+            try:
+                return (await self._commit([envelope]))[0]
+            finally:
+                self._direct = None
+                direct.set()
+        self._expected.discard(envelope.node)
+        if not self._expected:
+            self._gathered.set()
         if former := self._waiting.get(envelope.node):
-            former.keep(errors.OutcomeUnknown("another envelope of that node has arrived"))
-        promise = self._waiting[envelope.node] = Promise(envelope, self._host.event())
+            former[1].keep(errors.OutcomeUnknown("another envelope of that node has arrived"))
+        promise = Promise(self._host.event())
+        self._waiting[envelope.node] = envelope, promise
         if not self._is_running:
             self._is_running = True
             self._host.spawn(self._run)
@@ -107,35 +123,61 @@ class Sequencer:
 
     async def _run(self) -> None:
         try:
+            if self._direct is not None:
+                await self._direct.wait()
             while self._waiting:
                 taken, self._waiting = list(self._waiting.values()), {}
+                began_ns = self._clock.monotonic_ns()
+                self._expected = {one.node for one, _ in taken if len(one.requests) > 2}
                 while taken:
                     outcomes: Sequence[object]
                     try:
-                        outcomes = await self._commit([promise.work for promise in taken])
+                        outcomes = await self._commit([envelope for envelope, _ in taken])
                     except Exception as error:  # each caller raises it, and logs it if it is a bug
                         outcomes = [error] * len(taken)
                     for outcome in outcomes:
-                        taken.pop(0).keep(outcome)
+                        taken.pop(0)[1].keep(outcome)
+                await self._gather(self._clock.monotonic_ns() - began_ns)
         finally:
             self._is_running = False
+
+    async def _gather(self, commit_ns: int) -> None:
+        """Waits briefly for the next envelopes of the busy nodes.
+
+        Otherwise the nodes take turns, and each envelope waits for the commit of another before its own.
+        """
+        if self._expected:
+            self._gathered = self._host.event()
+            await self._host.wait(self._gathered, min(2 * commit_ns, GATHER_NS_MAX) / 1e9)
 
     async def _commit(self, envelopes: Sequence[Envelope]) -> list[Reply]:
         """The replies to the first envelopes: as many as fit into a transaction."""
         limit, attempts = sum(len(envelope.requests) for envelope in envelopes), 0
+        no_space, leases_ahead = "", True
         while attempts < _ATTEMPTS:
-            draft = Draft(self._store, self.time.now_ms(), self._clock.time_ns())
+            draft = Draft(self._store, self.time.now_ms(), self._clock.time_ns(), no_space)
             replies, room = [], limit
             for envelope in envelopes:
                 if room > 0:
                     replies.append(_open(draft, envelope, room))
                     room -= len(envelope.requests)
+            if leases_ahead:
+                self.waitlist.lease(draft)
+            self.waitlist.remove(draft.served)  # before the commit, whose outcome may stay unknown
+            compares, operations = draft.transaction()
+            if no_space and _only_refuses(replies, operations):
+                raise errors.NoSpace(no_space)  # the rest of the log's space is for draining and deleting
             try:
-                result = await self._chunks.txn(*draft.transaction(), draft.chunks)
-            except (errors.TxnTooLarge, errors.TooLarge):
-                if limit == 1:
+                result = await self._chunks.txn(compares, operations, draft.chunks)
+            except errors.NoSpace as error:
+                if no_space:
                     raise
-                limit //= 2
+                no_space = str(error) or "the disk is full"
+                continue
+            except (errors.TxnTooLarge, errors.TooLarge):
+                if limit == 1 and not leases_ahead:
+                    raise
+                limit, leases_ahead = max(1, limit // 2), False
                 continue
             if result.succeeded:
                 self.transactions += 1
@@ -144,6 +186,13 @@ class Sequencer:
             attempts += 1
             self.conflicts += 1
         raise errors.OutcomeUnknown("another node sequences the requests of topics")
+
+
+def _only_refuses(replies: Sequence[Reply], operations: Sequence[Operation]) -> bool:
+    """Whether a transaction would store nothing but a NoSpace for each request."""
+    return all({name for name, _ in reply.results} == {errors.NoSpace.__name__} for reply in replies) and all(
+        operation[1].startswith((rows.CLOCK, rows.NODE)) for operation in operations
+    )
 
 
 def _open(draft: Draft, envelope: Envelope, limit: int) -> Reply:

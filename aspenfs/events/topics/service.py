@@ -11,11 +11,13 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.events.topics import model, rows
 from aspenfs.events.topics.catalog import Catalog, page
-from aspenfs.events.topics.courier import Courier
+from aspenfs.events.topics.courier import Courier, Done
 from aspenfs.events.topics.group import Group, Receipt
 from aspenfs.events.topics.model import Delivery, GroupSettings, Message, Settings, Stored, check_number
 from aspenfs.events.topics.ports import Chunks, Host
 from aspenfs.events.topics.sequencer import Sequencer
+from aspenfs.events.topics.waiting import Waiting
+from aspenfs.events.topics.waitlist import Waiter
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import EQUAL, compare_mod_revision, put
 from aspenfs.limits import CHUNK_BYTES_MAX
@@ -33,6 +35,7 @@ class Topics(Catalog):
         self._chunks, self._clock, self._entropy = chunks, clock, entropy
         self.sequencer = Sequencer(store, chunks, clock, host)
         self.courier = Courier(store.node_id, self.sequencer, clock, entropy, host)
+        self._consumers = Waiting(self, self.courier, self.sequencer.waitlist, clock)
 
     async def _require(self, topic: str) -> None:
         """NotFound, without a write: a cluster without topics gets no row of theirs."""
@@ -103,21 +106,21 @@ class Topics(Catalog):
         self, topic: str, messages: Sequence[Message], producer: bytes, sequence: int
     ) -> tuple[Sequence[tuple[int, int] | None], int]:
         """As `publish`, and how many of the first messages were repetitions."""
-        check_number("sequence", sequence, 0, 1 << 63)
-        if type(producer) is not bytes or len(producer) > _PRODUCER_BYTES_MAX:
-            raise errors.InvalidArgument(f"the name of a producer is up to {_PRODUCER_BYTES_MAX} bytes")
-        for message in messages:
-            model.check_message(message)
-        size = sum(map(model.weight, messages))
-        if len(messages) > model.BATCH_MESSAGES_MAX or size > model.BATCH_BYTES_MAX:
-            raise errors.TooLarge(
-                f"a batch has at most {model.BATCH_MESSAGES_MAX} messages "
-                f"and {model.BATCH_BYTES_MAX} bytes: split it"
-            )
+        size = _check_batch(messages, producer, sequence)
         if size > model.INLINE_BYTES_MAX:
             messages = [await self._by_chunk(topic, message) for message in messages]
         places, repeated = await self._ask("publish", topic, messages, producer, sequence, size=size)
         return places, repeated
+
+    def start_publish(
+        self, topic: str, messages: Sequence[Message], producer: bytes, sequence: int, done: Done
+    ) -> bool:
+        """`publish_counted` without a task. False, and no effect, if it may need an upload or a barrier."""
+        size = _check_batch(messages, producer, sequence)
+        if size > model.INLINE_BYTES_MAX or self.store.get(rows.topic_key(topic)) is None:
+            return False
+        self.courier.post(("publish", topic, messages, producer, sequence), size, done)
+        return True
 
     async def _by_chunk(self, topic: str, message: Message) -> Message:
         if len(message.payload) <= model.INLINE_BYTES_MAX:
@@ -202,32 +205,42 @@ class Topics(Catalog):
         """
         check_number("limit", limit, 1, model.BATCH_MESSAGES_MAX)
         check_number("member", member)
-        deadline_s = self._clock.monotonic_ns() / 1e9 + wait_s
+        deadline_ns = self._clock.monotonic_ns() + int(wait_s * 1e9)
         await self.store.barrier()
-        while True:
-            state, lanes = self.group(topic, group)
-            if state.is_partitioned:
-                if not member:
-                    raise errors.InvalidArgument(
-                        f"group {group} is partitioned: join it, as `aspen topic consume` does"
-                    )
-                state.member(member)
-                if state.owed(member):
-                    await self._ask("release", topic, group, member)
-                    await self.store.barrier()
-                    continue
-                if found := self._owned(state, lanes, member, limit):
-                    await self.store.committed()  # a node alone shows messages before they are durable
-                    return found
-            elif state.can_lease([lane.end for lane in lanes]):
-                if found := await self._lease(topic, group, limit):
-                    return found
-                if self.group(topic, group)[0] != state:
-                    continue
-            left_s = deadline_s - self._clock.monotonic_ns() / 1e9
-            if left_s <= 0:
-                return []
-            await self.changed(topic, left_s, group)
+        with self._consumers.call():
+            found = None
+            while found is None:
+                if self.group(topic, group)[0].is_partitioned:
+                    found = await self._receive_owned(topic, group, limit, member, deadline_ns)
+                else:
+                    found = await self._receive_leased(topic, group, limit, deadline_ns)
+            return found
+
+    async def _wait(self, topic: str, group: str, deadline_ns: int) -> bool:
+        """Waits for a change of the topic or group; False at once if the deadline has passed."""
+        left_ns = deadline_ns - self._clock.monotonic_ns()
+        if left_ns > 0:
+            await self.changed(topic, left_ns / 1e9, group)
+        return left_ns > 0
+
+    async def _receive_owned(
+        self, topic: str, group: str, limit: int, member: int, deadline_ns: int
+    ) -> list[Delivery] | None:
+        """One attempt on a partitioned group. None: try again."""
+        if not member:
+            raise errors.InvalidArgument(
+                f"group {group} is partitioned: join it, as `aspen topic consume` does"
+            )
+        state, lanes = self.group(topic, group)
+        state.member(member)
+        if state.owed(member):
+            await self._ask("release", topic, group, member)
+            await self.store.barrier()
+            return None
+        if found := self._owned(state, lanes, member, limit):
+            await self.store.committed()  # a node alone shows messages before they are durable
+            return found
+        return None if await self._wait(topic, group, deadline_ns) else []
 
     def _owned(self, state: Group, spans: Sequence[rows.Span], member: int, limit: int) -> list[Delivery]:
         """From the lanes with the oldest messages first, so that none starves."""
@@ -245,17 +258,48 @@ class Topics(Catalog):
                 found.append(_delivery(Receipt(index, message.offset, lane.token), failures + 1, message))
         return found
 
-    async def _lease(self, topic: str, group: str, limit: int) -> list[Delivery]:
-        leased = [
-            (Receipt(*fields), attempt) for fields, attempt in await self._ask("lease", topic, group, limit)
-        ]
-        await self.store.barrier()
-        state, spans = self.group(topic, group)
+    async def _receive_leased(
+        self, topic: str, group: str, limit: int, deadline_ns: int
+    ) -> list[Delivery] | None:
+        """One attempt on a competing group. None: try again."""
+        waiter = Waiter(int.from_bytes(self._entropy.random_bytes(8), "big") or 1, topic, group, limit)
+        try:
+            found = await self._await_leases(waiter, deadline_ns)
+            if found:
+                await self.store.committed()  # a node alone shows leases before they are durable
+        except BaseException:
+            self._consumers.abandon(waiter)
+            raise
+        self._consumers.finish(waiter, is_served=bool(found))
+        return found
+
+    async def _await_leases(self, waiter: Waiter, deadline_ns: int) -> list[Delivery] | None:
+        """None if the group was replaced by a partitioned one, or retention removed the leased messages."""
+        _, topic, group, limit = waiter
+        while True:
+            state, lanes = self.group(topic, group)
+            if state.is_partitioned:
+                return None
+            if leased := state.leased_to(waiter.id):
+                return self._read_leased(leased, lanes) or None
+            if state.can_lease([lane.end for lane in lanes]):
+                await self._ask("lease", topic, group, limit, waiter.id)
+                if not self.group(topic, group)[0].leased_to(waiter.id):
+                    await self.store.barrier()
+                if self.group(topic, group)[0] != state:
+                    continue
+            self._consumers.enlist(waiter, deadline_ns)
+            if not await self._wait(topic, group, deadline_ns):
+                return []
+
+    def _read_leased(
+        self, leased: Sequence[tuple[Receipt, int]], spans: Sequence[rows.Span]
+    ) -> list[Delivery]:
         found = []
         readers: dict[tuple[int, int], Iterator[Stored]] = {}  # by the place that each reads next
         for receipt, attempt in leased:
             lane, offset, _ = receipt
-            if not state.is_partitioned and state.is_valid(receipt) and offset >= spans[lane].first:
+            if offset >= spans[lane].first:
                 reader = readers.pop((lane, offset), None) or rows.messages(self.store, spans[lane], offset)
                 found.append(_delivery(receipt, attempt, next(reader)))
                 readers[lane, offset + 1] = reader
@@ -286,6 +330,22 @@ class Topics(Catalog):
     async def redrive(self, topic: str, group: str) -> int:
         """Delivers the group's dead letters to it again, and to no other group; their number."""
         return int(await self._ask_group("redrive", topic, group))
+
+
+def _check_batch(messages: Sequence[Message], producer: bytes, sequence: int) -> int:
+    """The weight of a batch that is valid."""
+    check_number("sequence", sequence, 0, 1 << 63)
+    if type(producer) is not bytes or len(producer) > _PRODUCER_BYTES_MAX:
+        raise errors.InvalidArgument(f"the name of a producer is up to {_PRODUCER_BYTES_MAX} bytes")
+    for message in messages:
+        model.check_message(message)
+    size = sum(map(model.weight, messages))
+    if len(messages) > model.BATCH_MESSAGES_MAX or size > model.BATCH_BYTES_MAX:
+        raise errors.TooLarge(
+            f"a batch has at most {model.BATCH_MESSAGES_MAX} messages "
+            f"and {model.BATCH_BYTES_MAX} bytes: split it"
+        )
+    return size
 
 
 def _delivery(receipt: Receipt, attempt: int, message: Stored) -> Delivery:

@@ -1,6 +1,6 @@
 """The daemon as the host of topics (`events/topics/ports.py`): trio, the leader, requests between nodes."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 import trio
@@ -10,6 +10,7 @@ from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.views import Resources
 
 ENVELOPE: Final = "topics.envelope"
+WAITERS: Final = "topics.waiters"
 _ANSWER_S: Final = 2.0  # then the envelope is sent again, to the node that leads by then
 
 
@@ -39,3 +40,7 @@ class NodeHost:
     async def send(self, node: int, envelope: Any) -> Any:
         assert self._peers is not None
         return await self._peers.request(node, ENVELOPE, envelope, timeout_s=_ANSWER_S)
+
+    async def announce(self, node: int, waiters: Sequence[Any]) -> None:
+        assert self._peers is not None
+        await self._peers.request(node, WAITERS, waiters, timeout_s=_ANSWER_S)

@@ -1,19 +1,22 @@
-"""Topics on a store in memory: retention, chunks, producers, and the bounds of a transaction."""
+"""Topics on a store in memory: retention, chunks, producers, waiting consumers, a full disk."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 import trio
+from trio.testing import MockClock, wait_all_tasks_blocked
 
 from aspenfs import errors
 from aspenfs.events.topics import checking, rows
 from aspenfs.events.topics.model import Message, batches
 from aspenfs.events.topics.service import Topics
 from aspenfs.events.topics.upkeep import Upkeep
+from aspenfs.events.topics.waitlist import Waiter
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import delete
 from aspenfs.kv.watch import Signal
+from aspenfs.trees.topics import TREE
 from tests.forge.forges import ChunksHere
 from tests.kv.subject import FakeClock, FakeEntropy
 
@@ -24,7 +27,7 @@ class Node:
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery, self.clock = nursery, FakeClock()
         self.store = MemoryStore(self.clock, FakeEntropy(), trio.Event)
-        self.chunks = ChunksHere(self.store)
+        self.chunks: Any = ChunksHere(self.store)
         self.topics = Topics(self.store, self.chunks, self.clock, FakeEntropy(), self)
         self.upkeep = Upkeep(self.topics, lambda error: pytest.fail(str(error)))
 
@@ -44,6 +47,21 @@ class Node:
     async def send(self, node: int, envelope: Any) -> Any:
         raise errors.PeerUnreachable("alone")
 
+    announce = send
+
+    async def consumer(self, group: str = "g", limit: int = 1) -> tuple[list[Any], trio.CancelScope]:
+        """Starts a `receive` that waits; the list that its deliveries go to."""
+        found: list[Any] = []
+        scope = trio.CancelScope()
+
+        async def receive() -> None:
+            with scope:
+                found.extend(await self.topics.receive("t", group, limit, wait_s=60))
+
+        self.spawn(receive)
+        await wait_all_tasks_blocked()
+        return found, scope
+
     async def after(self, ms: int) -> None:
         """Time passes, and upkeep comes to rest."""
         self.clock.advance_ms(ms)
@@ -59,8 +77,9 @@ def alone(test: Callable[[Node, Topics], Awaitable[None]]) -> Callable[[], None]
         async with trio.open_nursery() as nursery:
             node = Node(nursery)
             await test(node, node.topics)
+            nursery.cancel_scope.cancel()
 
-    return lambda: trio.run(main)
+    return lambda: trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
 @alone
@@ -124,3 +143,124 @@ async def test_requests_that_exceed_one_transaction_each_take_effect_once(node: 
     assert topics.sequencer.transactions < 50
     await node.store.txn([], [delete(next(rows.under(node.store, rows.SEGMENT))[0])])
     assert list(checking.faults(node.store))
+
+
+@alone
+async def test_waiting_consumers_get_their_leases_with_the_publish(node: Node, topics: Topics) -> None:
+    await topics.create("t")
+    await topics.create_group("t", "g")
+    consumers = [await node.consumer(limit=limit) for limit in (2, 1, 1)]
+    revision = node.store.revision
+    await topics.publish("t", [Message(b"", key) for key in (b"a", b"a", b"b", b"c")])
+    await wait_all_tasks_blocked()
+    assert [[one.message.offset for one in found] for found, _ in consumers] == [[0, 2], [3], []]
+    assert node.store.revision == revision + 1
+
+
+@alone
+async def test_lease_of_a_cancelled_consumer_is_given_back_uncounted(node: Node, topics: Topics) -> None:
+    await topics.create("t")
+    await topics.create_group("t", "g")
+    found, scope = await node.consumer()
+    commit = node.chunks.txn
+
+    async def cancel_and_commit(*arguments: Any) -> Any:
+        scope.cancel()
+        return await commit(*arguments)
+
+    node.chunks.txn = cancel_and_commit
+    await topics.publish("t", [Message(b"")])
+    assert topics.describe_group("t", "g")["leased"] == 1
+    node.clock.advance_ms(1000)
+    await trio.sleep(1)
+    assert not found
+    assert [one.attempt for one in await topics.receive("t", "g")] == [1]
+
+
+@alone
+async def test_waiter_gets_no_lease_once_cancelled_expired_or_served(node: Node, topics: Topics) -> None:
+    async def leased_after_publish() -> Any:
+        await wait_all_tasks_blocked()
+        await topics.publish("t", [Message(b"")])
+        return topics.describe_group("t", "g")["leased"]
+
+    await topics.create("t")
+    await topics.create_group("t", "g", timeout_ms=100)
+    (await node.consumer())[1].cancel()
+    assert await leased_after_publish() == 0
+    announced = [(Waiter(7, "t", "g", 1), 1_000_000)]
+    await topics.sequencer.waitlist.replace(2, announced)
+    node.clock.advance_ms(1)
+    assert await leased_after_publish() == 0
+    await topics.sequencer.waitlist.replace(2, announced)
+    assert await leased_after_publish() == 1
+    await topics.courier.ask("give_back", "t", "g", [7])
+    await topics.sequencer.waitlist.replace(2, announced)
+    assert await leased_after_publish() == 0
+
+
+@alone
+async def test_waiter_of_a_failed_node_never_takes_a_last_delivery(node: Node, topics: Topics) -> None:
+    await topics.create("t")
+    await topics.create_group("t", "once", max_deliveries=1)
+    await topics.create_group("t", "twice", max_deliveries=2)
+    await topics.publish("t", [Message(b"")])
+    await topics.nack("t", "twice", [one.id for one in await topics.receive("t", "twice")])
+    await topics.sequencer.waitlist.replace(
+        2, [(Waiter(7, "t", "once", 1), 1), (Waiter(8, "t", "twice", 1), 1)]
+    )
+    await topics.publish("t", [Message(b"")])
+    assert [topics.describe_group("t", group)["leased"] for group in ("once", "twice")] == [0, 0]
+
+
+@alone
+async def test_busy_nodes_that_begin_out_of_step_come_to_share_commits(node: Node, topics: Topics) -> None:
+    await topics.create("t")
+    commit = node.chunks.txn
+
+    async def slow_commit(*arguments: Any) -> Any:
+        await trio.sleep(0.002)
+        node.clock.advance_ms(2)
+        return await commit(*arguments)
+
+    async def send(sender: int) -> None:
+        for serial in range(20):
+            await trio.sleep(sender * 0.0004)
+            await topics.sequencer.submit(
+                (sender, serial, b"", [("publish", "t", [Message(b"")], b"", 0)] * 3)
+            )
+
+    node.chunks.txn = slow_commit
+    async with trio.open_nursery() as nursery:
+        for sender in (2, 3, 4):
+            nursery.start_soon(send, sender)
+    assert topics.describe("t")["messages"] == 180
+    assert topics.sequencer.transactions <= 22
+
+
+@alone
+async def test_full_disk_refuses_publishes_and_lets_groups_drain(node: Node, topics: Topics) -> None:
+    await topics.create("t")
+    await topics.create_group("t", "g", max_deliveries=1)
+    await topics.publish("t", [Message(b"")] * 2)
+    commit = node.chunks.txn
+
+    async def commit_if_essential(compares: Any, then: Any, named: Any) -> Any:
+        if not all(operation[1].startswith(tuple(TREE.essential())) for operation in then):
+            raise errors.NoSpace("full")
+        return await commit(compares, then, named)
+
+    node.chunks.txn = commit_if_essential
+    good, bad = await topics.receive("t", "g", 2)
+    outcomes: list[Any] = []
+    topics.start_publish("t", [Message(b"")], b"", 0, outcomes.append)  # shares the envelope of the ack
+    assert await topics.ack("t", "g", [good.id]) == await topics.nack("t", "g", [bad.id]) == []
+    assert list(map(type, outcomes)) == [errors.NoSpace]
+    revision = node.store.revision
+    with pytest.raises(errors.NoSpace):
+        await topics.publish("t", [Message(b"")])
+    await Upkeep(topics, outcomes.append).turn()
+    assert node.store.revision == revision
+    node.chunks.txn = commit
+    await node.after(0)
+    assert [topics.describe_group("t", "g")[figure] for figure in ("lag", "dead")] == [0, 1]
