@@ -1,14 +1,13 @@
-"""The part that one mount has in the locks of all: what its processes ask for becomes changes of rows.
+"""One mount's part in the locks of the cluster: the requests of its processes become changes of rows.
 
-What happens to the locks of one file on this host happens in one order: a change waits in the file's queue
-until those before it are committed, and goes with others that wait. So processes of one host never compete in
-the store, and who comes after a close finds the lock free. Before a change is proposed, all that was written
-to the file here is committed: whoever gets the lock next reads it.
+This node changes the locks of a file in one order: a change waits in the file's queue until earlier ones are
+committed, and shares a transaction with other waiting changes. So processes of one node never compete in the
+store, and a request after a close finds the lock free. Before a change is proposed, this node's writes to the
+file are committed, so the next holder of the lock reads them.
 
-Only a task of the queue proposes; who waits for it may be interrupted at any time, and then a change behind
-it takes back what it may have got. Belongs here: waiting, interruption, and what follows when this host is
-cut off (`lost`). Not here: who gets what (`lock_table.py`), rows (`lock_rows.py`), the kernel's requests
-(`fuse/`).
+Only the queue's task proposes. A waiting caller may be interrupted at any time; a further change then undoes
+its request. Belongs here: waiting, interruption, and locks `lost` in a partition. Not here: which locks
+conflict (`lock_table.py`), rows (`lock_rows.py`), the kernel's requests (`fuse/`).
 """
 
 from collections.abc import Awaitable, Callable, Iterator
@@ -19,132 +18,46 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.filesystem import lock_rows
 from aspenfs.filesystem.layout import LOCK_PREFIX, SESSION_PREFIX, kept_locks_key, lock_key
+from aspenfs.filesystem.lock_changes import DeadlockCheck, LockChange, LockRequest
 from aspenfs.filesystem.lock_table import (
     Lock,
     Table,
-    ahead,
     cycle,
-    granted,
     holders,
     promoted,
     released,
-    restored,
-    waiting,
 )
 from aspenfs.filesystem.session import Session
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
 from aspenfs.kv.levels import SHARED_LOCKS
 from aspenfs.kv.types import EQUAL, Compare, Event, compare_mod_revision, delete, put
 from aspenfs.kv.watch import Signal
-from aspenfs.limits import LOCKS_MAX, PROPOSAL_TIMEOUT_MS, TXN_OPS_MAX
+from aspenfs.limits import PROPOSAL_TIMEOUT_MS, TXN_OPS_MAX
 
-_AGAIN_PAUSES: Final = 100  # before what must be done is tried again
-# Nothing is wrong with the request: this host does not reach the others, or its disk is full.
+_AGAIN_PAUSES: Final = 100  # before a failed change is retried
+# Nothing is wrong with the request: this node does not reach the others, or its disk is full.
 _PASSING: Final = (errors.ClusterError, errors.StoreError, errors.NoSpace)
 
 
-class _Change:
-    """A change of the locks of one file that has its place in the queue. It is made in the end, whatever
-    happens, unless this host's session ends: then all its locks are gone."""
-
-    def __init__(self, change: Callable[[Table], Table] = tuple) -> None:
-        self._change = change
-        self.over: Signal | None = None  # set when it is committed, or could not be for a while
-
-    def made(self, table: Table, conditions: list[Compare]) -> Table:
-        """The table after it. `conditions`: what else must hold when that is committed."""
-        return self._change(table)
-
-    def failed(self, error: errors.AspenError) -> "_Change | None":
-        """What is left to do when it could not be committed, or may have been."""
-        return self
-
-    def end(self) -> None:
-        if self.over is not None:
-            self.over.set()
-
-
-class _Request(_Change):
-    """A lock that somebody wants. Afterwards it has an `error`, or is held, or waits (`wanted.ticket`)."""
-
-    def __init__(self, wanted: Lock, *, waits: bool) -> None:
-        super().__init__()
-        self.wanted, self.waits = wanted, waits
-        self.before: Table | None = None  # the table without it
-        self.error: errors.AspenError | None = None
-        self.is_dropped = False
-
-    def made(self, table: Table, conditions: list[Compare]) -> Table:
-        if self.is_dropped:
-            return table
-        self.before, self.error, wanted = table, None, self.wanted._replace(ticket=0)
-        self.wanted = wanted
-        blocking_lock = holders(table, wanted)
-        if not blocking_lock and not (self.waits and ahead(table, wanted)):
-            after = granted(table, wanted)
-        else:
-            # As on Linux: a stronger flock(2) lock is a new one, and its owner has none meanwhile.
-            after = released(table, wanted) if wanted.is_flock else table
-            if not self.waits:
-                self.error = errors.WouldBlock("somebody else has a lock there")
-                return after
-            after = waiting(after, wanted)
-            self.wanted = after[-1]
-        if len(after) > max(LOCKS_MAX, len(table)):
-            self.error = errors.NoLocks(f"a file has at most {LOCKS_MAX} locked ranges")
-            return table
-        return after
-
-    def failed(self, error: errors.AspenError) -> _Change | None:
-        self.error = error
-        return self.undo()
-
-    def undo(self) -> _Change:
-        """Takes back what it may have got."""
-        self.is_dropped = True
-        return _Change(
-            lambda table: table if self.before is None else restored(table, self.wanted, self.before)
-        )
-
-
-class _Victim(_Change):
-    """Takes a request back if it waits for itself. Of those who wait in one circle only one does so: it
-    compares that the others still wait."""
-
-    def __init__(self, request: Lock, circle: Callable[[], list[Compare]]) -> None:
-        super().__init__()
-        self.request, self._circle, self.found = request, circle, False
-
-    def made(self, table: Table, conditions: list[Compare]) -> Table:
-        circle = self._circle()
-        self.found = bool(circle)
-        conditions += circle
-        return tuple(lock for lock in table if not self.found or lock.ticket != self.request.ticket)
-
-    def failed(self, error: errors.AspenError) -> _Change | None:
-        self.found = False
-        return None
-
-
 class Locks:
-    """The locks of one mount. `written(ino)` returns when what was written to a file here is committed."""
+    """The locks of one mount. `written(ino)` returns when this node's writes to a file are committed."""
 
     def __init__(self, volume: Volume, session: Session, written: Callable[[int], Awaitable[None]]) -> None:
         self.volume, self.store, self.session, self._written = volume, volume.store, session, written
-        self._queues: dict[int, list[_Change]] = {}
-        self._waiting: dict[int, list[_Request]] = {}
-        # By file, as long as this host has been alone since it was mounted. Afterwards None: they are in
+        self._queues: dict[int, list[LockChange]] = {}
+        self._waiting: dict[int, list[LockRequest]] = {}
+        # By file, as long as this node has been alone since it was mounted. Afterwards None: they are in
         # rows.
         self._kept: dict[int, Table] | None = None
         self._all_kept = False  # nothing is in rows
-        # Files whose locks this host has lost while it was cut off -> the last time, as a number. Who has had
-        # such a file open since before then may not write to it.
+        # Files whose locks this node has lost while it was cut off -> the last time, as a number. A handle
+        # that was opened before then may not write to the file.
         self.lost: dict[int, int] = {}
         self.times_lost = 0
 
     @property
     def _alone(self) -> bool:
-        """Whether only the locks of this host count."""
+        """Whether only the locks of this node count."""
         return self.store.alone or self.store.level < SHARED_LOCKS
 
     # --- what processes ask for ---
@@ -152,19 +65,19 @@ class Locks:
     async def lock(
         self, ino: int, wanted: Lock, *, waits: bool, readable: Callable[[], Awaitable[None]]
     ) -> None:
-        """Returns when it is held by a process of this host, and `readable()` has returned: what others have
+        """Returns when it is held by a process of this node, and `readable()` has returned: what others have
         written is read here. Interrupted, it leaves nothing behind. WouldBlock, WouldDeadlock, NoLocks."""
         wanted = self._own(wanted)
         while True:
             session = await self._ready(waits=waits)
-            request = _Request(wanted, waits=waits)
+            request = LockRequest(wanted, waits=waits)
             try:
                 await self._do(ino, request)
                 if request.error is None:
                     if not request.wanted.ticket or await self._granted(ino, request, session):
                         await readable()
                         return
-                    continue  # this host was cut off meanwhile: all that it had is gone, and its place too
+                    continue  # this node was cut off meanwhile: all that it had is gone, and its place too
             except BaseException:
                 if not request.error:
                     self._enter(ino, request.undo())
@@ -175,11 +88,11 @@ class Locks:
                 raise errors.NoLocks(f"this host can not agree with the others: {request.error}")
 
     def lock_now(self, ino: int, wanted: Lock, *, waits: bool) -> bool:
-        """As `lock`, where nobody else needs to know: as long as this host has always been alone. False: that
+        """As `lock`, where nobody else needs to know: as long as this node has always been alone. False: that
         is not so, or it would have to wait; nothing has happened then."""
         if not self._is_local(ino):
             return False
-        request = _Request(self._own(wanted), waits=waits)
+        request = LockRequest(self._own(wanted), waits=waits)
         table = request.made(self._table(ino), [])
         if request.wanted.ticket:
             return False
@@ -203,11 +116,11 @@ class Locks:
         as soon as others can be reached."""
         if self.may_have(ino):
             mine = partial(released, owner=self._own(owner), start=owner.start, end=owner.end)
-            await self._do(ino, _Change(mine))
+            await self._do(ino, LockChange(mine))
 
     def closed(self, ino: int, owner: int) -> Signal | None:
-        """A process has closed the file: that ends all that it has by fcntl(2). At once for who asks here;
-        the signal says when for others."""
+        """A process has closed the file: that ends its fcntl(2) locks, at once for requests on this node.
+        The signal is set when the release is committed."""
         host = self.store.node_id
         return self._drop(ino, lambda lock: lock.owner == owner and lock.host == host and not lock.is_flock)
 
@@ -226,14 +139,14 @@ class Locks:
         if self._is_local(ino):
             self._keep(ino, without(self._table(ino)))
             return None
-        return self._enter(ino, _Change(without))
+        return self._enter(ino, LockChange(without))
 
     def may_have(self, ino: int) -> bool:
-        """Whether this host may have a lock on it."""
+        """Whether this node may have a lock on it."""
         return ino in self.volume.fences or ino in self._queues
 
     def blocking_lock(self, ino: int, wanted: Lock) -> Lock | None:
-        """A lock that is in the way of a process of this host, as far as it is known here; without a pid,
+        """A lock that is in the way of a process of this node, as far as it is known here; without a pid,
         which would mean another process here, if it is of another host."""
         host = self.store.node_id
         for lock in holders(self._rows(ino).table, wanted._replace(host=host)):
@@ -241,13 +154,13 @@ class Locks:
         return None
 
     def fence(self, ino: int) -> list[Compare]:
-        """What a change of a file's bytes compares: that this host still has its locks on it. LockLost."""
+        """Compares for a write to a file, which hold while this node has its locks on it. LockLost."""
         return self.volume.fence(ino)
 
     # --- waiting ---
 
     async def _ready(self, *, waits: bool) -> int:
-        """Returns when this host and the others can agree on locks; the session under which it has them.
+        """Returns when this node and the others can agree on locks; the session under which it has them.
         NoLocks: it is cut off, or a kernel keeps locks for itself."""
         tasks, session = self.volume.tasks, self.session
         until = self.volume.monotonic_ns() + PROPOSAL_TIMEOUT_MS * 1_000_000
@@ -276,15 +189,15 @@ class Locks:
         """Whether locks will soon count for all, unless there are members of an older release."""
         return not self.store.alone and self.store.level < SHARED_LOCKS
 
-    async def _granted(self, ino: int, request: _Request, session: int) -> bool:
+    async def _granted(self, ino: int, request: LockRequest, session: int) -> bool:
         """Waits for a lock; False if the session is over first. WouldDeadlock."""
-        assert self.volume.tasks is not None  # or who would let go of it
+        assert self.volume.tasks is not None  # without tasks no holder could release it
         request.over = self.volume.tasks.event()
         self._waiting.setdefault(ino, []).append(request)
         try:
             circle = partial(self._circle, request.wanted)
             if not request.wanted.is_flock and circle():
-                victim = _Victim(request.wanted, circle)
+                victim = DeadlockCheck(request.wanted, circle)
                 await self._do(ino, victim)
                 if victim.found:
                     request.error = errors.WouldDeadlock("it would wait for itself")
@@ -298,7 +211,7 @@ class Locks:
         return self.session.created == session
 
     def _wake_granted(self, ino: int) -> None:
-        """Wakes those here who wait no longer for a lock of this file."""
+        """Wakes this node's requests that are no longer waiting in the file's table."""
         if ino in self._waiting:
             left = {lock.ticket for lock in self._rows(ino).table}
             for request in self._waiting[ino]:
@@ -313,30 +226,30 @@ class Locks:
             self._sessions_changed()
 
     def _sessions_changed(self) -> None:
-        """A session has begun or ended, perhaps ours: what hung on it is free."""
-        self._check_lost()
+        """A session has begun or ended, perhaps ours: the locks of an ended one are free."""
+        self._note_lost()
         for ino in list(self._waiting):
             self._wake_granted(ino)
-            self._enter(ino, _Change())
+            self._enter(ino, LockChange())
 
-    state_replaced = _sessions_changed  # the state is another one, without the changes in between
+    state_replaced = _sessions_changed  # any session may have changed
 
     # --- cut off ---
 
-    def _check_lost(self) -> None:
+    def _note_lost(self) -> None:
         """Notes which locks are gone with an earlier session. What was written under them and is not
-        committed fails by the fence; who believes in them must not write any more."""
+        committed fails by the fence; their former holders must not write any more."""
         gone = [ino for ino, fence in self.volume.fences.items() if fence != self.session.created]
         if gone:
             self.times_lost += 1
             self.lost.update(dict.fromkeys(gone, self.times_lost))
             for ino in gone:
-                self._enter(ino, _Change())  # takes the fence away when what was written has failed
+                self._enter(ino, LockChange())  # takes the fence away when what was written has failed
 
     # --- the queue of a file ---
 
-    def _enter(self, ino: int, change: _Change) -> Signal | None:
-        """Gives a change its place. The signal is set when it is over."""
+    def _enter(self, ino: int, change: LockChange) -> Signal | None:
+        """Queues a change. The signal is set when it is over."""
         tasks = self.volume.tasks
         assert tasks is not None  # only what `_do` does can be done without them
         change.over = change.over or tasks.event()
@@ -347,7 +260,7 @@ class Locks:
             tasks.spawn(partial(self._run, ino))
         return change.over
 
-    async def _do(self, ino: int, change: _Change) -> None:
+    async def _do(self, ino: int, change: LockChange) -> None:
         """Returns when it is over."""
         tasks = self.volume.tasks
         if ino in self._queues or (tasks is not None and not self.store.alone):
@@ -374,7 +287,7 @@ class Locks:
                         await tasks.pause()
             del self._queues[ino]
         except Exception:
-            tasks.spawn(partial(self._run, ino))  # for those who have come since
+            tasks.spawn(partial(self._run, ino))  # for the changes that were queued since
             raise
 
     async def _turn(self, ino: int) -> bool:
@@ -392,7 +305,7 @@ class Locks:
             raise
         return _end(queue, some, None)
 
-    async def _commit(self, ino: int, changes: list[_Change]) -> None:
+    async def _commit(self, ino: int, changes: list[LockChange]) -> None:
         """Makes them all in one transaction. What is refused is refused by the table as it is here."""
         own = self.store.node_id
         for _ in range(ATTEMPTS):
@@ -428,10 +341,10 @@ class Locks:
             for ino in list(lock_rows.files(self.volume)):
                 rows = lock_rows.read(self.volume, ino)
                 if rows.records.keys() != rows.parts.keys():
-                    await self._do(ino, _Change())
+                    await self._do(ino, LockChange())
 
     def all(self) -> Iterator[tuple[int, Lock]]:
-        """Who has locked what, and who waits, with the inode; the first to come first."""
+        """All held and waiting locks with their inodes, in order of arrival."""
         for ino in sorted(self._files()):
             for lock in sorted(self._rows(ino).table, key=lambda lock: (lock.ticket, lock.since)):
                 yield ino, lock
@@ -456,7 +369,7 @@ class Locks:
         self._note(ino, table, self.session.created)
 
     def _note(self, ino: int, table: Table, session: int) -> None:
-        """These are the locks of a file now, those of this host under that session."""
+        """These are the locks of a file now, those of this node under that session."""
         if any(lock.host == self.store.node_id for lock in table):
             self.volume.fences[ino] = session
         else:
@@ -485,9 +398,9 @@ class Locks:
             await self._declare(None)
 
     async def publish(self) -> None:
-        """When others have come: what was kept in memory goes into rows. Until then they wait."""
+        """After a join: writes the locks in memory into rows. Requests on other nodes wait for that."""
         while self._kept and not self.store.alone:
-            await self._do(next(iter(self._kept)), _Change())
+            await self._do(next(iter(self._kept)), LockChange())
         if not self.store.alone:
             self._kept = None  # first: from now on nothing is kept there
             await self._declare(None)
@@ -503,8 +416,7 @@ class Locks:
             await self.volume.txn([], [delete(key) if value is None else put(key, value)])
 
     def _circle(self, request: Lock) -> list[Compare]:
-        """Empty if a request that waits does not wait for itself over others; else what tells that it does so
-        still."""
+        """Compares that hold while `request` is part of a deadlock; empty if it is not."""
         tables = {ino: self._rows(ino).table for ino in self._files(waited_for=True)}
         if not any(request in table for table in tables.values()):
             return []
@@ -517,9 +429,9 @@ class Locks:
         return compares
 
 
-def _end(queue: list[_Change], some: list[_Change], failure: errors.AspenError | None) -> bool:
+def _end(queue: list[LockChange], some: list[LockChange], failure: errors.AspenError | None) -> bool:
     """Ends the first changes of a queue. False: there is something left to do for them."""
-    left = list[_Change]()
+    left = list[LockChange]()
     if failure is not None:
         left = [rest for change in some if (rest := change.failed(failure)) is not None]
         if not isinstance(failure, _PASSING):

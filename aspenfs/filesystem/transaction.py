@@ -7,14 +7,14 @@ from aspenfs.kv.types import Compare, Operation, add, delete, delete_range, merg
 
 
 class Transaction:
-    """What must hold, and what happens then. `references`: of blobs, that it takes away."""
+    """Compares, and the operations that run if they hold. `references`: to chunks, which it drops."""
 
     def __init__(self) -> None:
         self.compares: list[Compare] = []
         self.then: list[Operation] = []
         self.references: list[References] = []
         self.locked = False  # it changes the lock of renames
-        self.deleting = 0  # the inode that it ends while nobody here has it open
+        self.deleting = 0  # the inode that it destroys because this node does not have it open
 
     def destroy(self, ino: int, inode: Inode, released: list[Operation]) -> None:
         """Ends an inode whose extents `released` drops, but for its names and the count of inodes."""
@@ -25,7 +25,7 @@ class Transaction:
             self.then.append(delete_range(prefix, prefix_end(prefix)))
 
     def count(self, inodes: int) -> None:
-        """There are so many inodes more."""
+        """Adds to the count of inodes."""
         self.then.append(merge(USAGE_KEY, add(0, inodes)))
 
     async def apply(self, volume: Volume) -> bool:

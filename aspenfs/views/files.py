@@ -22,9 +22,10 @@ from aspenfs.filesystem.births import Births
 from aspenfs.filesystem.content import Content
 from aspenfs.filesystem.lock_table import Lock
 from aspenfs.filesystem.locks import Locks
-from aspenfs.filesystem.namespace import RENAME_EXCHANGE, Namespace, Removed
+from aspenfs.filesystem.namespace import Namespace, Removed
 from aspenfs.filesystem.orphans import Orphans
 from aspenfs.filesystem.ranges import Ranges
+from aspenfs.filesystem.renaming import RENAME_EXCHANGE, rename
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
 from aspenfs.filesystem.write_behind import WriteBehind
 from aspenfs.filesystem.writing import Writer
@@ -509,7 +510,7 @@ class FilesTree(Tree):
         if flags & RENAME_EXCHANGE:
             await self._written(new_parent, new_name)
         owner = (0, 0) if caller is None else (caller.uid, caller.gid)
-        removed = await self.names.rename(parent, name, new_parent, new_name, flags, owner)
+        removed = await rename(self.names, parent, name, new_parent, new_name, flags, owner)
         if removed is not None:
             self._removed(removed)
 

@@ -1,0 +1,208 @@
+"""rename(2) and the flags of renameat2(2), each call as one transaction.
+
+Belongs here: moving, replacing, exchanging, whiteouts, and keeping directories from forming a loop. Not here:
+what the loss of a name does to an inode (`namespace.py`).
+"""
+
+import stat
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.filesystem.layout import (
+    CTIME,
+    DIRECTORY,
+    DIRENT,
+    ENTRIES,
+    FORMAT,
+    HAS_XATTRS,
+    I64,
+    INODE,
+    PARENT,
+    ROOT,
+    Inode,
+    dirent_key,
+    inode_key,
+    number,
+)
+from aspenfs.filesystem.namespace import Namespace, Removed, check_name_length, parent_edits
+from aspenfs.filesystem.transaction import Transaction
+from aspenfs.filesystem.volume import ATTEMPTS, conflict
+from aspenfs.kv.types import (
+    EQUAL,
+    Edit,
+    absent,
+    add,
+    compare_mod_revision,
+    compare_value,
+    delete,
+    exists,
+    merge,
+    patch,
+    put,
+)
+
+RENAME_NOREPLACE: Final = 1
+RENAME_EXCHANGE: Final = 2
+RENAME_WHITEOUT: Final = 4
+RENAME_LOCK: Final = b"f/r"  # changed by every move of a directory to another parent
+_RENAME_FLAGS: Final = (
+    0,
+    RENAME_NOREPLACE,
+    RENAME_EXCHANGE,
+    RENAME_WHITEOUT,
+    RENAME_WHITEOUT | RENAME_NOREPLACE,
+)
+
+
+async def rename(
+    names: Namespace,
+    parent: int,
+    name: bytes,
+    new_parent: int,
+    new_name: bytes,
+    flags: int,
+    owner: tuple[int, int] = (0, 0),
+) -> Removed | None:
+    """renameat2(2); returns the inode that it replaced, if any. `owner`: user and group of a whiteout."""
+    check_name_length(new_name)
+    if flags not in _RENAME_FLAGS:
+        raise errors.InvalidArgument(f"rename flags {flags:#x} are not supported")
+    whiteout = await names.volume.new_id() if flags & RENAME_WHITEOUT else 0
+    for _ in range(ATTEMPTS):
+        ino, kind = names.find(parent, name)
+        names.volume.directory(new_parent)
+        try:
+            victim, victim_kind = names.find(new_parent, new_name)
+        except errors.NotFound:
+            victim, victim_kind = 0, 0
+        if victim == ino or (parent == new_parent and name == new_name):
+            return None
+        if flags & RENAME_NOREPLACE and victim:
+            raise errors.AlreadyExists(new_name)
+        now = names.volume.now()
+        change = Transaction()
+        if flags & RENAME_EXCHANGE:
+            if not victim:
+                raise errors.NotFound(new_name)
+            _exchange(
+                names, change, (parent, name, ino, kind), (new_parent, new_name, victim, victim_kind), now
+            )
+            removed = None
+        else:
+            removed = _move(
+                names, change, (parent, name, ino, kind), (new_parent, new_name, victim, victim_kind), now
+            )
+            if whiteout:
+                _leave_whiteout(names, change, parent, name, whiteout, owner, now)
+        if await names.apply(change):
+            return removed
+    raise conflict("rename")
+
+
+def _leave_whiteout(
+    names: Namespace,
+    change: Transaction,
+    parent: int,
+    name: bytes,
+    ino: int,
+    owner: tuple[int, int],
+    now: int,
+) -> None:
+    """Adds to a rename away from `name` a character device 0/0 of that name. In an upper layer of
+    overlayfs it hides that name in all lower layers."""
+    compares, mode, gid, inherited = names.inheritance(parent, ino, stat.S_IFCHR, owner[1])
+    flags = HAS_XATTRS if inherited else 0
+    inode = Inode(1, 0, 0, now, now, now, now, mode, owner[0], gid, 0, 0, FORMAT, flags)
+    change.compares += compares
+    change.then += (
+        put(dirent_key(parent, name), DIRENT.pack(ino, stat.S_IFCHR >> 12)),
+        put(inode_key(ino), INODE.pack(*inode)),
+        merge(inode_key(parent), add(ENTRIES, 1)),
+        *inherited,
+    )
+    change.count(1)
+
+
+def _move(
+    names: Namespace,
+    change: Transaction,
+    source: tuple[int, bytes, int, int],
+    target: tuple[int, bytes, int, int],
+    now: int,
+) -> Removed | None:
+    (parent, name, ino, kind), (new_parent, new_name, victim, victim_kind) = source, target
+    removed = None
+    name_key, new_key = dirent_key(parent, name), dirent_key(new_parent, new_name)
+    entry = DIRENT.pack(ino, kind)
+    directory = 1 if kind == DIRECTORY else 0
+    if victim:
+        if directory and victim_kind != DIRECTORY:
+            raise errors.NotADirectory(new_name)
+        if not directory and victim_kind == DIRECTORY:
+            raise errors.IsADirectory(new_name)
+        # An open by the old name may be under way with an inode that the kernel has looked up: rename
+        # must look atomic to it, so it finds the old file, not none.
+        keep = names.is_known(victim)
+        removed = names.drop_name(change, new_parent, new_name, victim, victim_kind, now, keep)
+    else:
+        change.compares.append(absent(new_key))
+    change.compares.append(compare_value(name_key, EQUAL, entry))
+    change.then += (delete(name_key), put(new_key, entry))
+    _moved(names, change, ino, kind, parent, new_parent, now)
+    if parent == new_parent:
+        change.then.append(
+            merge(inode_key(parent), *parent_edits(-1 if victim else 0, -directory if victim else 0, now))
+        )
+    else:
+        change.compares.append(exists(inode_key(new_parent)))
+        change.then += (
+            merge(inode_key(parent), *parent_edits(-1, -directory, now)),
+            merge(inode_key(new_parent), *parent_edits(0 if victim else 1, 0 if victim else directory, now)),
+        )
+    return removed
+
+
+def _exchange(
+    names: Namespace,
+    change: Transaction,
+    one: tuple[int, bytes, int, int],
+    other: tuple[int, bytes, int, int],
+    now: int,
+) -> None:
+    for (parent, name, ino, kind), (new_parent, new_name, _, new_kind) in ((one, other), (other, one)):
+        entry = DIRENT.pack(ino, kind)
+        change.compares.append(compare_value(dirent_key(parent, name), EQUAL, entry))
+        change.then.append(put(dirent_key(new_parent, new_name), entry))
+        _moved(names, change, ino, kind, parent, new_parent, now)
+        if parent != new_parent:
+            gained = (new_kind == DIRECTORY) - (kind == DIRECTORY)
+            change.then.append(merge(inode_key(parent), *parent_edits(0, gained, now)))
+    if one[0] == other[0]:
+        change.then.append(merge(inode_key(one[0]), *parent_edits(0, 0, now)))
+
+
+def _moved(
+    names: Namespace, change: Transaction, ino: int, kind: int, parent: int, new_parent: int, now: int
+) -> None:
+    """The moved inode's own ctime and, for a directory that changes place, its parent."""
+    edits: list[Edit] = [patch(CTIME, I64(now))]
+    if kind == DIRECTORY and parent != new_parent:
+        _refuse_loop(names, ino, new_parent)
+        lock = names.store.get(RENAME_LOCK)
+        revision = 0 if lock is None else lock.mod_revision
+        if not change.locked:
+            change.compares.append(compare_mod_revision(RENAME_LOCK, EQUAL, revision))
+            change.then.append(put(RENAME_LOCK, b""))
+            change.locked = True
+        edits.append(patch(PARENT, number(new_parent)[::-1]))
+    change.compares.append(exists(inode_key(ino)))
+    change.then.append(merge(inode_key(ino), *edits))
+
+
+def _refuse_loop(names: Namespace, ino: int, new_parent: int) -> None:
+    """A directory may not move into itself or below itself. InvalidArgument."""
+    at = new_parent
+    while at != ROOT:
+        if at == ino:
+            raise errors.InvalidArgument("a directory cannot move into itself")
+        at = names.volume.inode(at).parent
