@@ -140,7 +140,7 @@ def test_a_walk_that_would_cost_the_last_of_the_disk_is_given_up(tmp_path: Path)
         looked.free_bytes = 0
         assert await looked.found(index) == "the disk is nearly full"
 
-    on(tmp_path, test, percent=SLOW, look_s=0.01)
+    on(tmp_path, test, percent=SLOW, poll_s=0.01)
 
 
 def test_a_state_that_can_not_be_read_has_a_digest_that_nobody_has(tmp_path: Path) -> None:

@@ -227,7 +227,7 @@ def test_too_few_that_tell_bring_no_verdict_into_the_log(tmp_path: Path) -> None
             verdict = await cluster.compare(leader.node_id)
             assert set(verdict.told) == {leader.node_id}
             assert set(verdict.silent) == {1, 2, 3} - {leader.node_id}
-            assert not verdict.says_something
+            assert not verdict.is_conclusive
             assert cluster.parts[1].divergence.latest is None
 
     trio.run(main)

@@ -12,7 +12,7 @@ import pytest
 from aspenfs.errors import Corrupt
 from aspenfs.kv import records
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
-from aspenfs.runtime.state.check import look_over
+from aspenfs.runtime.state.check import verify_file
 from aspenfs.runtime.state.database import StateDb
 from aspenfs.runtime.state.scrubbing import before_start
 from aspenfs.runtime.store import salvage
@@ -122,7 +122,7 @@ def test_it_is_looked_over_beside_a_writer(tmp_path: Path) -> None:
     assert (seen.keys, seen.damaged) == (5000, ())
     assert seen.applied_index < index - 50
     with pytest.raises(LookupError):
-        look_over(str(tmp_path / "data.mdb"), 2)
+        verify_file(str(tmp_path / "data.mdb"), 2)
     state.close()
 
 
@@ -133,7 +133,7 @@ def test_rows_are_looked_over_by_lmdb_where_its_pages_can_not_be_read(tmp_path: 
         for key in (b"k/3", b"k/8"):
             txn.put(key, (txn.get(key) or b"")[:-1] + b"?")
     with state.snapshot() as snapshot:
-        seen = snapshot.look_over(lambda: None)
+        seen = snapshot.verify(lambda: None)
     assert seen[:2] == state.verify()[:2] == (7, 9)
     assert seen.damaged == state.verify().damaged == (b"k/3", b"k/8")
     state.close()

@@ -1,4 +1,4 @@
-"""Looking over a state database, row by row and page by page, without LMDB: what is damaged, and how far.
+"""Verifying a state database, row by row and page by page, without LMDB: what is damaged, and how far.
 
 Two kinds of damage. A row whose value is not what was written is one row: whoever reads it gets EIO, all else
 is as it was. Anything that may hide a row, or lead a write astray, is damage of the whole: a key that
@@ -31,7 +31,7 @@ ADVICE: Final = (
 
 
 class Summary(NamedTuple):
-    """What was looked over."""
+    """The result of a verification."""
 
     applied_index: int
     keys: int
@@ -41,16 +41,16 @@ class Summary(NamedTuple):
     damaged: tuple[bytes, ...]  # keys of the store
 
 
-def look_over(path: str, transaction: int | None = None,
-              breathe: Callable[[], object] = lambda: None) -> Summary:  # fmt: skip
-    """Walks over the database in the file `path`; `transaction` and `breathe` as for `Pages`. Corrupt: damage
+def verify_file(path: str, transaction: int | None = None,
+              pause: Callable[[], object] = lambda: None) -> Summary:  # fmt: skip
+    """Walks over the database in the file `path`; `transaction` and `pause` as for `Pages`. Corrupt: damage
     of the whole, or another format. LookupError."""
     try:
         with open(path, "rb") as file:
-            pages = Pages(file.fileno(), transaction, breathe)
+            pages = Pages(file.fileno(), transaction, pause)
             about: dict[bytes, bytes] = {}
             pages.entries("meta", about.update)
-            found = _Look(path, stateformat.unpack(path, about.get(stateformat.KEY)))
+            found = _Verifier(path, stateformat.unpack(path, about.get(stateformat.KEY)))
             for key, stored in about.items():
                 found.meta(key, stored)
             pages.entries("root", found.root)
@@ -63,7 +63,7 @@ def look_over(path: str, transaction: int | None = None,
     return found.summary()
 
 
-class _Look:
+class _Verifier:
     def __init__(self, path: str, known: Format) -> None:
         self._path, self._seals = path, Seals(path, known.seals, known.complete)
         self._keys = self._value_bytes = self._unsealed = 0

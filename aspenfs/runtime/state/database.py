@@ -3,7 +3,7 @@
 Belongs here: the environment, the snapshot that readers see, the one transaction that writes a
 batch with its applied index, the sealing of what older releases wrote. Not here: how keys become LMDB keys
 (`longkeys.py`), records as bytes (`kv/records.py`), checksums (`checksums.py`), verification (`check.py`),
-when to apply and what to trim (`applier.py`).
+when to apply and what to trim (`store/pipeline.py`).
 
 Durability (docs/design/state-store.md): the environment is opened with metasync=False, so `apply`
 syncs the pages of its transaction and leaves the meta page that points to them to the page cache.
@@ -32,7 +32,7 @@ from aspenfs.limits import MIB, SEAL_ROWS, STORE_KEY_BYTES_MAX
 from aspenfs.runtime.machine.disk import sync_directory
 from aspenfs.runtime.state import format as stateformat
 from aspenfs.runtime.state import longkeys
-from aspenfs.runtime.state.check import APPLIED_KEY, Summary, decodes, look_over
+from aspenfs.runtime.state.check import APPLIED_KEY, Summary, decodes, verify_file
 from aspenfs.runtime.state.checksums import HEAD, RESIDUE, TAIL, Seals, is_sealed, sealed
 from aspenfs.runtime.state.format import Format
 from aspenfs.runtime.state.longkeys import CHUNK, Databases
@@ -75,7 +75,7 @@ class StateDb:
         """Opens the environment in the directory `path`, made if missing (not if `readonly`), then with
         `seals` or, for as long as release 0.1.0 shall be able to open it, without.
 
-        `free_bytes` tells what may still be written; by default the file system is asked. Without
+        `free_bytes` returns the space left; by default that of the file system. Without
         `syncing` nothing is durable before `sync`, and loss of power before it may leave anything: for
         a state that is being made (`load`).
         """
@@ -154,7 +154,7 @@ class StateDb:
             raise self._unsound(error) from error
 
     def _unsound(self, error: lmdb.Error) -> Exception:
-        """What a reader gets when LMDB finds its own pages damaged."""
+        """The error for a reader when LMDB finds its own pages damaged."""
         ours = translated(error, self._path)
         if isinstance(ours, Corrupt):
             self._databases.seals.found(ours)
@@ -186,7 +186,7 @@ class StateDb:
                 raise self._unsound(error) from error
 
     def meta(self, name: str) -> bytes | None:
-        """What `apply` was handed under `name`."""
+        """The meta value that `apply` stored under `name`."""
         return read_meta(self._txn, self._databases, name)
 
     @property
@@ -214,8 +214,7 @@ class StateDb:
         self._commit(write, len(items), applied_index)
 
     def _commit(self, write: Callable[[longkeys.Transaction], int], keys: int, applied_index: int) -> None:
-        """One transaction in which `write` changes at most so many keys, and tells the bytes of their
-        values."""
+        """One transaction in which `write` changes at most so many keys, and returns their values' size."""
         need = 0
         try:
             with self._env.begin(write=True, db=self._root) as txn:
@@ -379,7 +378,7 @@ class StateDb:
         self.durable_index, self._in_doubt = written, False
         return written
 
-    # --- looking after it ---
+    # --- maintenance ---
 
     def report_damage_to(self, found: Callable[[Corrupt], object]) -> None:
         """`found` is called with any damage that a read meets, in the thread of that read."""
@@ -390,8 +389,8 @@ class StateDb:
         return (self._env.info()["last_pgno"] + 1) * self._env.stat()["psize"]
 
     def copy_to(self, path: str | os.PathLike[str]) -> None:
-        """What is applied, in a new environment in the directory `path`, made now and not yet durable;
-        as small as it can be. NoSpace, StorageError."""
+        """Writes a compact copy of the applied state into the new directory `path`, without syncing it.
+        NoSpace, StorageError."""
         os.mkdir(path, mode=0o700)
         try:
             self._env.copy(os.fspath(path), compact=True)
@@ -400,9 +399,9 @@ class StateDb:
 
     @contextmanager
     def snapshot(self) -> Iterator["Snapshot"]:
-        """What is applied now, standing still, for a walk in any thread. It pins pages: end it soon.
+        """A fixed view of the applied state, for a walk in any thread. It pins pages: end it soon.
 
-        It stays what it is when the state goes on as another one (`adopt`). Closed.
+        It remains valid when the state is replaced (`adopt`). Closed.
         """
         environment = self._environment
         while not environment.take():
@@ -415,14 +414,14 @@ class StateDb:
         finally:
             environment.drop()
 
-    def verify(self, breathe: Callable[[], object] = lambda: None) -> Summary:
-        """Looks over what is applied now, in any thread. Corrupt: damage that is not a single row's."""
+    def verify(self, pause: Callable[[], object] = lambda: None) -> Summary:
+        """Verifies the applied state, in any thread. Corrupt: damage that is not a single row's."""
         while True:
             with self.snapshot() as snapshot:
                 if not READABLE:
-                    return snapshot.look_over(breathe)
+                    return snapshot.verify(pause)
                 try:
-                    return look_over(os.path.join(self._path, "data.mdb"), snapshot.txn.id(), breathe)
+                    return verify_file(os.path.join(self._path, "data.mdb"), snapshot.txn.id(), pause)
                 except LookupError:
                     continue  # two more transactions ended since the snapshot began
 

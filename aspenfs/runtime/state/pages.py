@@ -82,10 +82,10 @@ class Pages:
     """The file as of one transaction. Raises DamagedPage at the first thing that is wrong, OSError."""
 
     def __init__(self, file: int, transaction: int | None = None,
-                 breathe: Callable[[], object] = lambda: None) -> None:  # fmt: skip
+                 pause: Callable[[], object] = lambda: None) -> None:  # fmt: skip
         """`file` is a descriptor. `transaction`: one that a reader pins, LookupError if it is too old by now;
-        by default the newest, and then nobody may write. `breathe` is called for each page."""
-        self._file, self._breathe = file, breathe
+        by default the newest, and then nobody may write. `pause` is called for each page."""
+        self._file, self._pause = file, pause
         self._page_bytes = 4096
         self._head = self._head_of(transaction)
         self._page_bytes = self._head.free.pad
@@ -207,7 +207,7 @@ class Pages:
 
     def _page(self, walk: _Walk, number: int, level: int, low: bytes, high: bytes | None) -> None:
         """A page of a tree, and all below it; its keys must lie in [low, high)."""
-        self._breathe()
+        self._pause()
         page = self._read(number)
         found, _, flags, lower, upper = _PAGE.unpack_from(page)
         is_leaf = level == walk.tree.depth

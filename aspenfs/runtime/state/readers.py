@@ -101,7 +101,7 @@ class Snapshot:
         """Keys above `after` with their packed records, in order."""
         return longkeys.forward(self.txn, self.databases, after + b"\0" if after else b"", None)
 
-    def look_over(self, breathe: Callable[[], object]) -> Summary:
+    def verify(self, pause: Callable[[], object]) -> Summary:
         """Every row read by LMDB, where its pages can not be read without it: `StateDb.verify`."""
         keys = value_bytes = 0
         damaged: list[bytes] = []
@@ -111,7 +111,7 @@ class Snapshot:
                 for _, raw in self.rows(after):
                     keys += 1
                     value_bytes += len(raw)
-                    breathe()
+                    pause()
                 end = True
             except Corrupt as error:
                 if not error.key:

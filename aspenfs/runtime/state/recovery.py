@@ -29,15 +29,15 @@ _HELD_BYTES_MAX = 4 * OVERLAY_BYTES_MAX  # more is not kept in memory for want o
 _ADVICE = "restore the state directory from another node or a backup; `aspen check` tells more"
 
 
-class Found(NamedTuple):
-    """What the log had above the state."""
+class Replayed(NamedTuple):
+    """The entries of the log above the applied index."""
 
     evaluated: int
     tail: list[Entry]  # not evaluated: committed or not, the replica will find out
 
 
 def replay(wal: Wal, directory: str, state: StateDb, engine: Engine, applier: Applier, syncer: Syncer,
-           verify: VerifyEntry | None, *, alone: bool, note_term: Callable[[int, int], object]) -> Found:
+           verify: VerifyEntry | None, *, alone: bool, note_term: Callable[[int, int], object]) -> Replayed:
     """Evaluates the entries that `state` lacks, as far as this node `alone` decides what is committed.
 
     That ends with a change of the configuration. `note_term` gets index and term of each entry.
@@ -82,7 +82,7 @@ def replay(wal: Wal, directory: str, state: StateDb, engine: Engine, applier: Ap
         syncer.run_hooks()
     wal.sync()
     engine.committed_to(engine.revision)
-    return Found(engine.revision - applied, tail)
+    return Replayed(engine.revision - applied, tail)
 
 
 def _apply(state: StateDb, engine: Engine, applier: Applier, index: int) -> None:

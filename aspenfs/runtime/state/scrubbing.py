@@ -1,6 +1,6 @@
-"""Scrubbing: the whole state database looked over, before the node serves and now and then while it does.
+"""Scrubbing: the whole state database is verified, before the node serves and now and then while it does.
 
-Before the start it may take START_CHECK_S; a larger state is looked over right after it. In the background a
+Before the start it may take START_CHECK_S; a larger state is verified right after it. In the background a
 thread takes DIGEST_PERCENT of a core. What it finds is treated as if a reader had met it.
 
 Belongs here: when, and how fast. Not here: what is damage (`check.py`), what becomes of it
@@ -15,7 +15,7 @@ import trio
 
 from aspenfs.errors import Closed, Corrupt
 from aspenfs.limits import DIGEST_GROWTH_BYTES_MAX, DIGEST_PERCENT, SCRUB_PERIOD_S, START_CHECK_S
-from aspenfs.runtime.state.check import Summary, look_over
+from aspenfs.runtime.state.check import Summary, verify_file
 from aspenfs.runtime.state.damage import Damage
 from aspenfs.runtime.state.database import StateDb
 from aspenfs.runtime.state.pages import READABLE
@@ -30,19 +30,19 @@ class _GivenUp(Exception):
 
 
 def before_start(path: Path, budget_s: float = START_CHECK_S) -> Summary | None:
-    """Looks over the state database in the directory `path`, which nobody has open. None: there is none, or
+    """Verifies the state database in the directory `path`, which nobody has open. None: there is none, or
     it is too large for that. Corrupt: it must not be opened."""
     file = path / "data.mdb"
     if not file.exists() or not READABLE:
         return None
     deadline = time.monotonic() + budget_s
 
-    def breathe() -> None:
+    def pause() -> None:
         if time.monotonic() > deadline:
             raise _GivenUp
 
     try:
-        return look_over(str(file), breathe=breathe)
+        return verify_file(str(file), pause=pause)
     except _GivenUp:
         return None
 
@@ -78,7 +78,7 @@ class Scrubber:
         """In a thread."""
         pages, resumed_s, file_bytes = 0, time.thread_time(), self._state.size_bytes()
 
-        def breathe() -> None:
+        def pause() -> None:
             nonlocal pages, resumed_s
             pages += 1
             if pages % _PAGES_A_PAUSE:
@@ -89,6 +89,6 @@ class Scrubber:
             time.sleep((time.thread_time() - resumed_s) * (100 - DIGEST_PERCENT) / DIGEST_PERCENT)
             resumed_s = time.thread_time()
 
-        found = self._state.verify(breathe)
+        found = self._state.verify(pause)
         self._damage.note_rows(found.damaged)
         return found

@@ -1,6 +1,6 @@
-"""Fetching another node's state: when the log alone does not lead there any more, or this one is a bad one.
+"""Fetching another node's state: when the leader's log no longer reaches back to this node, or in quarantine.
 
-Belongs here: when it is done, from whom, and what is told of it. Not here: the transfer
+Belongs here: when it is done, from whom, and its progress. Not here: the transfer
 (`snapshots/client.py`), putting the state in place (`replacement.py`), when it is needed
 (`cluster/following.py`, `divergence.py`).
 """
@@ -38,7 +38,7 @@ class CatchingUp:
         self._client = SnapshotClient(peers, directory, seals=lambda: store.state.seals)
         self._asked = trio.Event()
         self._asks = 0  # of sources of a node in quarantine
-        self._getting_well = trio.CancelScope()
+        self._recovering = trio.CancelScope()
         self.progress: Progress | None = None  # of the fetch under way
         store.consensus.snapshot_wanted = self._want
         store.suspended.append(self._ask)
@@ -46,7 +46,7 @@ class CatchingUp:
             self._ask()
 
     def _want(self, snapshot: Snapshot, leader: int) -> None:
-        self._getting_well.cancel()  # that state is as good, and newer
+        self._recovering.cancel()  # that state is as good, and newer
         self._ask()
 
     def _ask(self) -> None:
@@ -60,10 +60,10 @@ class CatchingUp:
             if self._store.consensus.replica.installing is not None:
                 await self._guarded(self._follow)
             elif self._store.quarantine is not None:
-                await self._guarded(self._get_well)
+                await self._guarded(self._recover)
 
     async def _guarded(self, fetch: Callable[[], Awaitable[None]]) -> None:
-        """What this node's disk refuses ends the attempt; a leader offers again, a bad state stays one."""
+        """An error of the local disk ends the attempt. The leader offers again; a quarantine retries."""
         try:
             await fetch()
         except (NoSpace, StorageError) as error:
@@ -87,10 +87,10 @@ class CatchingUp:
         await self._store.replacement.replace(fetched)
         logger.info("index=%d state fetched rows=%d bytes=%d", fetched.index, fetched.rows, fetched.bytes)
 
-    async def _get_well(self) -> None:
-        """The state here is a bad one: that of a node that was found to have a good one takes its place."""
+    async def _recover(self) -> None:
+        """Ends a quarantine with the state of one of its sources."""
         store = self._store
-        with trio.CancelScope() as self._getting_well:
+        with trio.CancelScope() as self._recovering:
             fetched = await self._client.fetch(self._next_source, store.revision, self._note)
             if store.consensus.replica.installing is not None:
                 return  # the leader has offered a newer one in this very moment
@@ -99,7 +99,7 @@ class CatchingUp:
                            fetched.index, fetched.rows, fetched.bytes)  # fmt: skip
 
     def _next_source(self) -> int:
-        """In turn, so that one that has nothing to give does not hold it up; 0: none is there."""
+        """The connected sources in turn, so that one without a snapshot blocks nothing; 0: none."""
         quarantine = self._store.quarantine
         assert quarantine is not None
         there = [node for node in quarantine.sources if node in self._peers.connected()]

@@ -4,10 +4,10 @@ At a checkpoint the applier ends a batch, and what it has written is pinned. A t
 So the digest is exactly that of one entry, alike on every node, and of what the database gives: it shows what
 a disk, a bug of the database or an apply that is not deterministic has made of the state.
 
-What is pinned keeps pages from being used again, and the file never shrinks. So a walk hurries when the file
+A pin keeps pages from being used again, and the file never shrinks. So a walk hurries when the file
 grows, and is given up before that goes too far.
 
-Belongs here: pins, pace, bounds, the digests of late. Not here: comparing them (`divergence.py`), what a
+Belongs here: pins, pace, bounds, the latest digests. Not here: comparing them (`divergence.py`), what a
 digest is (`snapshots/blocks.py`). All methods belong to the loop's thread but those that say otherwise.
 """
 
@@ -53,10 +53,10 @@ class Checkpoints:
     """`run` beside the store."""
 
     def __init__(self, state: StateDb, applier: Applier, free_bytes: Callable[[], int], *,
-                 percent: float = DIGEST_PERCENT, look_s: float = 1.0) -> None:  # fmt: skip
-        """`percent` of one core is what a walk takes; its bounds are looked at every `look_s`."""
+                 percent: float = DIGEST_PERCENT, poll_s: float = 1.0) -> None:  # fmt: skip
+        """`percent` of one core is what a walk takes; its bounds are checked every `poll_s`."""
         self._state, self._applier, self._free_bytes = state, applier, free_bytes
-        self._percent, self._look_s = percent, look_s
+        self._percent, self._poll_s = percent, poll_s
         self.digested: list[Callable[[Digest], object]] = []  # called with each new one
         self._digests: dict[int, Digest] = {}
         self._missed: dict[int, str] = {}  # checkpoints without a digest, and why
@@ -68,7 +68,7 @@ class Checkpoints:
         self._generation = 0  # of states: see `forget`
 
     async def run(self) -> None:
-        """Looks at the state at each checkpoint, until cancelled."""
+        """Digests the state at each checkpoint, until cancelled."""
         self._token = trio.lowlevel.current_trio_token()
         self._running = True
         self._applier.at_checkpoint.append(self._reached)
@@ -85,7 +85,7 @@ class Checkpoints:
             self._drop_next("this node stops")
 
     def find(self, index: int) -> Digest | str | None:
-        """At the checkpoint `index`; or why there is none; None: not yet."""
+        """The digest at checkpoint `index`; or why there is none; None: not yet."""
         found = self._digests.get(index) or self._missed.get(index)
         pinned = any(pin is not None and pin.index == index for pin in (self._walked, self._next))
         if found is None and not pinned and self._applier.reported_index >= index:
@@ -93,13 +93,13 @@ class Checkpoints:
         return found
 
     def hurry(self, index: int) -> None:
-        """Somebody waits for that one."""
+        """Speeds up the walk for checkpoint `index`, for which a caller waits."""
         for pin in (self._walked, self._next):
             if pin is not None and pin.index == index:
                 pin.hurry()
 
     def forget(self) -> None:
-        """The state is another one: what was found out is out of date."""
+        """Drops all digests and walks: the state has been replaced."""
         self._generation += 1
         self._digests.clear()
         self._drop_next(_REPLACED)
@@ -124,7 +124,7 @@ class Checkpoints:
         if not self._running:
             pin.end()
             return
-        # Who compares asks for the newest one only.
+        # A comparison requests only the newest checkpoint.
         self._drop_next("a later one came")
         if self._walked is not None:
             self._walked.give_up("a later one came")
@@ -143,7 +143,7 @@ class Checkpoints:
         self._walked, generation = pin, self._generation
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._look_after, pin)
+                nursery.start_soon(self._enforce_bounds, pin)
                 found = await trio.to_thread.run_sync(pin.walk)
                 nursery.cancel_scope.cancel()
         finally:
@@ -157,13 +157,13 @@ class Checkpoints:
             del self._digests[next(iter(self._digests))]
         logger.info("index=%d state digest=%s rows=%d cpu_ms=%d", found.index, found.digest.hex()[:16],
                     found.rows, found.cpu_s * 1000)  # fmt: skip
-        for tell in self.digested:
-            tell(found)
+        for callback in self.digested:
+            callback(found)
 
-    async def _look_after(self, pin: "_Pin") -> None:
+    async def _enforce_bounds(self, pin: "_Pin") -> None:
         try:
             while True:
-                await trio.sleep(self._look_s)
+                await trio.sleep(self._poll_s)
                 grown = self._state.size_bytes() - pin.file_bytes
                 if grown > DIGEST_GROWTH_BYTES_MAX:
                     pin.give_up(f"the state's file grew by {grown} bytes meanwhile")

@@ -1,8 +1,8 @@
-"""Do all members have the same state? Compared now and then; who differs from a majority is quarantined.
+"""Do all members have the same state? Compared now and then; a node that differs is quarantined.
 
 The leader puts a checkpoint into the log, every member computes the digest of its state there
-(`checkpoints.py`), the leader asks for them and writes down in the log what it was told. Each node that comes
-to that row holds its own digest against it: so one that was slow, or away, finds out as well. Where there is
+(`checkpoints.py`), the leader collects the digests and writes them into a row. Each node that applies
+that row compares its own digest with it: so one that was slow, or away, finds out as well. Where there is
 no digest that a majority of the voters has, nobody knows who is right: all say so, and nothing is touched.
 
     state.checkpoint  {index, hurry}  ->  {digest, rows, cpu_ms}, {why} if there is none, {} if not yet
@@ -10,7 +10,7 @@ no digest that a majority of the voters has, nobody knows who is right: all say 
                                           begins one, unless one is under way
 
 Belongs here: these requests, when it is done, judging, noticing that it is this node. Not here: digests, what
-quarantine means (`quarantine.py`), getting well (`catching_up.py`). Steps: docs/design/same-state.md.
+quarantine means (`quarantine.py`), recovery (`catching_up.py`). Steps: docs/design/same-state.md.
 """
 
 import logging
@@ -42,9 +42,9 @@ logger = logging.getLogger(__name__)
 ROW_KEY: Final = b"c/digests"
 CHECKPOINT, COMPARE = "state.checkpoint", "state.compare"
 
-IN_QUARANTINE: Final = "in quarantine: it is fetching another state"  # why a member told nothing
+IN_QUARANTINE: Final = "in quarantine: it is fetching another state"  # why a member sent no digest
 
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 _ASK_S: Final = 5.0  # for one answer of a member
 _ASK_PAUSE_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0)  # before it is asked again, the last one for ever
 _FAILURES_MAX: Final = 3  # answers that did not come, in a row
@@ -62,24 +62,24 @@ class Peers(Protocol):
 
 
 class Verdict(NamedTuple):
-    """What the leader was told of the states at one entry."""
+    """The members' digests at one entry. The names of the fields are stored and sent: see `pack`."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs
     time_ns: int  # wall clock of the leader
     digest: bytes  # that of a majority of the voters; empty: no digest is
     told: Mapping[int, bytes]  # by node; UNREADABLE: it cannot read its state
-    silent: Mapping[int, str]  # members that told nothing, and why
+    silent: Mapping[int, str]  # members that sent no digest, and why
 
     @property
     def differing(self) -> tuple[int, ...]:
-        """Nodes that do not have what the majority has; without a majority all that told, if not the same."""
+        """Nodes without the majority's digest; without a majority all in `told`, if not the same."""
         if self.digest:
             return tuple(node for node, digest in self.told.items() if digest != self.digest)
         digests = set(self.told.values())
         return tuple(self.told) if len(digests) > 1 or UNREADABLE in digests else ()
 
     @property
-    def says_something(self) -> bool:
+    def is_conclusive(self) -> bool:
         return bool(self.digest or self.differing)
 
     @property
@@ -151,9 +151,9 @@ class Divergence:
         store.damage.noticed.append(lambda: self._damaged.set())
         if store.damage.rows:  # found before the start
             self._damaged.set()
-        peers.handle(CHECKPOINT, self._tell)
-        peers.handle(COMPARE, self._answer)
-        checkpoints.digested.append(lambda _: self._look_at_own())
+        peers.handle(CHECKPOINT, self._answer_checkpoint)
+        peers.handle(COMPARE, self._answer_compare)
+        checkpoints.digested.append(lambda _: self._compare_own_digest())
         store.observe(self._observe, (ROW_KEY[:2],))
         store.replaced.append(self._replaced)
         self._read_row()
@@ -169,7 +169,7 @@ class Divergence:
             nursery.start_soon(self._stay_no_leader)
             nursery.start_soon(self._compare_when_damaged)
             while True:
-                await trio.sleep(min(_LOOK_S, self._period_s))
+                await trio.sleep(min(_POLL_S, self._period_s))
                 if self._leads and self._store.quarantine is None and trio.current_time() >= self._next_at:
                     try:
                         await (await self._begin(hurry=False)).over.wait()
@@ -224,7 +224,7 @@ class Divergence:
     async def _stay_no_leader(self) -> None:
         """A node in quarantine can lead, but it has no state to offer to others."""
         while True:
-            await trio.sleep(_LOOK_S)
+            await trio.sleep(_POLL_S)
             if self._store.quarantine is not None and self._leads:
                 await self._hand_over()
 
@@ -255,7 +255,7 @@ class Divergence:
             logger.info("index=%d states compared: told=%d silent=%d differing=%s", verdict.index,
                         len(verdict.told), len(verdict.silent),
                         " ".join(map(str, verdict.differing)) or "none")  # fmt: skip
-            if verdict.says_something:
+            if verdict.is_conclusive:
                 await self._store.txn([], [put(ROW_KEY, pack(verdict))])
             found.verdict = verdict
         except AspenError as error:
@@ -273,13 +273,13 @@ class Divergence:
         self._next_at = trio.current_time() + pause_s
 
     async def _ask(self, node: int, found: _Round) -> None:
-        """Until it has told, or will not; or this node leads no more."""
+        """Polls a member until it sends its digest or fails to, or until this node's leadership ends."""
         failures = attempt = 0
         while self._leads:
             body = {"index": found.index, "hurry": found.hurry}
             try:
                 if node == self._store.node_id:
-                    answer = await self._tell(node, body)
+                    answer = await self._answer_checkpoint(node, body)
                 else:
                     answer = await self._peers.request(node, CHECKPOINT, body, timeout_s=_ASK_S)
                 failures = 0
@@ -300,7 +300,7 @@ class Divergence:
 
     # --- requests ---
 
-    async def _tell(self, node: int, body: Any) -> dict[str, Any]:
+    async def _answer_checkpoint(self, node: int, body: Any) -> dict[str, Any]:
         """`state.checkpoint`."""
         match body:
             case {"index": int(index), "hurry": bool(hurry)}:
@@ -316,7 +316,7 @@ class Divergence:
             return {"digest": found.digest, "rows": found.rows, "cpu_ms": int(found.cpu_s * 1000)}
         return {} if found is None else {"why": found}
 
-    async def _answer(self, node: int, body: Any) -> dict[str, Any]:
+    async def _answer_compare(self, node: int, body: Any) -> dict[str, Any]:
         """`state.compare`."""
         if not self._leads or self._store.quarantine is not None:
             raise errors.NotLeader(leader=self._store.consensus.replica.raft.leader)
@@ -335,7 +335,7 @@ class Divergence:
         return {"index": found.index, "verdict": pack(found.verdict) if found.verdict is not None else None}
 
     async def compare(self, waits: Callable[[int], Awaitable[object]]) -> Verdict:
-        """Has all members compared now; returns when they have told. `waits` is called with the index every
+        """Has all members compared now; returns with the verdict. `waits` is called with the index every
         few seconds until then. InvalidArgument on a node that is alone; Diverged on one in quarantine;
         NoQuorum, NotLeader, PeerUnreachable: no leader had it done."""
         if self._store.alone:
@@ -347,7 +347,7 @@ class Divergence:
             leader, body = self._store.consensus.replica.raft.leader, {"index": index}
             try:
                 if leader == own:
-                    answer = await self._answer(own, body)
+                    answer = await self._answer_compare(own, body)
                 elif leader:
                     answer = await self._peers.request(leader, COMPARE, body, timeout_s=_COMPARE_S)
                 else:
@@ -356,7 +356,7 @@ class Divergence:
                 failures, index = failures + 1, 0
                 if failures == _ATTEMPTS:
                     raise
-                await trio.sleep(_LOOK_S)
+                await trio.sleep(_POLL_S)
                 continue
             match answer:
                 case {"index": int(index), "verdict": bytes(packed)}:
@@ -373,7 +373,7 @@ class Divergence:
             if event.key == ROW_KEY:
                 self._read_row()
                 self._next_at = max(self._next_at, trio.current_time() + self._again_s)
-                self._look_at_own()
+                self._compare_own_digest()
 
     def _read_row(self) -> None:
         record = self._store.get(ROW_KEY)
@@ -388,7 +388,7 @@ class Divergence:
         self._bad = None
         self._read_row()
 
-    def _look_at_own(self) -> None:
+    def _compare_own_digest(self) -> None:
         """This node's digest against the verdict, once it has both."""
         verdict = self.latest
         own = self._checkpoints.find(verdict.index) if verdict is not None else None
