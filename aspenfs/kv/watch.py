@@ -270,6 +270,16 @@ class Watcher(AsyncIterator[Batch]):
                 await self._yield()
         raise StopAsyncIteration
 
+    def poll(self) -> Batch | None:
+        """The next batch, without waiting. None also if a bounded step through history has found none."""
+        return None if self._ended else self._hub.next(self._reader)
+
+    @property
+    def next_revision(self) -> int:
+        """Every batch below this revision has been read."""
+        reader = self._reader
+        return max(reader.next_revision, self._hub.committed + 1) if reader.idle else reader.next_revision
+
     async def _yield(self) -> None:
         signal = self._signals()
         signal.set()

@@ -3,25 +3,23 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-import msgpack
 import trio
 
 from aspenfs import errors
 from aspenfs.events.stream import entries, notices
 from aspenfs.events.stream.envelope import Position
 from aspenfs.events.stream.selection import Selection
-from aspenfs.events.stream.stream import Page, Stream
+from aspenfs.events.stream.stream import Stream
 from aspenfs.events.stream.upkeep import Upkeep
-from aspenfs.limits import KIB
-from aspenfs.runtime.control.command import Call, Command
+from aspenfs.runtime.control.command import Call, Command, Follower
 from aspenfs.runtime.events.idle_watchers import IdleWatchers
+from aspenfs.runtime.events.source import EventSource, item
 from aspenfs.runtime.machine.repeating import repeat
 from aspenfs.trees import records
 from aspenfs.views import Resources
 
 _TURN_S: Final = 0.5
 _HURRIED_TURN_S: Final = 0.05
-_ITEM_BYTES: Final = 256 * KIB
 _NUMBER_MAX: Final = 2**63 - 1
 
 
@@ -51,7 +49,7 @@ def figures(stream: Stream) -> Mapping[str, int]:
 def commands(stream: Stream) -> Mapping[str, Command]:
     idle = IdleWatchers(stream)
 
-    async def watch(call: Call) -> None:
+    async def watch(call: Call) -> Follower:
         selection, start = _selection(call.params), _position(call.params.get("position"))
         now = await stream.join()
         try:
@@ -60,32 +58,13 @@ def commands(stream: Stream) -> Mapping[str, Command]:
                 raise errors.Compacted(oldest)
             if position.revision > now.revision:
                 raise errors.FutureRevision(f"revision {position.revision}; the newest is {now.revision - 1}")
-            await _send(call, Page((), position))
-            committed = now.revision - 1
-            while True:
-                # One that is behind reads by itself: others would have to wait for it.
-                if not stream.has_more(position, committed):
-                    position = await idle.wait(position, selection)
-                committed = await stream.store.committed(0)
-                page = await stream.read(position, selection)
-                await _send(call, page)
-                position = page.following
-        finally:
+            await call.item(item(position))
+        except BaseException:
             stream.leave()
+            raise
+        return Follower(EventSource(stream, idle, selection, now.revision - 1), position, stream.leave)
 
     return {"events.watch": Command(watch, lasting=True)}
-
-
-async def _send(call: Call, page: Page) -> None:
-    """In items that fit a frame. An empty page is sent too: the client's position must not grow old."""
-    envelopes, size = [], 0
-    for event in page.events:
-        envelopes.append(event.envelope())
-        size += len(msgpack.packb(envelopes[-1]))
-        if size >= _ITEM_BYTES:
-            await call.item({"events": envelopes, "position": list(event.following)})
-            envelopes, size = [], 0
-    await call.item({"events": envelopes, "position": list(page.following)})
 
 
 def _selection(params: Mapping[str, Any]) -> Selection:

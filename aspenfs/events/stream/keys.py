@@ -11,6 +11,15 @@ from aspenfs.kv.keys import LEASE
 _KEYS: Final = b"k/"
 
 
+def key_prefix(prefix: str) -> bytes | None:
+    """The beginning of all keys in the store whose events a prefix of subjects matches.
+
+    None if it may match other events, or contains an escape."""
+    if not prefix.startswith("kv/") or "\\" in prefix:
+        return None
+    return _KEYS + prefix.removeprefix("kv/").encode()
+
+
 async def _decode(entry: Entry) -> list[Event]:
     events = [_of_key(entry, change) for change in entry.changes if change.key.startswith(_KEYS)]
     if len(events) > 1:

@@ -1,11 +1,40 @@
 """What a command of the control socket is to the daemon: a handler, called with one `Call`.
 
-Belongs here: the port between the connection (`control/server.py`) and those who answer (`methods/kv.py`,
+Belongs here: the port between the connection (`control/server.py`) and the handlers (`methods/kv.py`,
 and whatever the daemon adds).
 """
 
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
+from typing import Any, NamedTuple, Protocol
+
+Cursor = tuple[int, int]  # a position in a source: a revision, and a number of its events
+
+
+class Source(Protocol):
+    """An endless series of items that can be read again from any position."""
+
+    @property
+    def selection(self) -> Hashable:
+        """Equal for sources that give the same items."""
+
+    async def wait(self, position: Cursor) -> Cursor:
+        """Where to read next, once there is something. No item lies between the two positions."""
+
+    async def read(self, position: Cursor) -> Iterable[tuple[object, Cursor]]:
+        """Some of the next items, each with the position after it; does not wait for changes.
+
+        The caller takes as many as it needs before its next await, and drops an item that does not advance.
+        """
+
+
+class Follower(NamedTuple):
+    """Returned by a handler in place of a result: the request goes on, and receives the items of `source`.
+
+    `ended` is called once, when the request is cancelled, the source fails or the connection ends."""
+
+    source: Source
+    position: Cursor
+    ended: Callable[[], object] = lambda: None
 
 
 class Call:

@@ -15,7 +15,7 @@ A frame is a big-endian u32 length and that many bytes of msgpack: always one ma
     {cancel: id}                     ->                                      (that request ends with an error)
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgpack
@@ -30,19 +30,51 @@ HEADER_BYTES = 4
 CLIENT_ID_BYTES = 16
 SOCKET_NAME = "ctl.sock"
 SOCKET_PATH_BYTES_MAX = 107  # sun_path of Linux is 108 bytes with its closing NUL
+_BEFORE_ID, _BEFORE_ITEM = b"\x82\xa2id", b"\xa4item"  # msgpack: a map of two, and its keys
 
 Message = dict[str, Any]
 
 
-def encode(message: Mapping[str, Any]) -> bytes:
-    """The frame of `message`; TooLarge, or InvalidArgument for what msgpack cannot carry."""
+def pack(value: object) -> bytes:
+    """InvalidArgument for what msgpack cannot carry."""
     try:
-        payload: bytes = msgpack.packb(message, use_bin_type=True)
+        packed: bytes = msgpack.packb(value, use_bin_type=True)
     except (TypeError, ValueError, OverflowError) as error:
         raise errors.InvalidArgument(f"a message cannot be packed: {error}") from None
-    if len(payload) > CONTROL_FRAME_BYTES_MAX:
-        raise errors.TooLarge(f"a message of {len(payload)} bytes; the most is {CONTROL_FRAME_BYTES_MAX}")
-    return len(payload).to_bytes(HEADER_BYTES, "big") + payload
+    return packed
+
+
+def encode(message: Mapping[str, Any]) -> bytes:
+    """The frame of `message`. TooLarge, InvalidArgument."""
+    payload = pack(message)
+    return _header(len(payload)) + payload
+
+
+def _header(size: int) -> bytes:
+    if size > CONTROL_FRAME_BYTES_MAX:
+        raise errors.TooLarge(f"a message of {size} bytes; the most is {CONTROL_FRAME_BYTES_MAX}")
+    return size.to_bytes(HEADER_BYTES, "big")
+
+
+class ItemFrames:
+    """The frames {id, item} of the same packed items for many requests, at the cost of one join for each."""
+
+    def __init__(self, items: Sequence[bytes]) -> None:
+        self._items = items
+        self._pack_id = msgpack.Packer().pack
+        self._between_ids: dict[int, list[bytes]] = {}  # by the size of the packed id
+
+    def of(self, number: int) -> bytes:
+        """The bytes that `encode` would give. TooLarge."""
+        packed: bytes = self._pack_id(number)
+        pieces = self._between_ids.get(len(packed))
+        if pieces is None:
+            pieces = self._between_ids[len(packed)] = [b""]
+            around = len(_BEFORE_ID) + len(packed) + len(_BEFORE_ITEM)
+            for item in self._items:
+                pieces[-1] += _header(around + len(item)) + _BEFORE_ID
+                pieces.append(_BEFORE_ITEM + item)
+        return packed.join(pieces)
 
 
 def payload_size(header: bytes) -> int:

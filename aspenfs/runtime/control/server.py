@@ -1,4 +1,4 @@
-"""The control socket's server: who may come in, frames in, requests run, frames out.
+"""The control socket's server: it admits clients, reads their requests and runs them.
 
 Belongs here: the unix socket, the peer's credentials, the life of a connection. Not here: the
 frames (`control/protocol.py`) and what requests do (`methods/kv.py`, and others that the daemon passes).
@@ -16,6 +16,7 @@ import socket
 import stat
 import struct
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import trio
@@ -30,13 +31,14 @@ from aspenfs.limits import (
     CONTROL_SPARE_SECONDS_MAX,
 )
 from aspenfs.runtime.control import protocol
-from aspenfs.runtime.control.command import Call, Command
+from aspenfs.runtime.control.command import Call, Command, Follower
+from aspenfs.runtime.control.followers import Feeds, Followers
+from aspenfs.runtime.control.outbox import Outbox
 from aspenfs.runtime.machine import free_memory
 
 log = logging.getLogger(__name__)
 
 _RECEIVE_BYTES = 64 * 1024
-_OUTBOX_FRAMES = 1  # that waits while another one is written; then the client's requests wait
 _FAREWELL_SECONDS = 1
 _LEAVING_SECONDS = 1  # clients tend to leave together
 
@@ -56,6 +58,7 @@ class ControlServer:
             self.commands.update(some)
         self.release, self._store = release, store
         self._connections = 0
+        self._feeds = Feeds()
         self._slow_one_left = trio.Event()
 
     async def serve(
@@ -77,7 +80,7 @@ class ControlServer:
             remove(path, inode)
 
     async def _give_back(self) -> None:
-        """What waited for clients that read slowly may have been much."""
+        """Returns the memory to the system that the buffers of slow clients have used."""
         while True:
             await self._slow_one_left.wait()
             await trio.sleep(_LEAVING_SECONDS)
@@ -114,9 +117,9 @@ class ControlServer:
             connection = _Connection(stream, frames, self.commands, hello.client, peer, self._store,
                                      spare=spare)
             try:
-                await connection.run()
+                await connection.run(self._feeds)
             finally:
-                if connection.was_slow:
+                if connection.outbox.was_slow:
                     self._slow_one_left.set()
         except errors.AspenError as error:
             with trio.move_on_after(_FAREWELL_SECONDS):
@@ -161,48 +164,23 @@ class _Peer(NamedTuple):
 
 
 class _Connection:
-    """A client that was let in. One task reads and starts requests, one writes; each request is a task."""
+    """An admitted client. One task reads and starts requests, one writes; each request is a task until it
+    ends or becomes a follower."""
 
     def __init__(self, stream: trio.SocketStream, frames: _Frames, commands: Mapping[str, Command],
                  client: bytes, peer: _Peer, store: Store, *, spare: bool) -> None:
-        """`spare`: one of those that are kept for short requests."""
+        """`spare`: the connection is reserved for short requests."""
         self.client, self.peer, self._spare = client, peer, spare
         self._store = store
-        self._stream, self._frames, self._commands = stream, frames, commands
+        self._frames, self._commands = frames, commands
         self._running: dict[int, trio.CancelScope] = {}
-        # A queue, so that a request cancelled while it sends never leaves half a frame behind. Only what the
-        # socket does not take at once goes there.
-        self._outbox, self._outgoing = trio.open_memory_channel[bytes](_OUTBOX_FRAMES)
-        self._waiting = 0  # messages that are there, or on their way there or from there
-        self.was_slow = False  # more than one message has waited for it
-        self._turn = trio.Lock()  # one of them is a frame by then: frames can be large, and requests many
+        self.outbox = Outbox(stream)
 
-    async def send(self, message: Mapping[str, Any]) -> None:
-        if not self._waiting:
-            frame = protocol.encode(message)
-            try:
-                sent = os.write(self._stream.socket.fileno(), frame)
-            except BlockingIOError:
-                sent = 0
-            except OSError:
-                return  # the client went away: the task that reads finds that out
-            if sent < len(frame):
-                self._waiting = 1
-                self._outbox.send_nowait(frame[sent:])
-            return
-        self._waiting += 1
-        self.was_slow = True
-        try:
-            async with self._turn:
-                await self._outbox.send(protocol.encode(message))
-        except BaseException:
-            self._waiting -= 1
-            raise
-
-    async def run(self) -> None:
+    async def run(self, feeds: Feeds) -> None:
         """Until the client leaves or breaks the protocol (ProtocolError); what still ran is cancelled."""
         broken: errors.ProtocolError | None = None
         async with trio.open_nursery() as nursery:
+            self._followers = Followers(feeds, self.outbox, nursery, partial(self._end_follower, nursery))
             nursery.start_soon(self._write, nursery.cancel_scope)
             try:
                 await self._read(nursery)
@@ -214,31 +192,36 @@ class _Connection:
         if broken is not None:
             raise broken
 
+    def _end_follower(self, nursery: trio.Nursery, number: int, error: Exception) -> None:
+        if not isinstance(error, errors.AspenError):
+            log.error("control: a watch failed", exc_info=error)
+            error = errors.RemoteFailure("the daemon failed at a watch; its log has the cause")
+        nursery.start_soon(self.outbox.send, {"id": number, "error": protocol.encode_error(error)})
+
     async def _write(self, connection: trio.CancelScope) -> None:
-        try:
-            async for frame in self._outgoing:
-                await self._stream.send_all(frame)
-                self._waiting -= 1
-        except trio.BrokenResourceError:
-            connection.cancel()
+        await self.outbox.run()
+        connection.cancel()
 
     async def _read(self, nursery: trio.Nursery) -> None:
         while (message := await self._received()) is not None:
             if type(number := message.get("cancel")) is int:
                 if scope := self._running.get(number):
                     scope.cancel()
+                elif number in self._followers:
+                    self._followers.remove(number)
+                    self._end_follower(nursery, number, errors.Closed("cancelled"))
                 continue
             request = protocol.read_request(message)
-            if request.id in self._running:
+            if request.id in self._running or request.id in self._followers:
                 raise errors.ProtocolError(f"request {request.id} is still under way")
-            if len(self._running) >= CONTROL_REQUESTS_MAX:
+            if len(self._running) + len(self._followers) >= CONTROL_REQUESTS_MAX:
                 overloaded = errors.Overloaded(f"{CONTROL_REQUESTS_MAX} requests are under way here")
-                await self.send({"id": request.id, "error": protocol.encode_error(overloaded)})
+                await self.outbox.send({"id": request.id, "error": protocol.encode_error(overloaded)})
                 continue
             command = self._commands.get(request.method)
             if command is not None and command.ordered and not self._store.alone:
-                # Among others its place is certain when it is committed: nothing is left to do beside it,
-                # and nobody can cancel it, because what comes behind it is not read yet.
+                # In a cluster a request has its place only once it is committed. Until then no later message
+                # is read, not even a cancel, so the request needs no task.
                 await self._answer(request, *await self._outcome(request, command, _nothing))
                 continue
             accepted = trio.Event()
@@ -250,7 +233,7 @@ class _Connection:
         while self._spare:
             with trio.move_on_after(CONTROL_SPARE_SECONDS_MAX):
                 return await self._frames.receive()
-            if not self._running and not self._waiting:
+            if not self._running and not self.outbox.is_busy:
                 return None
         return await self._frames.receive()
 
@@ -267,16 +250,21 @@ class _Connection:
             finally:
                 del self._running[request.id]
                 accepted()
-        if scope.cancelled_caught:
+        if isinstance(result, Follower):
+            if not scope.cancel_called:
+                self._followers.add(request.id, result)
+                return
+            result.ended()
+        if scope.cancelled_caught or isinstance(result, Follower):
             error = errors.Closed("cancelled")
         await self._answer(request, result, error)
 
     async def _outcome(self, request: protocol.Request, command: Command | None,
                        accepted: Callable[[], None]) -> tuple[Any, errors.AspenError | None]:
-        """The result, or the error that the client is told."""
+        """The result, or the error for the client."""
         async def send_item(value: Any) -> None:
-            await self.send({"id": request.id, "item": value})
-            await trio.lowlevel.checkpoint()  # others get their turn between two pages
+            await self.outbox.send({"id": request.id, "item": value})
+            await trio.lowlevel.checkpoint()  # other tasks get their turn between two pages
 
         try:
             if command is None:
@@ -296,16 +284,16 @@ class _Connection:
     async def _answer(self, request: protocol.Request, result: Any, error: errors.AspenError | None) -> None:
         if error is None:
             try:
-                await self.send({"id": request.id, "result": result})
+                await self.outbox.send({"id": request.id, "result": result})
                 return
             except (errors.TooLarge, errors.InvalidArgument):  # the answer fits no frame
                 log.exception("control: the result of method=%s cannot be sent", request.method)
                 error = errors.RemoteFailure(f"the result of {request.method} cannot be sent; see its log")
-        await self.send({"id": request.id, "error": protocol.encode_error(error)})
+        await self.outbox.send({"id": request.id, "error": protocol.encode_error(error)})
 
 
 def _nothing() -> None:
-    """For who does not wait to hear that a request is accepted."""
+    """The `accepted` of a request that runs in the reading task."""
 
 
 def _peer(stream: trio.SocketStream) -> _Peer:

@@ -14,7 +14,8 @@ from aspenfs.events.stream.envelope import GAP, Event, Position
 from aspenfs.events.stream.selection import Selection
 from aspenfs.events.stream.stream import Stream
 
-_REPORT_S: Final = 0.05  # for each watcher: between two reports of the position to all of them
+REPORT_S: Final = 0.05  # for each watcher: between two reports of the position to all of them
+_PAUSE_S: Final = 0.02  # after events that no watcher wants, so that the next ones are read as a batch
 
 
 @dataclass(eq=False, slots=True)
@@ -63,14 +64,17 @@ class IdleWatchers:
             self._report_s = math.inf
             self._wake(self._all())
             return
-        areas = frozenset(self._areas)
+        areas, committed = frozenset(self._areas), await self._stream.store.committed(0)
         page = await self._stream.read(self._position, _all_of(areas), gaps=True)
         if not areas.issuperset(self._areas):
             return  # a watcher of other events came meanwhile: read again
+        count = self._sizes.total()
         for event in page.events:
             self._wake([one for one in self._near(event) if one.selection.matches(event)])
         self._position = page.following
-        self._report_s = min(self._report_s, trio.current_time() + _REPORT_S * self._sizes.total())
+        self._report_s = min(self._report_s, trio.current_time() + REPORT_S * self._sizes.total())
+        if count == self._sizes.total() and not self._stream.has_more(self._position, committed):
+            await trio.sleep(_PAUSE_S)
 
     @property
     def _last_revision(self) -> int:

@@ -8,9 +8,9 @@ read for a barrier. What is long is sent in pages, each small enough for a frame
 others get their turn.
 """
 
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, TypeVar
 
 from aspenfs import errors
@@ -25,7 +25,7 @@ from aspenfs.limits import (
     KEY_BYTES_MAX,
     TXN_OPS_MAX,
 )
-from aspenfs.runtime.control.command import Call, Command
+from aspenfs.runtime.control.command import Call, Command, Cursor, Follower
 from aspenfs.seams import Clock
 from aspenfs.views.kv_attributes import stamp
 
@@ -299,16 +299,33 @@ class _Keys:
         if not begin:
             begin = await self._store.committed() + 1
         await call.item({"revision": begin - 1, "events": [], "last": True})
-        stream: AsyncIterator[types.Batch] = self._store.watch(start, end, from_revision=begin)
-        async with aclosing(stream) as batches:  # type: ignore[type-var]
-            async for batch in batches:
-                pages = _pages((event.key, event.record) for event in batch.events)
-                page = next(pages, None)
-                while page is not None:
-                    following = next(pages, None)
-                    await call.item({"revision": batch.revision, "events": page, "last": following is None})
-                    page = following
-        raise errors.Closed("the store ended the watch")
+        return Follower(_Changes(self._store, start, end), (begin, 0))
+
+
+class _Changes:
+    """The `Source` of `kv.watch`."""
+
+    def __init__(self, store: Store, start: bytes, end: bytes) -> None:
+        self._store, self.selection = store, (start, end)
+
+    async def wait(self, position: Cursor) -> Cursor:
+        if position[1]:
+            return position
+        async with aclosing(self._store.watch(*self.selection, from_revision=position[0])) as batches:
+            return (await anext(batches)).revision, 0
+
+    async def read(self, position: Cursor) -> Iterator[tuple[object, Cursor]]:
+        return self._items(*position)
+
+    def _items(self, first: int, sent: int) -> Iterator[tuple[object, Cursor]]:
+        batches = self._store.watch(*self.selection, from_revision=first)  # dropping it ends it
+        for revision, events in iter(batches.poll, None):
+            for page in _pages((event.key, event.record) for event in islice(events, sent, None)):
+                sent += len(page)
+                is_last = sent == len(events)
+                following = (revision + 1, 0) if is_last else (revision, sent)
+                yield {"revision": revision, "events": page, "last": is_last}, following
+            sent = 0
 
 
 def _take(found: Iterator[Found], count: int) -> Iterator[Found]:

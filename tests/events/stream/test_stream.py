@@ -22,6 +22,7 @@ from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Operation, Record, delete, delete_range, exists, put
 from aspenfs.runtime.events.idle_watchers import IdleWatchers
+from aspenfs.runtime.events.source import EventSource
 from tests.kv.subject import FakeClock, FakeEntropy
 
 ALL = Selection()
@@ -304,3 +305,29 @@ def test_idle_watchers_miss_nothing_and_sleep_through_the_events_of_others() -> 
         assert positions[selections[0]] == [Position(world.store.revision + 1)]
 
     trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0.01))
+
+
+@pytest.mark.parametrize(("prefix", "key"), [("kv/é", "k/éa".encode()), (r"kv/\x0", b"k/\n"), ("k", b"k/a")])
+def test_a_waiting_source_wakes_for_a_key_that_its_prefix_matches(prefix: str, key: bytes) -> None:
+    async def run() -> None:
+        world = World()
+        start = await world.stream.join()
+        source = EventSource(world.stream, IdleWatchers(world.stream), Selection([], prefix), 0)
+        await world.do(put(key, b""))
+        assert await source.wait(start) == start
+
+    trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_source_of_other_keys_decodes_nothing_and_still_reports_progress() -> None:
+    async def run() -> None:
+        world = World()
+        undecodable = keys.DECODER._replace(decode=lambda entry: pytest.fail("decoded"))
+        stream = Stream(world.store, world.clock, "c", [undecodable], trio.lowlevel.checkpoint)
+        start = await stream.join()
+        source = EventSource(stream, IdleWatchers(stream), Selection([], "kv/other"), 0)
+        following = Position(await world.do(put(b"k/a", b"")) + 1)
+        items = await source.read(await source.wait(start))
+        assert list(items) == [({"events": [], "position": list(following)}, following)]
+
+    trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
