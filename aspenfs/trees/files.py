@@ -48,7 +48,7 @@ async def _end(resources: Resources, tree: FilesTree) -> None:
 def _events(resources: Resources, tree: FilesTree) -> Decoder:
     from aspenfs.trees.files_events import decoder
 
-    return decoder(resources.store)
+    return decoder(resources.store, resources.directory)
 
 
 # The chunks that its extents name are counted and checked by `filesystem/check.py`, for all trees.

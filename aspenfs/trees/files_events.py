@@ -2,17 +2,18 @@
 
 import stat
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, Final
 
 import trio
 
 from aspenfs.events.stream.decoder import Decoder
 from aspenfs.events.stream.envelope import Event, bytes_field, subject_of
-from aspenfs.events.stream.names import Names
 from aspenfs.filesystem import layout
 from aspenfs.filesystem.layout import DIRENT_PREFIX, EXTENT_PREFIX, INODE_PREFIX, XATTR_PREFIX, Inode
 from aspenfs.kv.journal import Entry
 from aspenfs.kv.store import Store
+from aspenfs.runtime.events.names import Names
 
 _KINDS: Final = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink"}
 _PATH_BYTES_MAX: Final = 16 * 1024  # four times PATH_MAX; a longer path is cut
@@ -20,8 +21,8 @@ _DEPTH_MAX: Final = 2_048  # as deep as PATH_MAX reaches
 _LINKS_MAX: Final = 100  # names of one file by which a prefix finds its events
 
 
-def decoder(store: Store) -> Decoder:
-    names = Names(store, DIRENT_PREFIX, trio.lowlevel.checkpoint, trio.Lock())
+def decoder(store: Store, directory: Path) -> Decoder:
+    names = Names(store, DIRENT_PREFIX, trio.lowlevel.checkpoint, trio.Lock(), directory)
 
     async def decode(entry: Entry) -> list[Event]:
         await names.reach(entry.revision)

@@ -9,10 +9,10 @@ import trio
 
 from aspenfs.events.stream.decoder import Decoder
 from aspenfs.events.stream.envelope import Event, bytes_field, subject_of
-from aspenfs.events.stream.names import Names
 from aspenfs.forge import items, rows
 from aspenfs.kv.journal import Change, Entry
 from aspenfs.kv.store import Store
+from aspenfs.runtime.events.names import Names
 
 _ID_END: Final = len(rows.REF) + rows.ID_BYTES
 _NUMBER_END: Final = _ID_END + 4

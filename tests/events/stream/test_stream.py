@@ -1,7 +1,10 @@
 """The journal, its readers and its upkeep, on a store in memory."""
 
+import os
 import random
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,7 +14,6 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.events.stream import entries, keys, notices, upkeep
 from aspenfs.events.stream.envelope import Event, Position
-from aspenfs.events.stream.names import Names
 from aspenfs.events.stream.notices import Member, View
 from aspenfs.events.stream.selection import Selection
 from aspenfs.events.stream.stream import Stream
@@ -22,6 +24,7 @@ from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Operation, Record, delete, delete_range, exists, put
 from aspenfs.runtime.events.idle_watchers import IdleWatchers
+from aspenfs.runtime.events.names import Names
 from aspenfs.runtime.events.source import EventSource
 from tests.kv.subject import FakeClock, FakeEntropy
 
@@ -271,6 +274,36 @@ async def test_names_are_those_of_the_revision_whenever_the_map_is_built(world: 
                 assert names.at(one, revision) == [
                     key[3:] for key, row in history[revision] if row.value == one
                 ]
+
+
+def test_names_are_in_a_nameless_file_which_is_made_again_after_a_failure(tmp_path: Path) -> None:
+    async def run() -> None:
+        world, directory = World(), tmp_path / "state"
+        rows = {number.to_bytes(8): b"%05d" % number * 50 for number in range(10_000)}
+        puts = [put(b"f/d" + name, identity) for identity, name in rows.items()]
+        for first in range(0, len(puts), 100):
+            await world.do(*puts[first : first + 100])
+        await world.stream.register("f")
+        revision = await world.do(put(b"k/a", b""))
+        names = Names(world.store, b"f/d", trio.lowlevel.checkpoint, trio.Lock(), directory)
+        with pytest.raises(errors.Unavailable, match="index of names"):
+            await names.reach(revision)
+        directory.mkdir()
+        await names.reach(revision)
+        assert all(names.at(identity, revision) == [name] for identity, name in rows.items())
+        [file] = open_files(directory)
+        assert (file.st_nlink, file.st_mode & 0o777, file.st_size > 0) == (0, 0o600, True)
+        names.forget()
+        assert not open_files(directory)
+
+    def open_files(directory: Path) -> list[os.stat_result]:
+        found = []
+        for link in Path("/proc/self/fd").iterdir():
+            with suppress(FileNotFoundError):
+                found += [link.stat()] if link.readlink().parent == directory else []
+        return found
+
+    trio.run(run)
 
 
 def test_idle_watchers_miss_nothing_and_sleep_through_the_events_of_others() -> None:

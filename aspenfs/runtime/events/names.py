@@ -1,0 +1,114 @@
+"""Names: which names led to an inode or a repository at any revision of the journal.
+
+The store maps names to ids only. This is the reverse map, built when the first event needs it. A
+name holds from the mod revision of its row until the revision that the journal gives for its end. So the
+answer does not depend on when, or on which node, the map was built.
+"""
+
+import errno
+import sqlite3
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
+from pathlib import Path
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.events.stream import entries
+from aspenfs.kv.journal import Change
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import prefix_end
+from aspenfs.runtime.events.links import Links
+
+ID_BYTES: Final = 8
+_STEP: Final = 500  # rows between two breaths
+
+
+class Names:
+    """Of the rows whose key is `prefix` and a name, and whose value begins with an id.
+
+    The map is in a file in `directory`, or without one in memory. NoSpace, Unavailable: that file has failed,
+    and the next `reach` builds another."""
+
+    def __init__(
+        self,
+        store: Store,
+        prefix: bytes,
+        breathe: Callable[[], Awaitable[None]],
+        lock: AbstractAsyncContextManager[object],
+        directory: Path | None = None,
+    ) -> None:
+        self._store, self._prefix, self._breathe, self._lock = store, prefix, breathe, lock
+        self._directory = directory
+        self.forget()
+
+    def forget(self) -> None:
+        """Not while `reach` runs."""
+        self._links: Links | None = None
+        self._scanned = range(0)  # the revisions that passed during the scan
+        self._next = 0  # the first revision that was not replayed
+
+    def at(self, identity: bytes, revision: int) -> list[bytes]:
+        """The names after `revision`, sorted. Call `reach` first."""
+        with self._guarded():
+            return self._links.at(identity, revision) if self._links else []
+
+    async def reach(self, revision: int) -> None:
+        """Makes `at` right from just before the journal's oldest revision up to this committed one."""
+        if self._has(revision):
+            return
+        async with self._lock:
+            while not self._has(revision):
+                committed = await self._store.committed(max(revision, self._scanned.stop - 1))
+                oldest = entries.oldest(self._store)
+                if oldest > revision:
+                    return  # trimmed meanwhile: the stream notices that too
+                with self._guarded():
+                    if self._links is None or oldest > max(self._next, self._scanned.start):
+                        await self._scan()
+                    else:
+                        self._replay(self._links, oldest, committed)
+                        await self._breathe()
+
+    @contextmanager
+    def _guarded(self) -> Iterator[None]:
+        try:
+            yield
+        except (sqlite3.Error, OSError) as error:
+            self.forget()
+            is_full = (
+                error.errno in (errno.ENOSPC, errno.EDQUOT)
+                if isinstance(error, OSError)
+                else error.sqlite_errorcode == sqlite3.SQLITE_FULL
+            )
+            kind = errors.NoSpace if is_full else errors.Unavailable
+            raise kind(f"cannot keep the index of names for events in {self._directory}: {error}") from error
+
+    def _has(self, revision: int) -> bool:
+        return self._next > revision and self._next >= self._scanned.stop
+
+    async def _scan(self) -> None:
+        """Rows may change meanwhile: the replay corrects that."""
+        self.forget()
+        links, began, start = Links(self._directory), self._store.revision, self._prefix
+        while rows := self._store.range(start, prefix_end(self._prefix), limit=_STEP):
+            for key, record in rows:
+                links.add(record.value[:ID_BYTES], key.removeprefix(self._prefix), record.mod_revision)
+            start = rows[-1][0] + b"\0"
+            await self._breathe()
+        self._links, self._scanned = links, range(began + 1, self._store.revision + 1)
+
+    def _replay(self, links: Links, oldest: int, committed: int) -> None:
+        page = entries.page(self._store, max(self._next, oldest), committed)
+        for entry in page:
+            for change in entry.changes:
+                if change.key.startswith(self._prefix):
+                    self._apply(links, entry.revision, change)
+        self._next = (page[-1].revision if page else committed) + 1
+        links.trim(oldest, _STEP)
+
+    def _apply(self, links: Links, revision: int, change: Change) -> None:
+        name = change.key.removeprefix(self._prefix)
+        if change.old is not None:
+            links.end(change.old[:ID_BYTES], name, change.old_revision, revision)
+        if change.new is not None:
+            links.add(change.new[:ID_BYTES], name, revision)
