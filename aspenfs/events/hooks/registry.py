@@ -63,15 +63,12 @@ class Registry:
         key = rows.key(DECLARATION, declaration.check_name(name))
         declaration.parse(text)
         written = put(key, text.encode(), attributes={"mtime": now_ns})
-        revision = await self.store.barrier()
+        await self.store.barrier()
         if self.store.get(key) is None:
             if len(self.names()) >= rows.HOOKS_MAX:
                 raise errors.NoSpace(f"a cluster has {rows.HOOKS_MAX} hooks at most: remove one")
-            # The cursor may be left from a declaration that was interrupted.
-            start = max(await self.stream.register(rows.follower(name)), Position(revision + 1))
             first = [written, put(rows.key(PROGRESS, name), Progress().encode())]
-            if await self.stream.acknowledge(rows.follower(name), start, [absent(key)], first):
-                await self.store.committed()
+            if await self.stream.register(rows.follower(name), None, [absent(key)], first):
                 return True
         if self.text(name) != text:
             await self._change(name, lambda now: replace(now, failing=""), [written])
@@ -87,13 +84,14 @@ class Registry:
         dead = list(self.entries(DEAD, name))
         first = {"number": 0, "revision": declared.create_revision}
         last = max([first, *dead, *self.entries(HISTORY, name)], key=lambda entry: entry["number"])
+        still_declared = rows.unchanged(rows.key(DECLARATION, name), declared)
         if cursor is None:
-            await self.stream.register(follower, Position(last["revision"]))
+            still_lost = absent(rows.key(FOLLOWERS, follower))
+            await self.stream.register(follower, Position(last["revision"]), [still_lost, still_declared])
         if progress is None:
             # Attempts are numbered on from the last one, or new dead letters would replace old ones.
             found = Progress(delivered=last["number"] - len(dead), failed=len(dead), dead=len(dead))
-            same = [absent(key), rows.unchanged(rows.key(DECLARATION, name), declared)]
-            await self.store.txn(same, [put(key, found.encode())])
+            await self.store.txn([absent(key), still_declared], [put(key, found.encode())])
         return True
 
     async def remove(self, name: str) -> None:

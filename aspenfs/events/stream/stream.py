@@ -21,7 +21,7 @@ from aspenfs.events.stream.selection import Selection
 from aspenfs.kv import journal
 from aspenfs.kv.journal import HEAD, Entry
 from aspenfs.kv.store import Store
-from aspenfs.kv.types import Compare, Operation, absent, delete, exists, merge, prefix_end, put
+from aspenfs.kv.types import Compare, Operation, absent, delete, exists, get, prefix_end, put
 from aspenfs.seams import Clock
 
 FOLLOWERS: Final = b"j/f"
@@ -143,14 +143,19 @@ class Stream:
 
     # --- registered followers ---
 
-    async def register(self, name: str, start: Position | None = None) -> Position:
-        """The follower's cursor. A new one begins at `start`, by default now. UpgradeNeeded, NoQuorum."""
-        key = FOLLOWERS + name.encode()
-        await self.store.barrier()
-        while (cursor := self.cursor(name)) is None:
-            # A merge without edits creates an empty row, and leaves that of a concurrent call as it is.
-            await self._start(merge(key) if start is None else put(key, _CURSOR.pack(*start)))
-        return cursor
+    async def register(
+        self,
+        name: str,
+        start: Position | None = None,
+        compares: Sequence[Compare] = (),
+        operations: Sequence[Operation] = (),
+    ) -> Position | None:
+        """Commits a cursor at `start`, by default now, together with `operations`, and returns it.
+
+        None, and nothing is done, if one of `compares` fails. UpgradeNeeded, NoQuorum."""
+        cursor = put(FOLLOWERS + name.encode(), _CURSOR.pack(*start) if start else b"")
+        revision = await self._start([cursor, *operations], compares)
+        return None if revision is None else start or Position(revision + 1)
 
     async def unregister(self, name: str) -> None:
         result = await self.store.txn([], [delete(FOLLOWERS + name.encode())])
@@ -164,7 +169,7 @@ class Stream:
         row = self.store.get(FOLLOWERS + name.encode())
         if row is None:
             return None
-        return Position(*_CURSOR.unpack(row.value)) if row.value else Position(row.create_revision + 1)
+        return Position(*_CURSOR.unpack(row.value)) if row.value else Position(row.mod_revision + 1)
 
     async def acknowledge(
         self,
@@ -181,12 +186,22 @@ class Stream:
         await self.store.committed(result.revision)
         return result.succeeded
 
-    async def _start(self, *follower: Operation) -> None:
-        """Writes a follower's row, and starts the journal with it unless it runs."""
+    async def _start(self, operations: Sequence[Operation], compares: Sequence[Compare] = ()) -> int | None:
+        """Commits `operations`, and starts the journal with them unless it runs.
+
+        Returns the revision, or None if one of `compares` fails."""
         await self.store.require_level(journal.LEVEL)
-        begin = [put(HEAD, journal.HEAD_FIELDS.pack(0, 0)), put(VIEW, self.view().pack()), *follower]
-        result = await self.store.txn([absent(HEAD)], begin, follower)
-        await self.store.committed(result.revision)
+        begin = [put(HEAD, journal.HEAD_FIELDS.pack(0, 0)), put(VIEW, self.view().pack())]
+        runs = self.store.get(HEAD) is not None
+        while True:
+            guess, first = (exists(HEAD), []) if runs else (absent(HEAD), begin)
+            result = await self.store.txn([guess, *compares], [*first, *operations], [get(HEAD)])
+            await self.store.committed(result.revision)
+            if result.succeeded:
+                return result.revision
+            if runs == (result.responses[0] is not None):
+                return None
+            runs = not runs
 
     # --- guests ---
 
@@ -204,13 +219,13 @@ class Stream:
     async def _renew(self) -> None:
         now_ns = self.clock.monotonic_ns()
         if self._renewed_ns is None or now_ns - self._renewed_ns >= RENEW_NS or not self.store.get(HEAD):
-            await self._start(put(GUESTS, b""))
+            await self._start([put(GUESTS, b"")])
             self._renewed_ns = now_ns
 
     async def tend(self) -> None:
         """On every node, now and then: keeps the journal running for guests, and frees unused memory."""
         if self.has_followers() and not self.store.get(HEAD):
-            await self._start()  # `aspen check --repair` has dropped the row
+            await self._start([])  # `aspen check --repair` has dropped the row
         if self.guest_count:
             await self._renew()
         elif self._decoded and self.clock.monotonic_ns() - self._read_ns > _IDLE_NS:

@@ -132,7 +132,7 @@ async def test_a_follower_continues_in_the_middle_of_a_large_revision(world: Wor
     assert await world.stream.acknowledge("f", events[299].following)
     assert not await world.stream.acknowledge("f", start, [exists(b"k/fence")])
     assert not await world.stream.acknowledge("stranger", start)
-    assert await world.events(await world.stream.register("f")) == events[300:]
+    assert await world.events(world.stream.cursor("f")) == events[300:]
 
 
 @in_world

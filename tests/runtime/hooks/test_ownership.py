@@ -233,3 +233,25 @@ async def test_hooks_that_cannot_be_loaded_do_not_end_the_daemon(scene: Scene) -
     with trio.move_on_after(60):
         await Starved(resources, scene.registry).run()
     assert len(failures) > 1
+
+
+@pytest.mark.parametrize("commits", [0, 1, 2])
+def test_an_interrupted_declaration_leaves_the_whole_hook_or_nothing(commits: int) -> None:
+    async def main() -> None:
+        registry = Scene().registry
+        store, txn = registry.store, registry.store.txn
+
+        async def slow(*parts: Any) -> Any:
+            await trio.sleep(1)
+            return await txn(*parts)
+
+        store.txn = slow
+        with trio.move_on_after(commits + 0.5):
+            await registry.declare("h", TEXT, 0)
+        assert bool(store.range(b"j/", b"j0")) == bool(registry.names())
+        async with trio.open_nursery() as nursery:  # each of them may find the journal stopped
+            for name in "hhi":
+                nursery.start_soon(registry.declare, name, TEXT, 0)
+        assert registry.names() == ["h", "i"]
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
