@@ -199,6 +199,13 @@ def test_a_ticket_publishes_each_event_once_and_is_good_for_nothing_else(host: H
     assert wait_for(lambda: not trio.run(send, text, event), 60)
     assert not trio.run(send, text, event, replace(event, ordinal=1), event)
 
+    valid = (host.base / "hooks.toml").read_text()
+    host.allow(valid + "\nnot toml")
+    assert wait_for(lambda: "cannot listen for forwards" in str(host.ask("status")["problems"]), 60)
+    assert trio.run(send, text, event)
+    host.allow(valid)
+    assert wait_for(lambda: not trio.run(send, text, event), 60)
+
     new = replace(event, revision=8)
     own = replace(new, source=f"/aspenfs/demo/{status['cluster_id']}")
     assert "this very cluster" in trio.run(send, text, own)

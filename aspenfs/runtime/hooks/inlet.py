@@ -107,12 +107,11 @@ class Inlet:
     # --- listening ---
 
     async def adjust(self, nursery: trio.Nursery) -> None:
-        """Listens where the host's file says, while there are tickets."""
+        """Listens where the host's file says, while there are tickets. An invalid file allows nothing."""
         try:
             wanted = (await self._handlers.allowance()).listen if self.tickets() else ""
             if wanted != self._listening:
-                self._scope.cancel()
-                self._listening, self._scope = "", trio.CancelScope()
+                self._close()
                 if wanted:
                     host, port = addresses.parse(wanted, listen=True)
                     nursery.start_soon(
@@ -120,7 +119,13 @@ class Inlet:
                     )
             self._listening, self.trouble = wanted, ""
         except (OSError, errors.NotPermitted, errors.InvalidArgument) as error:
+            self._close()
             self.trouble = str(error)
+
+    def _close(self) -> None:
+        """Ends the listener and its connections."""
+        self._scope.cancel()
+        self._listening, self._scope = "", trio.CancelScope()
 
     async def _serve(self, listeners: list[trio.SocketListener], scope: trio.CancelScope) -> None:
         with scope:
