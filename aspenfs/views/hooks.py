@@ -1,7 +1,7 @@
 """The tree `cluster/` with its one writable directory, `hooks/` (`hook_files.py`).
 
-The directory can always be entered, and is listed while it has files: `cat cluster/*` meets no directory in
-a cluster without hooks.
+The directory can be entered but is not listed. Release 0.1.0 lists only files that everybody may read, and
+`cat cluster/*` or `grep -r` must not begin to fail when somebody declares a hook.
 """
 
 from collections.abc import Sequence
@@ -51,8 +51,7 @@ class HookedClusterTree(ClusterTree):
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
         if ino == DIRECTORY:
             return self._files.names(), None
-        names, _ = super().list_names(ino, behind, limit)
-        return sorted([*names, NAME]) if self._files.names() else names, None
+        return super().list_names(ino, behind, limit)
 
     def listing_version(self, ino: int) -> int | None:
         return None
