@@ -73,6 +73,20 @@ def share_locks(one: Node, other: Node) -> bool:
             other.sh("rm files/lock files/held files/free")
 
 
+def check_events_wait_for_the_upgrade(node: Node, outdated: str) -> None:
+    for command in ("watch", "topic create jobs", "hook put h --on kv.write --topic jobs"):
+        assert f"install this release of aspenfs on {outdated}" in node.refused(*command.split())
+    assert node.sh("mkdir topics/jobs || true < cluster/stream || echo refused") == "refused\n"
+
+
+def check_events_work(node: Node, other: Node) -> None:
+    node.call("topic.create", topic="jobs")
+    node.call("hook.put", name="h", text='events = ["kv.write"]\ntopic.name = "jobs"')
+    revision = node.call("kv.txn", then=[{"op": "put", "key": b"upgraded", "value": b""}])["revision"]
+    assert b"kv/upgraded" in other.aspen("watch", "kv/", "--from-revision", str(revision), "--count", "1")
+    assert "kv/upgraded" in other.sh("until cat topics/jobs/0/0; do sleep 0.1; done")
+
+
 def fill(node: Node) -> str:
     """More than the 1 MiB of log that a node alone keeps for others; the digest of it all."""
     node.sh("mkdir -p kv/much; for i in 1 2 3; do head -c 1000000 /dev/urandom > kv/much/$i; done")
@@ -100,6 +114,7 @@ def test_level_rises_by_itself_when_the_last_host_is_upgraded(
         node.sh(f"echo {node.number} > files/by-{node.number}")
         for other in cluster:
             assert other.sh(f"cat files/by-{node.number}") == f"{node.number}\n"
+    check_events_wait_for_the_upgrade(first, "n3")
     assert len(set(cluster.digests().values())) == 1
     assert [level(node) for node in cluster] == [levels.FIRST] * 3
     told = first.aspen("status").decode()
@@ -118,6 +133,7 @@ def test_level_rises_by_itself_when_the_last_host_is_upgraded(
     assert not any(map(to_upgrade, cluster))
     assert share_locks(first, second)
     assert share_locks(last, first)
+    check_events_work(first, last)
     cluster.wait_for(lambda: "feature level 2 is in force" in first.sh("cat cluster/events"))
     assert last.sh("cat files/note") == "written by the old release\n"
 
