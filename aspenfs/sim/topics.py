@@ -2,10 +2,10 @@
 
 Each call goes to any node. Consumers acknowledge, refuse, stall and forget their messages. A payload is its
 key and a number that rises for that key. Not here: how topics run on a process (`topic_nodes.py`).
+The workloads of `journal.py` and `retention.py` run along with this one.
 """
 
 from collections import Counter
-from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -16,9 +16,11 @@ from aspenfs.events.topics.model import PARTITIONED, Delivery, Message
 from aspenfs.events.topics.service import Topics
 from aspenfs.sim.cluster import Cluster
 from aspenfs.sim.invariants import Violation
-from aspenfs.sim.scheduler import MS, SECOND, Streams
-from aspenfs.sim.threads import Task
-from aspenfs.sim.topic_nodes import Act, Done, Nodes, first_outcome, reraise
+from aspenfs.sim.journal import JournalWorkload
+from aspenfs.sim.retention import RetentionWorkload
+from aspenfs.sim.scheduler import Streams
+from aspenfs.sim.services import Clients
+from aspenfs.sim.topic_nodes import Act, Nodes
 
 TOPIC: Final = "jobs"
 _TIMEOUT_MS: Final = 1_500
@@ -30,79 +32,48 @@ _GROUPS: Final[dict[str, dict[str, Any]]] = {
 _MESSAGES_MAX: Final = 60  # of one producer
 
 
-class TopicWorkload:
-    """`start`, `stop`, `check` once it is no longer `busy`, and `close` in any case."""
+class TopicWorkload(Clients):
+    """`start`, `stop`, `check` once it is no longer `busy`, and `close` in any case.
+
+    After `stop`, producers finish their batch; consumers behave, and end when there is no lag."""
 
     def __init__(self, cluster: Cluster, streams: Streams) -> None:
-        self._cluster, self._rng = cluster, streams.stream("topics")
-        self._nodes = Nodes(cluster, self._rng)
-        self._tasks: list[Task] = []
-        self._stopped, self._producing, self.busy = False, 3, 0
+        super().__init__(cluster, streams.stream("topics"))
+        self._nodes = Nodes(cluster, self.rng)
+        self._producing = 3
+        self.journal, self.retention = JournalWorkload(self), RetentionWorkload(self, self._call)
         self.published: dict[bytes, tuple[int, int]] = {}  # acknowledged payloads, and their places
         self._handled = {group: dict[bytes, None]() for group in _GROUPS}  # in the order of the first time
         self._acknowledged: Counter[tuple[str, bytes]] = Counter()
 
     def start(self) -> None:
-        self._spawn(self._set_up())
-
-    def stop(self) -> None:
-        """Producers finish their batch. Consumers behave from now on, and end when there is no lag."""
-        self._stopped = True
-
-    def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-
-    def _spawn(self, work: Coroutine[Any, None, None]) -> None:
-        def ended(error: Exception | None) -> None:
-            self.busy -= 1
-            reraise(error)
-
-        self.busy += 1
-        self._tasks.append(Task(work, lambda step: self._cluster.scheduler.after(0, step, "topics"), ended))
-
-    async def _pause(self, most_ms: int) -> None:
-        delay_ns = self._rng.randrange(most_ms * MS)
-        await first_outcome(
-            lambda done: self._cluster.scheduler.after(delay_ns, partial(done, None), "topics")
-        )
+        self.spawn(self._set_up())
+        self.journal.start()
+        self.retention.start()
 
     async def _call(self, act: Act, *, repeats: bool = True) -> Any:
-        """Again while the outcome is unknown; None then, unless it `repeats`."""
-
-        def begin(done: Done) -> None:
-            patience_ns = (20 if self._stopped else 2) * SECOND
-            self._cluster.scheduler.after(patience_ns, partial(done, errors.NoQuorum()), "topics")
-            if members := self._cluster.members():
-                self._nodes.call(self._rng.choice(members), act, done)
-
-        while True:
-            with suppress(errors.ClusterError, errors.NoSpace, errors.Overloaded):
-                return await first_outcome(begin)
-            await self._pause(100)
-            if not repeats:
-                return None
+        return await self.call(lambda process, done: self._nodes.call(process, act, done), repeats=repeats)
 
     async def _set_up(self) -> None:
         with suppress(errors.AlreadyExists):  # not `Topics.create`: feature levels have their own faults
             await self._call(lambda topics: topics.courier.ask("create", TOPIC, 3, {}))
         for producer in (b"a", b"b", b""):
-            self._spawn(self._produce(producer))
+            self.spawn(self._produce(producer))
         for group in _GROUPS:
             for name in ("one", "two"):
-                self._spawn(self._consume(group, name))
+                self.spawn(self._consume(group, name))
 
     async def _produce(self, name: bytes) -> None:
         """Without a name it repeats no request, and only the courier prevents doubles."""
         sequence = 0
-        while not self._stopped and sequence < _MESSAGES_MAX:
-            keys = [name + b"%d" % self._rng.randrange(3) for _ in range(self._rng.randint(1, 3))]
+        while not self.stopped and sequence < _MESSAGES_MAX:
+            keys = [name + b"%d" % self.rng.randrange(3) for _ in range(self.rng.randint(1, 3))]
             batch = [Message(b"%s %04d" % (key, number), key) for number, key in enumerate(keys, sequence)]
             publish = partial(Topics.publish, topic=TOPIC, messages=batch, producer=name, sequence=sequence)
             if places := await self._call(publish, repeats=bool(name)):
                 self.published.update(zip((one.payload for one in batch), places, strict=True))
             sequence += len(batch)
-            await self._pause(600)
+            await self.pause(600)
         self._producing -= 1
 
     async def _consume(self, group: str, name: str) -> None:
@@ -119,7 +90,7 @@ class TopicWorkload:
         with suppress(errors.AlreadyExists):
             await call(Topics.create_group, timeout_ms=_TIMEOUT_MS, **_GROUPS[group])
         member = 0
-        while not (self._stopped and not self._producing and await self._call(is_done)):
+        while not (self.stopped and not self._producing and await self._call(is_done)):
             try:
                 if group == "redriven":
                     await call(Topics.redrive)
@@ -127,26 +98,26 @@ class TopicWorkload:
                     await call(Topics.heartbeat, member=member)
                 elif group == "partitioned":
                     member = await call(Topics.join, name=name)
-                limit = 100 if self._stopped else self._rng.randint(1, 4)
+                limit = 100 if self.stopped else self.rng.randint(1, 4)
                 if found := await call(Topics.receive, limit=limit, wait_s=0.5, member=member):
                     await self._handle(group, found)
             except errors.Stale:
                 member = 0
 
     async def _handle(self, group: str, found: list[Delivery]) -> None:
-        ids, chance = [one.id for one in found], 1 if self._stopped else self._rng.random()
+        ids, chance = [one.id for one in found], 1 if self.stopped else self.rng.random()
         if chance < 0.05:
             return
         if chance < 0.15:
-            await self._call(lambda topics: topics.nack(TOPIC, group, ids, self._rng.choice((0, 300))))
+            await self._call(lambda topics: topics.nack(TOPIC, group, ids, self.rng.choice((0, 300))))
             return
-        await self._pause(2 * _TIMEOUT_MS if chance < 0.25 else 20)
+        await self.pause(2 * _TIMEOUT_MS if chance < 0.25 else 20)
         self._handled[group].update(dict.fromkeys(one.message.inline for one in found))
         refused = await self._call(lambda topics: topics.ack(TOPIC, group, ids))
         self._acknowledged.update((group, one.message.inline) for one in found if one.id not in refused)
 
     def check(self) -> None:
-        state = self._cluster.members()[0].engine
+        state = self.cluster.members()[0].engine
         for where, text in checking.faults(state):
             raise Violation("topic-rows", f"{where}: {text}")
         row = state.get(rows.topic_key(TOPIC))
@@ -175,10 +146,11 @@ class TopicWorkload:
                     raise Violation("topic-order", f"{payload!r} is out of order for {who}")
                 last[key] = places[payload]
         self._check_offsets()
+        self.journal.check()
 
     def _check_offsets(self) -> None:
         former: dict[bytes, list[int]] = {}
-        for revision, change in sorted(self._cluster.log.items()):
+        for revision, change in sorted(self.cluster.log.items()):
             for key, value in change.events:
                 if key.startswith(rows.GROUP) and value is not None:
                     offsets = rows.unpack_group(value).committed()

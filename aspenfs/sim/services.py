@@ -1,0 +1,142 @@
+"""Runs services that are written as coroutines in the simulator: their store, and their clients."""
+
+import random
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from aspenfs import errors
+from aspenfs.kv.types import Compare, Operation
+from aspenfs.kv.watch import Signal as AnySignal
+from aspenfs.sim import serving
+from aspenfs.sim.cluster import Cluster
+from aspenfs.sim.process import Process
+from aspenfs.sim.scheduler import MS, SECOND
+from aspenfs.sim.threads import Signal, Task
+
+Done = Callable[[object], object]
+
+
+async def first_outcome(begin: Callable[[Done], object]) -> Any:
+    """What the callback that `begin` gets is first called with; raised if it is an error."""
+    signal, outcomes = Signal(), list[object]()
+
+    def done(outcome: object) -> None:
+        outcomes.append(outcome)
+        signal.set()
+
+    begin(done)
+    await signal.wait()
+    if isinstance(outcomes[0], Exception):
+        raise outcomes[0]
+    return outcomes[0]
+
+
+def reraise(error: Exception | None) -> None:
+    if error is not None:
+        raise error
+
+
+class ProcessStore:
+    """As much of `Store` as topics and events use, and tasks that end with the process."""
+
+    def __init__(self, process: Process) -> None:
+        self._process, self.node_id, engine = process, process.node, process.engine
+        self.get, self.range, self.scan = engine.get, engine.range, engine.scan
+        self.observe, self.watch = engine.observe, engine.watch
+
+    @property
+    def revision(self) -> int:
+        return self._process.engine.revision
+
+    def _soon(self, action: Callable[..., object], *arguments: Any, after_ns: int = 0) -> None:
+        self._process.scheduler.after(after_ns, lambda: self._process.do(action, *arguments), "service")
+
+    async def txn(
+        self,
+        compares: Sequence[Compare],
+        then: Sequence[Operation],
+        else_: Sequence[Operation] = (),
+        named: Mapping[bytes, int] | None = None,
+    ) -> Any:
+        command, _ = self._process.engine.txn_command(compares, then, else_)
+        return await first_outcome(lambda done: self._soon(serving.submit, self._process, command, done))
+
+    async def committed(self, revision: int | None = None) -> int:
+        return await self._process.engine.committed(revision)
+
+    async def barrier(self) -> None:
+        def read(done: Done) -> None:
+            serving.read(
+                self._process, lambda _: None, lambda *_: done(None), lambda: done(errors.NoQuorum())
+            )
+
+        await first_outcome(lambda done: self._soon(read, done))
+
+    def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
+        async def run() -> None:
+            await work()
+
+        self._process.tasks.append(Task(run(), self._soon, reraise))
+
+    async def wait(self, signal: AnySignal, timeout_s: float) -> None:
+        self._soon(signal.set, after_ns=int(timeout_s * SECOND) + MS)
+        await signal.wait()
+
+    def serve(self, work: Callable[[], Awaitable[object]], done: Done) -> None:
+        """`done` gets the result or the AspenError; nothing if the process ends first."""
+
+        async def run() -> None:
+            try:
+                done(await work())
+            except errors.AspenError as error:
+                done(error)
+
+        self.spawn(run)
+
+
+class Clients:
+    """Tasks outside the processes. `busy` counts them; after `stop` they are to finish their work."""
+
+    def __init__(self, cluster: Cluster, rng: random.Random) -> None:
+        self.cluster, self.rng = cluster, rng
+        self._tasks: list[Task] = []
+        self.stopped, self.busy = False, 0
+
+    def stop(self) -> None:
+        self.stopped = True
+
+    def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    def spawn(self, work: Coroutine[Any, None, None]) -> None:
+        def ended(error: Exception | None) -> None:
+            self.busy -= 1
+            reraise(error)
+
+        self.busy += 1
+        self._tasks.append(Task(work, lambda step: self.cluster.scheduler.after(0, step, "service"), ended))
+
+    async def pause(self, most_ms: int) -> None:
+        delay_ns = self.rng.randrange(most_ms * MS)
+        await first_outcome(
+            lambda done: self.cluster.scheduler.after(delay_ns, partial(done, None), "service")
+        )
+
+    async def call(self, send: Callable[[Process, Done], object], *, repeats: bool = True) -> Any:
+        """Sends a request to any member. If its outcome is unknown: again, or None unless it `repeats`."""
+
+        def begin(done: Done) -> None:
+            patience_ns = (20 if self.stopped else 2) * SECOND
+            self.cluster.scheduler.after(patience_ns, partial(done, errors.NoQuorum()), "service")
+            if members := self.cluster.members():
+                send(self.rng.choice(members), done)
+
+        while True:
+            with suppress(errors.ClusterError, errors.NoSpace, errors.Overloaded):
+                return await first_outcome(begin)
+            await self.pause(100)
+            if not repeats:
+                return None
