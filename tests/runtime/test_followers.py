@@ -3,7 +3,9 @@
 import random
 import socket
 from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack
+from typing import Any
 
 import trio
 import trio.testing
@@ -12,7 +14,7 @@ from aspenfs import errors
 from aspenfs.kv.types import delete_range, put
 from aspenfs.limits import CONTROL_PAGE_BYTES, KIB
 from aspenfs.runtime.control import protocol
-from aspenfs.runtime.control.command import Follower
+from aspenfs.runtime.control.command import Cursor, Follower
 from aspenfs.runtime.control.followers import Feeds, Followers
 from aspenfs.runtime.control.outbox import Outbox
 from tests.runtime.controlled import Daemon, Raw, short_directory
@@ -23,59 +25,63 @@ class Numbers:
 
     selection = "numbers"
 
-    def __init__(self, padding=b""):
+    def __init__(self, padding: bytes = b"") -> None:
         self.end, self.read_count, self.padding = 0, 0, padding
-        self.waiting, self.error = trio.lowlevel.ParkingLot(), None
+        self.waiting = trio.lowlevel.ParkingLot()
+        self.error: Exception | None = None
 
-    def grow(self, count):
+    def grow(self, count: int) -> None:
         self.end += count
         self.waiting.unpark_all()
 
-    async def wait(self, position):
+    async def wait(self, position: Cursor) -> Cursor:
         while position[0] >= self.end:
             await self.waiting.park()
         if self.error:
             raise self.error
         return position
 
-    async def read(self, position):
+    async def read(self, position: Cursor) -> Iterator[tuple[object, Cursor]]:
         return map(self._item, range(position[0], self.end))
 
-    def _item(self, number):
+    def _item(self, number: int) -> tuple[object, Cursor]:
         self.read_count += 1
         return [number, self.padding], (number + 1, 0)
 
 
 class Connection:
-    def __init__(self, feeds, nursery, stack):
+    def __init__(self, feeds: Feeds, nursery: trio.Nursery, stack: ExitStack) -> None:
         ours, self.client = map(stack.enter_context, trio.socket.socketpair())
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 32 * KIB)
         self.outbox = Outbox(trio.SocketStream(ours))
-        self.nursery, self.ended, self.errors = nursery, [], {}
+        self.nursery, self.ended, self.errors = nursery, list[int](), dict[int, Exception]()
         self.followers = Followers(feeds, self.outbox, nursery, self.errors.__setitem__)
-        self.got = defaultdict(list)
+        self.got = defaultdict[int, list[int]](list)
         nursery.start_soon(self.outbox.run)
 
-    def follow(self, number, source, first=0):
+    def follow(self, number: int, source: Numbers, first: int = 0) -> None:
         self.followers.add(number, Follower(source, (first, 0), lambda: self.ended.append(number)))
 
-    def start_reading(self):
-        async def run():
+    def start_reading(self) -> None:
+        async def run() -> None:
             data = bytearray()
             while True:
                 data += await self.client.recv(64 * KIB)
                 while len(data) >= (end := 4 + int.from_bytes(data[:4])):
-                    message = protocol.decode(data[4:end])
+                    message = protocol.decode(bytes(data[4:end]))
                     self.got[message["id"]].append(message["item"][0])
                     del data[:end]
 
         self.nursery.start_soon(run)
 
 
-def connecting(test):
+Connect = Callable[[], Connection]
+
+
+def connecting(test: Callable[[Connect], Awaitable[None]]) -> Callable[[], None]:
     """Under virtual time, so a sleep lasts until nothing else is left to do."""
 
-    async def main():
+    async def main() -> None:
         feeds = Feeds()
         with ExitStack() as stack:
             async with trio.open_nursery() as nursery:
@@ -85,7 +91,7 @@ def connecting(test):
     return lambda: trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_shared_frames_are_those_that_encode_gives():
+def test_shared_frames_are_those_that_encode_gives() -> None:
     values = [{"a": b"\x01"}, b"x" * 70_000, None]
     frames = protocol.ItemFrames([protocol.pack(value) for value in values])
     for number in (0, 1, 128, 255, 256, 2**16, 2**64 - 1):
@@ -93,7 +99,9 @@ def test_shared_frames_are_those_that_encode_gives():
 
 
 @connecting
-async def test_followers_that_begin_anywhere_share_the_reads_and_one_task_for_each_connection(connect):
+async def test_followers_that_begin_anywhere_share_the_reads_and_one_task_for_each_connection(
+    connect: Connect,
+) -> None:
     rng, source, connections = random.Random(1), Numbers(), [connect() for _ in range(4)]
     firsts = [rng.randint(0, 10 * number) for number in range(30)]
     for connection in connections:
@@ -113,7 +121,7 @@ async def test_followers_that_begin_anywhere_share_the_reads_and_one_task_for_ea
 
 
 @connecting
-async def test_a_client_that_does_not_read_costs_one_page_and_delays_no_other(connect):
+async def test_a_client_that_does_not_read_costs_one_page_and_delays_no_other(connect: Connect) -> None:
     source, stalled, other = Numbers(bytes(CONTROL_PAGE_BYTES // 4)), connect(), connect()
     for number in range(3):
         stalled.follow(number, source)
@@ -133,7 +141,7 @@ async def test_a_client_that_does_not_read_costs_one_page_and_delays_no_other(co
 
 
 @connecting
-async def test_the_source_is_released_with_its_last_follower(connect):
+async def test_the_source_is_released_with_its_last_follower(connect: Connect) -> None:
     source, connection = Numbers(), connect()
     for number in range(3):
         connection.follow(number, source)
@@ -146,7 +154,7 @@ async def test_the_source_is_released_with_its_last_follower(connect):
 
 
 @connecting
-async def test_an_error_of_the_source_ends_each_follower(connect):
+async def test_an_error_of_the_source_ends_each_follower(connect: Connect) -> None:
     source, connection = Numbers(), connect()
     connection.start_reading()
     for number in range(3):
@@ -159,7 +167,7 @@ async def test_an_error_of_the_source_ends_each_follower(connect):
     assert (sorted(connection.ended), len(connection.followers)) == ([0, 1, 2], 0)
 
 
-def test_a_watch_continues_in_the_middle_of_a_revision_that_exceeds_a_page():
+def test_a_watch_continues_in_the_middle_of_a_revision_that_exceeds_a_page() -> None:
     keys = [b"%04d" % number * 100 for number in range(1_500)]
     with short_directory() as directory, Daemon(directory / "s") as daemon, Raw(daemon.path) as client:
         for first in range(0, len(keys), 100):
@@ -167,6 +175,7 @@ def test_a_watch_continues_in_the_middle_of_a_revision_that_exceeds_a_page():
         revision = daemon.run(daemon.store.txn, [], [delete_range(b"k/", b"k0")]).revision
         daemon.run(daemon.store.txn, [], [put(b"k/next", b"")])
         client.send({"id": 1, "method": "kv.watch", "params": {"from_revision": revision}})
-        items = [client.receive()["item"] for _ in range(5)]
+        messages: list[Any] = [client.receive() for _ in range(5)]
+    items = [message["item"] for message in messages]
     assert [item["last"] for item in items] == [True, False, False, True, True]
     assert [event[0] for item in items for event in item["events"]] == [*keys, b"next"]

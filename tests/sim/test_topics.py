@@ -28,6 +28,8 @@ def test_no_message_or_event_is_lost_doubled_or_reordered(seed: int) -> None:
     ],
     ids=["a silent gap", "an event twice", "an early removal"],
 )
-def test_the_checks_notice(check: str, sabotage: tuple, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_checks_notice(
+    check: str, sabotage: tuple[object, str, object], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(*sabotage)
     assert any(run(plan(seed, STEPS, 3, topics=True)).check == check for seed in SEEDS)

@@ -46,6 +46,12 @@ class World:
     async def do(self, *operations: Operation) -> int:
         return (await self.store.txn([], operations)).revision
 
+    async def register(self) -> Position:
+        start = await self.stream.register("f")
+        assert start is not None
+        assert start == self.stream.cursor("f")
+        return start
+
     async def events(self, position: Position, selection: Selection = ALL) -> list[Event]:
         found: list[Event] = []
         while (page := await self.stream.read(position, selection, gaps=True)).following != position:
@@ -90,7 +96,7 @@ async def test_evaluation_ignores_the_journal_below_level_2(world: World) -> Non
 
 @in_world
 async def test_events_are_what_the_log_did(world: World) -> None:
-    start = await world.stream.register("f")
+    start = await world.register()
     await world.store.txn([exists(b"k/no")], [put(b"k/then", b"")], [put(b"k/else", b"x" * 1025)])
     await world.do(delete(b"k/no"), put(b"k/brief", b""), delete(b"k/brief"))
     for _ in range(2):
@@ -108,7 +114,7 @@ async def test_an_expiry_is_no_deletion_and_wakes_followers_without_a_key(world:
     for lease, key in ((1, b"k/expires"), (2, b"k/revoked"), (3, b"f/session")):
         await world.do(put(key, b"", await world.store.lease_grant(10, lease)))
     await world.store.lease_grant(20, 4)
-    start = await world.stream.register("f")
+    start = await world.register()
     await world.store.lease_revoke(2)
     for _ in range(2):
         async with trio.open_nursery() as nursery:
@@ -125,19 +131,20 @@ async def test_an_expiry_is_no_deletion_and_wakes_followers_without_a_key(world:
 async def test_a_follower_continues_in_the_middle_of_a_large_revision(world: World) -> None:
     for number in range(600):
         await world.do(put(b"k/%03d" % number, b""))
-    start = await world.stream.register("f")
+    start = await world.register()
     await world.do(delete_range(b"k/", b"k0"))
     events = await world.events(start)
     assert [event.ordinal for event in events] == list(range(601))
     assert await world.stream.acknowledge("f", events[299].following)
     assert not await world.stream.acknowledge("f", start, [exists(b"k/fence")])
     assert not await world.stream.acknowledge("stranger", start)
-    assert await world.events(world.stream.cursor("f")) == events[300:]
+    assert world.stream.cursor("f") == events[299].following
+    assert await world.events(events[299].following) == events[300:]
 
 
 @in_world
 async def test_beyond_the_size_a_follower_gets_one_gap_and_a_guest_an_error(world: World) -> None:
-    start = await world.stream.register("f")
+    start = await world.register()
     revisions = [await world.do(put(b"k/a", bytes(100))) for _ in range(50)]
     async with trio.open_nursery() as nursery:
         txn = world.store.txn
@@ -159,7 +166,7 @@ async def test_beyond_the_size_a_follower_gets_one_gap_and_a_guest_an_error(worl
 
 @in_world
 async def test_beyond_the_age_only_those_get_a_gap_who_have_missed_something(world: World) -> None:
-    start = await world.stream.register("f")
+    start = await world.register()
     await world.do(put(b"k/old", b""))
     await world.settle(upkeep.AGE_MAX_NS)
     [old] = await world.events(start)
@@ -188,7 +195,7 @@ async def test_the_journal_ends_without_a_trace_an_hour_after_its_last_guest(wor
 
 @in_world
 async def test_a_journal_that_has_lost_its_head_begins_again(world: World) -> None:
-    start = await world.stream.register("f")
+    start = await world.register()
     await world.do(delete(journal.HEAD))
     await world.settle()
     await world.do(put(b"k/a", b""))
@@ -232,7 +239,7 @@ async def test_a_row_has_these_bytes_and_none_of_a_sealed_value(world: World) ->
 async def test_only_the_leader_logs_changes_of_the_cluster_and_each_once(world: World) -> None:
     a, b = Member("a", "voter", True), Member("b", "voter", True)
     world.view = View(2, 1, {1: a, 2: b})
-    start = await world.stream.register("f")
+    start = await world.register()
     for world.view in (
         View(2, 1, {1: a._replace(is_up=False), 2: b}),
         View(1, 2, {1: a, 2: b._replace(is_up=False)}),

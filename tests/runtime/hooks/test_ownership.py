@@ -245,7 +245,7 @@ def test_an_interrupted_declaration_leaves_the_whole_hook_or_nothing(commits: in
             await trio.sleep(1)
             return await txn(*parts)
 
-        store.txn = slow
+        store.txn = slow  # type: ignore[method-assign, assignment]
         with trio.move_on_after(commits + 0.5):
             await registry.declare("h", TEXT, 0)
         assert bool(store.range(b"j/", b"j0")) == bool(registry.names())
