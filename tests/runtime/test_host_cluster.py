@@ -11,6 +11,7 @@ from aspenfs.cluster.messages import Message, MessageType
 from aspenfs.kv import commands, types
 from aspenfs.kv.types import absent, append, delete, merge, put
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
+from aspenfs.runtime.store import writer
 from aspenfs.runtime.store.disk_space import Reserve
 from aspenfs.runtime.store.node_store import NodeStore
 from tests.runtime.host_driver import hash_of
@@ -148,6 +149,25 @@ def test_a_member_with_a_full_disk_refuses_writes_but_not_its_part_in_what_all_d
                     await store.txn([], refused)
             for let_in in ([put(b"f/s", b"")], [put(b"c/member", b"")], [put(b"f/i", b""), delete(b"k/a")]):
                 assert (await store.txn([], let_in)).succeeded
+
+    trio.run(main)
+
+
+def test_writers_wait_while_too_many_bytes_are_in_flight(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    value = bytes(10_000)
+    monkeypatch.setattr(writer, "PROPOSALS_BYTES_MAX", len(value))
+
+    async def main() -> None:
+        async with store_cluster(tmp_path, 2) as cluster:
+            store, in_flight = cluster.stores[2], []
+            store.observe(lambda *_: in_flight.append(store.consensus.replica.proposed_bytes), (b"k/",))
+            async with trio.open_nursery() as nursery:
+                for number in range(5):
+                    nursery.start_soon(store.txn, [], [put(b"k/%d" % number, value)])
+            assert len(in_flight) == 5
+            assert max(in_flight) < 2 * len(value)
 
     trio.run(main)
 

@@ -12,6 +12,7 @@ from aspenfs import errors
 from aspenfs.kv import commands
 from aspenfs.kv.types import Event, delete, put
 from aspenfs.limits import MIB, OVERLAY_BYTES_MAX
+from aspenfs.runtime.state.database import StateDb
 from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.sim.disk import SimDisk
 from tests.runtime.host_driver import fill, hash_of, load, open_store, running, until, until_it_accepts
@@ -119,6 +120,46 @@ def test_a_bug_in_a_chore_ends_the_store(tmp_path: Path, caplog: pytest.LogCaptu
 
     trio.run(main)
     assert "ZeroDivisionError" in caplog.text
+
+
+def test_a_bug_in_the_applier_ends_the_store_and_all_reads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        store = open_store(tmp_path)
+        get = store.get  # a reference from before the failure
+        monkeypatch.setattr(StateDb, "apply", lambda *_: 1 // 0)
+        await store.txn([], [put(b"k/a", b"1")])
+        with pytest.raises(errors.StorageError, match="ZeroDivisionError"):
+            async with running(store):
+                await until(lambda: store.condition == "failed")
+        with pytest.raises(errors.StorageError):
+            get(b"k/a")
+        store.close()
+
+    trio.run(main)
+
+
+def test_a_chore_that_waits_is_not_started_again_and_does_not_delay_applying(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started = []
+
+    async def without_quorum() -> None:
+        started.append(True)
+        await trio.sleep_forever()
+
+    async def main() -> None:
+        store = open_store(tmp_path)
+        monkeypatch.setattr(store.chores, "expire_leases", without_quorum)
+        async with running(store):
+            await until(lambda: started)
+            await store.txn([], [put(b"k/a", b"1")])
+            await until(lambda: store.state.get(b"k/a"))
+        store.close()
+
+    trio.run(main)
+    assert started == [True]
 
 
 def test_a_full_log_refuses_leaves_no_trace_and_works_again(tmp_path: Path) -> None:
