@@ -46,7 +46,7 @@ async def run(resources: Resources, tree: FilesTree) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(repeat, ROUND_S, tree.orphans.round)
         nursery.start_soon(repeat, REAP_S, partial(_reap, tree))
-        nursery.start_soon(repeat, ATIMES_S, tree.flush_atimes)
+        nursery.start_soon(repeat, ATIMES_S, tree.stats.flush_atimes)
         nursery.start_soon(repeat, TIDY_S, tree.locks.tidy)
         if resources.has_network:
             nursery.start_soon(repeat, PUBLISH_S, partial(_publish, tree))

@@ -1,113 +1,268 @@
-"""An open regular file of files/, as one descriptor of a program has it.
+"""Open regular files of files/: reads, writes, and the count of handles for each inode.
 
-On a node alone a write is accepted when write(2) returns. On several it is committed by then, or,
-where the kernel tells of each close, by the time close(2) or fsync(2) return (`filesystem/write_behind.py`):
-then these return the error of a commit that failed. Reads of this host show what was written here.
+On a node alone a write is accepted when write(2) returns. With several nodes it is committed by then, or, if
+the kernel sends FLUSH, when close(2) or fsync(2) returns (`filesystem/write_behind.py`); these calls then
+report a failed commit. Reads on this node always show its own writes. Not here: names and attributes
+(`files.py`).
 """
 
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import Final
 
 from aspenfs import errors
+from aspenfs.filesystem import layout
+from aspenfs.filesystem.attributes import AttributeOperations, without_set_ids
+from aspenfs.filesystem.births import Births
+from aspenfs.filesystem.content import Content
+from aspenfs.filesystem.locks import Locks
+from aspenfs.filesystem.namespace import Namespace
+from aspenfs.filesystem.orphans import Orphans
+from aspenfs.filesystem.ranges import Ranges
+from aspenfs.filesystem.volume import Volume
+from aspenfs.filesystem.write_behind import WriteBehind
+from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import (
     FALLOC_KEEP_SIZE,
     FALLOC_PUNCH_HOLE,
     FALLOC_ZERO_RANGE,
+    Caller,
     OpenFile,
+    Usage,
     is_write_back,
     must_append_whole,
 )
+from aspenfs.views.files_stat import InodeStats
 
-if TYPE_CHECKING:
-    from aspenfs.views.files import FilesTree
+REFUSED_NS: Final = 10**9  # the kernel tries again at once, but its LOOKUP may have to wait
+REFUSED_MAX: Final = 1000
+
+_NO_NAME: Final = layout.I64(0)  # how the value of an inode begins when its nlink is 0
+
+
+class OpenFiles:
+    """The open files of one mount, and the parts of the file system that they use."""
+
+    def __init__(self, volume: Volume, mount: Mount, usage: Callable[[], Usage], *, names: Namespace,
+                 content: Content, writes: WriteBehind, births: Births, attributes: AttributeOperations,
+                 orphans: Orphans, locks: Locks, stats: InodeStats) -> None:  # fmt: skip
+        self.volume, self.store, self.mount, self.usage = volume, volume.store, mount, usage
+        self.names, self.content, self.attributes, self.stats = names, content, attributes, stats
+        self.writes, self.writer, self.births = writes, writes.writer, births
+        self.orphans, self.locks = orphans, locks
+        self.ranges = Ranges(volume, content, self.writer)
+        self.counts: dict[int, int] = {}  # inode -> handles
+        self.writers: dict[tuple[int, int], int] = {}  # (inode, thread) -> unclosed handles for writing
+        self.refused_once: dict[int, int] = {}  # thread -> when its open was refused: see `_admit_orphan`
+        self.mappable: dict[int, int] = {}  # inode -> handles through which it may be mapped for writing
+        self.unnamed: set[int] = set()  # made with O_TMPFILE, and `link` may still give them a name
+
+    async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        """Stale if a rename or unlink came between the kernel's lookup and this call: it looks up again."""
+        if self.births.children:
+            await self.births.wait_committed(ino)
+        # First, so that an unlink of the last name from now on leaves an orphan.
+        handle = self.new_handle(ino, flags, caller)
+        try:
+            record = self.store.get(layout.INODE_PREFIX + ino.to_bytes(8, "big"))
+            if record is None:
+                raise errors.Stale(f"inode {ino} is gone")
+            if record[0].startswith(_NO_NAME):
+                self._admit_orphan(ino, flags, caller)
+            elif self.refused_once:
+                self.refused_once.pop(caller.pid, None)
+            if ino in self.names.deleting:
+                await self.names.keep(ino)
+            if flags & os.O_TRUNC:
+                await self.writes.wait_committed(ino)
+                await self.content.truncate(ino, 0)
+                await self.attributes.drop_privileges(ino, set_ids=caller.uid != 0)
+        except BaseException:
+            self.released(handle)
+            raise
+        return handle
+
+    def _admit_orphan(self, ino: int, flags: int, caller: Caller) -> None:
+        """Before an inode without a name is opened. Stale: nothing holds it, so it may be about to end.
+
+        The first open for writing is refused with Stale too, if nobody else has the file open: the name may
+        lead to a new file by now, and what is written to this one would be lost. The kernel then looks the
+        name up again. If the same thread comes back within a second, it may open the file."""
+        if not self.orphans.may_open(ino):
+            raise errors.Stale(f"inode {ino} is gone")
+        if not flags & os.O_ACCMODE or self.counts[ino] > 1:
+            return
+        now = self.volume.monotonic_ns()
+        refused = self.refused_once.pop(caller.pid, None)
+        if refused is not None and now - refused < REFUSED_NS:
+            return
+        if len(self.refused_once) >= REFUSED_MAX:
+            self.refused_once.clear()
+        self.refused_once[caller.pid] = now
+        raise errors.Stale(f"inode {ino} has lost its name")
+
+    def new_handle(self, ino: int, flags: int, caller: Caller) -> "OpenInode":
+        """Counts the inode as open until `released`. The inode need not exist yet."""
+        self.counts[ino] = self.counts.get(ino, 0) + 1
+        if flags & os.O_ACCMODE == os.O_RDWR:
+            self.mappable[ino] = self.mappable.get(ino, 0) + 1
+        handle = OpenInode(self, ino, flags, unprivileged=caller.uid != 0)
+        if flags & os.O_ACCMODE and caller.pid:  # 0: a process in another pid namespace
+            handle.writer = writer = ino, caller.pid
+            self.writers[writer] = self.writers.get(writer, 0) + 1
+        return handle
+
+    def closed(self, handle: "OpenInode") -> None:
+        """A descriptor of the handle is closed. If it was the caller's last one, no later error can reach
+        it."""
+        writer, handle.writer = handle.writer, None
+        if writer is not None:
+            self.writers[writer] -= 1
+            if not self.writers[writer]:
+                del self.writers[writer]
+
+    def released(self, handle: "OpenInode") -> None:
+        self.closed(handle)
+        ino = handle.ino
+        if handle.flags & os.O_ACCMODE == os.O_RDWR:
+            self.mappable[ino] -= 1
+            if not self.mappable[ino]:
+                del self.mappable[ino]
+        left = self.counts[ino] - 1
+        if left:
+            self.counts[ino] = left
+            return
+        del self.counts[ino]
+        self.unnamed.discard(ino)
+        self.writes.failures.pop(ino, None)
+        self.locks.lost.pop(ino, None)
+        if not self.mount.knows(ino):
+            self.orphans.unused(ino)
+
+    async def before_write(self, ino: int, unprivileged: bool) -> None:
+        """Removes from a file what would give the new content more rights: capabilities and, if the writer is
+        `unprivileged`, set-user-ID and set-group-ID bits. The kernel does this for writes to its pages, but
+        by its cached attributes, which may be old; it does not do it for direct I/O."""
+        child = self.births.children.get(ino)
+        record = self.store.get(layout.inode_key(ino))
+        if record is not None:
+            inode = layout.unpack_inode(record.value)
+        elif child is not None:
+            inode = child.birth.inode
+        else:
+            return  # the write itself raises the error
+        mode = self.writes.mode(ino, inode.mode) if unprivileged else 0
+        if without_set_ids(mode) != mode or self.attributes.lends(ino, inode):
+            await self.births.wait_committed(ino)
+            await self.writes.wait_committed(ino)
+            await self.attributes.drop_privileges(ino, set_ids=unprivileged)
+
+    def size_of(self, ino: int) -> int:
+        return self.volume.opened(ino).size
+
+    def check_room(self, ino: int, length: int) -> None:
+        """NoSpace if the disk of this node certainly has no room for `length` more bytes of a file."""
+        usage, held = self.usage(), self.volume.opened(ino).allocated
+        if length - min(length, held) > usage.blocks_free * usage.block_bytes:
+            raise errors.NoSpace(f"{length} bytes are more than the disk of the state directory has")
 
 
 class OpenInode(OpenFile):
+    """One open file description."""
     __slots__ = (
-        "appends", "direct_io", "failures", "flags", "ino", "times_lost", "tree", "unprivileged", "writer"
+        "appends",
+        "direct_io",
+        "failures",
+        "files",
+        "flags",
+        "ino",
+        "times_lost",
+        "unprivileged",
+        "writer"
     )  # fmt: skip
 
-    def __init__(self, tree: "FilesTree", ino: int, flags: int, *, unprivileged: bool) -> None:
-        self.tree, self.ino, self.flags, self.unprivileged = tree, ino, flags, unprivileged
-        self.times_lost = tree.locks.times_lost
-        self.writer: tuple[int, int] | None = None  # in `FilesTree.writers`
+    def __init__(self, files: OpenFiles, ino: int, flags: int, *, unprivileged: bool) -> None:
+        self.files, self.ino, self.flags, self.unprivileged = files, ino, flags, unprivileged
+        self.times_lost = files.locks.times_lost
+        self.writer: tuple[int, int] | None = None  # in `OpenFiles.writers`
         self.appends = bool(flags & os.O_APPEND)
-        self.direct_io = must_append_whole(flags, tree.store.alone)
-        self.failures = tree.writes.failures[ino][0] if ino in tree.writes.failures else 0  # told already
+        self.direct_io = must_append_whole(flags, files.store.alone)
+        self.failures = files.writes.failures[ino][0] if ino in files.writes.failures else 0  # reported
 
     async def read(self, offset: int, size: int) -> bytes:
-        tree = self.tree
-        await tree.settled(self.ino)
-        if tree.writes.files:
-            await tree.writes.wait_range_committed(self.ino, offset, offset + size)
+        files = self.files
+        if files.births.children:
+            await files.births.wait_committed(self.ino)
+        if files.writes.files:
+            await files.writes.wait_range_committed(self.ino, offset, offset + size)
         try:
-            inode = tree.volume.inode(self.ino)
+            inode = files.volume.inode(self.ino)
             try:
-                data = tree.content.read(self.ino, offset, size, inode.size)
+                data = files.content.read(self.ino, offset, size, inode.size)
             except errors.Corrupt as problem:
-                data = await tree.content.read_through(self.ino, offset, size, problem)
-        except errors.NotFound as error:  # this host was away for too long, and nobody kept the file for it
+                data = await files.content.read_through(self.ino, offset, size, problem)
+        except errors.NotFound as error:  # this node was cut off for so long that the orphan was deleted
             raise errors.Stale(str(error)) from None
-        tree.was_read(self.ino, inode)
+        files.stats.record_read(self.ino, inode)
         return data  # type: ignore[return-value]  # any buffer will do for the kernel
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
-        tree, ino = self.tree, self.ino
-        if tree.locks.lost:
+        files, ino = self.files, self.ino
+        if files.locks.lost:
             self.check_locks()
         if unprivileged is None:
             unprivileged = self.unprivileged
         if (self.direct_io or unprivileged) and not mapped:
-            await tree.before_write(ino, unprivileged)
-        if tree.store.alone and ino not in tree.writes.files:
+            await files.before_write(ino, unprivileged)
+        if files.store.alone and ino not in files.writes.files:
             at = await self._place(offset, len(data), mapped) if self.appends else offset
-            await tree.writer.write(ino, at, data)
+            await files.writer.write(ino, at, data)
             return len(data)
-        self._tell_failure()
+        self._raise_failure()
         at = await self._place(offset, len(data), mapped) if self.appends else offset
-        await tree.writes.write(ino, at, offset, data)
+        await files.writes.write(ino, at, offset, data)
         return len(data)
 
     def check_locks(self) -> None:
-        # The file was open when this host lost its locks.
-        if self.tree.locks.lost.get(self.ino, 0) > self.times_lost:
+        # The file was open when this node lost its locks.
+        if self.files.locks.lost.get(self.ino, 0) > self.times_lost:
             raise errors.LockLost(f"the locks on inode {self.ino} were lost while this host was cut off")
 
     def lock_granted(self) -> None:
-        """Who has it open has a new lock."""
-        self.times_lost = self.tree.locks.times_lost
+        """A new lock through this handle makes it usable again after a loss of locks."""
+        self.times_lost = self.files.locks.times_lost
 
     async def _place(self, offset: int, size: int, mapped: bool | None) -> int | None:
         """Where a write by a handle that appends goes; None: to the end, wherever that is at apply."""
         if mapped is None and self.flags & os.O_ACCMODE == os.O_RDWR:
-            await self.tree.writes.wait_committed(self.ino)  # else the end is not known here
-            mapped = is_write_back(self.flags, offset, size, self.tree.size_of(self.ino))
+            await self.files.writes.wait_committed(self.ino)  # for the size of the file
+            mapped = is_write_back(self.flags, offset, size, self.files.size_of(self.ino))
         return offset if mapped else None
 
     async def allocate(self, mode: int, offset: int, length: int, unprivileged: bool) -> None:
-        """Space is reserved nowhere: bytes lie where they are appended, not where others were. A length that
-        the disk of this host can not hold is refused."""
-        tree, ino, end = self.tree, self.ino, offset + length
+        """Reserves no space, because chunks are appended and never overwritten in place. Refuses a length
+        that the disk of this node cannot hold."""
+        files, ino, end = self.files, self.ino, offset + length
         extends = not mode & FALLOC_KEEP_SIZE
-        await self._before_change(unprivileged)
+        await self.before_change(unprivileged)
         if mode & (FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE):
-            await tree.ranges.clear(ino, offset, end, extends=extends)
+            await files.ranges.clear(ino, offset, end, extends=extends)
         else:
-            tree.check_room(ino, length)
-            await tree.ranges.clear(ino, end, end, extends=extends)  # nothing, but for size and times
-        await self._durable()
+            files.check_room(ino, length)
+            await files.ranges.clear(ino, end, end, extends=extends)  # changes only size and times
+        await self.after_change()
 
     async def seek(self, offset: int, whence: int) -> int:
-        tree, ino, ranges = self.tree, self.ino, self.tree.ranges
-        await self._settled()
-        size = tree.size_of(ino)
+        files, ino, ranges = self.files, self.ino, self.files.ranges
+        await self._wait_committed()
+        size = files.size_of(ino)
         if offset >= size:
             raise errors.NoDevice(f"inode {ino} ends at {size}")
         if whence == os.SEEK_DATA:
             found = ranges.data_from(ino, offset, size)
-            if found > offset and await self._mapped_settled(offset, found):
+            if found > offset and await self._write_back_hole(offset, found):
                 found = ranges.data_from(ino, offset, size)
             if found >= size:
                 raise errors.NoDevice(f"inode {ino} has no data behind {offset}")
@@ -115,16 +270,17 @@ class OpenInode(OpenFile):
         before, found = -1, await ranges.hole_from(ino, offset, size)
         while before < found < size:
             before = found
-            if await self._mapped_settled(found, ranges.data_from(ino, found, size)):
+            if await self._write_back_hole(found, ranges.data_from(ino, found, size)):
                 found = await ranges.hole_from(ino, found, size)
         return found
 
-    async def _mapped_settled(self, start: int, end: int) -> bool:
-        """Whether a program may have written into the hole [start, end) through a mapping: it is data now."""
-        if self.ino not in self.tree.mappable:
+    async def _write_back_hole(self, start: int, end: int) -> bool:
+        """Commits the bytes that programs wrote into the hole [start, end) through mappings. False if the
+        file cannot be mapped for writing."""
+        if self.ino not in self.files.mappable:
             return False
-        await self.tree.mount.write_back(self.ino, start, end)
-        await self._settled()
+        await self.files.mount.write_back(self.ino, start, end)
+        await self._wait_committed()
         return True
 
     async def copy(
@@ -132,51 +288,52 @@ class OpenInode(OpenFile):
     ) -> int:
         if not isinstance(target, OpenInode):
             return await super().copy(offset, target, target_offset, length, unprivileged)
-        tree, ino = self.tree, self.ino
-        await self._settled()
-        await target._before_change(unprivileged)
-        tree.was_read(ino, tree.volume.opened(ino))
-        copied = await tree.ranges.copy(ino, offset, target.ino, target_offset, length)
-        await target._durable()
+        files, ino = self.files, self.ino
+        await self._wait_committed()
+        await target.before_change(unprivileged)
+        files.stats.record_read(ino, files.volume.opened(ino))
+        copied = await files.ranges.copy(ino, offset, target.ino, target_offset, length)
+        await target.after_change()
         return copied
 
-    async def _before_change(self, unprivileged: bool) -> None:
+    async def before_change(self, unprivileged: bool) -> None:
         """Before bytes are changed by another call than write(2)."""
         self.check_locks()
-        await self._settled()
-        self._tell_failure()
-        await self.tree.before_write(self.ino, unprivileged)
+        await self._wait_committed()
+        self._raise_failure()
+        await self.files.before_write(self.ino, unprivileged)
 
-    async def _durable(self) -> None:
-        """Behind such a call: the kernel sends no FSYNC, also where the file was opened with O_SYNC."""
+    async def after_change(self) -> None:
+        """Makes such a change durable under O_SYNC or O_DSYNC: the kernel sends no FSYNC for it."""
         if self.flags & os.O_DSYNC:
-            await self.tree.store.committed()
+            await self.files.store.committed()
 
-    def _tell_failure(self) -> None:
+    def _raise_failure(self) -> None:
         """Raises the error of writes that failed after they had returned, once for each open file."""
-        count, error = self.tree.writes.failures.get(self.ino, (0, None))
+        count, error = self.files.writes.failures.get(self.ino, (0, None))
         if error is not None and count > self.failures:
             self.failures = count
             raise error.with_traceback(None)
 
-    async def _settled(self) -> None:
-        """Returns when what was written is committed or given up, and the file itself."""
-        tree = self.tree
-        if tree.writes.files:
-            await tree.writes.wait_committed(self.ino)
-        await tree.settled(self.ino)
+    async def _wait_committed(self) -> None:
+        """Returns when the file's creation and its earlier writes are committed or have failed."""
+        files = self.files
+        if files.writes.files:
+            await files.writes.wait_committed(self.ino)
+        if files.births.children:
+            await files.births.wait_committed(self.ino)
 
     async def flush(self, thread: int = 0) -> None:
-        self.tree.closed(self)
-        await self._settled()
-        self._tell_failure()
+        self.files.closed(self)
+        await self._wait_committed()
+        self._raise_failure()
 
     async def sync(self, data_only: bool) -> None:
-        await self._settled()
-        self._tell_failure()
-        await self.tree.store.committed()
+        await self._wait_committed()
+        self._raise_failure()
+        await self.files.store.committed()
 
     async def release(self) -> None:
-        if self.tree.writes.files or self.tree.births.children:
-            await self._settled()
-        self.tree.released(self)
+        if self.files.writes.files or self.files.births.children:
+            await self._wait_committed()
+        self.files.released(self)

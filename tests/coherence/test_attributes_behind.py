@@ -72,7 +72,7 @@ def test_they_are_answered_at_once_and_close_waits_for_them(new: bool, data: byt
         assert is_like_tar(await seen_by(b), told.size)
         assert is_like_tar(await a.tree.getattr(ino), told.size)
         assert await b.mounted.read(b"f") == data
-        assert not a.tree.writers
+        assert not a.tree.open_files.writers
 
     with_two(test)
 
@@ -169,7 +169,7 @@ def test_who_is_told_of_no_error_waits(why: str) -> None:
             await file.write(0, b"data")
         if why == "closed":
             assert isinstance(other, OpenInode)
-            a.tree.released(other)
+            a.tree.open_files.released(other)
         if why == "many":
             for n in range(100):
                 await file.write(10 + 2 * n, b"x")
@@ -180,7 +180,7 @@ def test_who_is_told_of_no_error_waits(why: str) -> None:
         await file.flush()
         await file.release()
         await reader.release()
-        assert not a.tree.writers
+        assert not a.tree.open_files.writers
 
     with_two(test)
 

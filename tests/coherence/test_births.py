@@ -116,7 +116,7 @@ def test_who_asks_for_it_here_waits_until_it_is_there(look: str) -> None:
             elif look == "getattr":
                 assert (await tree.getattr(ino)).nlink == 1
             elif look == "list":
-                await tree.settled(1)
+                await tree.births.wait_committed(1)
                 assert tree.list_names(1, None, 9)[0] == [b"f", b"other"]
             elif look == "open":
                 await (await tree.open(ino, os.O_RDONLY, CALLER)).release()
@@ -198,7 +198,7 @@ def test_its_directory_counts_it_once_and_the_kernel_keeps_no_count() -> None:
         counts: list[tuple[int, int]] = []
 
         def observe(revision: int, events: Sequence[Event], origin: object) -> None:
-            counts.append((a.tree._attr(1).size, a.tree.births.inside(1)[0]))
+            counts.append((a.tree.stats.current(1).size, a.tree.births.inside(1)[0]))
 
         a.store.observe(observe)
         _, file = await create(a)
@@ -242,7 +242,7 @@ def test_a_file_that_others_made_meanwhile_is_opened_for_who_may_open_all_and_lo
         attr, file = await a.tree.create(1, b"f", 0o644, CREATE, root)
         assert attr.ino == theirs
         await file.release()
-        assert not a.tree.open_counts
+        assert not a.tree.open_files.counts
 
     with_two(test)
 

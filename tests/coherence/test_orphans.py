@@ -225,7 +225,7 @@ def test_an_orphan_that_is_being_ended_is_not_held_again() -> None:
         await hosts.everywhere()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(a.tree.reap)
-            await until(lambda: b.tree.size_of(attr.ino) < 6_000_000)
+            await until(lambda: b.tree.open_files.size_of(attr.ino) < 6_000_000)
             await b.tree.orphans.round()
         await hosts.everywhere()
         with pytest.raises(errors.Stale):

@@ -125,11 +125,11 @@ def test_access_times_that_cannot_be_written_now_are_kept() -> None:
 
         setup.store.txn = full  # type: ignore[method-assign,assignment]
         with pytest.raises(errors.NoSpace):
-            await setup.tree.flush_atimes()
+            await setup.tree.stats.flush_atimes()
         setup.store.txn = txn  # type: ignore[method-assign]
         assert (await setup.tree.getattr(attr.ino)).atime_ns == read_at
-        await setup.tree.flush_atimes()
-        assert setup.tree.atimes == {}
+        await setup.tree.stats.flush_atimes()
+        assert setup.tree.stats.atimes == {}
         assert setup.volume.inode(attr.ino).atime == read_at
 
     run(test)

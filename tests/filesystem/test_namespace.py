@@ -202,7 +202,7 @@ def test_relatime_moves_atime_in_memory_and_writes_it_later() -> None:
         await handle.read(0, 4)
         assert (await tree.getattr(attr.ino)).atime_ns == moved, "newer than the change: it stays"
         assert setup.store.revision == before, "reading commits nothing"
-        await tree.flush_atimes()
+        await tree.stats.flush_atimes()
         assert setup.volume.inode(attr.ino).atime == moved
 
     run(test)

@@ -85,7 +85,7 @@ def test_a_file_opened_while_its_name_goes_is_kept_or_refused(how: str, first: i
         while await tree.reap():
             pass
         assert setup.volume.inode_count() == (2 if how == "rename" else 1)
-        assert not tree.open_counts
+        assert not tree.open_files.counts
 
     run(test)
 
@@ -103,6 +103,6 @@ def test_an_orphan_that_nobody_holds_cannot_be_opened_again() -> None:
         for flags in (2, 2 | O_TRUNC):
             with pytest.raises(errors.Stale):
                 await tree.open(attr.ino, flags, CALLER)
-        assert not tree.open_counts
+        assert not tree.open_files.counts
 
     run(test)

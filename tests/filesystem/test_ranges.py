@@ -97,7 +97,7 @@ def test_files_read_as_a_model_of_them(steps: list[tuple[str, int, int, int]], s
     modes = {"punch": PUNCH, "zero": ZERO, "zero-keep": ZERO | FALLOC_KEEP_SIZE, "allocate": 0, "keep": 1}
 
     async def test(setup: Setup) -> None:
-        setup.tree.usage = lambda: Usage(4096, 1 << 20, 1 << 20, 0, 0)
+        setup.tree.open_files.usage = lambda: Usage(4096, 1 << 20, 1 << 20, 0, 0)
         one, other = await File.make(setup, b"one"), await File.make(setup, b"other")
         noise = random.Random(seed)
         for kind, at, start, length in steps:

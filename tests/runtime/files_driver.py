@@ -55,7 +55,7 @@ class Stack:
     # --- what the daemon does by itself now and then ---
 
     async def housekeeping(self) -> None:
-        await self.tree.flush_atimes()
+        await self.tree.stats.flush_atimes()
         while await self.tree.reap():
             pass
         self.store.pipeline.apply_now()

@@ -32,7 +32,7 @@ async def orphans(setup: Setup, count: int) -> None:
         _, handle = await setup.tree.create(1, b"%d" % index, 0o644, 2, CALLER)
         await handle.write(0, index.to_bytes(2, "big") * 10_000)
         await setup.tree.unlink(1, b"%d" % index)
-    setup.tree.open_counts.clear()
+    setup.tree.open_files.counts.clear()
     setup.tree.orphans.openable.clear()
     setup.tree.orphans.recover()
 

@@ -1,0 +1,146 @@
+"""What stat(2) shows of an inode in files/: its row, combined with state that only this mount has.
+
+Belongs here: access times that are not written yet (relatime, no commit per read), the last attributes of
+inodes that were deleted while the kernel still knew them, and the predicted result of uncommitted changes.
+Not here: when an operation waits for a commit (`files.py`).
+"""
+
+import stat
+from collections.abc import Callable
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.filesystem import layout
+from aspenfs.filesystem.attributes import AttributeOperations
+from aspenfs.filesystem.births import Births
+from aspenfs.filesystem.volume import Volume
+from aspenfs.filesystem.write_behind import WriteBehind
+from aspenfs.kv.types import Record
+from aspenfs.limits import TXN_OPS_MAX
+from aspenfs.vfs.tree import (
+    Attr,
+    SetAttr,
+)
+
+DAY_NS: Final = 24 * 3600 * 10**9
+
+_new = tuple.__new__  # half the cost of a NamedTuple's own constructor
+_unpack_inode: Callable[[bytes], layout.Inode] = layout.INODE.unpack_from  # type: ignore[assignment]
+
+
+def to_attr(ino: int, inode: layout.Inode) -> Attr:
+    """stat(2) of an inode; a directory's size is its number of entries."""
+    nlink, size, allocated, entries, atime, mtime, ctime, mode, uid, gid, rdev, _, _, _ = inode
+    if mode & 0o170000 == 0o040000:
+        size = entries
+    blocks = (allocated + 511) >> 9
+    return _new(Attr, (ino, mode, nlink, uid, gid, rdev, size, blocks, atime, mtime, ctime))
+
+
+class InodeStats:
+    """The attributes that one mount reports. Only `flush_atimes` suspends."""
+
+    def __init__(self, volume: Volume, attributes: AttributeOperations, births: Births, writes: WriteBehind,
+                 *, keep_atime: bool) -> None:  # fmt: skip
+        self.volume, self.store, self.attributes = volume, volume.store, attributes
+        self.births, self.writes, self.keep_atime = births, writes, keep_atime
+        self.deleted: dict[int, Attr] = {}  # inodes without a row that the kernel has not forgotten yet
+        self.atimes: dict[int, int] = {}  # access times that are not written yet
+
+    def current(self, ino: int) -> Attr:
+        """The attributes as applied on this node. NotFound."""
+        record = self.store.get(layout.INODE_PREFIX + ino.to_bytes(8, "big"))
+        if record is None:
+            ghost = self.deleted.get(ino)
+            if ghost is None:
+                raise errors.NotFound(f"inode {ino}")
+            return ghost
+        return self.with_atime(ino, _unpack_inode(record[0]))
+
+    def with_atime(self, ino: int, inode: layout.Inode) -> Attr:
+        """The attributes with the access time of reads on this node that is not written yet."""
+        attr = to_attr(ino, inode)
+        if ino in self.atimes:
+            return attr._replace(atime_ns=max(attr.atime_ns, self.atimes[ino]))
+        return attr
+
+    def expected_inode(self, ino: int) -> layout.Inode | None:
+        """The inode with this node's uncommitted changes; None if they cannot be predicted. Programs on this
+        node get it without waiting for the commit, because local programs made those changes."""
+        record = self.store.get(layout.inode_key(ino))
+        child = self.births.children.get(ino)
+        if record is not None:
+            return self.writes.expected(ino, layout.unpack_inode(record.value))
+        return None if child is None else self.writes.expected(ino, child.birth.inode)
+
+    def expected(self, ino: int) -> Attr:
+        """The attributes with this node's uncommitted changes, if they can be predicted. Stale."""
+        inode = self.expected_inode(ino)
+        if inode is not None:
+            return to_attr(ino, inode)
+        try:
+            return self.current(ino)
+        except errors.NotFound as error:
+            raise errors.Stale(str(error)) from None
+
+    def after_change(self, ino: int, inode: layout.Inode) -> Attr:
+        """The attributes of an inode after our transaction, which left it as `inode`. Other nodes may have
+        changed or deleted it since that was applied."""
+        if self.store.alone:
+            return to_attr(ino, inode)
+        if self.store.get(layout.inode_key(ino)) is None and ino not in self.deleted:
+            self.deleted[ino] = to_attr(ino, inode)._replace(nlink=0)
+        return self.current(ino)
+
+    # --- deleted inodes ---
+
+    def keep_deleted(self, ino: int, inode: layout.Inode) -> None:
+        """Keeps the last attributes of an inode that this mount has deleted, until `forget`."""
+        self.deleted[ino] = to_attr(ino, inode)
+        self.atimes.pop(ino, None)
+
+    def on_row_deleted(self, ino: int, row: Record, *, kernel_knows: bool) -> None:
+        """The deletion of an inode's row was applied; any node may have proposed it."""
+        self.atimes.pop(ino, None)
+        if kernel_knows and ino not in self.deleted:
+            self.deleted[ino] = to_attr(ino, _unpack_inode(row.value))._replace(nlink=0)
+
+    def change_deleted(self, ino: int, wanted: SetAttr) -> Attr:
+        """setattr of a deleted inode: it changes only the attributes kept in memory."""
+        attr = self.deleted[ino]
+        fields = {field: value for field, value in wanted._asdict().items() if value is not None}
+        if wanted.mode is not None:
+            fields["mode"] = stat.S_IFMT(attr.mode) | wanted.mode
+        self.deleted[ino] = attr = attr._replace(**{"ctime_ns": self.volume.now(), **fields})
+        return attr
+
+    def forget(self, ino: int) -> None:
+        self.deleted.pop(ino, None)
+
+    # --- access times ---
+
+    def record_read(self, ino: int, inode: layout.Inode) -> None:
+        """relatime: the access time moves only if it is not newer than a change, or a day old."""
+        if not self.keep_atime:
+            return
+        atime = self.atimes.get(ino, inode.atime)
+        now = self.volume.now()
+        if atime <= inode.mtime or atime <= inode.ctime or now - atime > DAY_NS:
+            self.atimes[ino] = now
+
+    def on_setattr(self, ino: int, wanted: SetAttr) -> None:
+        """An access time that a program has set replaces the unwritten one."""
+        if wanted.atime_ns is not None:
+            self.atimes.pop(ino, None)
+
+    async def flush_atimes(self) -> None:
+        """Writes the access times that reads have moved."""
+        inos = list(self.atimes)
+        for at in range(0, len(inos), TXN_OPS_MAX):
+            # They stay in memory until they are written: else stat(2) would show time going back.
+            some = {ino: self.atimes[ino] for ino in inos[at : at + TXN_OPS_MAX] if ino in self.atimes}
+            if await self.attributes.record_reads(some):
+                for ino, atime in some.items():
+                    if self.atimes.get(ino) == atime:
+                        del self.atimes[ino]
+            await self.volume.breathe()
