@@ -42,12 +42,12 @@ class CacheExpiry:
         if not self._must_expire:
             return
         log.info("other nodes have joined: the kernel keeps nothing for longer than a second from now on")
-        names, expire = self.filesystem.names_held(), self.notifier.expire_entry
+        names, expire = self.filesystem.directories.names_held(), self.notifier.expire_entry
         if not expiry.is_supported():
             # This kernel can only invalidate. For names that exist that would detach all mounts inside, and
             # take the working directory from processes. So they stay for their hour, and are invalidated if
             # they change.
-            names, expire = self.filesystem.names_held_absent(), self.notifier.invalidate_entry
+            names, expire = self.filesystem.directories.names_held_absent(), self.notifier.invalidate_entry
         count = 0
         async for parent, name in names:
             while not self.notifier.is_room_for_names:

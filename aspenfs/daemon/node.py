@@ -78,7 +78,8 @@ from aspenfs.runtime.store.divergence import Divergence
 from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.trees import records
 from aspenfs.vfs.coherence import Coherence
-from aspenfs.vfs.filesystem import ROOT_INODE, FileSystem
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.tree import Usage
 from aspenfs.views import Resources
 from aspenfs.views.cluster import metrics as metrics_text
@@ -159,7 +160,8 @@ class Node:
             )
         )
         self.notifier = notifier = Notifier(
-            lambda: [ROOT_INODE, *self.filesystem.known], lambda inode: self.filesystem.knows(inode)
+            lambda: [ROOT_INODE, *self.filesystem.inodes.known],
+            lambda inode: self.filesystem.inodes.knows(inode),
         )
         coherence = Coherence(self.store, options.consistency, notifier, pause, has_network=self.has_network)
         self.overrides = AttributeOverrides(
@@ -191,7 +193,7 @@ class Node:
         self.expiry = CacheExpiry(filesystem, notifier)
         self.store.replaced.append(self.filesystem.replaced)
         self.store.suspended.append(self.volume.forget_ids)
-        self.store.suspended.append(lambda: coherence.invalidate_all(filesystem.known))
+        self.store.suspended.append(lambda: coherence.invalidate_all(filesystem.inodes.known))
         self.stop = trio.Event()
         self.events = Events(self._cluster_view, clock.time_ns)
 
@@ -352,7 +354,7 @@ class Node:
                 await self.trees.begin()
                 log.info("state is open revision=%d", self.store.revision)
                 if options.subtree != "/":
-                    await self.filesystem.use_subtree(os.fsencode(options.subtree))
+                    await self.filesystem.inodes.use_subtree(os.fsencode(options.subtree))
                 if options.metrics is not None:
                     await nursery.start(metrics.serve, options.metrics, lambda: metrics_text(self.status()))
                 await Front(self.trees.routes).start(nursery, str(self.directory.http_socket), options.http,

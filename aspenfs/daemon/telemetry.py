@@ -45,7 +45,7 @@ def describe(
     numbers: dict[str, int | float] = {
         **{key: value for key, value in figures.items() if isinstance(value, int) and key not in _IDS},
         **_stored(volume),
-        "inodes_known": len(filesystem.known),
+        "inodes_known": len(filesystem.inodes.known),
         "handles": len(filesystem.handles),
         "blob_chunks": chunks.chunks,
         "blob_live_bytes": chunks.live_bytes,

@@ -22,7 +22,8 @@ from aspenfs.fuse.endless import EndlessFiles
 from aspenfs.fuse.listed import Listed
 from aspenfs.limits import KIB, NAME_BYTES_MAX
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, CacheTimeouts
-from aspenfs.vfs.filesystem import ROOT_INODE, FileSystem
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.tree import Attr, NeverThere, SetAttr
 
 log = logging.getLogger(__name__)
@@ -107,7 +108,7 @@ class Operations(pyfuse3.Operations):
         self.fs, self.show = filesystem, overrides
         self.plain = overrides._replace(sync=False) == AttributeOverrides()
         timeouts = filesystem.coherence.timeouts
-        self.listed = Listed(lambda ino: timeouts(filesystem.locate(ino)[0]).attr_timeout_s)
+        self.listed = Listed(lambda ino: timeouts(filesystem.inodes.locate(ino)[0]).attr_timeout_s)
         self.endless = EndlessFiles()
         self._negative: dict[float, pyfuse3.EntryAttributes] = {}
 
@@ -148,7 +149,7 @@ class Operations(pyfuse3.Operations):
     async def _done(self, inode: int) -> None:
         """-o sync: an answer waits until its change is committed. On several nodes it is."""
         if self.show.sync and self.fs.coherence.store.alone:
-            await self.fs.locate(inode)[0].sync()
+            await self.fs.inodes.locate(inode)[0].sync()
 
     @errors_to_errno
     async def getattr(self, inode: int, ctx: Any = None) -> pyfuse3.EntryAttributes:
@@ -203,7 +204,7 @@ class Operations(pyfuse3.Operations):
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
         for inode, count in inode_list:
             try:
-                self.fs.forget(inode, count)
+                self.fs.inodes.forget(inode, count)
             except Exception:
                 log.exception("unexpected error in forget")
 
@@ -350,7 +351,7 @@ class Operations(pyfuse3.Operations):
             coherence.omit_opendir()
             raise errors.NotImplementedHere("opendir")
         request = tap.unique()
-        await self.fs.opendir(inode)
+        await self.fs.directories.opendir(inode)
         if coherence.keeps_listings():
             fresh = self.listed.is_fresh(inode) and coherence.listing_is_kept(inode)
             tap.patch(request, OPEN_FLAGS_AT, FOPEN_CACHE_DIR | (FOPEN_KEEP_CACHE if fresh else 0))
@@ -364,7 +365,9 @@ class Operations(pyfuse3.Operations):
         if await self._list(inode, start_id, size, token):
             return
         # At this answer the kernel takes all that readers up to here were given for the whole, and keeps it.
-        if not self.fs.end_listing(inode, start_id) and (not fh or self.fs.coherence.keeps_listings()):
+        if not self.fs.directories.end_listing(inode, start_id) and (
+            not fh or self.fs.coherence.keeps_listings()
+        ):
             with contextlib.suppress(OSError):
                 await trio.to_thread.run_sync(pyfuse3.invalidate_inode, inode, abandon_on_cancel=True)
 
@@ -372,24 +375,26 @@ class Operations(pyfuse3.Operations):
         """Gives entries behind a position, as many as there is room for; False: there are none."""
         fs, reply, attributes = self.fs, pyfuse3.readdir_reply, self.attributes
         given = False
-        for at, (child, tree, name, attr) in enumerate(await fs.dots(inode) if start_id < DOTS else ()):
+        for at, (child, tree, name, attr) in enumerate(
+            await fs.directories.dots(inode) if start_id < DOTS else ()
+        ):
             # The kernel makes no use of the attributes of these two, and counts no lookup.
             if at >= start_id:
                 given = True
                 if not reply(token, name, attributes(child, tree, attr), at + 1):
                     return True
         position = start_id
-        while listed := await fs.names(inode, position, size // DIRENTPLUS_BYTES_MIN + 1):
-            found = await fs.lookup_all(inode, [name for name, _ in listed])
+        while listed := await fs.directories.names(inode, position, size // DIRENTPLUS_BYTES_MIN + 1):
+            found = await fs.directories.lookup_all(inode, [name for name, _ in listed])
             for (name, position), entry in zip(listed, found, strict=True):
                 if entry is None:
-                    fs.passed_over(inode)
+                    fs.directories.passed_over(inode)
                     continue
                 child, tree, attr = entry
                 if not reply(token, name, attributes(child, tree, attr), position):
                     return True
                 given = True
-                fs.remember(child)  # it came with attributes, so it counts as a lookup
+                fs.inodes.remember(child)  # it came with attributes, so it counts as a lookup
         return given
 
     @errors_to_errno

@@ -114,7 +114,7 @@ class Ranges:
         caller = Caller(request.uid, request.gid, request.pid, 0)
         timeouts, attr = await self.fs.getattr(request.inode, caller)
         entry = self.operations.attributes(request.inode, timeouts, attr)
-        tree, ino = self.fs.locate(request.inode)
+        tree, ino = self.fs.inodes.locate(request.inode)
         return _statx_out(entry, tree.birth_time_ns(ino))
 
 

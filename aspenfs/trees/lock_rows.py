@@ -6,7 +6,7 @@ from typing import Any
 from aspenfs.filesystem.lock_table import END_MAX, Lock
 from aspenfs.filesystem.locks import Locks
 from aspenfs.runtime.encoding.shown import utc
-from aspenfs.vfs.filesystem import NODE_BITS
+from aspenfs.vfs.inodes import INO_BITS
 
 
 def lock_rows(
@@ -16,7 +16,7 @@ def lock_rows(
     shows for a file of files/. `names`: those of the nodes."""
     return [
         {
-            "inode": ino if ino >> NODE_BITS else inode_of(ino),  # those of keys are whole already
+            "inode": ino if ino >> INO_BITS else inode_of(ino),  # those of keys are whole already
             "host": names.get(lock.host, f"node {lock.host}"),
             "pid": lock.pid,
             "state": "waits" if lock.ticket else "held",

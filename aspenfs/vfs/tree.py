@@ -2,7 +2,7 @@
 
 Belongs here: the nouns of a file system without a kernel (Attr, Caller, OpenFile), and the base class `Tree`,
 whose defaults are those of a read-only tree. Not here: what a tree may ask of its mount (`mount.py`), handles
-and the kernel's inode numbers (`filesystem.py`), pyfuse3 (`fuse/`), anything of one tree (`views/`).
+(`filesystem.py`), the kernel's inode numbers (`inodes.py`), pyfuse3 (`fuse/`), any single tree (`views/`).
 
 A tree numbers its inodes itself (`ino`, 48 bits). The number of a stored inode is the same on every node and
 is never used again. Names are bytes. All methods raise `aspenfs.errors`. A method that does not need the

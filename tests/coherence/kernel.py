@@ -13,7 +13,8 @@ from typing import Any
 import trio
 
 from aspenfs import errors
-from aspenfs.vfs.filesystem import ROOT_INODE, FileSystem
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.tree import Attr, SetAttr
 from tests.filesystem.volumes import CALLER
 

@@ -203,7 +203,7 @@ def test_who_looks_here_is_told_at_once_and_the_kernel_keeps_nothing_of_the_answ
         ino, file = await create(a)
         a.store.paused = True
         await file.write(0, b"data")
-        inode = mounted.inode_of(a.tree, ino)
+        inode = mounted.inodes.inode_of(a.tree, ino)
         validity, told = await mounted.setattr(inode, SetAttr(mtime_ns=PAST), CALLER)
         assert validity is UNCACHED
         assert told.size == 4

@@ -202,12 +202,12 @@ def test_its_directory_counts_it_once_and_the_kernel_keeps_no_count() -> None:
 
         a.store.observe(observe)
         _, file = await create(a)
-        validity, attr = await mounted.getattr(mounted.inode_of(a.tree, 1))
+        validity, attr = await mounted.getattr(mounted.inodes.inode_of(a.tree, 1))
         assert validity is UNCACHED
         assert attr.size == 1
         await close(file)
         assert counts == [(1, 0)]
-        validity, attr = await mounted.getattr(mounted.inode_of(a.tree, 1))
+        validity, attr = await mounted.getattr(mounted.inodes.inode_of(a.tree, 1))
         assert validity is not UNCACHED
         assert attr.size == 1
 

@@ -12,7 +12,8 @@ from aspenfs.filesystem import layout
 from aspenfs.kv.types import Event
 from aspenfs.vfs import coherence
 from aspenfs.vfs.coherence import OPEN, SHARED_TIMEOUT_S, STALE, STRICT, UNCACHED, Coherence
-from aspenfs.vfs.filesystem import ROOT_INODE, FileSystem
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.tree import SetAttr
 from aspenfs.views.cluster import ClusterTree
 from tests.coherence.hosts import Host, Hosts, run, until
@@ -87,7 +88,7 @@ def test_names_and_opens_wait_for_other_hosts_and_attributes_do_where_asked_for(
         calls: list[Callable[[], Awaitable[object]]] = [
             lambda: fs.lookup(a.files, b"f"),
             lambda: fs.open(inode, 0, CALLER),
-            lambda: fs.opendir(a.files),
+            lambda: fs.directories.opendir(a.files),
             lambda: fs.getattr(inode),
             lambda: fs.listxattr(inode),
         ]
@@ -150,7 +151,7 @@ def test_a_stale_mount_answers_without_a_quorum_and_does_not_go_back() -> None:
             assert (await b.fs.lookup(b.files, b"f"))[0] == inode
             _, file, _ = await b.fs.open(inode, 0, CALLER)
             assert await file.read(0, 10) == b"data"
-            await b.fs.opendir(b.files)
+            await b.fs.directories.opendir(b.files)
         with pytest.raises(errors.NoQuorum):
             await b.make(b"g")
         with pytest.raises(errors.NotFound):
@@ -164,8 +165,8 @@ def test_without_a_quorum_only_the_tree_that_says_so_answers() -> None:
         b.store.cut = True
         with trio.fail_after(1):
             cluster, _, _ = await b.fs.lookup(ROOT_INODE, b"cluster")
-            await b.fs.opendir(cluster)
-            await b.fs.opendir(ROOT_INODE)
+            await b.fs.directories.opendir(cluster)
+            await b.fs.directories.opendir(ROOT_INODE)
             inode, _, _ = await b.fs.lookup(cluster, b"health")
             await b.fs.open(inode, 0, CALLER)
         with pytest.raises(errors.NoQuorum):
@@ -378,7 +379,7 @@ def test_all_names_that_the_kernel_may_hold_can_be_found() -> None:
         await a.fs.create(d, b"deep", 0o644, os.O_RDWR, CALLER)
         await a.make(b"forgotten")
         inode = (await a.fs.lookup(a.files, b"forgotten"))[0]
-        a.fs.forget(inode, a.fs.known[inode])
+        a.fs.inodes.forget(inode, a.fs.inodes.known[inode])
         with pytest.raises(errors.NotFound):
             await a.fs.lookup(d, b"absent")
         for name in (b"made", b"moved"):
@@ -387,10 +388,10 @@ def test_all_names_that_the_kernel_may_hold_can_be_found() -> None:
         await a.fs.mkdir(d, b"made", 0o755, CALLER)
         await a.fs.rename(d, b"deep", d, b"moved", 0)
         assert list(a.coherence.absent_names()) == [(d, b"absent")]
-        held = [name async for name in a.fs.names_held()]
+        held = [name async for name in a.fs.directories.names_held()]
         names = [(d, b"absent"), (d, b"made"), (d, b"moved"), (a.files, b"d"), (a.files, b"f")]
         assert sorted(held) == sorted(names)
-        assert [name async for name in a.fs.names_held_absent()] == [(d, b"absent")]
+        assert [name async for name in a.fs.directories.names_held_absent()] == [(d, b"absent")]
 
     with_mounts(test, alone=True)
 
@@ -430,15 +431,15 @@ def test_names_that_the_kernel_knows_are_kept_without_a_majority_and_nothing_is_
         d, _, _ = await fs.mkdir(b.files, b"d", 0o755, CALLER)
         f = await b.make(b"f")
         await b.make(b"forgotten")
-        fs.forget((await fs.lookup(b.files, b"forgotten"))[0], 2)
+        fs.inodes.forget((await fs.lookup(b.files, b"forgotten"))[0], 2)
         await fs.symlink(b.files, b"link", b"f", CALLER)
         opened = await b.make(b"open")
         fh, _, _ = await fs.open(opened, 0, CALLER)
         b.store.cut = True
         for name, inode in ((b"d", d), (b"f", f)):
-            known = fs.known[inode]
+            known = fs.inodes.known[inode]
             found, validity, _ = await fs.lookup(b.files, name)
-            assert (found, validity, fs.known[inode]) == (inode, UNCACHED, known + 1)
+            assert (found, validity, fs.inodes.known[inode]) == (inode, UNCACHED, known + 1)
         for name in (b"forgotten", b"link", b"open", b"absent"):
             with pytest.raises(errors.NoQuorum):
                 await fs.lookup(b.files, name)

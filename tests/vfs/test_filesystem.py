@@ -10,7 +10,8 @@ from aspenfs import errors
 from aspenfs.kv.types import Event, put
 from aspenfs.runtime.machine.system import SystemClock
 from aspenfs.vfs.coherence import Alone, Coherence
-from aspenfs.vfs.filesystem import KNOWN_KEPT, ROOT_INODE, FileSystem
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.inodes import KNOWN_KEPT, ROOT_INODE
 from aspenfs.vfs.tree import SetAttr
 from aspenfs.views.kv import KVTree
 from tests.filesystem.volumes import CALLER, Setup, run
@@ -26,10 +27,10 @@ def test_forget_reaches_the_tree_only_when_no_handle_is_open() -> None:
         files, _, _ = await fs.lookup(ROOT_INODE, b"files")
         fh, _, _, inode, _, attr = await fs.create(files, b"f", 0o644, 2, CALLER)
         await fs.lookup(files, b"f")
-        fs.forget(inode, 1)
-        assert fs.known[inode] == 1
-        fs.forget(inode, 1)
-        assert inode not in fs.known
+        fs.inodes.forget(inode, 1)
+        assert fs.inodes.known[inode] == 1
+        fs.inodes.forget(inode, 1)
+        assert inode not in fs.inodes.known
         assert forgotten == []
         await fs.release(fh)
         assert forgotten == [attr.ino]
@@ -40,11 +41,11 @@ def test_forget_reaches_the_tree_only_when_no_handle_is_open() -> None:
 def test_the_root_lists_the_trees_and_gives_them_numbers_of_their_own() -> None:
     async def test(setup: Setup) -> None:
         fs = FileSystem([setup.shown], 1)
-        assert [name for name, _ in await fs.names(ROOT_INODE, 0, 10)] == [b"files"]
-        ((inode, _, _),) = await fs.lookup_all(ROOT_INODE, [b"files"])  # type: ignore[misc]
-        assert fs.locate(inode) == (setup.tree, 1)
-        assert inode not in fs.known, "an entry that was not sent is no lookup"
-        assert (await fs.dots(ROOT_INODE))[1][0] == ROOT_INODE
+        assert [name for name, _ in await fs.directories.names(ROOT_INODE, 0, 10)] == [b"files"]
+        ((inode, _, _),) = await fs.directories.lookup_all(ROOT_INODE, [b"files"])  # type: ignore[misc]
+        assert fs.inodes.locate(inode) == (setup.tree, 1)
+        assert inode not in fs.inodes.known, "an entry that was not sent is no lookup"
+        assert (await fs.directories.dots(ROOT_INODE))[1][0] == ROOT_INODE
         with pytest.raises(errors.ReadOnly):
             await fs.mkdir(ROOT_INODE, b"x", 0o755, CALLER)
 
@@ -56,13 +57,13 @@ def test_a_subtree_mount_has_its_directory_as_inode_1() -> None:
         await setup.tree.mkdir(1, b"srv", 0o755, CALLER)
         below = (await setup.tree.mkdir((await setup.tree.lookup(1, b"srv")).ino, b"in", 0o755, CALLER)).ino
         fs = FileSystem([setup.shown], 1)
-        await fs.use_subtree(b"/files/srv")
+        await fs.inodes.use_subtree(b"/files/srv")
         inode, _, attr = await fs.lookup(ROOT_INODE, b"in")
         assert attr.ino == below
-        assert [entry[0] for entry in await fs.dots(inode)] == [inode, ROOT_INODE]
+        assert [entry[0] for entry in await fs.directories.dots(inode)] == [inode, ROOT_INODE]
         for path, error in ((b"/none", errors.NotFound), (b"/files/none", errors.NotFound)):
             with pytest.raises(error):
-                await FileSystem([setup.shown], 1).use_subtree(path)
+                await FileSystem([setup.shown], 1).inodes.use_subtree(path)
 
     run(test)
 
@@ -109,7 +110,7 @@ def test_names_and_opens_wait_for_the_barrier() -> None:
         before = len(waits)
         await fs.lookup(files, b"f")
         await fs.open(inode, 0, CALLER)
-        await fs.opendir(files)
+        await fs.directories.opendir(files)
         assert len(waits) == before + 3
 
     run(test)
@@ -141,7 +142,7 @@ def test_a_name_that_others_change_makes_the_listing_of_its_directory_stale() ->
         whole, part = (FileSystem([setup.shown], 1, Coherence(kernel=notices)) for notices in noted)
         for fs in (whole, part):
             fs.coherence.omit_opendir()
-        await part.use_subtree(b"/files/srv")
+        await part.inodes.use_subtree(b"/files/srv")
         srv, _, _ = await whole.lookup((await whole.lookup(ROOT_INODE, b"files"))[0], b"srv")
 
         def observe(revision: int, events: Sequence[Event], origin: object) -> None:
@@ -151,10 +152,10 @@ def test_a_name_that_others_change_makes_the_listing_of_its_directory_stale() ->
         setup.store.observe(observe)
         await setup.tree.symlink((await setup.tree.lookup(1, b"srv")).ino, b"new", b"target", CALLER)
         assert (srv, True) in noted[0].inodes
-        assert whole.knows(srv)
+        assert whole.inodes.knows(srv)
         assert (ROOT_INODE, True) in noted[1].inodes
-        assert part.knows(ROOT_INODE), "which nobody looks up"
-        assert not part.knows(srv)
+        assert part.inodes.knows(ROOT_INODE), "which nobody looks up"
+        assert not part.inodes.knows(srv)
 
     run(test)
 
@@ -164,11 +165,11 @@ def test_listings_are_not_kept_beside_others_by_a_kernel_that_does_not_ask() -> 
         store = Alone()
         fs = FileSystem([setup.shown], 1, Coherence(store))
         fs.coherence.omit_opendir()
-        position = (await fs.names(ROOT_INODE, 0, 10))[-1][1]
-        assert fs.end_listing(ROOT_INODE, position)
+        position = (await fs.directories.names(ROOT_INODE, 0, 10))[-1][1]
+        assert fs.directories.end_listing(ROOT_INODE, position)
         store.alone = False
-        assert (await fs.names(ROOT_INODE, 0, 10))[-1][1] == position
-        assert not fs.end_listing(ROOT_INODE, position)
+        assert (await fs.directories.names(ROOT_INODE, 0, 10))[-1][1] == position
+        assert not fs.directories.end_listing(ROOT_INODE, position)
 
     run(test)
 
@@ -177,9 +178,9 @@ def test_what_the_kernel_forgets_takes_no_memory() -> None:
     fs = FileSystem([Setup().shown], 1)
     inodes = range(1 << 48, (1 << 48) + 3 * KNOWN_KEPT)
     for inode in inodes:
-        fs.remember(inode)
-    most = sys.getsizeof(fs.known)
+        fs.inodes.remember(inode)
+    most = sys.getsizeof(fs.inodes.known)
     for inode in inodes[:-10]:
-        fs.forget(inode, 1)
-    assert list(fs.known) == list(inodes[-10:])
-    assert sys.getsizeof(fs.known) < most // 3
+        fs.inodes.forget(inode, 1)
+    assert list(fs.inodes.known) == list(inodes[-10:])
+    assert sys.getsizeof(fs.inodes.known) < most // 3

@@ -1,0 +1,117 @@
+"""Reading the directories of a mount: OPENDIR, READDIRPLUS, and the search for names that the kernel caches.
+
+Not here: positions in a listing (`listings.py`), operations on single names (`filesystem.py`).
+"""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.vfs.coherence import CacheTimeouts, Coherence
+from aspenfs.vfs.inodes import ROOT_INODE, Inodes
+from aspenfs.vfs.listings import Listings
+from aspenfs.vfs.tree import Attr, Tree
+
+HELD_NAMES_A_STEP: Final = 128
+
+
+class Directories:
+    """The directories of all trees, by the kernel's inode numbers."""
+
+    def __init__(self, inodes: Inodes, coherence: Coherence, breathe: Callable[[], Awaitable[None]] | None,
+                 page_bytes: int) -> None:  # fmt: skip
+        self.inodes, self.coherence = inodes, coherence
+        self.listings, self._breathe = Listings(breathe, page_bytes=page_bytes), breathe
+
+    async def opendir(self, inode: int) -> None:
+        """Waits for a barrier, so that the listing shows everything committed before the call."""
+        if self.inodes.locate(inode)[0].shows_store:
+            await self.coherence.barrier()
+
+    async def names(self, inode: int, position: int, limit: int) -> Sequence[tuple[bytes, int]]:
+        """Up to `limit` names after `position`, without . and .., see `Listings.after`."""
+        tree, ino = self.inodes.locate(inode)
+        await tree.prepare_listing(ino)
+        return await self.listings.after(tree, ino, position, limit)
+
+    def end_listing(self, inode: int, position: int) -> bool:
+        """A reader has come to the end of a directory, at `position`. Whether the kernel may keep what it was
+        given, see `Listings.end`; not with other nodes, because the kernel compares only the directory's
+        times before it uses a listing, and these can be set."""
+        keep = self.listings.end(*self.inodes.locate(inode), position)
+        return keep and self.coherence.keeps_listings()
+
+    def passed_over(self, inode: int) -> None:
+        self.listings.passed_over(*self.inodes.locate(inode))
+
+    async def lookup_all(
+        self, inode: int, names: Sequence[bytes]
+    ) -> list[tuple[int, CacheTimeouts, Attr] | None]:
+        """The current entries of listed names, None for removed ones. Call `Inodes.remember` for each entry
+        that is sent to the kernel."""
+        tree, ino = self.inodes.locate(inode)
+        if tree is self.inodes.root_tree:
+            below = [await self.inodes.walk(tree, ino, name) for name in names]
+            timeouts = self.coherence.timeouts
+            return [(self.inodes.inode_of(tree, attr.ino), timeouts(tree), attr) for tree, attr in below]
+        base, attributes = self.inodes.numbers[id(tree)], await tree.lookup_all(ino, names)
+        if not tree.shows_store:
+            return [
+                attr and (base | attr[0], self.inodes.timeouts(tree, attr[0]), attr) for attr in attributes
+            ]
+        kept = self.coherence.timeouts(tree)
+        return [None if attr is None else (base | attr[0], kept, attr) for attr in attributes]
+
+    async def dots(self, inode: int) -> list[tuple[int, CacheTimeouts, bytes, Attr]]:
+        """The entries . and .. of a directory; none if it is gone."""
+        tree, ino = self.inodes.locate(inode)
+        timeouts = self.coherence.timeouts
+        try:
+            here = await tree.getattr(ino)
+            if inode == ROOT_INODE:
+                return [(inode, timeouts(tree), name, here) for name in (b".", b"..")]
+            above: Tree = tree
+            up = tree.parent_of(ino)
+            if ino == tree.root:
+                above, up = self.inodes.root_tree, ROOT_INODE
+            return [
+                (inode, timeouts(tree), b".", here),
+                (self.inodes.inode_of(above, up), timeouts(above), b"..", await above.getattr(up)),
+            ]
+        except errors.NotFound:
+            return []
+
+    async def names_held(self) -> AsyncIterator[tuple[int, bytes]]:
+        """(directory, name) of all entries that the kernel may have cached while this node was alone."""
+        for number, absent in enumerate(self.coherence.absent_names()):
+            yield absent
+            if self._breathe is not None and not number % HELD_NAMES_A_STEP:
+                await self._breathe()
+        for inode in [ROOT_INODE, *self.inodes.known]:
+            tree, ino = self.inodes.locate(inode)
+            if not tree.shows_store:
+                continue
+            behind: Any = None
+            while True:
+                try:
+                    names, behind = tree.list_names(ino, behind, HELD_NAMES_A_STEP)
+                    for name, entry in zip(names, await self.lookup_all(inode, names), strict=True):
+                        if entry is not None and self.inodes.knows(entry[0]):
+                            yield inode, name
+                except errors.AspenError:
+                    break  # no directory, or none any more
+                if self._breathe is not None:
+                    await self._breathe()
+                if behind is None:
+                    break
+
+    async def names_held_absent(self) -> AsyncIterator[tuple[int, bytes]]:
+        """The negative entries among `names_held` whose names still do not exist."""
+        for parent, name in self.coherence.absent_names():
+            try:
+                if await self.lookup_all(parent, [name]) == [None]:
+                    yield parent, name
+            except errors.AspenError:
+                continue  # its directory is gone
+            if self._breathe is not None:
+                await self._breathe()

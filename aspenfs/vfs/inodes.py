@@ -1,0 +1,183 @@
+"""The inode numbers of a mount: the tree that each belongs to, and the references that the kernel holds.
+
+The kernel's number of an inode (`inode`) is `[16 bits tree][48 bits number in the tree]`; the latter is
+called `ino`. Tree 0 is the root directory, which lists the others. A mount of a subtree has one directory of
+a tree as its root instead. Number 1 is always the root.
+
+Lookup counts (fuse(4), FUSE_FORGET): each reply that carries an entry (lookup, mknod, mkdir, symlink, link,
+create, readdirplus) counts the inode up, FORGET counts it down. `Tree.forgotten` is called when the count is
+0 and no handle is open. Directories have no handles: the kernel does not forget one that somebody has open.
+"""
+
+import stat
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.vfs.coherence import CacheTimeouts, Coherence
+from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.tree import Attr, Tree, Usage
+
+ROOT_INODE: Final = 1
+INO_BITS: Final = 48
+INO_MASK: Final = (1 << INO_BITS) - 1
+KNOWN_KEPT: Final = 1 << 16  # inodes for which the table's memory is kept, whatever the kernel forgets
+
+
+class RootTree(Tree):
+    """The root directory of a whole mount: one entry per tree, nothing else, nothing to change."""
+
+    root = ROOT_INODE
+    entry_timeout_s = attr_timeout_s = 3600.0
+    shows_store = False
+
+    def __init__(self, trees: Sequence[Tree], now_ns: int) -> None:
+        self.trees = {tree.name.encode(): tree for tree in trees}
+        self.attr = Attr(
+            ROOT_INODE, stat.S_IFDIR | 0o755, 2 + len(trees), 0, 0, 0, len(trees), 0, *[now_ns] * 3
+        )
+
+    async def getattr(self, ino: int) -> Attr:
+        return self.attr
+
+    def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        return list(self.trees), None
+
+    def listing_version(self, ino: int) -> int | None:
+        return 0
+
+    async def statfs(self) -> Usage:
+        return await next(iter(self.trees.values())).statfs()
+
+
+class _TreeMount(Mount):
+    """The `Mount` of one tree. `base`: the upper bits of its inode numbers."""
+
+    def __init__(self, inodes: "Inodes", base: int) -> None:
+        self._inodes, self._coherence, self._base = inodes, inodes.coherence, base
+        self.owners_shown = inodes.owners_shown
+
+    @property
+    def sends_flush(self) -> bool:
+        return not self._coherence.flush_omitted
+
+    def inode_of(self, ino: int) -> int:
+        inode = self._base | ino
+        return ROOT_INODE if inode == self._inodes.root_number else inode
+
+    def knows(self, ino: int) -> bool:
+        return self._base | ino in self._inodes.known
+
+    def invalidate_data(self, ino: int) -> None:
+        self._coherence.inode_changed(self.inode_of(ino), True)
+
+    def drop_attributes(self, ino: int) -> None:
+        self._coherence.kernel.drop_attributes(self.inode_of(ino))
+
+    def invalidate_entry(self, parent: int, name: bytes) -> None:
+        self._coherence.entry_changed(self.inode_of(parent), name, None)
+
+    async def write_back(self, ino: int, start: int, end: int) -> None:
+        await self._coherence.kernel.write_back(self.inode_of(ino), start, end)
+
+    async def barrier(self) -> None:
+        await self._coherence.barrier()
+
+    async def wait_invalidated(self, ino: int) -> None:
+        await self._coherence.wait_all_invalidated(self.inode_of(ino))
+
+
+class Inodes:
+    """Makes the trees of a mount and numbers their inodes. The arguments are those of `FileSystem`."""
+
+    def __init__(self, makers: Sequence[Callable[[Mount], Tree]], now_ns: int, coherence: Coherence, *,
+                 owners_shown: bool) -> None:  # fmt: skip
+        self.coherence, self.owners_shown = coherence, owners_shown
+        self.known: dict[int, int] = {}  # inode number -> lookup count
+        self._most_known = 0  # the largest size of `known` since it was last copied
+        self.doubtful: set[int] = set()  # files that were looked up without a majority
+        self.open_counts: dict[int, int] = {}
+        self.root_number = ROOT_INODE  # the number of the root directory, were it not the root
+        trees = [make(_TreeMount(self, index << INO_BITS)) for index, make in enumerate(makers, 1)]
+        self.root_tree = RootTree(trees, now_ns)
+        self.trees: list[Tree] = [self.root_tree, *trees]
+        self.root: tuple[Tree, int] = (self.root_tree, ROOT_INODE)
+        self.numbers = {id(tree): index << INO_BITS for index, tree in enumerate(self.trees)}
+
+    async def use_subtree(self, path: bytes) -> None:
+        """Makes the directory at `path` (from the whole mount's root) the root. NotFound, NotADirectory."""
+        parts = [part for part in path.split(b"/") if part]
+        tree, ino = self.root
+        shown = path.decode(errors="replace")
+        for part in parts:
+            try:
+                tree, attr = await self.walk(tree, ino, part)
+            except errors.NotFound:
+                missing = part.decode(errors="replace")
+                raise errors.NotFound(f"the subtree {shown} does not exist: no {missing!r}") from None
+            ino = attr.ino
+            if not stat.S_ISDIR(attr.mode):
+                raise errors.NotADirectory(f"the subtree {shown} is not a directory")
+        self.root = (tree, ino)
+        self.root_number = self.numbers[id(tree)] | ino
+
+    async def walk(self, tree: Tree, ino: int, name: bytes) -> tuple[Tree, Attr]:
+        """Looks up one name, which in the root directory leads into another tree. Counts no reference."""
+        if tree is self.root_tree:
+            below = self.root_tree.trees.get(name)
+            if below is None:
+                raise errors.NotFound(name)
+            return below, await below.getattr(below.root)
+        return tree, await tree.lookup(ino, name)
+
+    def locate(self, inode: int) -> tuple[Tree, int]:
+        """The tree of an inode number, and the number in that tree."""
+        if inode == ROOT_INODE:
+            return self.root
+        return self.trees[inode >> INO_BITS], inode & INO_MASK
+
+    def inode_of(self, tree: Tree, ino: int) -> int:
+        inode = self.numbers[id(tree)] | ino
+        return ROOT_INODE if inode == self.root_number else inode
+
+    def timeouts(self, tree: Tree, ino: int) -> CacheTimeouts:
+        """How long the kernel may cache the name and the attributes of an inode."""
+        own = tree.timeouts_of(ino)
+        return self.coherence.timeouts(tree) if own is None else CacheTimeouts(*own)
+
+    # --- the kernel's references ---
+
+    def knows(self, inode: int) -> bool:
+        """Whether the kernel may cache anything of an inode. The root needs no lookup for that."""
+        return inode in self.known or inode == ROOT_INODE
+
+    def remember(self, inode: int) -> None:
+        """A reply that carries this entry is about to be sent."""
+        known = self.known
+        known[inode] = known.get(inode, 0) + 1
+
+    def forget(self, inode: int, count: int) -> None:
+        left = self.known.get(inode, 0) - count
+        if left > 0:
+            self.known[inode] = left
+            return
+        self._most_known = max(self._most_known, len(self.known))
+        self.known.pop(inode, None)
+        self.doubtful.discard(inode)
+        self.coherence.forgotten(inode)
+        if self._most_known > KNOWN_KEPT and len(self.known) < self._most_known >> 2:
+            self.known = dict(self.known)  # a dict gives no memory back by itself
+            self._most_known = len(self.known)
+        if inode not in self.open_counts:
+            tree, ino = self.locate(inode)
+            tree.forgotten(ino)
+
+    def opened(self, inode: int) -> None:
+        self.open_counts[inode] = self.open_counts.get(inode, 0) + 1
+
+    def released(self, inode: int) -> None:
+        left = self.open_counts[inode] - 1
+        if left:
+            self.open_counts[inode] = left
+        else:
+            del self.open_counts[inode]
