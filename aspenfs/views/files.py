@@ -40,6 +40,7 @@ from aspenfs.vfs.tree import (
     Tree,
     Usage,
 )
+from aspenfs.views.files_listing import Listing
 from aspenfs.views.files_open import OpenFiles
 from aspenfs.views.files_stat import InodeStats, to_attr
 
@@ -84,9 +85,7 @@ class FilesTree(Tree):
         self.open_files = OpenFiles(volume, mount, usage, names=self.names, content=self.content,
                                     writes=self.writes, births=self.births, attributes=self.attributes,
                                     orphans=self.orphans, locks=self.locks, stats=self.stats)  # fmt: skip
-        # The directory that was last listed in one go, its revision then, and its entries: a change of any of
-        # them changes the directory too.
-        self.just_listed: tuple[int, int, dict[bytes, int]] = 0, 0, {}
+        self.listing = Listing(self.store, self.names, self.writes, self.stats)
 
     @property
     def origin(self) -> object:
@@ -160,39 +159,15 @@ class FilesTree(Tree):
         return await self.open_files.open(ino, flags, caller)
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
-        if behind is None:
-            record = self.store.get(layout.inode_key(ino))
-            if record is None:
-                return (), None
-            inode = layout.unpack_inode(record.value)
-            if not stat.S_ISDIR(inode.mode):
-                raise errors.NotADirectory(f"inode {ino}")
-            self.stats.record_read(ino, inode)
-        entries = self.names.entries(ino, behind, limit)
-        if behind is None and len(entries) < limit:
-            assert record is not None  # it is a directory
-            self.just_listed = ino, record.mod_revision, {name: child for name, child, _ in entries}
-        names = [entry[0] for entry in entries]
-        return names, names[-1] if len(names) == limit else None
+        return self.listing.list_names(ino, behind, limit)
 
     def listing_version(self, ino: int) -> int | None:
         record = self.store.get(layout.inode_key(ino))
         return None if record is None else record.mod_revision
 
     async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
-        directory, revision, children = self.just_listed
-        for child in self.writes.files.keys() & children.values():
-            await self.writes.wait_committed(child)
-        record = self.store.get(layout.inode_key(ino))
-        if directory != ino or record is None or record.mod_revision != revision:
-            return await super().lookup_all(ino, names)
-        found: list[Attr | None] = []
-        for name in names:
-            try:
-                found.append(self.stats.current(children[name]))
-            except (KeyError, errors.NotFound):
-                found.append(None)
-        return found
+        found = await self.listing.lookup_all(ino, names)
+        return await super().lookup_all(ino, names) if found is None else found
 
     async def statfs(self) -> Usage:
         count = self.volume.inode_count()
