@@ -158,6 +158,9 @@ class FilesTree(Tree):
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         return await self.open_files.open(ino, flags, caller)
 
+    async def prepare_listing(self, ino: int) -> None:
+        await self._wait_created(ino)
+
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
         return self.listing.list_names(ino, behind, limit)
 

@@ -116,7 +116,7 @@ def test_who_asks_for_it_here_waits_until_it_is_there(look: str) -> None:
             elif look == "getattr":
                 assert (await tree.getattr(ino)).nlink == 1
             elif look == "list":
-                await tree.births.wait_committed(1)
+                await tree.prepare_listing(1)
                 assert tree.list_names(1, None, 9)[0] == [b"f", b"other"]
             elif look == "open":
                 await (await tree.open(ino, os.O_RDONLY, CALLER)).release()
