@@ -2,7 +2,7 @@
 
 import sys
 
-from aspenfs.daemon.node import main
+from aspenfs.daemon.process import main
 
 if __name__ == "__main__":
     sys.exit(main())

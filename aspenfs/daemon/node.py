@@ -1,7 +1,7 @@
-"""The daemon: opens a node's state, puts the floors together, serves the mount until told to stop.
+"""A node: opens its state, connects the parts, and serves the mount until it is stopped.
 
-Belongs here: construction, in one place, and the order of start and end. Started by `mount.aspen`
-(options in ASPEN_MOUNT_OPTIONS, progress on the pipe in ASPEN_READY_FD) or by systemd in the foreground.
+Belongs here: construction, in one place, and the order of start and end. Not here: the process around it
+(`process.py`).
 """
 
 import gc
@@ -9,7 +9,6 @@ import logging
 import mmap
 import os
 import signal
-import sys
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
@@ -25,12 +24,10 @@ from aspenfs.daemon.checking import OnlineCheck
 from aspenfs.daemon.cluster_status import BlobFacts, ClusterFacts, StateFacts, describe_cluster
 from aspenfs.daemon.damaged import DamagedRows
 from aspenfs.daemon.events import Events
-from aspenfs.daemon.flood import FloodFilter
 from aspenfs.daemon.garbage import GarbageCollection
-from aspenfs.daemon.lock import ENDING_S, StateLock
 from aspenfs.daemon.options import MountOptions
-from aspenfs.daemon.paths import StateDirectory, state_directory
-from aspenfs.daemon.ready import OPTIONS_VARIABLE, Report, ready_fd, report, sd_notify
+from aspenfs.daemon.paths import StateDirectory
+from aspenfs.daemon.ready import Report
 from aspenfs.daemon.tasks import Tasks, pause
 from aspenfs.daemon.telemetry import describe
 from aspenfs.daemon.trees import Trees
@@ -39,7 +36,7 @@ from aspenfs.events.stream import notices
 from aspenfs.filesystem.garbage import Garbage
 from aspenfs.filesystem.layout import BLOB_PREFIX, named_digests
 from aspenfs.filesystem.volume import Volume
-from aspenfs.fuse import handshake, mounts
+from aspenfs.fuse import handshake
 from aspenfs.fuse.handshake import Handshake
 from aspenfs.fuse.locking import lock_calls, lock_shortcuts
 from aspenfs.fuse.loop import SPIN_US
@@ -86,9 +83,6 @@ from aspenfs.views.cluster import metrics as metrics_text
 
 log = logging.getLogger(__name__)
 
-EXIT_OK: Final = 0
-EXIT_SYSTEM: Final = 2
-EXIT_MOUNT: Final = 32
 GC_THRESHOLDS: Final = (50_000, 20, 100)  # a listing of thousands of entries is not garbage
 
 
@@ -99,8 +93,8 @@ class Node:
         self.options, self.directory = options, directory
         self.clock = clock = SystemClock()
         disk = RealDisk(directory.path)
-        swap.recover(disk)  # before anything is read: it may give way to something else
-        if credentials.load(directory.path) is None:  # who has lost its log hears that first
+        swap.recover(disk)  # before any read: it may finish a replacement of the state
+        if credentials.load(directory.path) is None:  # with a certificate, `load` detects a lost log
             identity.check_kept(directory.path)
             identity.give_birth(directory.path, SystemEntropy())
         life = identity.begin_incarnation(directory.path, SystemEntropy())
@@ -113,7 +107,7 @@ class Node:
             disk=disk,
             pre_sync=[self._sync_blobs],
             pre_sync_due=lambda: self.blobs.dirty,
-            verify_entry=self._names_only_blobs_that_are_there,
+            verify_entry=self._has_chunks_of,
             reserve=Reserve(directory.path),
             incarnation=life.incarnation,
             salvages=True,
@@ -125,7 +119,7 @@ class Node:
                 f"{directory.path} holds the cluster {self.store.identity.name!r}, not {options.name!r}: "
                 "mount it by its name, or name another state directory with -o state_dir="
             )
-        self._join_in(disk, life)
+        self._make_cluster_parts(disk, life)
         self.tasks = Tasks()
         self.volume = Volume(
             self.store,
@@ -187,7 +181,7 @@ class Node:
             | handshake.DIRECT_IO_ALLOW_MMAP
             | (handshake.POSIX_LOCKS | handshake.FLOCK_LOCKS if self.has_network else 0)
             | (handshake.DONT_MASK if options.acl else 0),
-            # The kernel keeps old pages behind an asynchronous write that goes past them.
+            # The kernel keeps stale pages after an asynchronous direct write.
             unwanted=handshake.ASYNC_DIO,
         )
         self.expiry = CacheExpiry(filesystem, notifier)
@@ -197,7 +191,7 @@ class Node:
         self.stop = trio.Event()
         self.events = Events(self._cluster_view, clock.time_ns)
 
-    def _join_in(self, disk: RealDisk, life: identity.Life) -> None:
+    def _make_cluster_parts(self, disk: RealDisk, life: identity.Life) -> None:
         """The parts that deal with other nodes, whether there are any or not."""
         path, store, clock, entropy = self.directory.path, self.store, self.clock, SystemEntropy()
         consensus, options = store.consensus, self.options
@@ -224,7 +218,7 @@ class Node:
         own = self.members.table().get(store.node_id)
         if settings is None and own is not None and not store.alone:
             settings = peer_settings.make_again(path, own.name, own.addresses)
-        # As of now: it may get one, but what the kernel was told when it mounted stays.
+        # The node may get a network later, but the flags negotiated with the kernel at mount time stay.
         self.has_network = settings is not None
         self.peering = Peering(path, store, self.members, self.lags, switch, life, clock, entropy,
                                settings)  # fmt: skip
@@ -247,24 +241,24 @@ class Node:
     # --- ports that the floors below are given ---
 
     def _sync_blobs(self) -> None:
-        """In the sync thread, before the log: what an entry names must be durable before the entry."""
+        """Runs in the sync thread before the log is synced: chunks must be durable before their entry."""
         if self.blobs.dirty:
             self.blobs.sync()
 
     async def _before_propose(self, command: Command) -> None:
         await self.replicator.before_propose(command)
 
-    def _names_only_blobs_that_are_there(self, command: Command) -> bool:
+    def _has_chunks_of(self, command: Command) -> bool:
         return all(map(self.blobs.has, named_digests(command)))
 
     def _usage(self) -> Usage:
         disk = os.statvfs(self.directory.path)
-        free = disk.f_bavail if self.store.space.refusal is None else 0  # else it is for what deletes
+        free = disk.f_bavail if self.store.space.refusal is None else 0  # the rest is reserved for deletes
         return Usage(disk.f_frsize, disk.f_blocks, free, 0, 0)
 
     def status(self) -> Mapping[str, Any]:
-        """What cluster/ and `aspen status` show."""
-        told = describe(
+        """The status document of cluster/ and `aspen status`."""
+        status = describe(
             self.options,
             self.store,
             self.blobs,
@@ -274,7 +268,7 @@ class Node:
             self._cluster_facts(),
             self.trees.figures(),
         )
-        return {**told, "events": self.events.told()}
+        return {**status, "events": self.events.told()}
 
     def _cluster_facts(self) -> ClusterFacts:
         return ClusterFacts(self.store.node_id, self.members, self.lags, self.store.consensus, self.peering,
@@ -283,9 +277,9 @@ class Node:
                             self.clocks.rates, self.troubles, self.reports, self.upgrades)  # fmt: skip
 
     def _cluster_view(self) -> Mapping[str, Any]:
-        """Of the status, what events are made of."""
-        told = describe_cluster(self._cluster_facts(), self.clock.time_ns())
-        return {**told.fields, "problems": [problem._asdict() for problem in told.problems]}
+        """The part of the status from which cluster events are derived."""
+        status = describe_cluster(self._cluster_facts(), self.clock.time_ns())
+        return {**status.fields, "problems": [problem._asdict() for problem in status.problems]}
 
     def _view(self) -> notices.View:
         raft, network = self.store.consensus.replica.raft, self.peering.network
@@ -302,8 +296,8 @@ class Node:
         return notices.View(raft.leader, raft.term, members)
 
     def _blob_facts(self) -> BlobFacts:
-        told = self.replicator.status()
-        return BlobFacts(told.missing, told.unavailable, told.waiting_for_room)
+        status = self.replicator.status()
+        return BlobFacts(status.missing, status.unavailable, status.waiting_for_room)
 
     # --- coherence ---
 
@@ -314,8 +308,8 @@ class Node:
     # --- life ---
 
     async def run(self, ready: Callable[[Report], None], unmounted: Callable[[], None]) -> None:
-        """Serves until unmounted, stopped by a signal, or the store fails. `ready` is called with what
-        whoever mounts is told, `unmounted` when nothing is served any more, and some work is left."""
+        """Serves until unmounted, stopped by a signal, or the store fails. Calls `ready` with the report for
+        `mount.aspen`, and `unmounted` between the last request and the final clean-up."""
         options = self.options
         try:
             async with trio.open_nursery() as nursery:
@@ -331,7 +325,7 @@ class Node:
                 nursery.start_soon(self.divergence.run)
                 await nursery.start(self.peering.run)
                 nursery.start_soon(self.upgrades.run)
-                # Before there is anything to serve: who waits for that wants to know how far it is.
+                # The control socket opens before the mount, so that a join can show its progress.
                 cluster = ClusterControl(self.store.identity, self.store, self.members, self.lags,
                                          self.peering, self.reports, self.clock,
                                          SystemEntropy())  # fmt: skip
@@ -388,12 +382,12 @@ class Node:
                 nursery.cancel_scope.cancel()
         finally:
             try:
-                self.store.close()  # syncs the blobs that its log names
+                self.store.close()  # syncs the chunks that its log names
             finally:
                 self.blobs.close()
 
     async def _finish(self) -> None:
-        """What is left to do after the unmount."""
+        """Ends the trees after the unmount, and hands leadership over."""
         await self.trees.end()
         try:
             await self.members.step_down()
@@ -409,12 +403,12 @@ class Node:
         return {"ready": True}
 
     async def _formatted(self) -> None:
-        """There is a file system to serve: made here by the founder, else fetched from the others."""
+        """Returns when the file system exists: a node alone formats it, any other receives it."""
         await self.store.health.wait_recovered()
         if self.store.alone:
             await self.volume.format(uid=os.geteuid(), gid=os.getegid())
             return
-        while not self.volume.formatted:  # noqa: ASYNC110 – a state that comes in whole tells nobody
+        while not self.volume.formatted:  # noqa: ASYNC110 – installing a snapshot sends no events
             await trio.sleep(0.05)
 
     async def _sync(self, call: Call) -> int:
@@ -423,12 +417,12 @@ class Node:
         return await self.store.committed()
 
     async def _digest(self, call: Call) -> Mapping[str, Any]:
-        """The digest of what is applied, alike on every node at that index: to compare nodes."""
+        """The digest of the applied state, which is equal on all nodes at the same index."""
         found = await self.snapshots.digest(self.store.node_id, None)
         return {**found, "digest": found["digest"].hex()}
 
     async def _compare(self, call: Call) -> Mapping[str, Any]:
-        """`aspen check --cluster`: all members compare their states. Items only say that it goes on."""
+        """`aspen check --cluster`: all members compare their states. Items only report progress."""
         verdict = await self.divergence.compare(lambda index: call.item({"index": index}))
         rows = [{"id": node, "name": name_of(self.members, node),
                  "digest": verdict.told[node].hex() if node in verdict.told else None,
@@ -441,65 +435,3 @@ class Node:
             async for number in received:
                 log.info("stopping signal=%s", signal.Signals(number).name)
                 self.stop.set()
-
-
-def main() -> int:
-    """Runs the daemon; the exit code of mount(8)."""
-    options = MountOptions.from_json(os.environ[OPTIONS_VARIABLE])
-    logging.basicConfig(
-        stream=sys.stderr,
-        level=options.log_level.upper(),
-        format="%(asctime)s %(levelname)s %(name)s %(message)s",
-    )
-    for handler in logging.getLogger().handlers:
-        handler.addFilter(FloodFilter())
-    channel: int | None = ready_fd(os.environ)
-    reported = False
-
-    def ready(message: Report) -> None:
-        nonlocal reported
-        reported = True
-        mount = mounts.find_mount(options.mountpoint)
-        lock.serves(None if mount is None else mount.minor)
-        report(channel, message)
-
-    def unmounted() -> None:
-        lock.serves(None)
-        sd_notify("STOPPING=1")
-
-    directory = state_directory(os.environ, os.geteuid(), options.state_dir)
-    os.umask(0o077)
-    try:
-        with StateLock.acquire(directory, patience_s=ENDING_S) as lock:
-            trio.run(_run, options, directory, ready, unmounted)
-    except (Exception, BaseExceptionGroup) as error:
-        cause = _first(error)
-        if not isinstance(cause, errors.AspenError | OSError):
-            log.exception("the daemon ends because of a bug")
-        log.error("%s", cause)
-        if reported:
-            return EXIT_MOUNT  # for systemd: to start it again may help, whatever it was
-        code = EXIT_MOUNT if isinstance(cause, errors.AspenError) else EXIT_SYSTEM
-        report(channel, {"error": str(cause), "exit": code})
-        return code
-    return EXIT_OK
-
-
-async def _run(
-    options: MountOptions,
-    directory: StateDirectory,
-    ready: Callable[[Report], None],
-    unmounted: Callable[[], None],
-) -> None:
-    await Node(options, directory).run(ready, unmounted)
-
-
-def _first(error: BaseException) -> BaseException:
-    """The first error in a group of groups: the one to tell a person about."""
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return error
-
-
-if __name__ == "__main__":
-    sys.exit(main())
