@@ -65,7 +65,7 @@ def _row(name: str, frame: RawFrame, *, chained: bool) -> dict[str, Any]:
         "index": frame.index,
         "bytes": len(frame.payload),
         "synced": frame.synced,
-        "run": frame.run,
+        "run": frame.writer_id,
         "crc": f"{frame.crc:08x}",
         "chained": chained,
     }

@@ -48,7 +48,7 @@ def test_what_is_encoded_is_walked_back(
     file = SimDisk().open("a", create=True)
     file.pwrite(data + b"\0" * 64, FIRST_FRAME)
     walked = list(walk_frames(file, tag, FIRST_FRAME, seed, file.size()))
-    assert [(f.kind, f.synced, f.run, f.term, f.index, bytes(f.payload)) for f in walked] == frames
+    assert [(f.kind, f.synced, f.writer_id, f.term, f.index, bytes(f.payload)) for f in walked] == frames
     assert [f.offset for f in find_frames(file, tag, FIRST_FRAME, file.size())] == [f.offset for f in walked]
     assert list(walk_frames(file, tag, FIRST_FRAME, seed ^ 1, file.size())) == []
     assert list(find_frames(file, tag ^ 1, FIRST_FRAME, file.size())) == []

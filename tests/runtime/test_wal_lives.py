@@ -174,7 +174,7 @@ def _replace_last_frame(disk: SimDisk, segment: int) -> int:
         tag,
         frame.previous,
         frame.synced,
-        frame.run,
+        frame.writer_id,
         frame.kind,
         frame.term,
         frame.index,

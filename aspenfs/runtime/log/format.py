@@ -9,10 +9,10 @@ A segment is a 512-byte header sector and then frames, each 8-byte aligned:
      4  tag       u32  the segment's life: equal in all frames written to it as this segment
      8  length    u32  payload bytes
     12  previous  u32  crc of the frame before (chains the frames)
-    16  synced    u32  this segment is durable below that offset, and all earlier ones are; 0: no claim
+    16  synced    u32  this segment is durable below that offset, and all earlier ones are; 0: no hint
     20  kind      u8
     21  zero      u8
-    22  run       u16  differs after every opening and every failed append
+    22  writer id u16  differs after every opening and every failed append
     24  term      u64
     32  index     u64
     40  payload, zero-padded to a multiple of 8
@@ -54,8 +54,8 @@ class Kind(IntEnum):
     CONFIGURATION = 2
     HARD_STATE = 16  # term and vote (payload)
     BEGIN = 32  # first frame of a segment: where the one before ended, and what must outlive it
-    TRUNCATE = 33  # entries above `index` are void
-    RESET = 34  # all entries are void; the log goes on after `index`
+    TRUNCATE = 33  # entries above `index` are discarded
+    RESET = 34  # all entries are discarded; the log goes on after `index`
     MARK = 35  # only carries `synced`
 
 
@@ -89,7 +89,7 @@ class RawFrame(NamedTuple):
     previous: int
     synced: int
     kind: int
-    run: int
+    writer_id: int
     term: int
     index: int  # type: ignore[assignment]
     payload: memoryview
@@ -152,7 +152,7 @@ def encode_frame(
     tag: int,
     previous: int,
     synced: int,
-    run: int,
+    writer_id: int,
     kind: int,
     term: int,
     index: int,
@@ -160,7 +160,7 @@ def encode_frame(
 ) -> tuple[bytes, int]:
     """The padded frame for this offset, and its crc (the next frame's `previous`)."""
     padded = payload + _PADDING[len(payload) & 7]
-    body = _BODY.pack(tag, len(payload), previous, synced, kind, 0, run, term, index)
+    body = _BODY.pack(tag, len(payload), previous, synced, kind, 0, writer_id, term, index)
     crc = crc32c(padded, crc32c(body, offset))
     return _CRC.pack(crc) + body + padded, crc
 
@@ -259,11 +259,13 @@ def _frame_bytes(length: int) -> int:
 def _parse(window: memoryview, at: int, offset: int, tag: int) -> RawFrame | None:
     if len(window) - at < FRAME_HEADER_BYTES:
         return None
-    crc, its_tag, length, previous, synced, kind, _zero, run, term, index = _FRAME.unpack_from(window, at)
+    crc, its_tag, length, previous, synced, kind, _zero, writer_id, term, index = _FRAME.unpack_from(
+        window, at
+    )
     if its_tag != tag or length > WAL_FRAME_BYTES_MAX:
         return None
     end = at + FRAME_HEADER_BYTES + (length + 7 & ~7)
     if end > len(window) or crc32c(window[at + 4 : end], offset) != crc:
         return None
     payload = window[at + FRAME_HEADER_BYTES : at + FRAME_HEADER_BYTES + length]
-    return RawFrame(offset, offset + end - at, crc, previous, synced, kind, run, term, index, payload)
+    return RawFrame(offset, offset + end - at, crc, previous, synced, kind, writer_id, term, index, payload)

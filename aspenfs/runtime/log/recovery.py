@@ -1,7 +1,7 @@
 """Reading a log directory back: which segments and frames count, and what is damage.
 
 Here belongs everything that only reads: `recover` (what `Wal.open` and `aspen check` build on) and
-`verify`. It changes no byte; acting on the findings is `wal.py`'s.
+`verify`. It changes no byte; acting on the findings is `opening.py`'s.
 
 The one hard question is whether a frame that does not hold was lost in a power failure before
 anyone was promised anything (cut the log there), or had been durable and is damaged now (refuse).
@@ -80,9 +80,9 @@ class Recovered:
         self.first_index = 1
         self.last_index = 0
         self.hard_state: tuple[int, bytes] | None = None
-        self.run = 0
+        self.writer_id = 0
         self.synced: tuple[int, int] = (0, 0)  # the furthest durability that any frame claims
-        self.void_after: list[tuple[tuple[int, int], int]] = []  # see `wal_replay.Void`
+        self.truncations: list[tuple[tuple[int, int], int]] = []  # see `replay.Truncation`
         self.torn_bytes = 0  # intact or torn frames behind the end, not part of the log
         self.next_number = 1
 
@@ -104,12 +104,12 @@ class Recovered:
             self.last_index = frame.index
             self.first_index = min(self.first_index, frame.index + 1)
             segment.base = min(segment.base, frame.index)
-            self.void_after.append(((segment.number, frame.offset), frame.index))
+            self.truncations.append(((segment.number, frame.offset), frame.index))
         elif kind == Kind.RESET:
             self.last_index = frame.index
             self.first_index = frame.index + 1
             segment.base = frame.index
-            self.void_after.append(((segment.number, frame.offset), 0))
+            self.truncations.append(((segment.number, frame.offset), 0))
         elif kind != Kind.MARK:
             cause = f"frame type {kind} is not known to this program"
             raise Corrupt(segment.name, frame.offset, cause, "run the aspenfs release that wrote it")
@@ -137,7 +137,7 @@ class Recovered:
         segment.end, segment.crc = frame.end, frame.crc
         segment.last_index = self.last_index
         segment.frames += 1
-        self.run = frame.run
+        self.writer_id = frame.writer_id
         if frame.synced:
             self.synced = (segment.number, frame.synced)
 
@@ -255,7 +255,7 @@ def _tail(found: Recovered, candidates: list[Segment], bad: tuple[int, int]) -> 
             continue
         start = offset if segment.number == number else FIRST_FRAME
         for frame in find_frames(segment.file, segment.tag, start, segment.size):
-            if any(claim > bad for claim in _claims(segment, frame)):
+            if any(hint > bad for hint in _synced_hints(segment, frame)):
                 raise _damage(candidates, bad, segment, frame)
             found.torn_bytes += frame.end - frame.offset
     assert found.synced <= bad
@@ -278,7 +278,7 @@ def _damage(candidates: list[Segment], bad: tuple[int, int], witness: Segment, f
     return Corrupt(segment_name(bad[0]), bad[1], f"no valid frame here, {says}", ADVICE)
 
 
-def _claims(segment: Segment, frame: RawFrame) -> Iterator[tuple[int, int]]:
+def _synced_hints(segment: Segment, frame: RawFrame) -> Iterator[tuple[int, int]]:
     """Positions below which the log was durable when `frame` was written."""
     if frame.synced > FIRST_FRAME:
         yield segment.number, frame.synced

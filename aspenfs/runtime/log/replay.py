@@ -1,4 +1,4 @@
-"""Handing out the entries of a log in order, leaving out those that a later truncation made void.
+"""Handing out the entries of a log in order, leaving out those that a later truncation discarded.
 
 Here belongs reading alone; which segments there are and where they end is told by the caller.
 """
@@ -10,8 +10,8 @@ from aspenfs.errors import Corrupt
 from aspenfs.runtime.log.format import ADVICE, ENTRY_KIND_MAX, FIRST_FRAME, segment_name, walk_frames
 from aspenfs.seams import Disk
 
-# Entries before a position (segment number, offset) and above an index are void.
-Void = tuple[tuple[int, int], int]
+# Entries before a position (segment number, offset) and above an index are discarded.
+Truncation = tuple[tuple[int, int], int]
 
 
 class Frame(NamedTuple):
@@ -39,7 +39,7 @@ def replay(
     disk: Disk,
     directory: str,
     pieces: Sequence[Piece],
-    voids: Sequence[Void],
+    truncations: Sequence[Truncation],
     from_index: int,
     last_index: int,
 ) -> Iterator[Frame]:
@@ -47,11 +47,11 @@ def replay(
     # A live entry above the base of a segment is in that segment or a later one, as truncations
     # lower the base: so the last segment with a base below `from_index` is where to start.
     start = max((at for at, piece in enumerate(pieces) if piece.base < from_index), default=0)
-    # An entry is void if a truncation behind it has a lower index: what counts at any place is the
+    # An entry is discarded if a truncation behind it has a lower index: what counts at any place is the
     # lowest truncation still to come. The next one in reading order is last in `floors`.
-    floors: list[Void] = []
+    floors: list[Truncation] = []
     lowest = last_index
-    for position, index in reversed(voids):
+    for position, index in reversed(truncations):
         lowest = min(lowest, index)
         floors.append((position, lowest))
     expected = from_index

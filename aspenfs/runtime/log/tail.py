@@ -22,14 +22,14 @@ PAGE_BYTES: Final = 4 * KIB  # of the page cache; a larger one would only cost s
 
 
 class Tail:
-    """Where the next frame goes. `run` and `claim` are the frame fields `run` and `synced`."""
+    """Where the next frame goes. `synced_hint` becomes its field `synced`."""
 
-    __slots__ = ("cached", "claim", "crc", "end", "entry_limit", "run", "segment", "tag")
+    __slots__ = ("cached", "crc", "end", "entry_limit", "segment", "synced_hint", "tag", "writer_id")
 
-    def __init__(self, run: int) -> None:
-        self.run = run
+    def __init__(self, writer_id: int) -> None:
+        self.writer_id = writer_id
         self.segment: Segment | None = None  # None: the log has no segment yet
-        self.tag = self.end = self.crc = self.claim = 0
+        self.tag = self.end = self.crc = self.synced_hint = 0
         # Entries end here; 0 until the BEGIN frame is written, so that the fast path leaves it alone.
         self.entry_limit = 0
         # Up to here the pages are in the page cache since we wrote them whole. A first write to a part
@@ -37,15 +37,15 @@ class Tail:
         self.cached = 0
 
     def start(self, segment: Segment) -> None:
-        """Go on in a fresh segment; `claim` says nothing until it is set."""
+        """Go on in a fresh segment; `synced_hint` says nothing until it is set."""
         self.segment, self.tag = segment, segment.tag
-        self.end, self.crc, self.claim = FIRST_FRAME, 0, 0
+        self.end, self.crc, self.synced_hint = FIRST_FRAME, 0, 0
         self.entry_limit = self.cached = 0
 
     def resume(self, segment: Segment) -> None:
         """Go on behind the frames that were found in a segment and made durable."""
         self.start(segment)
-        self.end = self.claim = segment.end
+        self.end = self.synced_hint = segment.end
         self.crc = segment.crc
         self.entry_limit = segment.size - CONTROL_BYTES
 
@@ -69,19 +69,19 @@ class Tail:
         """
         segment = self.segment
         assert segment is not None
-        at, crc, tag, claim, run = self.end, self.crc, self.tag, self.claim, self.run
+        at, crc, tag, synced_hint, writer_id = self.end, self.crc, self.tag, self.synced_hint, self.writer_id
         parts: list[bytes] = []
         begin_end = at
         if begin is not None:
             assert at == FIRST_FRAME
             payload = encode_begin(begin)
             data, crc = encode_frame(
-                at, tag, begin.previous_crc, claim, run, Kind.BEGIN, 0, last_index, payload
+                at, tag, begin.previous_crc, synced_hint, writer_id, Kind.BEGIN, 0, last_index, payload
             )
             parts.append(data)
             at = begin_end = at + len(data)
         for kind, term, index, payload in frames:
-            data, crc = encode_frame(at, tag, crc, claim, run, kind, term, index, payload)
+            data, crc = encode_frame(at, tag, crc, synced_hint, writer_id, kind, term, index, payload)
             parts.append(data)
             at += len(data)
         data = self.whole_pages(b"".join(parts), at)
@@ -107,10 +107,10 @@ class Tail:
 
     def abandon(self, error: OSError, size: int) -> NoSpace | StorageError:
         """After a failed write of `size` bytes at the end: take care that none of it ever counts."""
-        # Whatever prefix was written: the next frames carry another run, so that no leftover can
+        # Whatever prefix was written: the next frames carry another writer id, so that no leftover can
         # chain to them even if they repeat these byte for byte. Blanking it keeps a kill of this
         # process from bringing back what its caller is now told has failed.
-        self.run = self.run + 1 & 0xFFFF
+        self.writer_id = self.writer_id + 1 & 0xFFFF
         segment = self.segment
         assert segment is not None
         try:

@@ -1,7 +1,7 @@
 """The write-ahead log: entries, term and vote in one sequence of frames, durable with one fdatasync.
 
 Here belongs the log as its user sees it: append, sync, truncate, trim, replay. The bytes are in
-`format.py`, reading a directory back in `recovery.py`, segment files in `segments.py`,
+`format.py`, reading a directory back in `recovery.py` and `opening.py`, segment files in `segments.py`,
 and `docs/design/wal.md` describes all of it.
 
 What is true:
@@ -20,13 +20,12 @@ during an fdatasync. An append waits for more only when a segment is full and th
 """
 
 import contextlib
-import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs.errors import Busy, Closed, NoSpace, StorageError, SyncFailed, TxnTooLarge
-from aspenfs.limits import KIB, MIB, WAL_FRAME_BYTES_MAX, WAL_SEGMENT_BYTES
+from aspenfs.limits import KIB, WAL_FRAME_BYTES_MAX, WAL_SEGMENT_BYTES
 from aspenfs.runtime.log.format import (
     BEGIN_BYTES_MAX,
     CLUSTER_ID_BYTES,
@@ -38,22 +37,20 @@ from aspenfs.runtime.log.format import (
     Kind,
     encode_frame,
 )
-from aspenfs.runtime.log.recovery import Recovered, Report, Segment, recover, verify
-from aspenfs.runtime.log.replay import Frame, Piece, Void, replay
-from aspenfs.runtime.log.segments import SegmentPool, storage_error
+from aspenfs.runtime.log.opening import make_durable, open_directory
+from aspenfs.runtime.log.recovery import Recovered, Report, Segment, verify
+from aspenfs.runtime.log.replay import Frame, Piece, Truncation, replay
+from aspenfs.runtime.log.segments import SegmentPool
 from aspenfs.runtime.log.tail import CONTROL_BYTES, Tail
 from aspenfs.seams import Disk, DiskFile
 
 __all__ = ["Frame", "Kind", "PendingSync", "Report", "Wal", "verify"]
 
-logger = logging.getLogger(__name__)
-
 SEGMENT_BYTES_MIN: Final = 4 * KIB
-_REWRITE_BYTES: Final = 1 * MIB  # at a time
 
 
 class PendingSync(NamedTuple):
-    """What a sync that has begun is to make durable: see `Wal.begin_sync`."""
+    """The files and the position that a running sync makes durable: see `Wal.begin_sync`."""
 
     files: Sequence[DiskFile]  # oldest first
     full: tuple[Segment, ...]
@@ -71,16 +68,16 @@ class Wal:
         self._segments = found.segments
         self._first_index, self._last_index = found.first_index, found.last_index
         self._hard_state = found.hard_state
-        self._void_after: list[Void] = found.void_after
-        self._tail = Tail(found.run + 1 & 0xFFFF)
+        self._truncations: list[Truncation] = found.truncations
+        self._tail = Tail(found.writer_id + 1 & 0xFFFF)
         self._previous: Segment | None = None  # the one before the segment that is being written
         # Durability: all before `_synced` = (segment number, offset) is durable; at `_clean` nothing
         # is left to sync; `_unsynced` are full segments that still wait for their fdatasync.
         self._synced = self._clean = (0, 0)
         self._synced_index = self._sync_floor = found.last_index
         self._unsynced: list[Segment] = []
-        # (segment number, offset): how far the log said that it was durable, when it was opened
-        self.claimed_at_open = found.synced
+        # (segment number, offset): the furthest synced hint that recovery found
+        self.synced_at_open = found.synced
         if found.segments:
             self._tail.resume(found.segments[-1])
             self._synced = self._clean = self._tail.position
@@ -94,23 +91,19 @@ class Wal:
         *,
         segment_bytes: int = WAL_SEGMENT_BYTES,
         background: bool = True,
-        claim: bool = True,
+        mark_synced: bool = True,
     ) -> "Wal":
         """The log in `directory` (made if missing), recovered and durable up to `last_index`.
 
         Raises Corrupt when something that had been durable does not read back (nothing was changed
         then), StorageError for another cluster's log, SyncFailed, NoSpace.
         `background=False` does all work in the calling threads, for simulation.
-        `claim=False`: the next append or sync is the first to say in the log that what was found is
-        durable, so that the caller may `truncate_after` entries behind `claimed_at_open` before.
+        `mark_synced=False`: the recovered entries are not marked as durable until the next append or sync,
+        so the caller may first `truncate_after` entries that lie after `synced_at_open`.
         """
         assert len(cluster_id) == CLUSTER_ID_BYTES
         assert segment_bytes >= SEGMENT_BYTES_MIN
-        try:
-            _make_durable_directory(disk, directory)
-            found = recover(disk, directory, cluster_id)
-        except OSError as error:
-            raise storage_error(error, f"opening the log {directory}") from error
+        found = open_directory(disk, directory, cluster_id)
         pool = SegmentPool(
             disk,
             directory,
@@ -122,7 +115,9 @@ class Wal:
         )
         try:
             wal = cls(disk, directory, pool, found)
-            wal._take_over(found, claim)
+            make_durable(found, pool, directory)
+            wal._seal_tail(mark_synced)
+            pool.stir()
         except OSError as error:
             pool.close()
             found.close()
@@ -132,32 +127,6 @@ class Wal:
             found.close()
             raise
         return wal
-
-    def _take_over(self, found: Recovered, claim: bool) -> None:
-        # After the end of a process the log may still be in the page cache only; what replay hands
-        # out must not be lost any more. If it ended because a sync failed, the kernel has called clean
-        # what it did not write, and a sync alone would write nothing: so it is written again. And before
-        # anything is appended, files behind the end lose their names, so that no later recovery can take
-        # them for a continuation.
-        for segment in found.segments:
-            number, offset = found.synced
-            if segment.number >= number:
-                _write_again(segment, offset if segment.number == number else FIRST_FRAME)
-            segment.file.datasync()
-            if segment is not self._tail.segment:
-                segment.file.close()
-        for segment in found.dropped:
-            segment.file.close()
-        self._pool.retire_now([segment.name for segment in found.dropped])
-        if found.torn_bytes:
-            logger.warning(
-                "wal torn tail dropped directory=%s bytes=%d: what no sync had covered; expected after loss "
-                "of power, damage after anything less",
-                self._directory,
-                found.torn_bytes,
-            )
-        self._seal_tail(claim)
-        self._pool.stir()
 
     @property
     def first_index(self) -> int:
@@ -181,8 +150,8 @@ class Wal:
 
     @property
     def short_of_space(self) -> bool:
-        """No segment could be made for when the current one is full: refuse what makes the log grow
-        for good, let through what frees space (deletes), and expect NoSpace at the segment's end."""
+        """Whether the next segment could not be made. The caller should then accept only commands that free
+        space, and expect NoSpace at the end of the current segment."""
         return self._pool.failure is not None
 
     # --- writing ---
@@ -202,7 +171,9 @@ class Wal:
                 return
             assert index == self._last_index + 1
             assert 0 < kind <= ENTRY_KIND_MAX
-            data, crc = encode_frame(at, tail.tag, tail.crc, tail.claim, tail.run, kind, term, index, payload)
+            data, crc = encode_frame(
+                at, tail.tag, tail.crc, tail.synced_hint, tail.writer_id, kind, term, index, payload
+            )
             if end > tail.cached:
                 data = tail.whole_pages(data, end)
             segment = tail.segment
@@ -227,16 +198,16 @@ class Wal:
         self.append_many([(Kind.HARD_STATE, term, 0, vote)])
 
     def truncate_after(self, index: int) -> None:
-        """Entries above `index` are void: the next one appended is `index + 1`."""
+        """Discards the entries above `index`: the next one appended is `index + 1`."""
         with self._lock:
             assert self._first_index - 1 <= index <= self._last_index
             if index < self._last_index:
-                self._void_entries(Kind.TRUNCATE, index)
+                self._discard_entries(Kind.TRUNCATE, index)
 
     def reset(self, index: int) -> None:
-        """All entries are void: the next one appended is `index + 1` (a snapshot up to `index` came in)."""
+        """Discards all entries after a snapshot up to `index`: the next one appended is `index + 1`."""
         with self._lock:
-            self._void_entries(Kind.RESET, index)
+            self._discard_entries(Kind.RESET, index)
 
     def _append(self, frames: Sequence[tuple[int, int, int, bytes]]) -> None:
         """Any frames, with the lock held: checks all, rolls over if they do not fit, writes."""
@@ -275,20 +246,20 @@ class Wal:
             last = index
         return size, last, hard_state
 
-    def _void_entries(self, kind: Kind, index: int) -> None:
+    def _discard_entries(self, kind: Kind, index: int) -> None:
         """Write TRUNCATE or RESET, with the lock held."""
         self._append([(kind, 0, index, b"")])
         segment = self._tail.segment
         assert segment is not None
-        # Any place behind the entries that are there and before those to come will do.
+        # Any position between the existing entries and the next ones will do.
         position = self._tail.position
         if kind == Kind.TRUNCATE:
             segment.base = min(segment.base, index)
-            self._void_after.append((position, index))
+            self._truncations.append((position, index))
         else:
             segment.base = index
             self._first_index = index + 1
-            self._void_after.append((position, 0))
+            self._truncations.append((position, 0))
         self._synced_index = min(self._synced_index, index)
         self._sync_floor = min(self._sync_floor, index)
 
@@ -310,7 +281,7 @@ class Wal:
         self._previous = old
         tail.start(segment)
         if old is None or self._synced >= (old.number, old.end):
-            tail.claim = FIRST_FRAME
+            tail.synced_hint = FIRST_FRAME
         self._pool.stir()
 
     def _begin(self) -> Begin:
@@ -335,7 +306,7 @@ class Wal:
             segments = self._segments
             while len(segments) > 1:
                 # The successor takes over where the log starts, so its BEGIN must be durable; and
-                # its BEGIN, not a truncation since then, tells what a crash may bring back.
+                # its BEGIN, not a truncation since then, decides what a crash may bring back.
                 begin, begin_at = segments[1].begin, (segments[1].number, segments[1].begin_end)
                 if begin is None or begin.index >= before_index or self._synced < begin_at:
                     break
@@ -344,7 +315,7 @@ class Wal:
                 return
             self._first_index = max(self._first_index, min(segment.base for segment in segments) + 1)
             oldest = (segments[0].number, 0)
-            self._void_after = [void for void in self._void_after if void[0] >= oldest]
+            self._truncations = [each for each in self._truncations if each[0] >= oldest]
         self._pool.retire(names)
 
     # --- durability ---
@@ -352,8 +323,8 @@ class Wal:
     def sync(self, before: Callable[[], object] | None = None) -> int:
         """Make durable what was appended before the call; the index up to which all entries are.
 
-        `before` runs once it is settled which entries those are, ahead of the first fdatasync: there
-        the caller makes durable what they name. If it raises, nothing was done.
+        `before` runs once those entries are determined, ahead of the first fdatasync, so that the caller
+        can sync the chunks that they name. If it raises, nothing was done.
         Blocks for one fdatasync (two when a segment was filled meanwhile); callers queue up.
         Raises SyncFailed, and then the log is dead.
         """
@@ -371,9 +342,8 @@ class Wal:
             return self._sync_ended(pending)
 
     def begin_sync(self) -> "PendingSync | None":
-        """`sync` in two parts, for who has another way to sync `files`: then comes `end_sync`, and until
-        then no other sync. None: there is nothing to do, and `synced_index` is the answer. Does not block.
-        SyncFailed; Busy: a sync is under way."""
+        """The first half of `sync`, for a caller that syncs `files` itself and then calls `end_sync`. Does
+        not block. None: nothing to sync, `synced_index` is current. SyncFailed; Busy: a sync is under way."""
         if not self._sync_lock.acquire(blocking=False):
             raise Busy("a sync of the log is under way")
         try:
@@ -386,7 +356,7 @@ class Wal:
         return pending
 
     def end_sync(self, pending: "PendingSync", error: OSError | None) -> int:
-        """What `sync` returns and raises, when its files are durable, or there was an error."""
+        """Ends a sync whose files are durable or gave `error`. Returns and raises like `sync`."""
         try:
             if error is not None:
                 raise self._die(error) from error
@@ -421,7 +391,7 @@ class Wal:
             del self._unsynced[: len(full)]
             self._synced = self._clean = target
             index = self._synced_index = self._sync_floor  # lower if a truncation came meanwhile
-            self._update_claim(target)
+            self._update_synced_hint(target)
             self._mark(target)
         for segment in full:
             segment.file.close()
@@ -429,25 +399,25 @@ class Wal:
             self._pool.stir()
         return index
 
-    def _seal_tail(self, claim: bool) -> None:
-        """Put a durable frame where the log ends, for nobody else yet has the log.
+    def _seal_tail(self, mark_synced: bool) -> None:
+        """Writes a durable frame at the end of the log. Needs no lock: `open` has not returned yet.
 
-        What stands there may be half of a frame that a power failure tore. Were it only written over
+        That place may hold half of a frame that a power failure tore. Were it only written over
         by the next append, another power failure could undo that in one sector and not in the next,
         where equal payload bytes would then make the torn frame whole.
         """
         tail = self._tail
         if tail.segment is None:
             return
-        durable = tail.claim
-        if not claim:
-            tail.claim = 0
+        durable = tail.synced_hint
+        if not mark_synced:
+            tail.synced_hint = 0
         self._mark(self._synced)
         tail.segment.file.datasync()
         self._synced = tail.position
-        tail.claim = tail.end if claim else durable
-        if not claim:
-            self._clean = (0, 0)  # the next sync has something to say
+        tail.synced_hint = tail.end if mark_synced else durable
+        if not mark_synced:
+            self._clean = (0, 0)  # so that the next sync writes a MARK
 
     def _die(self, error: OSError) -> StorageError:
         with self._lock:
@@ -455,18 +425,17 @@ class Wal:
                 self._dead = SyncFailed(f"fdatasync of the log failed ({error}): this process must end")
             return self._dead
 
-    def _update_claim(self, synced: tuple[int, int]) -> None:
+    def _update_synced_hint(self, synced: tuple[int, int]) -> None:
         tail, previous = self._tail, self._previous
         if synced[0] == tail.position[0]:
-            tail.claim = synced[1]
+            tail.synced_hint = synced[1]
         elif previous is not None and synced >= (previous.number, previous.end):
-            tail.claim = FIRST_FRAME  # of the segments before, nothing is left to sync
+            tail.synced_hint = FIRST_FRAME  # of the segments before, nothing is left to sync
 
     def _mark(self, synced: tuple[int, int]) -> None:
-        """Say how far the log is durable, if no frame has come since that says it; lock held.
+        """Writes a MARK frame with the synced hint, unless frames have followed the sync; lock held.
 
-        The frame itself need not be durable: it is for finding damage later, in a log at rest.
-        """
+        The frame itself need not be durable: it is for finding damage later, in a log at rest."""
         tail = self._tail
         if (
             synced != tail.position
@@ -474,7 +443,7 @@ class Wal:
             or tail.room(entries=False) < FRAME_HEADER_BYTES
         ):
             return
-        # Without it the log is as good, but for damage at rest: so a failure is nobody's.
+        # The mark only helps to detect damage at rest, so a failure to write it is ignored.
         with contextlib.suppress(NoSpace, StorageError):
             tail.write([(Kind.MARK, 0, self._last_index, b"")], self._last_index)
             self._clean = tail.position
@@ -482,7 +451,7 @@ class Wal:
     def close(self, *, sync: bool = True) -> None:
         """Sync (unless the log is dead) and let go of all files. Idempotent.
 
-        Not `sync`: what entries name may be lost, and then nothing must say that they are durable.
+        Not `sync`: the chunks of the last entries may be lost, so these must not be marked as durable.
         """
         if isinstance(self._dead, Closed):
             return
@@ -513,24 +482,5 @@ class Wal:
                 for s in self._segments
                 if s.begin is not None
             ]
-            voids = list(self._void_after)
-        return replay(self._disk, self._directory, pieces, voids, from_index, last)
-
-
-def _write_again(segment: Segment, offset: int) -> None:
-    """Its frames from `offset` on, as they are."""
-    while offset < segment.end:
-        data = segment.file.pread(min(_REWRITE_BYTES, segment.end - offset), offset)
-        segment.file.pwrite(data, offset)
-        offset += len(data)
-
-
-def _make_durable_directory(disk: Disk, directory: str) -> None:
-    disk.make_directory(directory)
-    try:
-        disk.sync_directory(directory)  # an earlier process may have failed to
-        while directory:
-            directory = directory.rpartition("/")[0]
-            disk.sync_directory(directory)
-    except OSError as error:
-        raise SyncFailed(f"fsync of the directory of the log failed: {error}") from error
+            truncations = list(self._truncations)
+        return replay(self._disk, self._directory, pieces, truncations, from_index, last)

@@ -44,7 +44,7 @@ def replay(wal: Wal, directory: str, state: StateDb, engine: Engine, applier: Ap
     An entry for which `verify` is false lost its blobs with the power: the log ends before it, as if
     the power had failed a moment earlier. That is right only behind what the log, as it was found,
     calls durable; before that, somebody was promised the entry with its blobs, so it is Corrupt.
-    The log must have been opened with claim=False.
+    The log must have been opened with mark_synced=False.
     """
     applied = state.applied_index
     if not wal.first_index - 1 <= applied <= wal.last_index:
@@ -63,7 +63,7 @@ def replay(wal: Wal, directory: str, state: StateDb, engine: Engine, applier: Ap
             continue
         command = _decoded(frame)
         if verify is not None and not verify(command):
-            if (frame.segment, frame.offset) < wal.claimed_at_open:
+            if (frame.segment, frame.offset) < wal.synced_at_open:
                 cause = f"entry {frame.index} names blobs that are not here"
                 raise Corrupt(segment_name(frame.segment), frame.offset, cause, _ADVICE)
             break

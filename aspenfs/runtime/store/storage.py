@@ -51,7 +51,7 @@ def open_storage(directory: Path, entropy: Entropy, *, name: str, disk: Disk | N
     node = existing or identity.create(directory, name, entropy)
     disk = RealDisk(directory) if disk is None else disk
     wal = Wal.open(disk, WAL_DIRECTORY, node.cluster_id, segment_bytes=segment_bytes,
-                   background=background, claim=False)  # fmt: skip
+                   background=background, mark_synced=False)  # fmt: skip
     try:
         if reset_to is not None:
             reset_log(directory, wal, reset_to)
