@@ -6,29 +6,30 @@ nonce names the attempt, so that nobody gives a share to another one than he thi
 
 import base64
 import binascii
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.seams import Entropy
 from aspenfs.secrets import fields
 from aspenfs.secrets.auth.token_rows import TOKEN_CHARACTERS
 from aspenfs.secrets.keyring import check_shares
+from aspenfs.secrets.opened import Opened
 from aspenfs.secrets.request import DONE, JSON, Operation, Request, Response
-
-if TYPE_CHECKING:
-    from aspenfs.secrets.core import Core
+from aspenfs.secrets.seal import Seal
 
 _WRITES: Final = (Operation.CREATE, Operation.UPDATE)
 OTP_CHARACTERS: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 
 
 class Ceremonies:
-    def __init__(self, core: "Core") -> None:
-        self._core = core
+    def __init__(self, seal: Seal, entropy: Entropy, opened: Callable[[], Opened]) -> None:
+        self._seal, self._entropy, self._opened = seal, entropy, opened
         self._rekey: dict[str, Any] | None = None
         self._root: dict[str, Any] | None = None
 
     def _nonce(self) -> str:
-        text = self._core.entropy.random_bytes(16).hex()
+        text = self._entropy.random_bytes(16).hex()
         return "-".join((text[:8], text[8:12], text[12:16], text[16:20], text[20:]))
 
     async def handle(self, request: Request) -> Response:
@@ -52,13 +53,13 @@ class Ceremonies:
             raise errors.InvalidArgument(
                 f"incorrect nonce supplied; nonce for this {kind} operation is another one"
             )
-        attempt["progress"] = await self._core.seal.prove(kind, read_share(fields.text(data, "key")))
+        attempt["progress"] = await self._seal.prove(kind, read_share(fields.text(data, "key")))
         return int(attempt["progress"])
 
     # --- new shares ---
 
     async def _begin_rekey(self, operation: Operation, data: JSON) -> Response:
-        seal = self._core.seal
+        seal = self._seal
         if operation is Operation.DELETE:
             self._rekey = None
             await seal.keys.ask("give_up", "rekey")
@@ -84,7 +85,7 @@ class Ceremonies:
             return await self._begin_rekey(Operation.READ, {})
         assert self._rekey is not None
         attempt, self._rekey = self._rekey, None
-        parts = await self._core.seal.share_anew(attempt["n"], attempt["t"])
+        parts = await self._seal.share_anew(attempt["n"], attempt["t"])
         return Response(data={
             "complete": True,
             "nonce": attempt["nonce"],
@@ -98,7 +99,7 @@ class Ceremonies:
     # --- a new root token ---
 
     async def _begin_root(self, operation: Operation, data: JSON) -> Response:
-        seal = self._core.seal
+        seal = self._seal
         if operation is Operation.DELETE:
             self._root = None
             await seal.keys.ask("give_up", "generate-root")
@@ -121,7 +122,7 @@ class Ceremonies:
             "started": self._root is not None,
             "nonce": attempt["nonce"],
             "progress": attempt["progress"],
-            "required": self._core.seal.needed().threshold,
+            "required": self._seal.needed().threshold,
             "complete": bool(token),
             "encoded_token": token,
             "encoded_root_token": token,
@@ -134,7 +135,7 @@ class Ceremonies:
         """Each character alike: bytes beyond the last whole round are passed over."""
         count, found = len(OTP_CHARACTERS), ""
         while len(found) < length:
-            found += "".join(OTP_CHARACTERS[byte % count] for byte in self._core.entropy.random_bytes(length)
+            found += "".join(OTP_CHARACTERS[byte % count] for byte in self._entropy.random_bytes(length)
                              if byte < 256 - 256 % count)  # fmt: skip
         return found[:length]
 
@@ -143,7 +144,7 @@ class Ceremonies:
             return self._show_root("")
         assert self._root is not None
         attempt, self._root = self._root, None
-        token = await self._core.opened().root_token()
+        token = await self._opened().root_token()
         mixed = bytes(one ^ other for one, other in zip(token.encode(), attempt["otp"].encode(), strict=True))
         response = self._show_root(base64.b64encode(mixed).decode().rstrip("="))
         return Response(data={**(response.data or {}), "nonce": attempt["nonce"], "started": True})

@@ -16,7 +16,7 @@ from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets.audit import Access, Audit, Entry, NoAudit, unrecorded
 from aspenfs.secrets.auth.policy import Acl
 from aspenfs.secrets.members import Members
-from aspenfs.secrets.opened import ENGINES, Opened
+from aspenfs.secrets.opened import Opened
 from aspenfs.secrets.request import JSON, Identity, Operation, Request, Response
 from aspenfs.secrets.seal import Keys, Seal
 from aspenfs.secrets.system import System
@@ -25,7 +25,7 @@ from aspenfs.secrets.work import Work, at_once
 
 
 class Credentials(NamedTuple):
-    """What is known of who asks: a token, or what the kernel says of a process of this host."""
+    """A token, or the ids that the kernel reports for a local process."""
 
     token: str | None = None
     uid: int | None = None
@@ -51,20 +51,24 @@ class Core:
         audit: Audit | None = None,
     ) -> None:
         self.store, self.clock, self.entropy, self.host, self.work = store, clock, entropy, host, work
-        self.engines, self.owner, self.audit = ENGINES, owner, audit or NoAudit()
+        self.owner, self.audit = owner, audit or NoAudit()
         self.seal = Seal(store, keys, clock, entropy)
         self.members = members(self.seal)
         self._askers: UntilChange[Credentials, Asker] = UntilChange(store)
         self._opened: tuple[bytes, Opened] | None = None
 
     def opened(self) -> Opened:
-        """What needs the keys. Sealed."""
+        """The parts that need the keys. Sealed."""
         if not self.seal.is_open:
             raise errors.Sealed
         realm = self.seal.needed().realm
         if self._opened is None or self._opened[0] != realm:
-            self._opened = realm, Opened(self, realm)
+            opened = Opened(self.store, self.seal, self.clock, self.entropy, self.work, realm, self._system())
+            self._opened = realm, opened
         return self._opened[1]
+
+    def _system(self) -> System:
+        return System(self.seal, self.clock, self.entropy, self.audit, self.members, self.opened, self.close)
 
     async def close(self) -> None:
         """Seals this node, and drops all that engines have parsed, private keys too."""
@@ -81,7 +85,7 @@ class Core:
             await self.seal.refresh()
             shown = (await self.opened().path_hashes.load())(path)
         elif operation is Operation.READ:
-            return await System(self).handle_sealed(Request(operation, path.removeprefix("sys/"), data))
+            return await self._system().handle_sealed(Request(operation, path.removeprefix("sys/"), data))
         else:
             shown = path
         with self._entry(caller, operation, shown) as entry:
@@ -103,13 +107,13 @@ class Core:
         wrap_ttl_s: int,
     ) -> Response:
         if System.answers_sealed(path):
-            return await System(self).handle_sealed(Request(operation, path.removeprefix("sys/"), data))
+            return await self._system().handle_sealed(Request(operation, path.removeprefix("sys/"), data))
         opened = self.opened()
         mount, engine, below = await opened.route(path)
         if engine.is_open(below, operation):
             identity = anybody(caller)
         else:
-            identity = await opened.identify(caller)
+            identity = await self._identify(opened, caller)
             entry.add(token=identity.token)
             if operation is Operation.UPDATE and not await engine.exists(below):
                 operation = Operation.CREATE
@@ -121,8 +125,16 @@ class Core:
         response = await opened.leases.begin(response, mount, path, identity)
         return await opened.wrapping.cover(response, wrap_ttl_s, path)
 
+    async def _identify(self, opened: Opened, caller: Credentials) -> Identity:
+        if caller.token is not None:
+            return await opened.tokens.authenticate(caller.token, caller.remote)
+        if caller.uid is None or caller.gid is None:
+            raise errors.AccessDenied("permission denied: show a token")
+        uid = 0 if caller.uid == self.owner else caller.uid
+        return await opened.users.identify(uid, caller.gid, caller.pid, self.host())
+
     async def asker(self, caller: Credentials) -> "Asker":
-        """For those who ask about many paths, one after the other. Sealed."""
+        """Identifies a caller once for many paths; cached until the store changes. Sealed."""
         if not self.seal.is_open:
             self._askers.clear()
             raise errors.Sealed
@@ -131,7 +143,7 @@ class Core:
             return known
         await self.seal.refresh()
         opened = self.opened()
-        identity, hashed = await opened.identify(caller), await opened.path_hashes.load()
+        identity, hashed = await self._identify(opened, caller), await opened.path_hashes.load()
         asker = Asker(
             identity,
             await opened.policies.acl(identity),
@@ -145,21 +157,20 @@ class Core:
         await self.seal.refresh()
         opened = self.opened()
         with self._entry(caller, Operation.READ, (await opened.path_hashes.load())(path)) as entry:
-            identity = await opened.identify(caller)
+            identity = await self._identify(opened, caller)
             entry.add(token=identity.token)
             return Asker(identity, await opened.policies.acl(identity))
 
 
 def anybody(caller: Credentials) -> Identity:
-    """Who asks what everybody may ask: nobody looks whether a token is good."""
+    """The identity for paths that need no authentication: the token is not checked."""
     return Identity(name="anybody", uid=caller.uid, gid=caller.gid, pid=caller.pid, shown=caller.token or "",
                     remote=caller.remote)  # fmt: skip
 
 
 class Asker:
-    """Somebody who was identified, and what the policies allow him: for those who ask about many paths.
-    `with record(operation, path)` gives what is done there its record in the audit trail; `check` does that
-    itself."""
+    """An identified caller with its policies, for checks of many paths. `with record(operation, path)` writes
+    an audit record of the enclosed work; `check` does that itself."""
 
     def __init__(
         self, identity: Identity, acl: Acl, entry: Callable[[Operation, str], Entry] = unrecorded
@@ -174,7 +185,7 @@ class Asker:
         return self._acl.reaches(path)
 
     def hide(self, path: str) -> errors.NotFound:
-        """What is raised for a secret that he may not even know of; the audit trail has it as what it is."""
+        """The NotFound for a secret whose existence the caller may not learn; audited as AccessDenied."""
         with self.record(Operation.READ, path) as entry:
             entry.add(result=errors.AccessDenied.__name__)
         return errors.NotFound(path)

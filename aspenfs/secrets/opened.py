@@ -1,4 +1,4 @@
-"""Opened: what there is while the secrets are open on this node: mounts with their engines, tokens, policies.
+"""Opened: the parts that exist while this node is unsealed: mounts and engines, tokens, policies.
 
 Some engines are always there, at places of their own; their rows lie in storage with numbers that no mount
 gets by chance.
@@ -7,9 +7,10 @@ gets by chance.
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aspenfs import errors, limits
+from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets.audit import PathHashes
 from aspenfs.secrets.auth.approle import AppRoles
@@ -24,17 +25,14 @@ from aspenfs.secrets.mounts import Mount, Mounts
 from aspenfs.secrets.pki import Lifetimes, Pki
 from aspenfs.secrets.plain_keys import PlainKeys
 from aspenfs.secrets.request import JSON, Engine, Identity, Operation, Request
+from aspenfs.secrets.seal import Seal
 from aspenfs.secrets.storage import SealedStorage, Storage
-from aspenfs.secrets.system import System
 from aspenfs.secrets.transit import Transit
 from aspenfs.secrets.work import Work
 
-if TYPE_CHECKING:
-    from aspenfs.secrets.core import Core, Credentials
-
 DROPPED_ROWS: Final = limits.TXN_OPS_MAX  # by one commit
 MakeEngine = Callable[[Storage, Clock, Entropy, Work], Engine]
-# By the type that somebody names who mounts one.
+# By the type that a mount request names.
 ENGINES: Final[Mapping[str, MakeEngine]] = {
     "kv": lambda storage, clock, entropy, work: KvEngine(storage, clock),
     "transit": Transit,
@@ -52,9 +50,12 @@ KEYS: Final = Mount("keys", "keys", "0000000000000005", "the keys of kv/, by pol
 
 
 class Opened:
-    def __init__(self, core: "Core", realm: bytes) -> None:
-        self._core, self._realm = core, realm
-        clock, entropy = core.clock, core.entropy
+    """`system_engine` answers the paths below sys/."""
+
+    def __init__(self, store: Store, seal: Seal, clock: Clock, entropy: Entropy, work: Work, realm: bytes,
+                 system_engine: Engine) -> None:  # fmt: skip
+        self._store, self._seal, self._realm = store, seal, realm
+        self._clock, self._entropy, self._work = clock, entropy, work
         system = self.storage_of(SYSTEM)
         self.policies = Policies(system)
         self.path_hashes = PathHashes(system, entropy)
@@ -65,18 +66,17 @@ class Opened:
         self.wrapping = Wrapping(self.storage_of(WRAPPING), clock, self.tokens)
         self.leases = Leases(self.storage_of(LEASES), clock, entropy, self._end_lease)
         self._fixed: Mapping[str, Engine] = {
-            SYSTEM.path: System(core),
+            SYSTEM.path: system_engine,
             TOKENS.path: self.tokens,
             USERS.path: self.users,
             WRAPPING.path: self.wrapping,
             LEASES.path: self.leases,
-            KEYS.path: PlainKeys(core.store),
+            KEYS.path: PlainKeys(store),
         }
         self.mounts = Mounts(system, entropy, self._make, [SYSTEM, TOKENS, USERS, WRAPPING, LEASES, KEYS])
 
     def storage(self, name: bytes) -> SealedStorage:
-        core = self._core
-        return SealedStorage(core.store, core.seal, core.entropy, self._realm, name)
+        return SealedStorage(self._store, self._seal, self._entropy, self._realm, name)
 
     def storage_of(self, mount: Mount) -> SealedStorage:
         return self.storage(bytes.fromhex(mount.storage))
@@ -84,14 +84,13 @@ class Opened:
     def _make(self, mount: Mount) -> Engine:
         if mount.path in self._fixed:
             return self._fixed[mount.path]
-        core = self._core
         if mount.type == "pki":
             lifetimes = partial(self._lifetimes, mount.storage)
-            return Pki(self.storage_of(mount), core.clock, core.entropy, core.work, lifetimes)
-        return ENGINES[mount.type](self.storage_of(mount), core.clock, core.entropy, core.work)
+            return Pki(self.storage_of(mount), self._clock, self._entropy, self._work, lifetimes)
+        return ENGINES[mount.type](self.storage_of(mount), self._clock, self._entropy, self._work)
 
     def _lifetimes(self, storage: str) -> Lifetimes:
-        """Those that a mount is tuned to, as of now."""
+        """The current lease lifetimes of a mount."""
         config = next((mount.config for mount in self.mounts.known if mount.storage == storage), {})
         return Lifetimes.of(config)
 
@@ -112,7 +111,7 @@ class Opened:
         return [self.mounts.engine(mount) for mount in (await self.mounts.table()).values()]
 
     async def found(self) -> str:
-        """What there is from the start: the first mounts, and a token that may do everything."""
+        """Creates the first mounts, and returns a new root token."""
         await self.mount_first()
         return await self.root_token()
 
@@ -139,11 +138,3 @@ class Opened:
             raise errors.NotFound(f"no handler for route {path!r}: nothing is mounted there")
         mount, below = found
         return mount.path, self.mounts.engine(mount), below
-
-    async def identify(self, caller: "Credentials") -> Identity:
-        if caller.token is not None:
-            return await self.tokens.authenticate(caller.token, caller.remote)
-        if caller.uid is None or caller.gid is None:
-            raise errors.AccessDenied("permission denied: show a token")
-        uid = 0 if caller.uid == self._core.owner else caller.uid
-        return await self.users.identify(uid, caller.gid, caller.pid, self._core.host())

@@ -1,18 +1,20 @@
 """sys/: making, opening and closing the secrets; mounts; keys. Vault's paths and words."""
 
 import base64
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets import fields
+from aspenfs.secrets.audit import Audit
 from aspenfs.secrets.ceremonies import Ceremonies, read_share
+from aspenfs.secrets.members import Members
 from aspenfs.secrets.mounts import Mount
+from aspenfs.secrets.opened import ENGINES, Opened
 from aspenfs.secrets.request import DONE, JSON, Identity, Operation, Request, Response
+from aspenfs.secrets.seal import Seal
 from aspenfs.secrets.system_audit import handle_audit
-
-if TYPE_CHECKING:
-    from aspenfs.secrets.core import Core
 
 SHARES: Final = 5
 THRESHOLD: Final = 3
@@ -25,15 +27,19 @@ _CEREMONIES: Final = ("rekey/init", "rekey/update", "generate-root/attempt", "ge
 class System:
     """The engine of sys/. `handle_sealed` answers what anybody may ask, also while the secrets are sealed."""
 
-    def __init__(self, core: "Core") -> None:
-        self._core, self._ceremonies = core, Ceremonies(core)
+    def __init__(self, seal: Seal, clock: Clock, entropy: Entropy, audit: Audit, members: Members | None,
+                 opened: Callable[[], Opened], close: Callable[[], Awaitable[None]]) -> None:  # fmt: skip
+        """`opened` raises Sealed while this node is sealed; `close` seals it."""
+        self._seal, self._clock, self._audit, self._members = seal, clock, audit, members
+        self._opened, self._close = opened, close
+        self._ceremonies = Ceremonies(seal, entropy, opened)
 
     @staticmethod
     def answers_sealed(path: str) -> bool:
         return path in _SEALED
 
     async def handle_sealed(self, request: Request) -> Response:
-        seal, writes = self._core.seal, request.operation in _WRITES
+        seal, writes = self._seal, request.operation in _WRITES
         match request.path, writes:
             case "init", False:
                 return Response(data={"initialized": seal.config is not None})
@@ -54,29 +60,29 @@ class System:
 
     async def _unseal(self, data: JSON) -> Response:
         """`cluster`: the other members get the share, too. Vault has no such field."""
-        share, seal = read_share(fields.text(data, "key")), self._core.seal
+        share, seal = read_share(fields.text(data, "key")), self._seal
         told = {}
-        if fields.boolean(data, "cluster") and self._core.members is not None:
-            told["members"] = await self._core.members.unseal(share)
+        if fields.boolean(data, "cluster") and self._members is not None:
+            told["members"] = await self._members.unseal(share)
         if not seal.is_open:
             await seal.unseal(share)
         return Response(data={**seal.status(), **told})
 
     def _health(self, data: JSON) -> Response:
-        seal = self._core.seal
+        seal = self._seal
         status = 501 if seal.config is None else 200 if seal.is_open else 503
         name = {501: "uninitcode", 200: "activecode", 503: "sealedcode"}[status]
         return Response(
             status=fields.integer(data, name, status),
             data={"initialized": status != 501, "sealed": status != 200, "standby": False,
-                  "server_time_utc": self._core.clock.time_ns() // 1_000_000_000},
+                  "server_time_utc": self._clock.time_ns() // 1_000_000_000},
         )  # fmt: skip
 
     async def _init(self, data: JSON) -> Response:
         shares = fields.integer(data, "secret_shares", SHARES)
         threshold = fields.integer(data, "secret_threshold", min(THRESHOLD, shares))
-        parts = await self._core.seal.init(shares, threshold)
-        token = await self._core.opened().found()
+        parts = await self._seal.init(shares, threshold)
+        token = await self._opened().found()
         return Response(data={
             "keys": [part.hex() for part in parts],
             "keys_base64": [base64.b64encode(part).decode() for part in parts],
@@ -92,10 +98,10 @@ class System:
         first, _, rest = request.path.partition("/")
         match first, operation in _WRITES:
             case "seal", True:
-                await self._core.close()
+                await self._close()
                 return DONE
             case "audit" | "audit-hash", _:
-                return await handle_audit(self._core, request)
+                return await handle_audit(self._audit, self._opened, request)
             case "mounts" | "auth", _:
                 return await self._mounts(first, rest, operation, data)
             case "policies", _:
@@ -114,18 +120,18 @@ class System:
             case "internal", False:
                 return await self._whose(rest.removeprefix("ui/mounts").strip("/"))
             case "rotate", True:
-                await self._core.seal.rotate()
+                await self._seal.rotate()
                 return DONE
             case "key-status", False:
-                return Response(data={"term": self._core.seal.keys.term, "install_time": fields.show_time(
-                    self._core.seal.needed().created_ns), "encryptions": 0})  # fmt: skip
+                return Response(data={"term": self._seal.keys.term, "install_time": fields.show_time(
+                    self._seal.needed().created_ns), "encryptions": 0})  # fmt: skip
         raise errors.NotFound(f"no handler for route 'sys/{request.path}'")
 
     async def exists(self, path: str) -> bool:
         return True
 
     def is_open(self, path: str, operation: Operation) -> bool:
-        return path in _CEREMONIES  # who has the shares may do that
+        return path in _CEREMONIES  # the shares authorise these
 
     def needs_sudo(self, path: str) -> bool:
         return path.split("/")[0] in ("seal", "rotate", "audit", "rekey", "raw", "leases", "openers")
@@ -134,8 +140,8 @@ class System:
         pass
 
     async def _openers(self, name: str, operation: Operation, data: JSON) -> Response:
-        """Who can open nodes alone, at their start. Vault has no such path."""
-        seal = self._core.seal
+        """The recipients whose key unseals a node at its start. Vault has no such path."""
+        seal = self._seal
         if operation is Operation.LIST or not name:
             return Response(data={"keys": sorted(seal.needed().wraps)})
         if operation is Operation.DELETE:
@@ -147,7 +153,7 @@ class System:
         return DONE
 
     async def _policies(self, name: str, operation: Operation, data: JSON) -> Response:
-        policies = self._core.opened().policies
+        policies = self._opened().policies
         if not name:
             names = policies.names()
             return Response(data={"keys": names, "policies": names})
@@ -164,8 +170,8 @@ class System:
         return DONE
 
     async def _holder(self, kind: str, data: JSON) -> Identity:
-        """Whose capabilities are asked for: those of a token, or of the token with that accessor."""
-        tokens, name = self._core.opened().tokens, "token" if kind == "capabilities" else "accessor"
+        """The identity of the token that a request names, directly or by its accessor."""
+        tokens, name = self._opened().tokens, "token" if kind == "capabilities" else "accessor"
         path = "lookup" if name == "token" else "lookup-accessor"
         answer = await tokens.handle(Request(Operation.UPDATE, path, {name: fields.text(data, name)}))
         known = answer.data or {}
@@ -173,23 +179,23 @@ class System:
 
     async def _remount(self, data: JSON) -> None:
         source, target = (fields.text(data, name).strip("/") for name in ("from", "to"))
-        await self._core.opened().mounts.move(source, target)
+        await self._opened().mounts.move(source, target)
 
     async def _capabilities(self, caller: Identity, data: JSON) -> Response:
         paths = fields.texts(data, "paths") or fields.texts(data, "path")
-        acl = await self._core.opened().policies.acl(caller)
+        acl = await self._opened().policies.acl(caller)
         found = {path: acl.capabilities(path) for path in paths}
         return Response(data={**found, "capabilities": found[paths[0]] if paths else []})
 
     async def _whose(self, path: str) -> Response:
-        """Which mount a path belongs to: what commands ask first."""
-        found = await self._core.opened().mounts.find(path)
+        """The mount that a path belongs to; clients request it first."""
+        found = await self._opened().mounts.find(path)
         if found is None:
             raise errors.AccessDenied(f"nothing is mounted at {path}")
         return Response(data={"path": found[0].path + "/", **show(found[0])})
 
     async def _mounts(self, kind: str, path: str, operation: Operation, data: JSON) -> Response:
-        mounts = self._core.opened().mounts
+        mounts = self._opened().mounts
         prefix = "auth/" if kind == "auth" else ""
         tunes = path.endswith("/tune")
         path = prefix + path.removesuffix("/tune").strip("/")
@@ -214,7 +220,7 @@ class System:
         elif operation is Operation.DELETE:
             removed = await mounts.remove(path)
             if removed is not None:
-                await self._core.opened().drop(removed)
+                await self._opened().drop(removed)
         else:
             raise errors.NotSupported("unsupported operation")
         return DONE
@@ -224,8 +230,8 @@ class System:
         options = {name: str(value) for name, value in (data.get("options") or {}).items()}
         if kind == "kv-v2":
             kind = "kv"
-        if kind not in self._core.engines or path.split("/")[0] in ("sys", ""):
-            possible = ", ".join(sorted(self._core.engines))
+        if kind not in ENGINES or path.split("/")[0] in ("sys", ""):
+            possible = ", ".join(sorted(ENGINES))
             raise errors.InvalidArgument(f"plugin not found in the catalog: {kind}; there are {possible}")
         if kind == "kv" and options.get("version", "2") != "2":
             raise errors.InvalidArgument("options.version: KV version 2 is the only one here")
