@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import IO, Any, Final, Protocol
+from typing import IO, Any, Final, NamedTuple, Protocol
 
 import trio
 from blake3 import blake3
@@ -53,19 +53,33 @@ class Store(Protocol):
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 
 
+class _Source(NamedTuple):
+    """The node that is backed up."""
+
+    store: Store
+    volume: Volume
+    blobs: BlobStore
+    clock: Clock
+    directory: Path
+    release: str
+
+
 class OnlineBackup:
     """Answers the control method `backup`, one at a time. All methods belong to the loop's thread."""
 
     def __init__(self, store: Store, volume: Volume, blobs: BlobStore, clock: Clock, directory: Path,
                  release: str) -> None:  # fmt: skip
         """`directory`: where names of chunks are put down that are too many for the memory."""
-        self._store, self._volume, self._blobs, self._clock = store, volume, blobs, clock
-        self._directory, self._release = directory, release
+        self._store = store
+        self._source = _Source(store, volume, blobs, clock, directory, release)
         self._needed_above: bytes | None = None  # chunks with greater names must stay; None: no backup runs
         volume.garbage.protect(self._needs)
 
     def _needs(self, digest: bytes) -> bool:
         return self._needed_above is not None and digest > self._needed_above
+
+    def _release_up_to(self, digest: bytes) -> None:
+        self._needed_above = digest
 
     async def handle(self, call: Call) -> dict[str, Any]:
         """Sends {data, rows, rows_total, blobs, blobs_total} until all is said; the result counts it.
@@ -81,7 +95,8 @@ class OnlineBackup:
         try:
             if not stale:
                 await self._catch_up()
-            return await _Run(self, call.item, skip_damaged).run()
+            run = _Run(self._source, call.item, self._release_up_to, skip_damaged)
+            return await run.run()
         finally:
             self._needed_above = None
 
@@ -98,18 +113,21 @@ class OnlineBackup:
 class _Run:
     """One backup on its way."""
 
-    def __init__(self, backup: OnlineBackup, send: Send, skip_damaged: bool) -> None:
-        self._backup, self._send, self._skip_damaged = backup, send, skip_damaged
+    def __init__(
+        self, source: _Source, send: Send, on_read: Callable[[bytes], None], skip_damaged: bool
+    ) -> None:
+        """`on_read` gets the digest of each chunk that has been read, in ascending order."""
+        self._source, self._send, self._on_read, self._skip_damaged = source, send, on_read, skip_damaged
         self._writer: Writer  # made with the snapshot
         self._state = blake3()
         self._rows = self._row_bytes = self._blobs = self._blob_bytes = self._lost = 0
         self._rows_total = self._blobs_total = 0
 
     async def run(self) -> dict[str, Any]:
-        backup = self._backup
-        with tempfile.SpooledTemporaryFile(BACKUP_DIGESTS_BYTES, dir=str(backup._directory)) as names:
+        source = self._source
+        with tempfile.SpooledTemporaryFile(BACKUP_DIGESTS_BYTES, dir=str(source.directory)) as names:
             deadline = trio.current_time() + SNAPSHOT_AGE_MAX_S
-            with backup._store.snapshot() as snapshot, trio.move_on_at(deadline) as patience:
+            with source.store.snapshot() as snapshot, trio.move_on_at(deadline) as patience:
                 header = await self._write_rows(snapshot)
                 self._blobs_total = await trio.to_thread.run_sync(_note_names, snapshot, names)
             if patience.cancelled_caught:
@@ -127,11 +145,11 @@ class _Run:
                           "blobs": self._blobs + self._lost, "blobs_total": self._blobs_total})  # fmt: skip
 
     async def _write_rows(self, snapshot: Snapshot) -> Header:
-        backup, who = self._backup, self._backup._store.identity
+        source, who = self._source, self._source.store.identity
         self._rows_total, size = snapshot.size()
         self._writer = Writer(snapshot.level)
         header = Header(who.cluster_id, who.name, who.node_id, snapshot.applied_index, snapshot.term,
-                        backup._clock.time_ns(), backup._release, self._rows_total, size)  # fmt: skip
+                        source.clock.time_ns(), source.release, self._rows_total, size)  # fmt: skip
         await self._write(fmt.file_head(snapshot.level) + self._writer.frame(Kind.HEADER, fmt.pack(header)))
         after, end = b"", False
         while not end:
@@ -161,7 +179,7 @@ class _Run:
                     parts, size = [], 0
                 parts.append((digest, data))
                 size += len(data) + FRAME_HEAD_BYTES
-                self._backup._needed_above = digest
+                self._on_read(digest)
         if parts:
             await self._write(await trio.to_thread.run_sync(self._framed, parts))
 
@@ -169,11 +187,11 @@ class _Run:
         """The chunk, from here or from another node; empty if it is to be told as lost."""
         await trio.lowlevel.checkpoint()
         try:
-            return self._backup._blobs.read(digest)
+            return self._source.blobs.read(digest)
         except (errors.NotFound, errors.Corrupt):
             pass
         try:
-            return await self._backup._volume.replicas.fetch(digest)
+            return await self._source.volume.replicas.fetch(digest)
         except errors.Unavailable:
             if self._skip_damaged:
                 return b""
