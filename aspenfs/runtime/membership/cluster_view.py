@@ -121,7 +121,7 @@ def member_rows(members: Members, lags: Lags, network: PeerNetwork | None, own: 
             "release": releases.get(node, ""),
         }  # fmt: skip
         if network is not None and node != own:
-            row["topology"], addresses = network.found_at(node)
+            row["topology"], addresses = network.address_book.found_at(node)
             row["addresses"] = list(addresses)
         if node == own:
             row["state"] = "removed" if _was_removed(member, row["role"], network, nodes) else "here"

@@ -20,10 +20,11 @@ from aspenfs.runtime.membership.members import CHANGE, Members
 from aspenfs.runtime.peers import bootstrap as contacts
 from aspenfs.runtime.peers import credentials
 from aspenfs.runtime.peers import settings as peer_settings
+from aspenfs.runtime.peers.address_book import Member
 from aspenfs.runtime.peers.admission import Reception
 from aspenfs.runtime.peers.authority import Keeper
 from aspenfs.runtime.peers.credentials import Credentials
-from aspenfs.runtime.peers.network import Member, PeerNetwork
+from aspenfs.runtime.peers.network import PeerNetwork
 from aspenfs.runtime.peers.settings import PeerSettings
 from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.seams import Clock, Entropy
@@ -124,14 +125,13 @@ class Peering:
         consensus = self._store.consensus
         network = PeerNetwork(made, self._life, self._clock,
                               deliver=consensus.receive, unreachable=consensus.unreachable,
-                              advertise=settings.advertise)  # fmt: skip
+                              advertise=settings.advertise, gathers=True)  # fmt: skip
         keeper = Keeper(network, self._store, self._members, self._clock)
         Reception(network, keeper, self._store, self._members, self._clock, self._entropy)
         network.set_members(self._table())
         network.set_level(self._store.level)
         await self._nursery.start(network.run, [settings.listen])
         self._switch.attach(network)
-        network.gathers = True
         consensus.network = network
         consensus.configuration_changed.append(lambda _: keeper.stir())
         self.network, self.keeper, self.settings = network, keeper, settings
@@ -194,4 +194,3 @@ class Peering:
     def known_level(self, node: int) -> int | None:
         """As `PeerNetwork.known_level`."""
         return self.network.known_level(node) if self.network is not None else None
-

@@ -37,10 +37,11 @@ from aspenfs.limits import (
 from aspenfs.runtime.encoding.refusals import outdated
 from aspenfs.runtime.machine import identity
 from aspenfs.runtime.peers import addresses, ca, frames, tickets
+from aspenfs.runtime.peers.address_book import Member
 from aspenfs.runtime.peers.authority import Keeper
 from aspenfs.runtime.peers.ca import NodeName
 from aspenfs.runtime.peers.frames import Admitted, Type
-from aspenfs.runtime.peers.network import Member, PeerNetwork
+from aspenfs.runtime.peers.network import PeerNetwork
 from aspenfs.seams import Clock, Entropy
 
 log = logging.getLogger(__name__)

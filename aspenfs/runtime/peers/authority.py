@@ -29,9 +29,10 @@ from aspenfs.kv.types import EQUAL, absent, compare_mod_revision, put
 from aspenfs.limits import CA_CHECK_S, PROPOSAL_TIMEOUT_MS
 from aspenfs.runtime.machine import identity
 from aspenfs.runtime.peers import ca, credentials
+from aspenfs.runtime.peers.address_book import Member
 from aspenfs.runtime.peers.ca import Authority, NodeName
 from aspenfs.runtime.peers.credentials import Credentials
-from aspenfs.runtime.peers.network import Member, PeerNetwork
+from aspenfs.runtime.peers.network import PeerNetwork
 from aspenfs.seams import Clock
 
 log = logging.getLogger(__name__)

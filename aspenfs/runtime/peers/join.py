@@ -52,7 +52,7 @@ _FINAL = (errors.TicketExpired, errors.TicketUsed, errors.TicketUnknown, Invalid
 
 
 class Contact(NamedTuple):
-    """A member to talk to before the table has come in; fits `network.Member`."""
+    """A member to talk to before the table has come in; fits `address_book.Member`."""
 
     addresses: tuple[str, ...]
     born: bytes

@@ -1,20 +1,20 @@
-"""PeerNetwork: the Peers port (docs/design/cluster.md) over TLS links; who is a member and may connect.
+"""PeerNetwork: Raft messages and requests to the other members, over TLS links (docs/design/peers.md).
 
-Belongs here: the table of members, which links there are, which link a request takes, who is let in.
-Not here: connections (`links.py`, `server.py`), bytes (`frames.py`), what strangers may ask (`admission.py`).
+Belongs here: the links to each member, the choice of link for a request, and the checks of a connecting peer.
+Not here: connections (`links.py`, `server.py`), bytes (`frames.py`), addresses (`address_book.py`), joins
+(`admission.py`).
 
-Who is at the other end is decided by the certificate alone: its CA, then node id and birth mark against
-the table. What the peer says about itself must agree, and decides nothing.
+The certificate alone identifies a peer: its CA, then node id and birth mark against the table of members. The
+peer's greeting must agree with it.
 
-All methods belong to the loop's thread. None but `run` and `request` suspends.
+All methods belong to the loop's thread. Only `run`, `request` and the handshake suspend.
 """
 
-import errno
 import logging
 import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from itertools import count
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import trio
 from cryptography import x509
@@ -31,10 +31,11 @@ from aspenfs.errors import (
     ProtocolError,
 )
 from aspenfs.kv import levels
-from aspenfs.limits import PEER_SEEK_S, PEER_SMALL_REQUEST_BYTES
+from aspenfs.limits import PEER_SMALL_REQUEST_BYTES
 from aspenfs.runtime.encoding.refusals import REMOVED, RUNS, WORDS, outdated
 from aspenfs.runtime.machine.identity import Life
 from aspenfs.runtime.peers import addresses, frames
+from aspenfs.runtime.peers.address_book import AddressBook, Member
 from aspenfs.runtime.peers.addresses import Address
 from aspenfs.runtime.peers.ca import NodeName
 from aspenfs.runtime.peers.channel import Channel
@@ -42,39 +43,18 @@ from aspenfs.runtime.peers.credentials import Credentials
 from aspenfs.runtime.peers.frames import Hello, LinkKind, Welcome
 from aspenfs.runtime.peers.links import Link, Outgoing
 from aspenfs.runtime.peers.lives import Lives, Refused
-from aspenfs.runtime.peers.server import Handler, Incoming, Server
+from aspenfs.runtime.peers.server import Handler, Incoming, Server, open_listeners
 from aspenfs.runtime.peers.stream import TlsStream
 from aspenfs.seams import Clock
 
 log = logging.getLogger(__name__)
 
-_HERE = ("127.", "::1", "fe80:", "?")  # hosts that mean nothing elsewhere: loopback, one link, unknown
 BULK_KINDS = ("blob.", "snapshot.")  # requests whose answers are long
 
 _SAME_MAX = 4  # connections of one peer and kind
 
 Deliver = Callable[[int, Sequence[Message]], object]
 Strangers = Callable[[int, bytes, str], Awaitable[bytes]]  # type and payload of its frame, its host
-
-
-class Member(Protocol):
-    """What the network needs of a row of the table; `members.Member` fits."""
-
-    @property
-    def addresses(self) -> tuple[str, ...]:
-        """HOST:PORT, the first one preferred."""
-
-    @property
-    def state(self) -> str:
-        """"removed": refused for ever."""
-
-    @property
-    def topology(self) -> int:
-        """The start of it since which it is found there: of two addresses the later one is right."""
-
-    @property
-    def born(self) -> bytes:
-        """The birth mark that its certificate must have; b"": any."""
 
 
 class PeerError(NamedTuple):
@@ -87,14 +67,6 @@ class PeerError(NamedTuple):
     refused: int = 0
 
 
-class _Told(NamedTuple):
-    """What a peer says of itself in its greeting, and where that came from."""
-
-    incarnation: int
-    addresses: tuple[Address, ...]
-    seen: tuple[Address, ...]
-
-
 class PeerNetwork:
     """Links to all members. `deliver` gets the Raft messages of one frame, `unreachable` the id of a peer
     to which messages got lost; both are called from the loop, outside of any call of this class.
@@ -104,28 +76,25 @@ class PeerNetwork:
 
     def __init__(self, credentials: Credentials, life: Life, clock: Clock, *,
                  deliver: Deliver, unreachable: Callable[[int], object],
-                 advertise: Sequence[str] = (), knows_level: int = levels.KNOWN) -> None:  # fmt: skip
-        """`advertise`: where this node is found in this life, HOST:PORT; those it greets are told.
-        `knows_level`: the highest feature level that its release knows."""
+                 advertise: Sequence[str] = (), knows_level: int = levels.KNOWN,
+                 gathers: bool = False) -> None:  # fmt: skip
+        """`advertise`: this node's addresses as HOST:PORT, sent in each greeting. `knows_level`: the highest
+        feature level of its release. `gathers`: messages wait for `flush`."""
         self.node_id = credentials.name.node_id
         self.deliver = deliver
         self.handlers: dict[str, Handler] = {}
-        self.gathers = False  # who sends calls `flush` after it
-        self._gathered: dict[int, Channel] = {}  # with messages that wait for it
-        self.strangers: Strangers | None = None  # answers those without a certificate (`admission.py`)
+        self._gathers = gathers
+        self._gathered: dict[int, Channel] = {}  # channels whose messages wait for `flush`
+        self.strangers: Strangers | None = None  # answers clients without a certificate (`admission.py`)
         self.ports: list[int] = []  # listened on, while `run` runs
         self._life, self._clock = life, clock
         self._unreachable = unreachable
         self._members: Mapping[int, Member] = {}
-        self._addresses: dict[int, tuple[Address, ...]] = {}
-        self._sought: tuple[Address, ...] = ()  # where somebody says that members are, until then
-        self._sought_until = float("-inf")
+        self.address_book = AddressBook()
         self._advertise = tuple(advertise)
-        self._told: dict[int, _Told] = {}  # where peers say they are found
-        self._heard: dict[int, Address] = {}  # where another member reaches one that is not connected here
         self._lives = Lives(self._channels)
         self._knows_level, self._level = knows_level, levels.FIRST  # the latter is in force
-        self._known_levels: dict[int, int] = {}  # what peers say that their releases know
+        self._known_levels: dict[int, int] = {}  # the highest level of each peer, from its greeting
         self._links: dict[tuple[int, LinkKind], Link] = {}
         self._incoming: dict[Incoming, None] = {}  # oldest first
         self._errors: dict[int, PeerError] = {}
@@ -144,13 +113,13 @@ class PeerNetwork:
         link = self._links.get((to, LinkKind.MESSAGES))
         if link is None or link.channel is None or not link.push_message(frames.pack(message)):
             self._report_lost(to)
-        elif self.gathers:
+        elif self._gathers:
             self._gathered[to] = link.channel
         else:
             link.channel.flush()
 
     def flush(self) -> None:
-        """What was sent since the last time leaves: that to one peer as one record, by one system call."""
+        """Sends the gathered messages: one TLS record and one system call for each peer."""
         if self._gathered:
             for channel in self._gathered.values():
                 channel.flush()
@@ -169,7 +138,7 @@ class PeerNetwork:
         link = self._links.get((to, LinkKind.BULK if bulk else LinkKind.MESSAGES))
         with trio.move_on_after(timeout_s):
             if link is not None and link.channel is None and to in self.connected():
-                await link.up.wait()  # it lives: the other link is a moment behind
+                await link.up.wait()  # the peer is up, so this link connects in a moment
             if link is None or link.channel is None:
                 raise self._not_connected(to)
             return await link.channel.ask(number, frame)
@@ -181,20 +150,16 @@ class PeerNetwork:
                 if kind == LinkKind.MESSAGES and link.channel is not None}  # fmt: skip
 
     def handle(self, kind: str, handler: Handler) -> None:
-        """Who answers requests of that kind. An AspenError that it raises is the answer too."""
+        """Registers the handler of a kind of request. An AspenError that it raises is sent as the answer."""
         assert kind not in self.handlers, kind
         self.handlers[kind] = handler
 
-    # --- what the node tells it ---
+    # --- settings ---
 
     def set_members(self, members: Mapping[int, Member]) -> None:
         """The table, as of now: links come and go, addresses change, the removed are thrown out."""
         self._members = members = dict(members)
-        for peer in [peer for peer in self._told if peer not in members]:
-            del self._told[peer]
-        known = {peer: self._places(peer, member) for peer, member in members.items()}
-        moved = {peer for peer, found in known.items() if self._addresses.get(peer) != found}
-        self._addresses = known
+        moved = self.address_book.set_members(members)
         wanted = {peer for peer, member in members.items()
                   if member.state != "removed" and peer != self.node_id}  # fmt: skip
         for key in [key for key in self._links if key[0] not in wanted]:
@@ -224,11 +189,11 @@ class PeerNetwork:
             try:
                 self._check_level(channel.peer)
             except PeerRefused as error:
-                # The end that accepts takes no farewell. It gets the reason when it greets next.
+                # The accepting end reads no REFUSED frame; it gets the reason at its next greeting.
                 channel.end(str(error), error if isinstance(channel, Incoming) else None)
 
     def known_level(self, peer: int) -> int | None:
-        """The highest feature level that the release of `peer` knows; None if it was not met in this life."""
+        """The highest feature level of the release of `peer`; None if it has not connected yet."""
         return self._known_levels.get(peer)
 
     def set_credentials(self, credentials: Credentials) -> None:
@@ -254,25 +219,17 @@ class PeerNetwork:
     # --- where peers are found ---
 
     def set_advertise(self, advertise: Sequence[str]) -> None:
-        """This node is found elsewhere from now on: it greets all others anew."""
+        """Changes this node's addresses, and renews all links so that the peers receive them."""
         self._advertise = tuple(advertise)
         for link in self._links.values():
             link.renew()
 
     def seek(self, places: Sequence[Address]) -> None:
         """For a while any member that is not connected is looked for at these addresses too."""
-        self._sought, self._sought_until = tuple(places), trio.current_time() + PEER_SEEK_S
+        self.address_book.seek(places)
         for link in self._links.values():
             if link.channel is None:
                 link.hurry()
-
-    def _places(self, peer: int, member: Member) -> tuple[Address, ...]:
-        """What the table says, or, before it, what the peer itself has said since. At last where it comes
-        from, for it may not know its own address."""
-        listed, told = _parsed(member.addresses), self._told.get(peer, _Told(0, (), ()))
-        said = told.addresses if told.incarnation >= member.topology else ()
-        heard = (self._heard[peer],) if peer in self._heard else ()
-        return tuple(dict.fromkeys((*said, *listed, *told.seen, *heard)))
 
     def reached_at(self) -> dict[int, str]:
         """The address at which each connected member answers."""
@@ -280,45 +237,17 @@ class PeerNetwork:
                 if kind == LinkKind.MESSAGES and link.channel is not None and link.good}  # fmt: skip
 
     def hear_of(self, reached_at: Mapping[int, str]) -> None:
-        """`reached_at` of another member. Two that have moved find each other by one that has not."""
+        """Takes in `reached_at` of another member: two moved nodes find each other through a third."""
         for peer in reached_at.keys() & self._members.keys() - self.connected() - {self.node_id}:
-            places = self._addresses.get(peer, ())
-            for address in _parsed([reached_at[peer]]):
-                if address not in places:
-                    self._heard[peer] = address
-                    self._addresses[peer] = self._places(peer, self._members[peer])
-                    self._hurry(peer)
+            if self.address_book.add_relayed(peer, reached_at[peer]):
+                self._hurry(peer)
 
     def _hurry(self, peer: int) -> None:
         for kind in LinkKind:
             if link := self._links.get((peer, kind)):
                 link.hurry()
 
-    def _take_in_addresses(self, hello: Hello, host: str) -> None:
-        """A node that was away while others moved may know none of their addresses; they know its own. Who
-        greets it is found again, long before the table has caught up."""
-        said, peer = _parsed(hello.addresses), hello.node_id
-        known = said or _parsed(self._members[peer].addresses)
-        seen = tuple(Address(host, each.port) for each in known[:1] if not host.startswith(_HERE))
-        self._told[peer] = _Told(hello.incarnation, said, seen)
-        places = self._places(peer, self._members[peer])
-        if places != self._addresses.get(peer):
-            log.info("peers: node=%d says that it is found at %s, and comes from %s", peer,
-                     " ".join(map(str, said)), host)  # fmt: skip
-            self._addresses[peer] = places
-            self._hurry(peer)
-
-    def found_at(self, peer: int) -> tuple[int, tuple[str, ...]]:
-        """Since which start of it a member is found where; as it has said itself, or as the table says."""
-        member, told = self._members.get(peer), self._told.get(peer)
-        if member is None:
-            return 0, ()
-        if (told is None or told.incarnation < member.topology
-                or told.addresses in ((), _parsed(member.addresses))):  # fmt: skip
-            return member.topology, member.addresses
-        return told.incarnation, tuple(map(str, told.addresses))
-
-    # --- what it tells about itself ---
+    # --- status ---
 
     def peer_error(self, peer: int) -> PeerError | None:
         """Why messages do not reach that member; None if they do."""
@@ -344,7 +273,7 @@ class PeerNetwork:
 
         `listen`: addresses as people write them, `*` is every interface. InvalidArgument, Busy.
         """
-        listeners = await _listen([addresses.parse(each, listen=True) for each in listen])
+        listeners = await open_listeners([addresses.parse(each, listen=True) for each in listen])
         try:
             self.ports = [listener.socket.getsockname()[1] for listener in listeners]
             async with trio.open_nursery() as nursery:
@@ -352,7 +281,7 @@ class PeerNetwork:
                 for link in self._links.values():
                     nursery.start_soon(link.run)
                 nursery.start_soon(self._server.serve, listeners)
-                nursery.start_soon(self._tell_losses)
+                nursery.start_soon(self._report_losses)
                 task_status.started()
         finally:
             self._nursery, self.ports = None, []
@@ -363,8 +292,8 @@ class PeerNetwork:
         self._lost[peer] = None
         self._lossy.set()
 
-    async def _tell_losses(self) -> None:
-        """Later, not within `send`: the core that sends is not to be entered again."""
+    async def _report_losses(self) -> None:
+        """Calls `unreachable` from a task of its own, because `send` must not re-enter Raft."""
         while True:
             await self._lossy.wait()
             self._lossy = trio.Event()
@@ -384,8 +313,7 @@ class PeerNetwork:
         return self._client_context
 
     def addresses(self, peer: int) -> tuple[Address, ...]:
-        known = self._addresses.get(peer, ())
-        return (*self._sought, *known) if trio.current_time() < self._sought_until else known
+        return self.address_book.candidates(peer)
 
     def certificate_of(self, stream: TlsStream) -> x509.Certificate | None:
         return stream.peer_certificate(self._clock.time_ns(), f"node {self.node_id}")
@@ -450,7 +378,8 @@ class PeerNetwork:
         self._check_member(name.node_id, name.born)
         self.check_level(name.node_id, hello.level)
         await self.check_life(name.node_id, Life(hello.incarnation, hello.process, hello.former), host)
-        self._take_in_addresses(hello, host)
+        if self.address_book.add_greeting(hello, host):
+            self._hurry(name.node_id)
 
     def _check_name(self, name: NodeName | None) -> None:
         if name is None:
@@ -475,8 +404,8 @@ class PeerNetwork:
                                "its disk was replaced; remove the member and join again with a new ticket")
 
     def _check_self(self, peer: int) -> None:
-        """Who is refused as a copy by one member speaks to no other: that one may have been started just now,
-        and not know the original yet."""
+        """A node that one member refuses as a copy connects to no other member: that one may have just
+        started, and not have met the original yet."""
         refuser = next((other for other in self._errors if other != peer and self._is_copy_for(other)), 0)
         if refuser:
             raise PeerRefused(f"this node is a copy, as node {refuser} says")
@@ -531,31 +460,3 @@ class PeerNetwork:
         if self.strangers is None:
             raise PeerRefused("a certificate of this cluster is needed")
         return await self.strangers(kind, payload, host)
-
-
-def _parsed(texts: Sequence[str]) -> tuple[Address, ...]:
-    found = []
-    for text in texts:
-        try:
-            found.append(addresses.parse(text))
-        except InvalidArgument as error:  # written by another release
-            log.info("peers: %s", error)
-    return tuple(found)
-
-
-async def _listen(wanted: Sequence[Address]) -> list[trio.SocketListener]:
-    listeners: list[trio.SocketListener] = []
-    try:
-        for address in wanted:
-            listeners += await trio.open_tcp_listeners(address.port, host=address.host or None)
-    except OSError as error:
-        for listener in listeners:
-            listener.socket.close()
-        cause = f"cannot listen on {address}: {error.strerror or error}"
-        if error.errno == errno.EADDRINUSE:
-            raise errors.Busy(f"{cause}: another daemon is there, choose another port") from None
-        if error.errno == errno.EADDRNOTAVAIL:
-            cause += (": this host does not have that address (any more); mount with -o listen=HOST:PORT, or "
-                      "correct peer.json in the state directory")  # fmt: skip
-        raise InvalidArgument(cause) from None
-    return listeners

@@ -10,6 +10,7 @@ for a new one. Nothing that a stranger sends does worse than end its own connect
 """
 
 import contextlib
+import errno
 import logging
 import ssl
 from collections import Counter, deque
@@ -33,6 +34,7 @@ from aspenfs.limits import (
     PROPOSAL_TIMEOUT_MS,
 )
 from aspenfs.runtime.peers import addresses, ca, frames
+from aspenfs.runtime.peers.addresses import Address
 from aspenfs.runtime.peers.ca import NodeName
 from aspenfs.runtime.peers.channel import Channel, unreadable
 from aspenfs.runtime.peers.frames import Hello, Parts, Request, Type, Welcome
@@ -283,3 +285,22 @@ def _remote(sock: trio.socket.SocketType) -> tuple[str, str]:
     except OSError:
         return "?", "?"  # it has gone already
     return host, str(addresses.Address(host, port))
+
+
+async def open_listeners(wanted: Sequence[Address]) -> list[trio.SocketListener]:
+    """Listens on all of the addresses or on none. Busy, InvalidArgument."""
+    listeners: list[trio.SocketListener] = []
+    try:
+        for address in wanted:
+            listeners += await trio.open_tcp_listeners(address.port, host=address.host or None)
+    except OSError as error:
+        for listener in listeners:
+            listener.socket.close()
+        cause = f"cannot listen on {address}: {error.strerror or error}"
+        if error.errno == errno.EADDRINUSE:
+            raise errors.Busy(f"{cause}: another daemon is there, choose another port") from None
+        if error.errno == errno.EADDRNOTAVAIL:
+            cause += (": this host does not have that address (any more); mount with -o listen=HOST:PORT, or "
+                      "correct peer.json in the state directory")  # fmt: skip
+        raise InvalidArgument(cause) from None
+    return listeners

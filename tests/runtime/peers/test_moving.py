@@ -76,11 +76,11 @@ async def test_who_was_away_while_all_others_moved_finds_them_again(
         await until(lambda: one.network.connected() == {2, 3} and two.network.connected() == {1, 3}, "all")
         three.network.send(1, message(1, 3))
         await until(lambda: one.received)
-        assert three.network.found_at(1) == (2, (new[1],))
-        assert one.network.found_at(3) == (1, (old[3],))
+        assert three.network.address_book.found_at(1) == (2, (new[1],))
+        assert one.network.address_book.found_at(3) == (1, (old[3],))
         # The table catches up, and says the same.
         three.network.set_members(fresh)
-        assert three.network.found_at(1) == (2, (new[1],))
+        assert three.network.address_book.found_at(1) == (2, (new[1],))
         nursery.cancel_scope.cancel()
 
 
@@ -97,7 +97,7 @@ async def test_two_that_move_at_once_find_each_other_by_way_of_nobody_but_themse
         nodes = [await Host(shown[number], new[number], stale, 2).start(nursery) for number in shown]
         three = nodes[2]
         await until(lambda: three.network.connected() == {1, 2}, "3, which stayed, finds both")
-        assert three.network.found_at(2) == (2, (new[2],))
+        assert three.network.address_book.found_at(2) == (2, (new[2],))
         one, two = nodes[:2]
         assert one.network.connected() == two.network.connected() == {3}
         one.network.hear_of(three.network.reached_at())
@@ -128,14 +128,14 @@ async def test_the_table_counts_when_it_knows_of_a_later_move(tmp_path: Path, pl
     async with trio.open_nursery() as nursery:
         one = await Host(shown[1], found[1], table, 3).start(nursery)
         await Host(shown[2], found[2], table, 3).start(nursery)
-        await until(lambda: one.network._told, "2 has said where it is")
+        await until(lambda: one.network.address_book._greeted, "2 has said where it is")
         moved = {**table, 2: _row(shown[2], "192.0.2.1:7420", topology=4)}
         one.network.set_members(moved)
-        assert one.network.found_at(2) == (4, ("192.0.2.1:7420",))
+        assert one.network.address_book.found_at(2) == (4, ("192.0.2.1:7420",))
         assert list(map(str, one.network.addresses(2))) == ["192.0.2.1:7420"]
         # Of an earlier one it does not, whatever is written into the row besides.
         one.network.set_members({**table, 2: _row(shown[2], "192.0.2.1:7420", topology=3)})
-        assert one.network.found_at(2) == (3, (found[2],))
+        assert one.network.address_book.found_at(2) == (3, (found[2],))
         assert list(map(str, one.network.addresses(2))) == [found[2], "192.0.2.1:7420"]
         nursery.cancel_scope.cancel()
 
@@ -151,7 +151,7 @@ async def test_what_is_no_address_is_passed_over(tmp_path: Path, places: list[st
         two.network.set_members(table)
         await nursery.start(two.network.run, [found[2]])
         await until(lambda: one.network.connected() == {2} and two.network.connected() == {1})
-        assert one.network.found_at(2) == (1, (found[2],))
+        assert one.network.address_book.found_at(2) == (1, (found[2],))
         nursery.cancel_scope.cancel()
 
 
