@@ -26,7 +26,7 @@ NAMED = [
     acl.AclEntry(acl.GROUP_OBJ, 4, NOBODY), acl.AclEntry(acl.MASK, 6, NOBODY),
     acl.AclEntry(acl.OTHER, 4, NOBODY),
 ]  # fmt: skip
-CREATE = os.O_CREAT | os.O_EXCL | os.O_WRONLY
+CREATE = os.O_CREAT | os.O_WRONLY
 PAST = 1_000_000_000 * 10**9
 LIKE_TAR = SetAttr(mtime_ns=PAST), SetAttr(uid=17, gid=18), SetAttr(mode=0o750)
 
@@ -57,7 +57,7 @@ def test_they_are_answered_at_once_and_close_waits_for_them(new: bool, data: byt
             await a.mounted.create(b"f")
         a.store.paused = b.store.paused = True
         with trio.fail_after(1):
-            ino, file = await create(a, CREATE if new else os.O_CREAT | os.O_WRONLY)
+            ino, file = await create(a)
             if data:
                 await file.write(0, data)
             for change in LIKE_TAR:
