@@ -354,7 +354,7 @@ def test_close_tells_that_they_failed_once(what: str) -> None:
 def test_another_leader_changes_nothing() -> None:
     async def test(hosts: Hosts, a: Host, b: Host) -> None:
         a.store.paused = b.store.paused = True
-        ino, file = await create(a, os.O_CREAT | os.O_WRONLY)
+        ino, file = await create(a)
         await file.write(0, b"data")
         for change in LIKE_TAR:
             await a.tree.setattr(ino, change, CALLER)
@@ -440,6 +440,8 @@ def test_an_access_control_list_and_the_mode_agree(seed: int, whose: str) -> Non
     async def test(hosts: Hosts, a: Host, b: Host) -> None:
         ino, file = await chmod_behind(a, 0o600)
         host = a if whose == "mine" else b
+        if host is b:
+            await b.store.barrier()  # as the lookup of the name would
         await host.tree.setxattr(ino, acl.ACCESS, acl.pack(NAMED))
         await close(file)
         await b.store.barrier()
