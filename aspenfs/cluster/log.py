@@ -19,6 +19,18 @@ from aspenfs.limits import RAFT_APPEND_ENTRIES_MAX
 
 ENTRY_OVERHEAD_BYTES: Final = 64  # counted beside an entry's data: a log of empty entries is no empty log
 
+# The advice in an EntriesLost.
+LOST_HERE: Final = (
+    "This node has lost entries that it had promised to keep: it was started from an old copy of its state "
+    "directory, or its disk lost what it had synced. It must not come back under its old id: remove the old "
+    "member (`aspen member remove`), empty the directory, and join again with a new ticket (`aspen join`)"
+)
+LOST_ELSEWHERE: Final = (
+    "Probably a node was started from an old copy of its state directory, or a disk lost what it had synced. "
+    "Stop all nodes and keep their state directories. Then `aspen recover --force-new-cluster` on the node "
+    "that has most, or restore a backup, and let the others join anew with empty directories"
+)
+
 _term = attrgetter("term")
 _CONFIGURATION: Final = int(EntryKind.CONFIGURATION)
 
@@ -150,7 +162,7 @@ class RaftLog:
             else:
                 conflict = self._find_conflict(index, entries)
                 if conflict:
-                    self._truncate(conflict - 1, term)
+                    self.truncate(conflict - 1, term)
                     self.append(entries[conflict - index - 1 :])
         return last
 
@@ -179,8 +191,8 @@ class RaftLog:
                 return position, term
         return None
 
-    def _truncate(self, index: int, term: int) -> None:
-        """Makes void what lies above `index`, on the word of a leader of `term`."""
+    def truncate(self, index: int, term: int) -> None:
+        """Drops the entries after `index`, which conflict with the log of the leader of `term`."""
         if index >= self.last_index:
             return
         assert index >= self.committed, (

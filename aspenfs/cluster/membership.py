@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
-from aspenfs.cluster.progress import Progress
+from aspenfs.cluster.progress import Progress, ProgressTracker
 from aspenfs.cluster.types import Configuration
 from aspenfs.limits import MEMBERS_MAX, RAFT_CONTEXT_BYTES_MAX
 
@@ -150,6 +150,10 @@ class Changer:
         self._auto_leave = configuration.auto_leave
         self._progress = dict(progress)
         self._make_progress = make_progress
+
+    @classmethod
+    def of(cls, members: ProgressTracker) -> "Changer":
+        return cls(members.configuration, members.progress, members.new_progress)
 
     def apply(self, change: ConfigurationChange) -> Members:
         """Whichever of the three below `change` asks for."""

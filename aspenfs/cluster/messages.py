@@ -1,7 +1,7 @@
-"""What the nodes of a cluster say to each other, and how it is read from bytes that anybody may have sent.
+"""The messages between nodes, and the output of a turn of the core.
 
-Belongs here: the kinds of message, their fields, checking of decoded msgpack. Not here: what a message
-means to who gets it (`raft.py`), framing and links (`runtime/peers/`). Names are etcd's.
+Belongs here: the kinds of message, their fields, checking of untrusted msgpack, `Outbox` and `Ready`. Not
+here: handling a message (`raft.py`), framing and links (`runtime/peers/`). Names are etcd's.
 
     kind            from -> to           fields in use, beside to, sender and term
     APP             leader -> all        index, log_term: of the entry before; entries; commit
@@ -17,7 +17,7 @@ means to who gets it (`raft.py`), framing and links (`runtime/peers/`). Names ar
     READ_INDEX_RESP leader -> asker      context as asked; index
     TRANSFER_LEADER -> leader            index: the id of the node that shall lead
     TIMEOUT_NOW     leader -> follower   stand for election at once
-    PROP, PROP_RESP for `replica.py`: entries whose index is the proposal's number; index, reject, reject_hint
+    PROP, PROP_RESP `proposals.py`: entries whose index is the proposal's number; index, reject, reject_hint
 
 The term of a PRE_VOTE, and of its grant, is the one that would follow; that of a refusal the refuser's own.
 
@@ -25,16 +25,21 @@ A leader of release 0.1.0 may request HELD, an answer before the sync, by the co
 ignores the request, and that leader takes the APP_RESP in its place. The number stays reserved.
 """
 
+from collections.abc import Callable, Sequence
 from enum import IntEnum
+from struct import Struct
 from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.cluster.membership import read_configuration
-from aspenfs.cluster.types import Entry, Snapshot
+from aspenfs.cluster.types import Entry, HardState, ReadState, Snapshot
 from aspenfs.limits import RAFT_APPEND_ENTRIES_MAX, RAFT_CONTEXT_BYTES_MAX, WAL_FRAME_BYTES_MAX
 
 CAMPAIGN_TRANSFER: Final = b"transfer"  # the leader wants it: stickiness does not hold against this vote
 NUMBER_MAX: Final = (1 << 63) - 1
+HEADER: Final = Struct("<QQ")  # node id and number: the start of a PROPOSAL's payload, or a read's context
+INCARNATION_SHIFT: Final = 40  # such a number is incarnation << 40 | count
+RESEND_TICKS: Final = 4  # an unanswered PROP or READ_INDEX is repeated after this time
 
 _FIELDS: Final = 12
 _KIND_MAX: Final = 15  # of an entry: the kinds above are frames of the WAL that are no entries
@@ -77,13 +82,54 @@ class Message(NamedTuple):
     snapshot: Snapshot | None = None
 
 
+Send = Callable[[int, Message], None]
+
+
+class Ready(NamedTuple):
+    """The owner's work after a turn of the core, to be carried out in this order (docs/design/cluster.md)."""
+
+    truncate_after: int | None  # drop the log's entries after this index
+    entries: Sequence[Entry]  # to append
+    hard_state: HardState | None  # to append, if changed
+    must_sync: bool  # whether any of these three is set
+    messages: Sequence[Message]  # to send now
+    messages_after_sync: Sequence[Message]  # to send when all writes so far are on disk
+    snapshot: Snapshot | None  # to fetch and install; nothing is applied until `snapshot_installed`
+    committed: Sequence[Entry]  # to apply
+    reads: Sequence[ReadState]
+
+
+class Outbox:
+    """Collects the messages and read states that `Raft` and its parts produce for the next Ready."""
+
+    __slots__ = ("after_sync", "messages", "reads", "sender")
+
+    def __init__(self, sender: int) -> None:
+        self.sender = sender
+        self.messages: list[Message] = []
+        self.after_sync: list[Message] = []
+        self.reads: list[ReadState] = []
+
+    def send(self, kind: MessageType, to: int, term: int, *, index: int = 0, commit: int = 0,
+             context: bytes = b"", snapshot: Snapshot | None = None) -> None:  # fmt: skip
+        """Adds a message that does not wait for a sync."""
+        fields = (kind, to, self.sender, term, 0, index, commit, (), False, 0, context, snapshot)
+        self.messages.append(_new(Message, fields))
+
+    def take(self) -> tuple[list[Message], list[Message], list[ReadState]]:
+        """Returns `messages`, `after_sync` and `reads`, and empties the outbox."""
+        taken = self.messages, self.after_sync, self.reads
+        self.messages, self.after_sync, self.reads = [], [], []
+        return taken
+
+
 _TYPES: Final = {int(each): each for each in MessageType}
 
 
 def from_wire(value: object) -> Message:
-    """The message in what msgpack made of some bytes; InvalidArgument if it is not one.
+    """Builds a message from decoded msgpack; InvalidArgument if it is malformed.
 
-    Whether `sender` is who sent it, the link knows.
+    The caller must check `sender` against the link's peer.
     """
     if not isinstance(value, (tuple, list)) or len(value) != _FIELDS:
         raise errors.InvalidArgument(f"a message is an array of {_FIELDS}")

@@ -1,16 +1,23 @@
-"""Progress: what a leader knows of one member's log, and how much it may send it.
+"""Progress: a leader's record of each member's log, and the flow control for its appends.
 
-Belongs here: etcd's `tracker.Progress` and `Inflights`. Not here: who is a member (`tracker.py`), sending
-(`replication.py`).
+Belongs here: etcd's `ProgressTracker`, `Progress` and `Inflights`. Not here: computing a new configuration
+(`membership.py`), sending (`leader.py`).
 
-    PROBE      where the logs agree is a guess: one append at a time
+    PROBE      the match index is unknown: one append at a time
     REPLICATE  it is known: appends are sent ahead of their answers, as many as `Inflights` allows
     SNAPSHOT   the member is fetching a snapshot: nothing is sent
 """
 
 from collections import deque
+from collections.abc import Callable, Mapping
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+from aspenfs.cluster.log import RaftLog
+from aspenfs.cluster.quorum import INFINITY, VoteResult, joint_committed, joint_vote
+from aspenfs.cluster.types import Configuration, Limits
+
+_SILENT_MAX: Final = 2  # heartbeat responses that report no fetch; the first may have crossed the offer
 
 
 class ProgressState(IntEnum):
@@ -20,14 +27,14 @@ class ProgressState(IntEnum):
 
 
 class ProgressView(NamedTuple):
-    """For people: how far a member is, as its leader knows."""
+    """A copy of one member's progress, for status output and decisions on members."""
 
     state: ProgressState
     match: int
     next: int
     active: bool  # it answered within the last election timeout
     learner: bool
-    snapshot: int  # index of the one that it was told to fetch, or 0
+    snapshot: int  # index of the snapshot offered to it, or 0
     inflight: int  # appends not yet answered
 
 
@@ -54,7 +61,7 @@ class Inflights:
         self._bytes += size
 
     def free_to(self, index: int) -> None:
-        """Those whose last entry is `index` or before have arrived."""
+        """Frees the appends that end at or before `index`."""
         appends = self._appends
         while appends and appends[0][0] <= index:
             self._bytes -= appends.popleft()[1]
@@ -65,7 +72,7 @@ class Inflights:
 
 
 class Progress:
-    """One member's, as the leader sees it. `match` < `next` always; `match` is on that member's disk."""
+    """The progress of one member. `match` < `next` always; `match` is on that member's disk."""
 
     __slots__ = (
         "inflights", "match", "next", "paused", "pending_snapshot", "read_round", "recently_active",
@@ -80,14 +87,14 @@ class Progress:
         self.paused = False  # until a heartbeat is answered: PROBE has sent its append, REPLICATE is full
         self.wanted = False  # an append is due, even an empty one
         self.pending_snapshot = 0
-        self.silent = 0  # heartbeats in a row whose answer knew nothing of the snapshot
+        self.silent = 0  # heartbeat responses in a row that reported no fetch
         self.sent_commit = 0  # the highest commit index that was sent and that the member could use
         self.read_round = 0  # the last round of reads that it answered
         self.recently_active = recently_active  # cleared by each check of the quorum
 
     def become_probe(self) -> None:
         if self.state is ProgressState.SNAPSHOT:
-            # The snapshot may have arrived: go on behind it.
+            # The snapshot may have arrived: continue after it.
             self.next = max(self.match, self.pending_snapshot) + 1
         else:
             self.next = self.match + 1
@@ -126,11 +133,11 @@ class Progress:
             self.paused = True
 
     def could_use_commit(self, commit: int) -> bool:
-        """Whether an empty append would tell it more of the commit index, as far as its log goes."""
+        """Whether an empty append would advance the member's commit index."""
         return commit > self.sent_commit and self.sent_commit < self.next - 1
 
     def maybe_update(self, index: int) -> bool:
-        """It has all up to `index` on disk. False: that is old news."""
+        """Records an acknowledgement up to `index`. Returns False if it is outdated."""
         if index <= self.match:
             return False
         self.match = index
@@ -140,11 +147,11 @@ class Progress:
         return True
 
     def maybe_decrement(self, rejected: int, hint: int) -> bool:
-        """It refused an append that followed `rejected`; its log may agree up to `hint`. False: old news."""
+        """Records a refused append after `rejected`; the logs may match up to `hint`. False if outdated."""
         if self.state is ProgressState.REPLICATE:
             if rejected <= self.match:
                 return False
-            # What was sent ahead was lost: go on behind what is known to have arrived.
+            # The appends in flight were lost: continue after the match index.
             self.next = self.match + 1
         else:
             if self.next - 1 != rejected:
@@ -153,3 +160,81 @@ class Progress:
         self.sent_commit = min(self.sent_commit, self.next - 1)
         self.paused = False
         return True
+
+    def track_fetch(self, index: int, last_index: int) -> None:
+        """Records which snapshot the member is fetching (0: none), and probes again if its fetch has died."""
+        if index:
+            if self.match < index <= last_index:
+                if self.state is not ProgressState.SNAPSHOT:
+                    self.become_snapshot(index)  # another leader had offered it
+                self.silent = 0
+        elif self.state is ProgressState.SNAPSHOT:
+            self.silent += 1
+            if self.silent >= _SILENT_MAX:
+                self.pending_snapshot = 0
+                self.become_probe()
+
+
+class ProgressTracker:
+    """The configuration in effect, the `Progress` of its members, and quorums over them."""
+
+    def __init__(self, configuration: Configuration, log: RaftLog, limits: Limits) -> None:
+        self._log, self._limits = log, limits
+        self.restore(configuration)
+
+    def replace(self, configuration: Configuration, progress: dict[int, Progress]) -> None:
+        self.configuration, self.progress = configuration, progress
+
+    def restore(self, configuration: Configuration) -> None:
+        """Adopts `configuration` and forgets all progress."""
+        self.replace(configuration, {node: self.new_progress() for node in sorted(configuration.members)})
+
+    def new_progress(self) -> Progress:
+        """A new member counts as active, so that the next quorum check leaves it time to answer."""
+        return Progress(max(self._log.last_index, 1), self._new_inflights(), recently_active=True)
+
+    def _new_inflights(self) -> Inflights:
+        return Inflights(self._limits.inflight_messages_max, self._limits.inflight_bytes_max)
+
+    def begin_term(self, leader: int) -> None:
+        """Starts probing all members at the end of the new leader's log."""
+        for node in self.progress:
+            self.progress[node] = Progress(self._log.last_index + 1, self._new_inflights())
+        self.progress[leader].maybe_update(self._log.persisted)
+
+    def is_voter(self, node: int) -> bool:
+        return node in self.configuration.voters or node in self.configuration.outgoing
+
+    def is_only_voter(self, node: int) -> bool:
+        """Whether `node` is a quorum by itself; there may be learners."""
+        return self.configuration.voters == (node,) and self.configuration.outgoing in ((), (node,))
+
+    def quorum_of(self, figure: Callable[[Progress], int]) -> int:
+        """The highest value of `figure` that a quorum has reached."""
+        progress, configuration = self.progress, self.configuration
+        reached = joint_committed(
+            [figure(progress[node]) for node in configuration.voters],
+            [figure(progress[node]) for node in configuration.outgoing],
+        )
+        return reached if reached != INFINITY else 0
+
+    def tally(self, votes: Mapping[int, bool]) -> VoteResult:
+        configuration = self.configuration
+        return joint_vote(map(votes.get, configuration.voters), map(votes.get, configuration.outgoing))
+
+    def has_active_quorum(self, leader: int) -> bool:
+        """Whether a quorum, counting `leader`, has answered since `reset_activity`."""
+        active = {node: each.recently_active or node == leader for node, each in self.progress.items()}
+        return self.tally(active) is VoteResult.WON
+
+    def reset_activity(self, leader: int) -> None:
+        for node, each in self.progress.items():
+            each.recently_active = node == leader
+
+    def views(self) -> dict[int, ProgressView]:
+        learners = self.configuration.learners
+        return {
+            node: ProgressView(each.state, each.match, each.next, each.recently_active, node in learners,
+                               each.pending_snapshot, len(each.inflights))
+            for node, each in self.progress.items()
+        }  # fmt: skip

@@ -1,291 +1,82 @@
 """Raft: one node's part in keeping one log on many nodes, as a state machine without input or output.
 
-Belongs here: what the owner calls, the rules of terms, handing out work. Its layers are listed in
-`core.py`, its differences from etcd's raft in docs/design/raft.md, what crosses its seam in cluster.md.
+Belongs here: terms, roles, elections, and all that the owner calls. `Raft` owns a `RaftLog`, a
+`ProgressTracker`, an `Outbox`, a `Follower` and, while it leads, a `Leader`. Names and algorithm are etcd's;
+docs/design/raft.md lists the differences.
 
-The owner puts in messages, ticks and requests, then takes `ready` while `has_ready`, and carries out
-what it says in its order. Methods run in one thread, and none suspends. An AssertionError says that an
-invariant is broken, by this node's disk or by a program: the node must stop. So it must for EntriesLost,
-which says that some node has lost what was committed: from then on the core does nothing.
+The owner puts in messages, ticks and requests, then takes `ready` while `has_ready` and carries it out in
+order. Methods run in one thread, and none suspends. The node must stop after an AssertionError (its disk or a
+bug broke an invariant) and after EntriesLost (some node has lost committed entries).
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.cluster.core import CANDIDATE, LEADER, PRE_CANDIDATE, Bounds
-from aspenfs.cluster.following import Following
+from aspenfs.cluster.follower import Follower
+from aspenfs.cluster.leader import Leader
 from aspenfs.cluster.log import RaftLog
-from aspenfs.cluster.messages import CAMPAIGN_TRANSFER, Message, MessageType
-from aspenfs.cluster.progress import ProgressState, ProgressView
-from aspenfs.cluster.types import NOBODY, Configuration, Entry, HardState, ReadState, Ready, Snapshot
-from aspenfs.limits import (
-    ELECTION_TICKS,
-    HEARTBEAT_TICKS,
-    RAFT_APPEND_BYTES_MAX,
-    RAFT_APPLY_BYTES_MAX,
-    RAFT_INFLIGHT_BYTES_MAX,
-    RAFT_INFLIGHT_MESSAGES_MAX,
-    RAFT_UNAPPLIED_BYTES_MAX,
-    RAFT_UNCOMMITTED_BYTES_MAX,
-)
+from aspenfs.cluster.membership import Changer, ConfigurationChange
+from aspenfs.cluster.messages import CAMPAIGN_TRANSFER, Message, MessageType, Outbox, Ready
+from aspenfs.cluster.progress import ProgressTracker, ProgressView
+from aspenfs.cluster.quorum import VoteResult
+from aspenfs.cluster.types import NOBODY, Configuration, Entry, HardState, Limits, ReadState, Role, Snapshot
+from aspenfs.limits import ELECTION_TICKS, RAFT_APPLY_BYTES_MAX
 
+# Compared for each message: a global is faster than a member of an enum.
 _APP: Final = MessageType.APP
-_APP_RESP: Final = MessageType.APP_RESP
-_VOTE: Final = MessageType.VOTE
-_VOTE_RESP: Final = MessageType.VOTE_RESP
-_PRE_VOTE: Final = MessageType.PRE_VOTE
-_PRE_VOTE_RESP: Final = MessageType.PRE_VOTE_RESP
-_SNAP: Final = MessageType.SNAP
 _HEARTBEAT: Final = MessageType.HEARTBEAT
-_HEARTBEAT_RESP: Final = MessageType.HEARTBEAT_RESP
-_READ_INDEX: Final = MessageType.READ_INDEX
+_SNAP: Final = MessageType.SNAP
+_VOTE: Final = MessageType.VOTE
+_PRE_VOTE: Final = MessageType.PRE_VOTE
 _READ_INDEX_RESP: Final = MessageType.READ_INDEX_RESP
-_TRANSFER_LEADER: Final = MessageType.TRANSFER_LEADER
-_TIMEOUT_NOW: Final = MessageType.TIMEOUT_NOW
+_FOLLOWER: Final = Role.FOLLOWER
 
 
-class Raft(Following):
-    """A node. Attributes without underscore are to be read, not set: node_id, log, role, term, leader (0:
-    not known), configuration, committed_in_term, transferred_in_term. `suspended` may be set: as long as it
-    is, nothing is handed out for applying."""
+class Raft:
+    """One node. Others may read its public attributes, but not set them."""
 
-    def __init__(
-        self,
-        node_id: int,
-        configuration: Configuration,
-        *,
-        hard_state: HardState,
-        entries: Sequence[Entry],
-        base_index: int,
-        base_term: int,
-        applied: int,
-        random: Callable[[int], int],
-        election_ticks: int = ELECTION_TICKS,
-        heartbeat_ticks: int = HEARTBEAT_TICKS,
-        max_append_bytes: int = RAFT_APPEND_BYTES_MAX,
-        max_inflight_messages: int = RAFT_INFLIGHT_MESSAGES_MAX,
-        max_inflight_bytes: int = RAFT_INFLIGHT_BYTES_MAX,
-        max_uncommitted_bytes: int = RAFT_UNCOMMITTED_BYTES_MAX,
-        max_unapplied_bytes: int = RAFT_UNAPPLIED_BYTES_MAX,
-        fresh: bool = False,
-    ) -> None:
-        """A follower, with what its owner has on disk.
+    def __init__(self, node_id: int, configuration: Configuration, *, hard_state: HardState,
+                 entries: Sequence[Entry], base_index: int, base_term: int, applied: int,
+                 random: Callable[[int], int], limits: Limits | None = None,
+                 fresh: bool = False) -> None:  # fmt: skip
+        """Starts as a follower, from the contents of the owner's disk.
 
-        `entries`: the log behind `base_index`, whose term is `base_term`. `applied`: up to here the owner's
-        state has them; `configuration` is that of this very state. A node of a new cluster begins with the
-        founder alone as configuration, and so does, at base 0, one that joins and gets the log from its
-        beginning. `random(n)`: uniform in 0..n-1. `fresh`: this node id was never run before, so it has
-        promised nobody anything.
+        `entries` follow `base_index`, whose term is `base_term`. The owner's state includes them up to
+        `applied`, and `configuration` belongs to that state; at index 0 it is the founder alone, also on a
+        node that joins. `random(n)` is uniform in 0..n-1. `fresh`: this node id has never run before.
         """
-        log = RaftLog(base_index, base_term, entries, applied)
+        self.node_id = node_id
+        self.term, self.vote = self._hard_state = hard_state  # the latter as last handed to the owner
+        self.role = _FOLLOWER
+        self.leader: int = NOBODY
+        self.suspended = False
+        self.stopped: errors.EntriesLost | None = None  # once set, the node has no input or output
+        self.log = log = RaftLog(base_index, base_term, entries, applied)
         assert log.last_term <= hard_state.term, "the log is of a later term than the node"
+        self.leadership: Leader | None = None  # exists exactly while the role is LEADER
+        self._limits, self._random = limits or Limits(), random
+        self._members = ProgressTracker(configuration, log, self._limits)
+        self._outbox = Outbox(node_id)
+        self._follower = Follower(log, self._outbox, self._limits)
+        self._snapshot: Snapshot | None = None  # offered to lagging members
+        self._quietly = False  # see `campaign`
+        self._reset(self.term)
+
+        # Ticks since the last message of a leader. A start counts as one, because a lease may rest on an
+        # earlier incarnation: unless there was none, or it was the only voter by state and log.
         changes = log.configurations_between(applied, log.last_index)
-        # An only voter has promised nobody anything; unless there were others since.
         only_voter = configuration.voters == (node_id,) and not configuration.outgoing and not changes
-        super().__init__(
-            node_id,
-            configuration,
-            log,
-            hard_state,
-            election_ticks=election_ticks,
-            heartbeat_ticks=heartbeat_ticks,
-            random=random,
-            bounds=Bounds(
-                append=max_append_bytes,
-                inflight_messages=max_inflight_messages,
-                inflight=max_inflight_bytes,
-                uncommitted=max_uncommitted_bytes,
-                unapplied=max_unapplied_bytes,
-            ),
-            promised=not (fresh or only_voter),
-        )
+        self._contact_elapsed = ELECTION_TICKS if fresh or only_voter else 0
         # The commit index is not stored, but a leader appends a change of the configuration only when it
-        # has applied the one before. So all but the last of those in the log are committed. Without this,
-        # a node that crashed could stand for election with a majority of long ago.
+        # has applied the one before. So all but the last change in the log are committed. Without this, a
+        # node that crashed could be elected by the majority of an outdated configuration.
         if len(changes) > 1:
             log.commit_to(changes[-2])
 
-    # --- input ---
-
-    def tick(self) -> None:
-        """The unit of time has passed."""
-        if self.stopped is not None:
-            return
-        self._contact_elapsed += 1
-        if self.role is LEADER:
-            self._tick_leader()
-        else:
-            self._tick_election()
-
-    def step(self, message: Message) -> None:
-        """A message of another node, which is who it says it is. Any may be lost, late, or come twice.
-        EntriesLost, and then each time."""
-        if self.stopped is not None:
-            raise self.stopped.with_traceback(None)
-        if message.to != self.node_id or message.sender == self.node_id:
-            return
-        if message.reject and message.commit:
-            self._learn_from_refusal(message)
-        if message.term != self.term and not self._settle_term(message):
-            return
-        kind = message.type
-        if kind is _APP:
-            self._follow(message.sender)
-            self._on_append(message)
-        elif kind is _HEARTBEAT:
-            self._follow(message.sender)
-            self._on_heartbeat(message)
-        elif kind is _SNAP:
-            self._follow(message.sender)
-            self._on_snapshot(message)
-        elif kind is _VOTE or kind is _PRE_VOTE:
-            if not self._loyal or self._vote == message.sender:
-                self._on_vote_request(message)
-        elif kind is _TIMEOUT_NOW:
-            self._on_timeout_now()
-        elif kind is _READ_INDEX_RESP:
-            self._read_states.append(ReadState(message.context, message.index))
-        elif self.role is LEADER:
-            self._step_leader(kind, message)
-        elif kind is _VOTE_RESP:
-            if self.role is CANDIDATE:
-                self._on_vote_response(message)
-        elif (
-            kind is _PRE_VOTE_RESP
-            and self.role is PRE_CANDIDATE
-            and (message.reject or message.term > self.term)
-        ):
-            self._on_vote_response(message)
-
-    def _settle_term(self, message: Message) -> bool:
-        """A message of another term than this node's: whether it counts, now that the term is settled."""
-        kind, term = message.type, message.term
-        if term > self.term:
-            if kind is _PRE_VOTE:
-                return not self._loyal
-            if kind is _PRE_VOTE_RESP and not message.reject:
-                return term == self.term + 1  # of the term that would follow this one
-            if kind is _VOTE:
-                if message.context == CAMPAIGN_TRANSFER:
-                    self._contact_elapsed = self._election_ticks  # the leader itself wants it
-                elif self._loyal:
-                    return False
-            self._become_follower(term, NOBODY)
-            return True
-        if kind is _APP or kind is _HEARTBEAT:
-            # A leader of an earlier term that this node was cut off from, while its own term rose. Silence
-            # would leave things so: the leader does not hear of the term, and this node can not be elected.
-            self._send(_APP_RESP, message.sender)
-        elif kind is _PRE_VOTE:
-            self._messages.append(self._vote_answer(_PRE_VOTE_RESP, message.sender, self.term, grant=False))
-        return False
-
-    def _step_leader(self, kind: MessageType, message: Message) -> None:
-        if kind is _APP_RESP:
-            self._on_append_response(message)
-        elif kind is _HEARTBEAT_RESP:
-            self._on_heartbeat_response(message)
-        elif kind is _READ_INDEX:
-            if not self._leaving:
-                self._reads.ask(message.sender, message.context)
-        elif kind is _TRANSFER_LEADER:
-            with suppress(errors.InvalidArgument):  # the asker sees that nothing happens
-                self.transfer_leader(message.index)
-
-    def persisted(self, index: int, term: int) -> None:
-        """The owner's log is durable up to the entry `index`, which had `term` when it was written.
-
-        Not the term of what stands there now: the entry may have been replaced since the sync began.
-        """
-        if self.log.persisted_to(index, term) and self.role is LEADER:
-            self._own_log_persisted()
-
-    def applied_to(self, index: int) -> None:
-        """The owner has applied what `ready` handed out as committed, up to `index`."""
-        self.log.applied_to(index)
-        self._leave_joint_if_due()
-
-    def not_applied_behind(self, index: int) -> None:
-        """The owner's state can not be read, and what `ready` handed out is applied up to `index` only. The
-        rest is handed out again when `suspended` is no longer set."""
-        self.suspended = True
-        self.log.take_back(index)
-
-    def compact(self, index: int) -> None:
-        """Forgets entries up to `index`, which are applied. Who needs them gets a snapshot."""
-        self.log.compact(index)
-
-    def set_snapshot(self, snapshot: Snapshot) -> None:
-        """The state that the owner has for others; a later one when asked for it is as good."""
-        self._snapshot = snapshot
-
-    def report_unreachable(self, node: int) -> None:
-        """What was sent to `node` lately may be lost: its link broke."""
-        progress = self._progress.get(node)
-        if self.role is LEADER and progress is not None and progress.state is ProgressState.REPLICATE:
-            progress.become_probe()
-
-    def report_snapshot(self, node: int, ok: bool) -> None:
-        """`node` has fetched a snapshot, or failed to. It says so itself in time; this is faster."""
-        progress = self._progress.get(node)
-        if self.role is LEADER and progress is not None and progress.state is ProgressState.SNAPSHOT:
-            self._snapshot_ended(progress, ok=ok)
-            progress.paused = True  # until it answers: with its new log's end, or a heartbeat
-
-    # --- output ---
-
     @property
-    def _applies(self) -> bool:
-        return self._wanted is None and not self.suspended
-
-    @property
-    def has_ready(self) -> bool:
-        log, known = self.log, self._hard_state
-        return self.stopped is None and bool(
-            self._messages
-            or self._append_due
-            or self._acknowledgement
-            or self._messages_after_sync
-            or log.written < log.last_index
-            or (log.has_next_committed and self._applies)
-            or self._read_states
-            or self.term != known.term
-            or self._vote != known.vote
-            or self._wanted_due
-            or (self._reads.waiting and self.committed_in_term)
-        )
-
-    def ready(self) -> Ready:
-        """All that is to be done now; it counts as handed over."""
-        if self._append_due:
-            self._send_due()
-        if self._leaving and self.log.committed >= self._leaving:
-            self._leave()
-        if self._reads.waiting and self.committed_in_term:
-            self._start_round()
-        if self._acknowledgement:
-            self._take_acknowledgement()
-        log = self.log
-        truncate_after, entries = log.take_truncation(), log.take_unwritten()
-        hard_state = None
-        if self.term != self._hard_state.term or self._vote != self._hard_state.vote:
-            hard_state = self._hard_state = HardState(self.term, self._vote)
-        messages, self._messages = self._messages, []
-        after_sync, self._messages_after_sync = self._messages_after_sync, []
-        if self._term_unsynced:
-            messages, after_sync = [], messages + after_sync
-        reads, self._read_states = self._read_states, []
-        snapshot = self._wanted if self._wanted_due else None
-        self._wanted_due = False
-        committed = log.take_committed(RAFT_APPLY_BYTES_MAX) if self._applies else []
-        must_sync = bool(entries) or hard_state is not None or truncate_after is not None
-        return Ready(
-            truncate_after, entries, hard_state, must_sync, messages, after_sync, snapshot, committed, reads
-        )
-
-    # --- looking at it ---
+    def configuration(self) -> Configuration:
+        return self._members.configuration
 
     @property
     def commit(self) -> int:
@@ -296,12 +87,375 @@ class Raft(Following):
         return self.log.last_index
 
     def progress(self) -> dict[int, ProgressView]:
-        """On the leader: how far each member is."""
-        if self.role is not LEADER:
-            return {}
-        learners = self.configuration.learners
-        return {
-            node: ProgressView(each.state, each.match, each.next, each.recently_active, node in learners,
-                               each.pending_snapshot, len(each.inflights))
-            for node, each in self._progress.items()
-        }  # fmt: skip
+        """The progress of each member; empty unless this node leads."""
+        return {} if self.leadership is None else self._members.views()
+
+    # --- ticks and messages ---
+
+    def tick(self) -> None:
+        """Advances the election and heartbeat timers by one unit."""
+        if self.stopped is not None:
+            return
+        self._contact_elapsed += 1
+        if self.leadership is not None:
+            self.leadership.tick()
+            return
+        self._election_elapsed += 1
+        if self._election_elapsed >= self._election_timeout and self._can_campaign:
+            self.become_pre_candidate()
+
+    def step(self, message: Message) -> None:
+        """Handles an authenticated message, which may be late or a duplicate. EntriesLost, from then on."""
+        if self.stopped is not None:
+            raise self.stopped.with_traceback(None)
+        if message.to != self.node_id or message.sender == self.node_id:
+            return
+        if message.reject and message.commit:
+            self._commit_from_refusal(message)
+        if message.term != self.term and not self._reconcile_term(message):
+            return
+        kind = message.type
+        try:
+            if kind is _APP or kind is _HEARTBEAT or kind is _SNAP:
+                self._follow(message.sender)
+                self._follower.step(message)
+            elif kind is _VOTE or kind is _PRE_VOTE:
+                if not self.is_sticky or self.vote == message.sender:
+                    self._on_vote_request(message)
+            elif kind is _READ_INDEX_RESP:
+                self._outbox.reads.append(ReadState(message.context, message.index))
+            elif self.leadership is not None:
+                self.leadership.step(message)
+            else:
+                self._step_election(message)
+        except errors.EntriesLost as error:
+            self.stopped = error
+            raise
+
+    def _reconcile_term(self, message: Message) -> bool:
+        """Adopts a higher term or answers a lower one. Returns False if the message is to be dropped."""
+        kind, term = message.type, message.term
+        if term > self.term:
+            if kind is _PRE_VOTE:
+                return not self.is_sticky
+            if kind is MessageType.PRE_VOTE_RESP and not message.reject:
+                return term == self.term + 1  # a grant carries the term that would follow
+            if kind is _VOTE:
+                if message.context == CAMPAIGN_TRANSFER:
+                    self._contact_elapsed = ELECTION_TICKS  # the leader has given up its lease
+                elif self.is_sticky:
+                    return False
+            self.become_follower(term)
+            return True
+        if kind is _APP or kind is _HEARTBEAT:
+            # This node's term rose while it was cut off. Without an answer the old leader would never learn
+            # the new term, and this node could neither follow nor be elected.
+            self._outbox.send(MessageType.APP_RESP, message.sender, self.term)
+        elif kind is _PRE_VOTE:
+            self._answer_vote(message, grant=False)
+        return False
+
+    def _follow(self, leader: int) -> None:
+        """Records a message from the leader of the current term."""
+        assert self.leader in (NOBODY, leader), (
+            f"nodes {self.leader} and {leader} both lead in term {self.term}"
+        )
+        if self.role is not _FOLLOWER:
+            self.become_follower(self.term)
+        self.leader = leader
+        self._election_elapsed = self._contact_elapsed = 0
+
+    # --- roles: these transitions are unconditional, so an owner calls `campaign` instead ---
+
+    def _reset(self, term: int) -> None:
+        if term != self.term:
+            self.term, self.vote = term, NOBODY
+        self.leader, self.leadership = NOBODY, None
+        self._election_elapsed = 0  # ticks since a leader's message or a granted vote
+        self._election_timeout = ELECTION_TICKS + self._random(ELECTION_TICKS)
+        self._votes = {self.node_id: True}
+        self._follower.forget_leader()
+
+    def become_follower(self, term: int) -> None:
+        self._reset(term)
+        self.role = _FOLLOWER
+
+    def become_pre_candidate(self) -> None:
+        """Finds out whether this node would win, without changing its term or vote (Raft §9.6)."""
+        self._reset(self.term)
+        self.role = Role.PRE_CANDIDATE
+        if self._members.tally(self._votes) is VoteResult.WON:
+            self.become_candidate()
+        else:
+            self._outbox.messages.extend(self._vote_requests(_PRE_VOTE, self.term + 1, b""))
+
+    def become_candidate(self, context: bytes = b"") -> None:
+        assert self.leadership is None, "a leader that stands for election"
+        self._reset(self.term + 1)
+        self.role, self.vote = Role.CANDIDATE, self.node_id
+        if self._members.tally(self._votes) is VoteResult.WON:
+            self._become_leader(term_synced=False)
+        else:
+            # The own vote must be on disk first: a node that forgot it could lead twice in one term.
+            self._outbox.after_sync.extend(self._vote_requests(_VOTE, self.term, context))
+
+    def _become_leader(self, *, term_synced: bool) -> None:
+        assert self.role is Role.CANDIDATE, f"a leader that was {self.role.name}"
+        self._reset(self.term)
+        self.role, self.leader = Role.LEADER, self.node_id
+        self.leadership = Leader(self.term, self.log, self._members, self._outbox, self._limits,
+                                 snapshot=self._offered_snapshot, step_down=self.become_follower,
+                                 term_synced=term_synced, quietly=self._quietly)  # fmt: skip
+
+    # --- elections ---
+
+    def campaign(self, *, quietly: bool = False) -> bool:
+        """Stands for election now. Returns False if this node may not, or leads already.
+
+        The only voter leads when this returns. If it is also the only member, `quietly` leaves out the empty
+        entry of its term: no other node can have committed anything.
+        """
+        self._quietly = quietly
+        if self.is_sticky or not self._can_campaign:
+            return False
+        self.become_pre_candidate()
+        return True
+
+    @property
+    def is_sticky(self) -> bool:
+        """Whether a leader may rely on this node not to vote for another (Raft §4.2.3; leases, §6.4.1).
+
+        Only time or a transfer ends that promise; a higher term or a restart does not.
+        """
+        return self.leadership is not None or self._contact_elapsed < ELECTION_TICKS
+
+    @property
+    def _can_campaign(self) -> bool:
+        """True for a voter whose configuration is current: no snapshot or committed change is pending."""
+        log = self.log
+        if not self._members.is_voter(self.node_id) or self._follower.fetching is not None:
+            return False
+        return log.applied == log.committed or not log.configurations_between(log.applied, log.committed)
+
+    def _vote_requests(self, kind: MessageType, term: int, context: bytes) -> list[Message]:
+        return [
+            Message(kind, node, self.node_id, term, self.log.last_term, self.log.last_index, context=context)
+            for node in sorted({*self.configuration.voters, *self.configuration.outgoing} - {self.node_id})
+        ]
+
+    def _step_election(self, message: Message) -> None:
+        match self.role, message.type:
+            case Role.FOLLOWER, MessageType.TIMEOUT_NOW if self._can_campaign:
+                # No pre-vote: the voters would refuse it, because the leader is alive (dqlite/raft #203).
+                self._contact_elapsed = ELECTION_TICKS
+                self.become_candidate(CAMPAIGN_TRANSFER)
+            case Role.PRE_CANDIDATE, MessageType.PRE_VOTE_RESP if message.reject or message.term > self.term:
+                self._count_vote(message)
+            case Role.CANDIDATE, MessageType.VOTE_RESP:
+                self._count_vote(message)
+
+    def _count_vote(self, message: Message) -> None:
+        self._votes.setdefault(message.sender, not message.reject)
+        result = self._members.tally(self._votes)
+        if result is VoteResult.LOST:
+            self.become_follower(self.term)
+        elif result is VoteResult.WON:
+            if self.role is Role.PRE_CANDIDATE:
+                self.become_candidate()
+            else:
+                self._become_leader(term_synced=True)
+
+    def _on_vote_request(self, request: Message) -> None:
+        """Handles a VOTE of the current term, or a PRE_VOTE for this term or a later one."""
+        free = self.vote == request.sender or (not self.vote and not self.leader) or request.term > self.term
+        grant = free and self.log.is_up_to_date(request.index, request.log_term)
+        if grant and request.type is _VOTE:
+            self.vote = request.sender
+            self._election_elapsed = 0
+        self._answer_vote(request, grant=grant)
+
+    def _answer_vote(self, request: Message, *, grant: bool) -> None:
+        """Sends a grant, or a refusal that carries the commit index and its term (as in raft-rs).
+
+        The candidate may have missed the commit of a change that removes this node's vote. This node then no
+        longer campaigns, and if its log is longer it grants no vote: both would wait for ever.
+        """
+        if request.type is _VOTE:
+            kind, queue = MessageType.VOTE_RESP, self._outbox.after_sync
+        else:  # a pre-vote promises nothing, so it needs no sync
+            kind, queue = MessageType.PRE_VOTE_RESP, self._outbox.messages
+        if grant:
+            queue.append(Message(kind, request.sender, self.node_id, request.term))
+        else:
+            log_term = self.log.term_at(self.commit) or 0
+            queue.append(Message(kind, request.sender, self.node_id, self.term, log_term,
+                                 commit=self.commit, reject=True))  # fmt: skip
+
+    def _commit_from_refusal(self, message: Message) -> None:
+        """Adopts the commit index of a refused vote, whatever its term: a commit is never undone."""
+        if self.leadership is not None or not self.log.matches(message.commit, message.log_term):
+            return
+        if self.log.commit_to(message.commit) and self.role is not _FOLLOWER and not self._can_campaign:
+            self.become_follower(self.term)  # it campaigned with an outdated configuration
+
+    # --- requests ---
+
+    def as_leader(self) -> Leader:
+        """The part that accepts proposals. NotLeader, which names the leader if it is known."""
+        if self.leadership is None:
+            raise errors.NotLeader(leader=self.leader)
+        return self.leadership
+
+    def read_index(self, context: bytes) -> bool:
+        """Requests an index to read at; a later Ready has a ReadState with `context`.
+
+        Returns False if no leader is available. A change of leader or a lost message leaves the request
+        unanswered: repeat it, with a context that no node has used.
+        """
+        if self.leadership is not None:
+            return self.leadership.read_index(self.node_id, context)
+        if self.leader:
+            self._outbox.send(MessageType.READ_INDEX, self.leader, self.term, context=context)
+        return bool(self.leader)
+
+    def transfer_leader(self, to: int) -> None:
+        """Starts `Leader.transfer` on the node that leads. NotLeader if none is known."""
+        if self.leadership is not None:
+            self.leadership.transfer(to)
+        elif self.leader:
+            self._outbox.send(MessageType.TRANSFER_LEADER, self.leader, self.term, index=to)
+        else:
+            raise errors.NotLeader("there is no leader")
+
+    # --- reports of the owner ---
+
+    def persisted(self, index: int, term: int) -> None:
+        """Records that the log is durable up to entry `index`, which had `term` when it was written.
+
+        The entry may have been replaced since the sync began, so its present term will not do.
+        """
+        if self.log.persisted_to(index, term) and self.leadership is not None:
+            self.leadership.on_persisted()
+
+    def applied_to(self, index: int) -> None:
+        """Records that `Ready.committed` is applied up to `index`."""
+        self.log.applied_to(index)
+        if self.leadership is not None:
+            self.leadership.maybe_leave_joint()
+
+    def apply_configuration(self, change: ConfigurationChange) -> Configuration:
+        """Puts a committed CONFIGURATION entry into effect, and returns the new configuration."""
+        members = self._members
+        try:
+            members.replace(*Changer.of(members).apply(change))
+        except errors.InvalidArgument as error:
+            raise AssertionError(f"a committed change does not fit {self.configuration}: {error}") from error
+        if self.leadership is not None:
+            self.leadership.on_configuration()
+        elif self.role is not _FOLLOWER and not members.is_voter(self.node_id):
+            self.become_follower(self.term)
+        return members.configuration
+
+    def suspend(self, applied: int | None = None) -> None:
+        """Withholds committed entries until `resume`. Those after `applied` are then handed out again."""
+        self.suspended = True
+        if applied is not None:
+            self.log.take_back(applied)
+
+    def resume(self) -> None:
+        self.suspended = False
+
+    def report_unreachable(self, node: int) -> None:
+        """Records that the link to `node` broke, so recent appends may be lost."""
+        if self.leadership is not None:
+            self.leadership.on_unreachable(node)
+
+    # --- snapshots ---
+
+    def compact(self, index: int) -> None:
+        """Forgets the applied entries up to `index`. A member that needs them gets a snapshot."""
+        self.log.compact(index)
+
+    def set_snapshot(self, snapshot: Snapshot) -> None:
+        """Names the state that other nodes can fetch; the owner may serve a later one in its place."""
+        self._snapshot = snapshot
+
+    def _offered_snapshot(self) -> Snapshot:
+        """The owner's snapshot if the log reaches back to it; else the one that it is about to have."""
+        snapshot, log = self._snapshot, self.log
+        if snapshot is not None and snapshot.index >= log.compacted:
+            return snapshot
+        term = log.term_at(log.applied)
+        assert term is not None, "applied entries are not compacted beyond"
+        return Snapshot(log.applied, term, self.configuration)
+
+    def keeps_log(self, snapshot: Snapshot) -> bool:
+        """Whether the log continues from `snapshot` (Log Matching, Raft §5.3) and is not being replaced."""
+        return self._follower.fetching is None and self.log.matches(snapshot.index, snapshot.term)
+
+    def prepare_restore(self, snapshot: Snapshot) -> None:
+        """Prepares for a state that the owner has fetched, at or after its applied index.
+
+        Unless `keeps_log`, the log ends before the snapshot or conflicts with it, and the owner must empty
+        it. Then no entry is accepted until `snapshot_installed`, as if a leader had sent the snapshot.
+        """
+        if self.keeps_log(snapshot):
+            self.log.commit_to(snapshot.index)
+        elif self._follower.fetching is None:
+            assert self.leadership is None, f"a leader without the committed entry {snapshot.index}"
+            if self.role is not _FOLLOWER:
+                self.become_follower(self.term)
+            self._follower.expect(snapshot)
+
+    def snapshot_installed(self, snapshot: Snapshot) -> None:
+        """Records that state and emptied log are durable at `snapshot`: the requested one, or a later one."""
+        # A leader of an earlier term than the snapshot's gets no acknowledgement: its log may end before it.
+        self._follower.restore(snapshot, acknowledge=bool(self.leader) and snapshot.term <= self.term)
+        self._members.restore(snapshot.configuration)
+
+    def snapshot_failed(self) -> None:
+        """Gives up the requested snapshot. The log stays as it is, and the leader offers one again."""
+        self._follower.end_fetch()
+
+    # --- output ---
+
+    @property
+    def _can_apply(self) -> bool:
+        return self._follower.fetching is None and not self.suspended
+
+    @property
+    def has_ready(self) -> bool:
+        log, outbox = self.log, self._outbox
+        return self.stopped is None and bool(
+            outbox.messages
+            or self._follower.acknowledgement
+            or log.written < log.last_index
+            or (self.leadership is not None and self.leadership.has_output)
+            or (log.has_next_committed and self._can_apply)
+            or outbox.after_sync
+            or outbox.reads
+            or self._follower.fetch_due
+            or (self.term, self.vote) != self._hard_state
+        )
+
+    def ready(self) -> Ready:
+        """Ends the turn and hands all pending work to the owner."""
+        log, follower = self.log, self._follower
+        if self.leadership is not None:
+            self.leadership.end_turn()  # may step down
+        if follower.acknowledgement:
+            follower.send_acknowledgement(self.leader, self.term)
+        truncate_after, entries = log.take_truncation(), log.take_unwritten()
+        hard_state = None
+        if (self.term, self.vote) != self._hard_state:
+            hard_state = self._hard_state = HardState(self.term, self.vote)
+        messages, after_sync, reads = self._outbox.take()
+        if self.leadership is not None and not self.leadership.term_synced:
+            # Learners must not see a term that is not on disk: after a crash it could begin again.
+            messages, after_sync = [], messages + after_sync
+        snapshot = follower.take_fetch() if follower.fetch_due else None
+        committed = log.take_committed(RAFT_APPLY_BYTES_MAX) if self._can_apply else []
+        must_sync = bool(entries) or hard_state is not None or truncate_after is not None
+        return Ready(
+            truncate_after, entries, hard_state, must_sync, messages, after_sync, snapshot, committed, reads
+        )

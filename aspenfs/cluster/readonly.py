@@ -30,11 +30,6 @@ class ReadRounds:
         self._open: deque[tuple[int, int, list[Question]]] = deque()  # round, index, who
         self._count = 0  # of all that wait
 
-    def clear(self) -> None:
-        """Leadership has ended or begun: who waits asks again."""
-        self.waiting, self.last, self._count = [], 0, 0
-        self._open.clear()
-
     def ask(self, node: int, context: bytes) -> None:
         """Beyond RAFT_READS_MAX nobody is taken: they ask again."""
         if self._count < RAFT_READS_MAX:

@@ -1,95 +1,328 @@
-"""Replica: a Raft node with what its users need of it: proposals that happen once, reads, applying.
+"""Replica: a Raft node with proposals that take effect once, linearizable reads, and a state machine.
 
-Belongs here: carrying out a `Ready` in its order, applying, time, keeping the log in memory short. In parts
-of its own: proposals (`proposing.py`, `taking.py`), reads (`reading.py`), who is told when (`noticing.py`).
-Not here: consensus itself (`raft.py`), the disk, the network and the state machine, which come in through
-`Owner`. Pure: the real host and the simulator run this very code. Steps and their reasons:
-docs/design/cluster.md.
+Belongs here: driving the core: carrying out each `Ready` in order, applying, scheduling appends, compacting.
+`Replica` owns a `ProposalTracker` and a `ProposalQueue` (`proposals.py`), a `ReadTracker` (`reads.py`) and an
+`AppendScheduler`. Disk, network and state machine come in through `Owner`, so the daemon and the simulator
+run the same code. Steps and their reasons: docs/design/cluster.md.
 
-All methods run in one thread, and none suspends. Inputs only take note; `pump` acts. So a turn of the
-owner's loop may put in many proposals and messages, and pays for one write and one send a peer.
+All methods run in one thread, and none suspends. Inputs are only recorded; `pump` acts on them. So one turn
+of the owner's loop may put in many proposals and messages for one write, and one message to each peer.
 """
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, Protocol
 
 from aspenfs import errors
+from aspenfs.cluster.leader import Leader
 from aspenfs.cluster.membership import ConfigurationChange
-from aspenfs.cluster.messages import Message, MessageType
-from aspenfs.cluster.noticing import Noticing
-from aspenfs.cluster.proposing import RESEND_TICKS
+from aspenfs.cluster.messages import Message, MessageType, Ready
+from aspenfs.cluster.proposals import Proposal, ProposalQueue, ProposalTracker
 from aspenfs.cluster.raft import Raft
-from aspenfs.cluster.reading import Read
-from aspenfs.cluster.replica_base import HEADER, NS_PER_MS, Owner, Settings
-from aspenfs.cluster.types import Entry, EntryKind, Ready, Role, Snapshot
+from aspenfs.cluster.reads import Read, ReadTracker
+from aspenfs.cluster.types import (
+    NS_PER_MS,
+    Completions,
+    Configuration,
+    Done,
+    Entry,
+    EntryKind,
+    HardState,
+    Snapshot,
+)
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS, RAFT_APPEND_BYTES_MAX, RAFT_LOG_BYTES_MAX
 
-_LEADERLESS_WAIT_NS: Final = 2_000 * NS_PER_MS  # an election that has a majority takes less
+_PROPOSAL: Final = int(EntryKind.PROPOSAL)
+_CONFIGURATION: Final = int(EntryKind.CONFIGURATION)
+_LEADERLESS_WAIT_NS: Final = 2_000 * NS_PER_MS  # an election with a majority takes less
 _LOG_BYTES_MAX_ALONE: Final = 1 << 20
+_EARLY_WRITE_BYTES: Final = 256 << 10  # queued proposals that are worth a write during a sync
+_ACTIVE_TICKS: Final = 4  # after a member's last request
+_ALL_AT_ONCE_TICKS: Final = 20  # after a late commit
 
 
-class Replica(Noticing):
-    """One node of a cluster. See the head of this file."""
+class Owner(Protocol):
+    """The disk, network, timer and state machine of a replica."""
+
+    @property
+    def revision(self) -> int:
+        """The index of the last entry that the state machine has evaluated."""
+
+    def write(
+        self, truncate_after: int | None, entries: Sequence[Entry], hard_state: HardState | None
+    ) -> int:
+        """Writes to the log, all or nothing, and returns an increasing ticket for `Replica.synced`.
+
+        NoSpace: nothing was written, and the replica will try again.
+        """
+
+    def request_sync(self) -> None:
+        """Makes all writes durable soon, then calls `Replica.synced`."""
+
+    def send(self, to: int, message: Message) -> None: ...
+
+    def apply(self, entry: Entry, context: object) -> object:
+        """Evaluates a NORMAL or PROPOSAL entry as revision `entry.index`, and returns its result.
+
+        `context` is the argument of `propose` if a caller on this node waits for the entry, else None.
+        Corrupt: the state is damaged and nothing was evaluated; the owner suspends the replica.
+        """
+
+    def apply_configuration(self, entry: Entry, configuration: Configuration) -> None:
+        """Records the configuration that `entry` produced, as revision `entry.index`."""
+
+    def committed(self, index: int) -> None:
+        """Records that all entries up to `index` are committed and evaluated; called once a batch."""
+
+    def remind(self) -> None:
+        """Calls `Replica.reminded` after NOTICE_MS."""
+
+    def fetch_snapshot(self, snapshot: Snapshot, leader: int) -> None:
+        """Fetches a state of at least that index, then calls `snapshot_installed` or `snapshot_failed`."""
+
+
+class AppendScheduler:
+    """Delays appends and commit notices to idle members, so that several share a message (ADR 0013).
+
+    Members with recent requests receive both at once, and enough other voters for a majority receive entries
+    at once. If that majority is late, no append is delayed for a while.
+    """
+
+    def __init__(self, raft: Raft, remind: Callable[[], None]) -> None:
+        self._raft, self._remind = raft, remind
+        self._ticks = self._all_at_once_until = 0
+        self._active: dict[int, int] = {}  # node -> the last tick at which its request counts
+        self._scheduled = (0, 0)  # last index and commit index at the last `schedule`
+        self._reminder: tuple[int, int] | None = None  # the same when the pending reminder was requested
+
+    def tick(self) -> None:
+        self._ticks += 1
+        self._active = {node: until for node, until in self._active.items() if until >= self._ticks}
+
+    def note_request(self, node: int) -> None:
+        self._active[node] = self._ticks + _ACTIVE_TICKS
+
+    def schedule(self, leader: Leader) -> None:
+        """Chooses the members to defer, if the log or the commit index has advanced."""
+        position = leader.log.last_index, leader.log.committed
+        if position == self._scheduled:
+            return
+        self._scheduled = position
+        configuration = self._raft.configuration
+        if self._ticks < self._all_at_once_until or configuration.outgoing:
+            leader.defer(())
+        else:
+            voters, ranked = configuration.voters, leader.most_caught_up()
+            idle = [node for node in ranked if node not in self._active]
+            needed = len(voters) // 2 + (self._raft.node_id not in voters) - (len(ranked) - len(idle))
+            leader.defer(idle[max(0, needed) :])
+        leader.flush_to(self._active)
+        if self._reminder is None:
+            self._reminder = position
+            self._remind()
+
+    def on_reminder(self) -> None:
+        """Releases the delayed appends and commit notices."""
+        leader, reminder = self._raft.leadership, self._reminder
+        self._reminder = None
+        if reminder is None or leader is None:
+            return
+        last, commit = reminder
+        if leader.log.committed < last:
+            self._all_at_once_until = self._ticks + _ALL_AT_ONCE_TICKS
+            leader.defer(())
+        leader.flush_to(leader.deferred)
+        leader.flush_to(commit=commit)
+        position = leader.log.last_index, leader.log.committed
+        if position != reminder:
+            self._reminder = position
+            self._remind()
+
+
+class Replica:
+    """One node of a cluster. Others may read its public attributes, but not set them."""
 
     def __init__(self, raft: Raft, owner: Owner, monotonic_ns: Callable[[], int], *, incarnation: int,
                  proposal_timeout_ms: int = PROPOSAL_TIMEOUT_MS,
                  batch_bytes: int = RAFT_APPEND_BYTES_MAX) -> None:  # fmt: skip
         """`monotonic_ns` counts suspend (CLOCK_BOOTTIME); `incarnation` is greater with each start.
-        `batch_bytes`: of proposals that are sent, or go into the log, at once."""
-        timeout_ns = proposal_timeout_ms * NS_PER_MS
-        super().__init__(raft, owner, Settings(monotonic_ns, incarnation, timeout_ns, batch_bytes))
-        self._led_ns = monotonic_ns()  # when there was a leader last
-        # Durability: what waits for a ticket, in order.
-        self._after_sync: deque[tuple[int, Sequence[Message]]] = deque()
-        self._truncated: deque[tuple[int, int]] = deque()  # by which write, to which index
-        self.stall: errors.NoSpace | None = None
-        self._installing: Snapshot | None = None
-        self._look()
+        `batch_bytes` limits the proposals in one message or one write to the log."""
+        self.raft, self._owner, self._now = raft, owner, monotonic_ns
+        self._timeout_ns = proposal_timeout_ms * NS_PER_MS
+        self._completions: Completions = []
+        self.queue = ProposalQueue(raft, owner.send, batch_bytes)
+        self.proposals = ProposalTracker(
+            raft, self.queue, owner.send, self._completions, incarnation=incarnation, batch_bytes=batch_bytes
+        )
+        self.reads = ReadTracker(
+            raft, self._completions, monotonic_ns, lambda: owner.revision, incarnation=incarnation
+        )
+        self._scheduler = AppendScheduler(raft, owner.remind)
+        self._leader_seen_ns = monotonic_ns()
+        self._written = self._synced = 0  # tickets
+        self._after_sync: deque[tuple[int, Sequence[Message]]] = deque()  # by ticket
+        self._truncated: deque[tuple[int, int]] = deque()  # ticket of the write, last index that it kept
+        self._stalled: Ready | None = None  # not written yet, because the disk is full
+        self.installing: Snapshot | None = None  # offered by the leader, being fetched by the owner
+        self.alone = False  # the only member and its leader, with all entries evaluated and no change pending
+        self._update_alone()
 
-    # --- what others ask for ---
+    @property
+    def proposed_bytes(self) -> int:
+        """The size of this node's unresolved proposals."""
+        return self.proposals.size_bytes
+
+    @property
+    def leaderless(self) -> bool:
+        """Whether no leader has been known for longer than a proposal would wait."""
+        return not self.raft.leader and self._now() - self._leader_seen_ns > self._timeout_ns
+
+    # --- proposals ---
+
+    def propose(self, command: bytes, context: object, done: Done, *, repeatable: bool = False) -> None:
+        """Calls `done` once: with this node's result of `command`, or NoQuorum, or OutcomeUnknown."""
+        self.proposals.add(Proposal(command, context, done, self._now() + self._timeout_ns, repeatable))
+
+    def begin(self, command: bytes, context: object, done: Done) -> bool:
+        """Proposes `command` if its place in the log, and so its outcome, is certain now (ADR 0012).
+
+        Only evaluated entries and this node's own proposals precede it, and while this node leads, every
+        later read on another node sees it. If the leadership ends before the commit, it is proposed again
+        without these promises. It is written by the next `pump`, so later proposals can share its sync.
+
+        Returns False, and proposes nothing, unless this node leads under a lease, has evaluated all committed
+        entries, and no foreign or abandoned proposal is in flight.
+        """
+        leadership, proposals, queue = self.raft.leadership, self.proposals, self.queue
+        if (
+            proposals.unsent
+            or queue.foreign_count
+            or queue.is_full
+            or self._stalled is not None
+            or self.raft.suspended
+            or (leadership is not None and leadership.transferring)
+        ):
+            return False
+        self.keep_lease()
+        if not self.can_read() or queue.has_foreign_after(self._owner.revision) or proposals.abandoned_count:
+            return False
+        self.propose(command, context, done)
+        proposals.send_batch()
+        queue.mark_begun()
+        return True
+
+    def accept(self, kind: int, data: bytes) -> Entry:
+        """While `alone`: appends an entry that the owner has written and evaluates itself."""
+        return self.raft.as_leader().append_alone(kind, data)
+
+    def change_configuration(self, change: ConfigurationChange) -> int:
+        """Proposes `change` and returns its index. NotLeader, Busy (another is pending), InvalidArgument."""
+        index = self.raft.as_leader().propose_configuration(change)
+        self._update_alone()
+        return index
+
+    def propose_to_members(self, command: bytes) -> int:
+        """Proposes a command that is valid only for the current members, and returns its index.
+
+        It is not repeated under a later leader. NotLeader, Busy: as `change_configuration`.
+        """
+        index = self.raft.as_leader().propose_to_members(command)
+        self._update_alone()
+        return index
+
+    def transfer_leader(self, to: int) -> None:
+        """Starts handing leadership over. Success shows as a new term; failure is not reported."""
+        self.raft.transfer_leader(to)
+
+    # --- reads ---
+
+    def can_read(self) -> bool:
+        """Whether the local state includes every committed entry, which takes a lease or being alone.
+
+        Check again after reading, if a pause in between could have outlasted the lease.
+        """
+        if self.alone:
+            return self.raft.leadership is not None
+        return self.reads.has_lease() and self._owner.revision >= self.raft.commit
+
+    def keep_lease(self) -> None:
+        """Has the lease renewed for a while. Call it for each read that relies on `can_read`."""
+        if not self.alone:
+            self.reads.keep_lease()
+
+    def read(self, done: Done) -> None:
+        """Calls `done` with an index that was current after this call, once it is evaluated; or NoQuorum."""
+        self.reads.add(Read(done, self._now() + self._timeout_ns))
+
+    def _on_read_index(self, request: Message) -> None:
+        raft, node = self.raft, request.sender
+        self._scheduler.note_request(node)
+        if raft.leadership is not None:
+            raft.leadership.flush_to((node,))
+        self.queue.append_begun()
+        if self.queue.has_begun:
+            return  # the answer must cover a proposal that has no index yet; the sender repeats its request
+        self.reads.keep_lease()
+        if self.reads.has_lease():
+            index = max(raft.commit, self.queue.begun_index)
+            self._owner.send(node, Message(MessageType.READ_INDEX_RESP, node, raft.node_id, raft.term,
+                                           index=index, context=request.context))  # fmt: skip
+        else:
+            raft.step(request)
+
+    # --- messages, time and syncs ---
 
     def receive(self, message: Message) -> None:
-        """A message of another member, authenticated. EntriesLost: the node must stop."""
+        """Handles an authenticated message of another member. EntriesLost: the node must stop."""
         if self.raft.stopped is not None:
             raise self.raft.stopped.with_traceback(None)
         kind = message.type
         if kind == MessageType.PROP:
-            self._asks(message.sender)
-            self._take_proposals(message)
+            self._scheduler.note_request(message.sender)
+            self.queue.receive(message)
         elif kind == MessageType.PROP_RESP:
-            self._proposals_taken(message)
+            self.proposals.on_response(message)
         elif kind == MessageType.READ_INDEX:
-            self._asks(message.sender)
-            self.raft.tell((message.sender,))
-            # What has begun must have an index for it; else it asks again.
-            if self._has_begun_in_log() and not self._answer_under_lease(message):
-                self.raft.step(message)
+            self._on_read_index(message)
         else:
             self.raft.step(message)
 
     def tick(self) -> None:
-        """TICK_MS have passed. An owner that was late calls it once, not many times."""
-        self._ticks += 1
+        """Advances all timers by TICK_MS. An owner that is late calls it once, not for each missed tick."""
         self.raft.tick()
         self._expire()
-        self._resend()
-        self._keep_lease()
+        self.proposals.tick()
+        self.reads.tick()
+        self._scheduler.tick()
         self.pump()
 
+    def _expire(self) -> None:
+        now_ns = self._now()
+        if self.raft.leader:
+            self._leader_seen_ns = now_ns
+        elif self.leaderless:
+            # Fail sooner: callers may be queued on a directory's lock, and would time out one after another.
+            now_ns += max(0, self._timeout_ns - _LEADERLESS_WAIT_NS)
+        self.proposals.expire(now_ns, self._no_quorum)
+        self.reads.expire(now_ns, self._no_quorum)
+
+    def _no_quorum(self) -> errors.NoQuorum:
+        leader, voters = self.raft.leader, len(self.raft.configuration.voters)
+        cause = f"leader {leader} does not get it through" if leader else "there is no leader"
+        return errors.NoQuorum(f"no majority of {voters} voters has agreed in time: {cause}")
+
     def reminded(self) -> None:
-        """The moment that `Owner.remind` was asked for has passed."""
-        self._reminded()
+        """The callback of `Owner.remind`."""
+        self._scheduler.on_reminder()
         self.pump()
 
     def synced(self, ticket: int, index: int) -> None:
-        """All that was written up to `ticket` is durable, and the log is up to entry `index`."""
+        """Records that the writes up to `ticket` are durable, and that they ended with entry `index`."""
         self._synced = max(self._synced, ticket)
-        raft = self.raft
-        # What stands in the log behind a truncation that this sync has not seen is not what it saw.
-        truncated = self._truncated
+        raft, truncated = self.raft, self._truncated
         while truncated and truncated[0][0] <= ticket:
             truncated.popleft()
+        # The sync does not cover entries that a later truncation has replaced.
         index = min(index, raft.last_index, *(to for _, to in truncated))
         term = raft.log.term_at(index)
         while self._after_sync and self._after_sync[0][0] <= ticket:
@@ -100,149 +333,101 @@ class Replica(Noticing):
             raft.persisted(index, term)
         self.pump()
 
-    def accept(self, kind: int, data: bytes) -> Entry:
-        """Alone: the next entry of the log, written there by the owner already, and evaluated by it."""
-        return self.raft.append_alone(kind, data)
-
-    def change_configuration(self, change: ConfigurationChange) -> int:
-        """Proposes it; its index. NotLeader, Busy (another change is under way), InvalidArgument."""
-        index = self.raft.propose_configuration(change)
-        self._look()
-        return index
-
-    def propose_to_members(self, command: bytes) -> int:
-        """Proposes a command for which it matters who the members are; its index. It is not proposed again
-        if it is lost with this leader. NotLeader, Busy: as `change_configuration`."""
-        index = self.raft.propose_to_members(command)
-        self._look()
-        return index
-
-    def transfer_leader(self, to: int) -> None:
-        """Starts handing leadership over; it ends by a change of term, or not at all."""
-        self.raft.transfer_leader(to)
-
-    def snapshot_installed(self, snapshot: Snapshot) -> None:
-        """The state is at `snapshot`, and so is the log; waiters whose entry it may cover are told so."""
-        self._installing = None
-        self.raft.suspended = False
-        self.raft.snapshot_installed(snapshot)
-        for key, proposal in list(self._sent.items()):
-            if key[0] <= snapshot.term:
-                self._hidden(key, proposal, lost=key[0] < snapshot.term)
-        self._look()
-        self.pump()
-
-    @property
-    def installing(self) -> Snapshot | None:
-        """The snapshot that the leader offered and the owner is fetching."""
-        return self._installing
-
-    def snapshot_failed(self) -> None:
-        """It could not be had; the leader offers another one."""
-        self._installing = None
-        self.raft.snapshot_failed()
-        self.pump()
-
-    @property
-    def leaderless(self) -> bool:
-        """Whether there has been no leader for as long as anybody would wait for one."""
-        return not self.raft.leader and self._now() - self._led_ns > self._settings.timeout_ns
+    # --- snapshots and failures ---
 
     def state_is_at(self, snapshot: Snapshot) -> None:
-        """The durable state has this: followers that need more than the log in memory may get it."""
+        """Offers the durable state to lagging members, and compacts the log in memory if it is long."""
         raft = self.raft
         raft.set_snapshot(snapshot)
         limit = _LOG_BYTES_MAX_ALONE if self.alone else RAFT_LOG_BYTES_MAX
         if raft.log.bytes > limit:
             raft.compact(min(snapshot.index, raft.log.applied, raft.log.index_of_tail(limit // 2)))
 
-    def suspend(self, error: errors.AspenError) -> None:
-        """The state is not to be built upon: nothing is applied until `resume`, or until a snapshot was
-        installed. Everybody who waits gets `error`; what they proposed may be applied later all the same.
+    def snapshot_installed(self, snapshot: Snapshot) -> None:
+        """Continues from `snapshot`, which has replaced the owner's state and log."""
+        self.installing = None
+        self.raft.snapshot_installed(snapshot)
+        self.proposals.on_snapshot(snapshot.term)
+        self.resume()
 
-        The log goes on: this node votes, takes entries, and may lead.
+    def snapshot_failed(self) -> None:
+        """Gives up the fetch; the leader offers another snapshot."""
+        self.installing = None
+        self.raft.snapshot_failed()
+        self.pump()
+
+    def suspend(self, error: errors.AspenError) -> None:
+        """Stops applying until `resume` or `snapshot_installed`, and fails all waiting callers with `error`.
+
+        Their proposals may still be applied later. The node goes on voting and appending, and may lead.
         """
-        self.raft.suspended = True
-        for proposal in self._sent.values():  # their numbers stay in use: see `_hidden`
-            if not proposal.expired:
-                self._done.append((proposal.done, error))
-                proposal.expired = self._some_expired = True
-        self._end_others(error)
+        self.raft.suspend()
+        self.proposals.fail_all(error)
+        self.reads.fail_all(error)
+        self._run_callbacks()
 
     def resume(self) -> None:
-        """The owner's state is a good one again, not behind what was applied; the log leads on from there."""
-        self.raft.suspended = False
-        self._look()
+        """Applies entries again. The owner's state must be sound, and at or after the applied index."""
+        self.raft.resume()
+        self._update_alone()
         self.pump()
 
     def stop(self, error: errors.AspenError) -> None:
-        """The node stops: everybody who waits gets `error`."""
-        for proposal in self._sent.values():
-            self._resolve(proposal, error)
-        self._sent.clear()
-        self._end_others(error)
+        """Fails all waiting callers with `error`, because the node stops."""
+        self.proposals.stop(error)
+        self.reads.fail_all(error)
+        self._run_callbacks()
 
-    def _end_others(self, error: errors.AspenError) -> None:
-        """Who waits for anything but a proposal that was sent."""
-        for proposal in self._unsent:
-            self._resolve(proposal, error)
-        self._unsent.clear()
-        for read in [*self._next_reads, *self._round_reads, *(read for _, read in self._ready_reads)]:
-            self._done.append((read.done, error))
-        self._next_reads, self._round_reads, self._ready_reads = [], [], []
-        self._tell()
-
-    # --- acting ---
+    # --- driving the core ---
 
     def pump(self) -> None:
-        """Does all that can be done now."""
+        """Does all work that is possible now."""
         raft = self.raft
         while True:
-            if self._unsent:
-                self._send_proposals()
-            if self._queue:
-                self._append_queue()
-            if self._next_reads and not self._round:
-                self._start_round()
-            if self._stalled is not None and not self._write_stalled():
+            if self.proposals.unsent:
+                self.proposals.send_batch()
+            if self.queue.size_bytes:
+                # A sync in flight cannot commit new entries, and one write for all after it is cheaper.
+                self.queue.append_batch(_EARLY_WRITE_BYTES if self._written > self._synced else 0)
+            if self.reads.queued:
+                self.reads.start_round()
+            if self._stalled is not None and not self._carry_out(self._stalled):
                 break
-            if raft.role is Role.LEADER and (raft.last_index, raft.commit) != self._seen:
-                self._look_who_waits()
+            if raft.leadership is not None:
+                self._scheduler.schedule(raft.leadership)
             if not raft.has_ready:
                 break
             self._carry_out(raft.ready())
-        self._tell()
+        self._run_callbacks()
 
-    def _carry_out(self, ready: Ready) -> None:
-        """Step 1 of docs/design/cluster.md; the rest at once, or when there is room on the disk."""
-        if ready.entries or ready.hard_state is not None or ready.truncate_after is not None:
+    def _carry_out(self, ready: Ready) -> bool:
+        """Runs the steps of docs/design/cluster.md. On a full disk it keeps `ready` and returns False."""
+        if ready.must_sync:
             try:
                 self._written = self._owner.write(ready.truncate_after, ready.entries, ready.hard_state)
-            except errors.NoSpace as error:
-                self._stalled, self.stall = ready, error
-                return
-        self._go_on(ready)
-
-    def _write_stalled(self) -> bool:
-        ready = self._stalled
-        assert ready is not None
-        try:
-            self._written = self._owner.write(ready.truncate_after, ready.entries, ready.hard_state)
-        except errors.NoSpace as error:
-            self.stall = error
-            return False
-        self._stalled = self.stall = None
-        self._go_on(ready)
+            except errors.NoSpace:
+                self._stalled = ready
+                return False
+            self._stalled = None
+            if ready.truncate_after is not None:
+                self._truncated.append((self._written, ready.truncate_after))
+        self._send(ready)
+        if ready.snapshot is not None and self.installing is None:
+            self.installing = ready.snapshot
+            self._owner.fetch_snapshot(ready.snapshot, self.raft.leader)
+        if ready.committed:
+            self._apply(ready.committed)
+        for state in ready.reads:
+            self.reads.on_read_state(state)
+        self.reads.complete_applied()
+        self._update_alone()
         return True
 
-    def _go_on(self, ready: Ready) -> None:
+    def _send(self, ready: Ready) -> None:
         send = self._owner.send
-        if ready.truncate_after is not None:
-            self._truncated.append((self._written, ready.truncate_after))
-        begun = self._begun_index
         for message in ready.messages:
-            if begun and message.type == MessageType.READ_INDEX_RESP:
-                message = message._replace(index=max(message.index, begun))
+            if message.type == MessageType.READ_INDEX_RESP:
+                message = message._replace(index=max(message.index, self.queue.begun_index))
             send(message.to, message)
         if self._written == self._synced and not ready.must_sync:
             for message in ready.messages_after_sync:
@@ -250,129 +435,62 @@ class Replica(Noticing):
         elif ready.messages_after_sync or ready.must_sync:
             self._after_sync.append((self._written, ready.messages_after_sync))
             self._owner.request_sync()
-        if ready.snapshot is not None and self._installing is None:
-            self._installing = ready.snapshot
-            self._owner.fetch_snapshot(ready.snapshot, self.raft.leader)
-        if ready.committed:
-            self._apply(ready.committed)
-        for state in ready.reads:
-            self._round_answered(state.context, state.index)
-        if self._ready_reads:
-            self._answer_reads()
-        self._look()
 
-    def _tell(self) -> None:
-        """Calls who waited, last of all: they may ask for more."""
-        while self._done:
-            done, self._done = self._done, []
-            for call, result in done:
-                call(result)
+    def _run_callbacks(self) -> None:
+        """Must come last in a turn, because a callback may call into the replica."""
+        while self._completions:
+            batch = self._completions.copy()
+            self._completions.clear()
+            for done, result in batch:
+                done(result)
 
-    def _look(self) -> None:
-        """Keeps `alone` true: the only voter, its leader, nothing under way that may end that."""
-        raft = self.raft
-        configuration = raft.configuration
-        was_alone = self.alone
-        self.alone = (
-            raft.role is Role.LEADER
-            and configuration == (configuration.voters[:1], (), (), (), False)
-            and not raft.change_pending
-            and raft.last_index == self._owner.revision
-        )
-        if self.alone and not was_alone and self._round:
-            self._ask_again()  # who is alone has no ticks that would find a lost round
+    def _update_alone(self) -> None:
+        leader = self.raft.leadership
+        alone = leader is not None and leader.is_alone and leader.log.last_index == self._owner.revision
+        if alone and not self.alone:
+            self.reads.abandon_round()  # a node alone gets no ticks, which would detect a lost round
+        self.alone = alone
 
     # --- applying ---
 
     def _apply(self, committed: Sequence[Entry]) -> None:
-        owner, raft = self._owner, self.raft
+        owner = self._owner
         evaluated = owner.revision
         for entry in committed:
             try:
-                self._apply_one(entry, evaluated)
+                if entry.index > evaluated:
+                    self._evaluate(entry)
+                else:
+                    self._skip(entry)
             except errors.Corrupt:
                 owner.committed(entry.index - 1)
-                raft.not_applied_behind(entry.index - 1)
+                self.raft.suspend(applied=entry.index - 1)
                 return
         last = committed[-1].index
         owner.committed(last)
-        raft.applied_to(last)
+        self.raft.applied_to(last)
 
-    def _apply_one(self, entry: Entry, evaluated: int) -> None:
-        index, kind = entry.index, entry.kind
-        if index <= evaluated:
-            if kind != EntryKind.NORMAL or not entry.data:
-                self._passed_over(entry)
-            return  # evaluated when it was accepted, or by the node whose state this one took over
-        if kind == EntryKind.PROPOSAL:
-            self._apply_proposal(entry)
-        elif kind == EntryKind.CONFIGURATION:
+    def _evaluate(self, entry: Entry) -> None:
+        if entry.kind == _PROPOSAL and (proposal := self.proposals.take(entry)) is not None:
+            try:
+                result = self._owner.apply(entry, None if proposal.abandoned else proposal.context)
+            except errors.Corrupt as error:
+                self.proposals.resolve(proposal, error)  # the entry is applied later, to a repaired state
+                raise
+            self.proposals.resolve(proposal, result)
+        elif entry.kind == _CONFIGURATION:
             change = ConfigurationChange.decode(entry.data)
             self._owner.apply_configuration(entry, self.raft.apply_configuration(change))
         else:
             self._owner.apply(entry, None)
             if not entry.data:
-                self._term_began(entry.term)
+                self.proposals.retry_before(entry.term)
 
-    def _passed_over(self, entry: Entry) -> None:
-        """The state machine has this entry: what it means for the core, and for who waits for it."""
-        if entry.kind == EntryKind.CONFIGURATION:
+    def _skip(self, entry: Entry) -> None:
+        """Accounts for an entry that the state includes already: by `accept`, or because it was fetched."""
+        if entry.kind == _PROPOSAL:
+            self.proposals.skip(entry)
+        elif entry.kind == _CONFIGURATION:
             self.raft.apply_configuration(ConfigurationChange.decode(entry.data))
-        elif entry.kind == EntryKind.PROPOSAL:
-            node, number = HEADER.unpack_from(entry.data)
-            proposal = self._sent.pop((entry.term, number), None) if node == self.raft.node_id else None
-            if proposal is not None:
-                self._resolve(proposal, errors.OutcomeUnknown("this node took over a newer state meanwhile"))
-        else:
-            self._term_began(entry.term)
-
-    def _apply_proposal(self, entry: Entry) -> None:
-        node, number = HEADER.unpack_from(entry.data)
-        own = node == self.raft.node_id
-        if own and entry.term == self._count_term:
-            # The answer that the leader has it may have been lost, and those behind it wait for that.
-            self._acknowledged = max(self._acknowledged, number)
-        proposal = self._sent.pop((entry.term, number), None) if own else None
-        if proposal is None:
-            self._owner.apply(entry, None)
-        else:
-            try:
-                result = self._owner.apply(entry, None if proposal.expired else proposal.context)
-            except errors.Corrupt as error:
-                self._resolve(proposal, error)  # it will be applied later, upon another state
-                raise
-            self._resolve(proposal, result)
-
-    # --- time ---
-
-    def _expire(self) -> None:
-        now = self._now()
-        if self.raft.leader:
-            self._led_ns = now
-        elif self.leaderless:
-            # Who comes now, perhaps to a directory that is locked until the one before is answered, need not
-            # wait so long to hear it.
-            now += max(0, self._settings.timeout_ns - _LEADERLESS_WAIT_NS)
-        error = None
-        for proposal in [*self._sent.values(), *self._unsent]:
-            if proposal.deadline_ns <= now and not proposal.expired:
-                error = error or self._no_quorum()
-                self._done.append((proposal.done, error))
-                proposal.expired = self._some_expired = True
-        while self._unsent and self._unsent[0].expired:
-            self.proposed_bytes -= len(self._unsent.popleft().command)
-        for name in ("_next_reads", "_round_reads"):
-            reads: list[Read] = getattr(self, name)
-            if reads and reads[0].deadline_ns <= now:
-                error = error or self._no_quorum()
-                self._done += [(read.done, error) for read in reads if read.deadline_ns <= now]
-                setattr(self, name, [read for read in reads if read.deadline_ns > now])
-        if any(read.deadline_ns <= now for _, read in self._ready_reads):
-            # It has its index, and what leads up to it does not arrive.
-            error = error or self._no_quorum()
-            self._done += [(read.done, error) for _, read in self._ready_reads if read.deadline_ns <= now]
-            self._ready_reads = [(index, read) for index, read in self._ready_reads if read.deadline_ns > now]
-        if self._round and (
-            self._ticks - self._round_tick >= RESEND_TICKS or self._round_term != self.raft.term
-        ):
-            self._ask_again()
+        elif not entry.data:
+            self.proposals.retry_before(entry.term)

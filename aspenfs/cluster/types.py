@@ -1,25 +1,28 @@
-"""The nouns of consensus: ids, entries, what must be on disk, what a turn of the core asks for.
+"""The nouns of consensus: ids, entries, hard state, configurations, limits.
 
 Names are etcd's. Belongs here: values alone. Messages between nodes are in `messages.py`, sets of
 voters in `quorum.py`, changes of them in `membership.py`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable
 from enum import IntEnum
-from typing import TYPE_CHECKING, NamedTuple, NewType
+from typing import Final, NamedTuple, NewType
 
-if TYPE_CHECKING:
-    from aspenfs.cluster.messages import Message
+from aspenfs import limits
 
 NodeId = NewType("NodeId", int)  # 1..2**63-1, never used twice; 0 is nobody
 Term = NewType("Term", int)
 Index = NewType("Index", int)
 
 NOBODY = NodeId(0)
+NS_PER_MS: Final = 1_000_000
+
+Done = Callable[[object], object]  # receives the result of a proposal or read, or an AspenError
+Completions = list[tuple[Done, object]]  # callbacks with their results, called at the end of a turn
 
 
 class EntryKind(IntEnum):
-    """What the payload of an entry is; the kinds of frames in the WAL."""
+    """The type of an entry's payload, and the kind of its frame in the WAL."""
 
     NORMAL = 1  # a command, or nothing
     CONFIGURATION = 2
@@ -34,14 +37,14 @@ class Entry(NamedTuple):
 
 
 class HardState(NamedTuple):
-    """What a node must not forget. `vote` NOBODY: none in this term."""
+    """The state that must survive a crash. `vote` NOBODY: none in this term."""
 
     term: int
     vote: int
 
 
 class Configuration(NamedTuple):
-    """Who votes and who listens, etcd's ConfState; ids sorted. Joint while `outgoing` is not empty."""
+    """Voters and learners, etcd's ConfState; ids sorted. Joint while `outgoing` is not empty."""
 
     voters: tuple[int, ...]
     outgoing: tuple[int, ...] = ()
@@ -56,7 +59,7 @@ class Configuration(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """Where a state stands in the log; the state itself goes another way (docs/design/cluster.md)."""
+    """The position of a state in the log; the state itself is fetched (docs/design/cluster.md)."""
 
     index: int  # type: ignore[assignment]
     term: int
@@ -71,21 +74,17 @@ class Role(IntEnum):
 
 
 class ReadState(NamedTuple):
-    """Who asked with `context` may answer once everything up to `index` is applied."""
+    """The read requested with `context` may proceed once the entries up to `index` are applied."""
 
     context: bytes
     index: int  # type: ignore[assignment]
 
 
-class Ready(NamedTuple):
-    """What a turn of the core asks of its owner, to be carried out in this order (docs/design/cluster.md)."""
+class Limits(NamedTuple):
+    """Bounds on the work in flight; `aspenfs/limits.py` gives their reasons."""
 
-    truncate_after: int | None  # entries of the log above it are void, before `entries` are appended
-    entries: Sequence[Entry]  # to append
-    hard_state: HardState | None  # to append, if changed
-    must_sync: bool  # a sync is wanted for what stands above
-    messages: "Sequence[Message]"  # to send now
-    messages_after_sync: "Sequence[Message]"  # to send when what stands above is on disk
-    snapshot: Snapshot | None  # to fetch and install; nothing is applied until `snapshot_installed`
-    committed: Sequence[Entry]  # to apply
-    reads: Sequence[ReadState]
+    append_bytes_max: int = limits.RAFT_APPEND_BYTES_MAX
+    inflight_messages_max: int = limits.RAFT_INFLIGHT_MESSAGES_MAX
+    inflight_bytes_max: int = limits.RAFT_INFLIGHT_BYTES_MAX
+    uncommitted_bytes_max: int = limits.RAFT_UNCOMMITTED_BYTES_MAX
+    unapplied_bytes_max: int = limits.RAFT_UNAPPLIED_BYTES_MAX

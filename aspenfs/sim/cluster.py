@@ -102,7 +102,7 @@ class Cluster:
     def elected(self, leader: Process) -> None:
         """No lease of another leader may outlive an election (Raft §6.4.1)."""
         for other in self.processes():
-            if other.raft.term < leader.raft.term and other.replica._has_lease():
+            if other.raft.term < leader.raft.term and other.replica.reads.has_lease():
                 self.invariants.conflict(other.node, other.raft.term, leader.node, leader.raft.term)
         self.trace(f"node {leader.node} leads in term {leader.raft.term}")
 

@@ -138,7 +138,7 @@ class Faults:
     def _may_lose(self, node: int) -> bool:
         """A change of the configuration that is under way may count on that disk: not now."""
         leader = self.cluster.leader()
-        if leader is None or leader.raft.change_pending or not self._settled():
+        if leader is None or leader.raft.as_leader().change_pending or not self._settled():
             return False
         return self._bearable(self.cluster.newest_configuration(), [node])
 
@@ -376,7 +376,7 @@ class Faults:
         if configuration.outgoing and not configuration.auto_leave:
             leader.do(self._try, leader, lambda: leader.replica.change_configuration(ConfigurationChange()))
             return None
-        return None if leader.raft.change_pending else leader
+        return None if leader.raft.as_leader().change_pending else leader
 
     def _bearable_after(self, leader: Process, *changes: Change) -> bool:
         """Whether the voters that would be left have a majority of disks, and those of both halves too."""

@@ -82,7 +82,7 @@ class Process(Consensus):
         wal = Wal.open(machine.disk, "wal", CLUSTER_ID, segment_bytes=self.settings.segment_bytes,
                        background=False)  # fmt: skip
         if machine.reset_at is not None:
-            self._reset_log(wal, machine.reset_at)
+            self.reset_log(wal, machine.reset_at)
         applied = state.applied_index
         if not wal.first_index - 1 <= applied <= wal.last_index:
             cause = f"the log has {wal.first_index} to {wal.last_index}, the state is at {applied}"
@@ -110,7 +110,7 @@ class Process(Consensus):
             self.raft, self, machine.clock.monotonic_ns, incarnation=machine.incarnation,
             proposal_timeout_ms=self.settings.proposal_timeout_ms)  # fmt: skip
         self.clocks = ClockExchange(self)
-        self.replica.leases_allowed = self.clocks.rates.leases_allowed
+        self.replica.reads.guard_lease(self.clocks.rates.leases_allowed)
         self._quietly = not found.tail and not configuration.learners
 
     def _decided(self, entries: Sequence[Entry]) -> None:
@@ -128,10 +128,10 @@ class Process(Consensus):
         return self.settings.make_raft(
             self.node, configuration, hard_state=hard, entries=tail, base_index=revision,
             base_term=self.term_at(revision), applied=revision, random=self.machine.rng.randrange,
-            fresh=self._fresh)  # fmt: skip
+            fresh=self.is_fresh)  # fmt: skip
 
     @property
-    def _fresh(self) -> bool:
+    def is_fresh(self) -> bool:
         return self.machine.incarnation == 1
 
     def begin(self) -> None:
@@ -238,12 +238,12 @@ class Process(Consensus):
 
     def _take(self, message: Message) -> None:
         raft = self.raft
-        term, vote = raft.term, raft._vote
+        term, vote = raft.term, raft.vote
         self.replica.receive(message)
         own_ns = self.machine.clock.monotonic_ns()
         self.invariants.received(self.node, message, raft.term, own_ns)
         if message.type == MessageType.VOTE and message.context != CAMPAIGN_TRANSFER:
-            voted = (raft.term, raft._vote)
+            voted = (raft.term, raft.vote)
             if voted == (message.term, message.sender) and voted != (term, vote) and not self._only_voter():
                 self.invariants.grants(self.node, message.sender, term, own_ns)
         if raft.role is Role.LEADER:  # a follower has not yet written what it was just told is committed
@@ -334,7 +334,7 @@ class Process(Consensus):
         if message.commit > self.invariants.node(self.node).commit:
             self.look()
         if message.type == MessageType.PRE_VOTE_RESP and not message.reject:
-            given = (self.raft.term, self.raft._vote) == (message.term, to)  # what it promised, it may repeat
+            given = (self.raft.term, self.raft.vote) == (message.term, to)  # what it promised, it may repeat
             if not given and not self._only_voter():
                 self.invariants.grants(self.node, to, self.raft.term, own_ns)
         self.invariants.sent(self.node, message)
@@ -453,7 +453,7 @@ class Process(Consensus):
         self.invariants.check_state(self.node, machine.state, index)
         self.invariants.state_synced(self.node, index)
         self._effect()
-        self._reset_log(self.wal, index)
+        self.reset_log(self.wal, index)
         self.invariants.snapshot_installed(self.node, index, term)
         self._effect()
         self.engine.rebase(index)
@@ -466,7 +466,7 @@ class Process(Consensus):
         self._tell_committed()
         self.request()  # what waited for the sync under way waits for this one
 
-    def _reset_log(self, wal: Wal, index: int) -> None:
+    def reset_log(self, wal: Wal, index: int) -> None:
         if (wal.first_index, wal.last_index) != (index + 1, index):
             wal.reset(index)
         self.invariants.sync_started(self.node)

@@ -9,17 +9,16 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
-from aspenfs.cluster import core, election, leading, replication
+from aspenfs.cluster import reads
 from aspenfs.cluster.clock_rates import ClockRates
+from aspenfs.cluster.leader import Leader
 from aspenfs.cluster.log import RaftLog
-from aspenfs.cluster.messages import Message
-from aspenfs.cluster.proposing import Proposing
+from aspenfs.cluster.messages import Message, MessageType, Ready
+from aspenfs.cluster.progress import ProgressTracker
+from aspenfs.cluster.proposals import ProposalQueue
 from aspenfs.cluster.raft import Raft
-from aspenfs.cluster.reading import Reading
 from aspenfs.cluster.replica import Replica
-from aspenfs.cluster.replica_base import Done
-from aspenfs.cluster.taking import Taking
-from aspenfs.cluster.types import Entry, EntryKind, HardState, Ready, Role
+from aspenfs.cluster.types import Entry, EntryKind, HardState, Role
 from aspenfs.kv import dedup, levels
 from aspenfs.kv.watch import Hub
 from aspenfs.runtime.consensus.driver import META_CONFIGURATION, Consensus
@@ -103,9 +102,9 @@ def _count_what_is_written(self: Raft) -> Ready:
     return ready
 
 
-def _count_what_is_accepted(self: Raft, kind: int, data: bytes) -> Entry:
-    entry = _right_append_alone(self, kind, data)
-    self.persisted(entry.index, entry.term)
+def _count_what_is_accepted(self: Replica, kind: int, data: bytes) -> Entry:
+    entry = _right_accept(self, kind, data)
+    self.raft.persisted(entry.index, entry.term)
     return entry
 
 
@@ -123,34 +122,20 @@ def _no_sync_for_votes(self: Raft) -> Ready:
     return ready
 
 
-def _no_pre_vote(self: Raft) -> None:
-    self.role = Role.PRE_CANDIDATE
-    self._campaign()
-
-
-def _commit_by_counting(self: Raft) -> bool:
-    index = self._quorum_of(replication.match)
-    if index <= self.log.committed:
-        return False
-    self.log.commit_to(index)
-    self.committed_in_term = self._append_due = True
-    return True
-
-
-def _count_learners(self: Raft, figure: Callable[[Any], int]) -> int:
-    progress, configuration = self._progress, self.configuration
+def _count_learners(self: ProgressTracker, figure: Callable[[Any], int]) -> int:
+    progress, configuration = self.progress, self.configuration
     figures = [figure(progress[one]) for one in (*configuration.voters, *configuration.learners)]
     return sorted(figures, reverse=True)[len(configuration.voters) // 2]
 
 
-def _count_those_who_left(self: Raft, figure: Callable[[Any], int]) -> int:
+def _count_those_who_left(self: ProgressTracker, figure: Callable[[Any], int]) -> int:
     """The majority is that of the voters that are left, but anybody's disk will do."""
     configuration = self.configuration
     seen: dict[int, int] = self.__dict__.setdefault("_ever_seen", {})
-    for member, progress in self._progress.items():
+    for member, progress in self.progress.items():
         seen[member] = figure(progress)
-    for member in seen.keys() - self._progress.keys():
-        seen[member] = self.log.last_index  # it has always been fast
+    for member in seen.keys() - self.progress.keys():
+        seen[member] = max(map(figure, self.progress.values()))  # as far as the fastest member
     return sorted(seen.values(), reverse=True)[len(configuration.voters) // 2]
 
 
@@ -180,7 +165,7 @@ def _truncate_whatever_comes(
     if index < self.last_index:
         self.committed = min(self.committed, index)  # or the log itself would object
         self.applied = self.applying = min(self.applied, index)
-        self._truncate(index, term)
+        self.truncate(index, term)
     if entries:
         self.append(entries)
     return index + len(entries)
@@ -190,7 +175,7 @@ def _forgotten_promise(self: Raft) -> bool:
     return self.role is Role.LEADER
 
 
-def _change_at_once(self: Raft, change: Any) -> int:
+def _change_at_once(self: Leader, change: Any) -> int:
     committed, self.committed_in_term = self.committed_in_term, True
     try:
         return _right_propose_configuration(self, change)
@@ -198,7 +183,7 @@ def _change_at_once(self: Raft, change: Any) -> int:
         self.committed_in_term = committed
 
 
-def _whoever_comes_meanwhile(self: Raft, data: bytes) -> int:
+def _whoever_comes_meanwhile(self: Leader, data: bytes) -> int:
     return self.propose([(int(EntryKind.NORMAL), data)])
 
 
@@ -207,7 +192,7 @@ def _ask_voters_alone(self: Consensus, known: Callable[[int], int]) -> bool:
     return _right_raise_level(self, lambda node: levels.KNOWN if node in learners else known(node))
 
 
-def _transfer_keeps_lease(self: Raft, to: int) -> None:
+def _transfer_keeps_lease(self: Leader, to: int) -> None:
     _right_transfer(self, to)
     self.transferred_in_term = False
 
@@ -220,12 +205,6 @@ def _anybody_reads(self: Replica) -> bool:
     return True
 
 
-def _lease_too_long(self: Replica) -> bool:
-    raft = self.raft
-    return (raft.role is Role.LEADER and self._lease_term == raft.term and raft.committed_in_term
-            and self._now() < self._lease_until_ns + 400 * MS)  # fmt: skip
-
-
 def _any_clock_will_do(self: ClockRates) -> bool:
     return True
 
@@ -233,22 +212,17 @@ def _any_clock_will_do(self: ClockRates) -> bool:
 def _propose_again_at_once(self: Replica, message: Message) -> None:
     """A new leader is known: what was sent under the old one is lost, surely."""
     _right_receive(self, message)
-    if self.raft.leader and self.raft.term != self._count_term:
-        self._term_began(self.raft.term)
+    if self.raft.leader:
+        self.proposals.retry_before(self.raft.term)
 
 
 def _take_repetitions(self: Replica, message: Message) -> None:
-    last = self._taken.get(message.sender, 0)
-    repeated = [(int(EntryKind.PROPOSAL), one.data) for one in message.entries if one.index <= last]
-    if repeated and self.raft.role is Role.LEADER and message.term == self.raft.term:
-        self.raft.propose(repeated)
-    _right_take_proposals(self, message)
-
-
-def _begin_behind_others(self: Replica, command: bytes, context: object, done: Done) -> bool:
-    """Whatever others have under way."""
-    self._foreign_queued = self._foreign = 0
-    return _right_begin(self, command, context, done)
+    leader = self.raft.leadership
+    if message.type is MessageType.PROP and leader is not None and message.term == leader.term:
+        last = self.queue.last_accepted(message.sender)
+        if repeated := [(one.kind, one.data) for one in message.entries if one.index <= last]:
+            leader.propose(repeated)
+    _right_receive(self, message)
 
 
 def _forget_configuration(self: Consensus, index: int) -> dict[str, bytes]:
@@ -274,12 +248,10 @@ def _lose_batches(self: Hub, committed: int, batches: Sequence[Any]) -> None:
 
 
 _right_ready = Raft.ready
-_right_propose_configuration = leading.Leading.propose_configuration
-_right_append_alone = leading.Leading.append_alone
-_right_transfer = leading.Leading.transfer_leader
+_right_propose_configuration = Leader.propose_configuration
+_right_accept = Replica.accept
+_right_transfer = Leader.transfer
 _right_receive = Replica.receive
-_right_take_proposals = Taking._take_proposals
-_right_begin = Proposing.begin
 _right_meta_at = Consensus.meta_at
 _right_apply = Consensus.apply
 _right_raise_level = Consensus.raise_level
@@ -290,22 +262,22 @@ _ALL: Final = (
              [(Raft, "ready", _acknowledge_before_sync)], frozenset({"ack-durable", "vote-durable"})),
     Sabotage("count-unsynced", "a leader counts its own disk before the sync (etcd #14370)",
              [(Raft, "ready", _count_what_is_written),
-              (leading.Leading, "append_alone", _count_what_is_accepted)],
+              (Replica, "accept", _count_what_is_accepted)],
              frozenset({"commit-durable", "applied-durable"}), nodes=1),
     Sabotage("forget-vote", "the term is written, the vote is not (Raft §5.2)",
              [(Raft, "ready", _forget_vote)], frozenset({"vote-durable"})),
     Sabotage("vote-before-sync", "no sync for a turn that has but a vote",
              [(Raft, "ready", _no_sync_for_votes)], frozenset({"vote-durable"})),
     Sabotage("no-pre-vote", "a node that was cut off raises its term and deposes the leader (Raft §9.6)",
-             [(election.Election, "_pre_campaign", _no_pre_vote)], frozenset({"pre-vote"})),
+             [(Raft, "become_pre_candidate", Raft.become_candidate)], frozenset({"pre-vote"})),
     Sabotage("commit-by-counting", "an entry of an earlier term is committed by counting (Raft §5.4.2)",
-             [(replication.Replication, "_maybe_commit", _commit_by_counting)],
+             [(Leader, "can_commit_by_count", lambda *_: True)],
              frozenset({"commit-own-term"}), gap_ns=120 * MS, seeds=400),
     Sabotage("count-learners", "a learner's disk counts for a majority",
-             [(core.Core, "_quorum_of", _count_learners)], frozenset({"commit-durable"}),
+             [(ProgressTracker, "quorum_of", _count_learners)], frozenset({"commit-durable"}),
              kinds=("add", "promote", "demote", "stall", "partition", "slow")),
     Sabotage("count-removed", "a member that left counts for a majority",
-             [(core.Core, "_quorum_of", _count_those_who_left)], frozenset({"commit-durable"}),
+             [(ProgressTracker, "quorum_of", _count_those_who_left)], frozenset({"commit-durable"}),
              kinds=("add", "remove", "stall", "partition", "slow"), nodes=5),
     Sabotage("apply-uncommitted", "what is on this disk is applied",
              [(RaftLog, "take_committed", _apply_what_is_not_committed)],
@@ -320,15 +292,15 @@ _ALL: Final = (
                         "assertion"}),
              kinds=("lossy", "slow", "reset")),
     Sabotage("no-stickiness", "a node that hears its leader votes for another (Raft §4.2.3)",
-             [(election.Election, "_loyal", property(_forgotten_promise))], frozenset({"stickiness"})),
+             [(Raft, "is_sticky", property(_forgotten_promise))], frozenset({"stickiness"})),
     Sabotage("promise-dies-with-process", "a node that was started again votes at once",
-             [(Process, "_fresh", property(lambda self: True))], frozenset({"stickiness"})),
+             [(Process, "is_fresh", property(lambda self: True))], frozenset({"stickiness"})),
     Sabotage("early-configuration", "a new configuration before a commit of the own term (Ongaro, 2015)",
-             [(leading.Leading, "propose_configuration", _change_at_once)],
+             [(Leader, "propose_configuration", _change_at_once)],
              frozenset({"configuration-after-commit", "one-configuration"}),
              kinds=("transfer", "transfer", *_MEMBERS), gap_ns=15 * MS),
     Sabotage("level-during-change", "a node joins while the feature level is being raised",
-             [(leading.Leading, "propose_to_members", _whoever_comes_meanwhile)], frozenset({"level"}),
+             [(Leader, "propose_to_members", _whoever_comes_meanwhile)], frozenset({"level"}),
              kinds=("upgrade", "upgrade", "add", "stall", "slow"), gap_ns=150 * MS),
     Sabotage("level-without-learners", "the feature level is raised though a learner does not know it",
              [(Consensus, "raise_level", _ask_voters_alone)], frozenset({"level"}),
@@ -337,28 +309,29 @@ _ALL: Final = (
              [(Releases, "check_change", lambda *_: None)], frozenset({"level"}),
              kinds=("upgrade", "upgrade", "add", "slow"), gap_ns=500 * MS, steps=8_000),
     Sabotage("lease-through-transfer", "a leader that hands over trusts its lease (braft #366)",
-             [(leading.Leading, "transfer_leader", _transfer_keeps_lease)],
+             [(Leader, "transfer", _transfer_keeps_lease)],
              frozenset({"lease-conflict", "stale-read"}), kinds=("transfer", "partition", "slow", "pause")),
     Sabotage("stale-leader-reads", "who believes to lead reads without asking (etcd 0.4, Consul 2014)",
-             [(Reading, "read_now", _any_leader_reads)], frozenset({"stale-read"})),
-    Sabotage("no-barrier", "everybody reads what is there", [(Reading, "read_now", _anybody_reads)],
+             [(Replica, "can_read", _any_leader_reads)], frozenset({"stale-read"})),
+    Sabotage("no-barrier", "everybody reads what is there", [(Replica, "can_read", _anybody_reads)],
              frozenset({"stale-read"})),
     Sabotage("lease-too-long", "the lease outlives the promise that it rests on",
-             [(Reading, "_has_lease", _lease_too_long)], frozenset({"lease-conflict", "stale-read"}),
+             [(reads, "LEASE_NS", reads.LEASE_NS + 400 * MS)], frozenset({"lease-conflict", "stale-read"}),
              kinds=("partition", "pause", "transfer")),
     Sabotage("clock-beyond-bound", "clocks run at half or more than their speed, and nobody looks",
              [(machine, "DRIFT_PPM_MAX", 500_000), (ClockRates, "leases_allowed", _any_clock_will_do)],
              frozenset({"lease-conflict", "stale-read"}),
              kinds=("partition",), gap_ns=900 * MS, steps=10_000, mix=_READERS),
     Sabotage("begin-behind-others", "a proposal has its place though others' are before it",
-             [(Proposing, "begin", _begin_behind_others)], frozenset({"begun-outcome"}), mix=_WRITERS),
+             [(ProposalQueue, "has_foreign_after", lambda *_: False)],
+             frozenset({"begun-outcome"}), mix=_WRITERS),
     Sabotage("begun-unseen", "readers elsewhere are answered without what has begun",
-             [(Taking, "_begun_index", property(lambda self: 0))], frozenset({"begun-unseen"})),
+             [(ProposalQueue, "begun_index", property(lambda self: 0))], frozenset({"begun-unseen"})),
     Sabotage("propose-again-at-once", "a retry under a new leader, though the first try may yet be applied",
              [(Replica, "receive", _propose_again_at_once)],
              frozenset({"answers", "violation", "assertion"})),
     Sabotage("take-repetitions", "the leader takes a proposal as often as it comes",
-             [(Taking, "_take_proposals", _take_repetitions)], frozenset({"answers", "violation"}),
+             [(Replica, "receive", _take_repetitions)], frozenset({"answers", "violation"}),
              kinds=("lossy", "slow", "pause")),
     Sabotage("no-dedup", "a client's retry is applied again",
              [(dedup, "first_result", lambda *_: None)], frozenset({"answers", "violation"})),
@@ -366,7 +339,7 @@ _ALL: Final = (
              [(Consensus, "meta_at", _forget_configuration)], frozenset({"configuration-kept"}),
              kinds=("crash", *_MEMBERS)),
     Sabotage("keep-log-with-snapshot", "a snapshot replaces the state and not the log",
-             [(Process, "_reset_log", _keep_log_with_snapshot)],
+             [(Process, "reset_log", _keep_log_with_snapshot)],
              frozenset({"assertion", "log-contiguous", "snapshot-log", "start"}),
              kinds=("add", "partition", "pause", "crash")),
     Sabotage("apply-by-node", "applying the same entry does not do the same everywhere",

@@ -100,7 +100,8 @@ def read(
 
     def again(seen: Any, revision: int) -> None:
         # The process may have stood still since: the lease must hold after the state was read.
-        if replica.read_now():
+        replica.keep_lease()
+        if replica.can_read():
             answer("a read under lease", seen, revision)
         else:
             ask()
@@ -109,7 +110,8 @@ def read(
         replica.read(indexed)
         replica.pump()
 
-    if replica.read_now():
+    replica.keep_lease()
+    if replica.can_read():
         seen, revision = look(engine), engine.revision
         delay = rng.choice((0, 0, rng.randrange(5 * MS)))
         process.scheduler.after(delay, lambda: process.do(again, seen, revision), "read")

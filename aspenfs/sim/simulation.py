@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from aspenfs.cluster.raft import Raft
 from aspenfs.cluster.replica import Replica
+from aspenfs.cluster.types import Limits
 from aspenfs.kv import levels, types
 from aspenfs.limits import ELECTION_TICKS, KIB, TICK_MS
 from aspenfs.sim import serving
@@ -79,9 +80,10 @@ def plan(seed: int, steps: int, nodes: int = 0, topics: bool = False) -> Plan:
 def _settings(rng: random.Random) -> Settings:
     segment_bytes = rng.choice((32, 64, 256)) * KIB
     # In proportion to the segments, as the real bounds are: what is written at once fits into one.
-    raft = functools.partial(
-        Raft, max_append_bytes=segment_bytes // 16, max_inflight_messages=rng.choice((1, 4, 256)),
-        max_inflight_bytes=segment_bytes // 4, max_uncommitted_bytes=segment_bytes // 4)  # fmt: skip
+    limits = Limits(
+        append_bytes_max=segment_bytes // 16, inflight_messages_max=rng.choice((1, 4, 256)),
+        inflight_bytes_max=segment_bytes // 4, uncommitted_bytes_max=segment_bytes // 4)  # fmt: skip
+    raft = functools.partial(Raft, limits=limits)
     quality = Quality(
         delay_mean_ns=int(log_uniform(rng, MS // 10, 30 * MS)), drop=rng.choice((0.0, 0.0, 0.01, 0.1)),
         duplicate=rng.choice((0.0, 0.0, 0.05)), hold=rng.choice((0.0, 0.0, 0.01)),
@@ -175,7 +177,7 @@ class Simulation:
 
     def _has_leader(self) -> bool:
         leader = self.cluster.leader()
-        return leader is not None and leader.raft.committed_in_term
+        return leader is not None and leader.raft.as_leader().committed_in_term
 
     def _probe(self) -> None:
         """From each member a write and a read get through."""

@@ -26,11 +26,11 @@ class Chaos:
         self.cluster = Cluster(
             random.choice((1, 2, 3, 3, 3, 5)),
             random=lambda _: random.randrange,
-            max_append_bytes=random.choice((100, 300, 1 << 20)),
-            max_inflight_messages=random.choice((1, 3, 256)),
-            max_inflight_bytes=random.choice((200, 1000, 1 << 24)),
-            max_uncommitted_bytes=random.choice((500, 1 << 20)),
-            max_unapplied_bytes=random.choice((600, 1 << 20)),
+            append_bytes_max=random.choice((100, 300, 1 << 20)),
+            inflight_messages_max=random.choice((1, 3, 256)),
+            inflight_bytes_max=random.choice((200, 1000, 1 << 24)),
+            uncommitted_bytes_max=random.choice((500, 1 << 20)),
+            unapplied_bytes_max=random.choice((600, 1 << 20)),
         )
         self.proposed = 0
         self.asked = 0
@@ -196,9 +196,6 @@ class Chaos:
         node = self.one()
         if node is not None:
             node.raft.report_unreachable(self.random.choice(list(self.cluster.nodes)))
-            node.raft.report_snapshot(
-                self.random.choice(list(self.cluster.nodes)), self.random.random() < 0.5
-            )
 
     def campaign(self) -> None:
         node = self.one()
@@ -243,10 +240,16 @@ class Chaos:
 
     def is_quiet(self) -> bool:
         leader = self.cluster.leader
-        if leader is None or leader.raft.transferring or not leader.raft.committed_in_term:
+        if (
+            leader is None
+            or leader.raft.as_leader().transferring
+            or not leader.raft.as_leader().committed_in_term
+        ):
             return False
         configuration = leader.raft.configuration
-        return not leader.raft.change_pending or bool(configuration.outgoing and not configuration.auto_leave)
+        return not leader.raft.as_leader().change_pending or bool(
+            configuration.outgoing and not configuration.auto_leave
+        )
 
     def wait_for(self, what: str, condition: Callable[[], bool]) -> None:
         for _ in range(400):

@@ -103,7 +103,7 @@ class Checker:
         for (leader, term), began in self._leases.items():
             other = self._cluster.nodes[leader]
             still = other.up and other.raft.role is Role.LEADER and other.raft.term == term
-            if still and leader != node.node_id and not other.raft.transferred_in_term:
+            if still and leader != node.node_id and not other.raft.as_leader().transferred_in_term:
                 assert self._cluster.now >= began + 14, f"node {leader} has a lease in term {term}"
 
     def _check_durable(self, configuration: Configuration, index: int, term: int) -> None:

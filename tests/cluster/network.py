@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 import msgpack
 
 from aspenfs.cluster.membership import Change, ChangeKind, ConfigurationChange, Transition
-from aspenfs.cluster.messages import Message, from_wire
+from aspenfs.cluster.messages import Message, Ready, from_wire
 from aspenfs.cluster.raft import Raft
-from aspenfs.cluster.types import Configuration, Entry, EntryKind, HardState, Ready, Role, Snapshot
+from aspenfs.cluster.types import Configuration, Entry, EntryKind, HardState, Limits, Role, Snapshot
 from tests.cluster.invariants import Checker
 
 NORMAL, CONFIGURATION = int(EntryKind.NORMAL), int(EntryKind.CONFIGURATION)
@@ -182,7 +182,7 @@ class Node:
             applied=self.durable_index,
             random=self.cluster.random(self.node_id),
             fresh=fresh,
-            **self.options,
+            limits=Limits(**self.options),
         )
         self.up = True
 
@@ -435,10 +435,14 @@ class Cluster:
         raise AssertionError(f"node {node_id} is not elected")
 
     def propose(self, node_id: int, *data: bytes) -> int:
-        return self.nodes[node_id].raft.propose([(NORMAL, each) for each in data])
+        return self.nodes[node_id].raft.as_leader().propose([(NORMAL, each) for each in data])
 
     def change(self, node_id: int, *changes: Change, transition: int = Transition.AUTO) -> int:
-        return self.nodes[node_id].raft.propose_configuration(ConfigurationChange(changes, transition))
+        return (
+            self.nodes[node_id]
+            .raft.as_leader()
+            .propose_configuration(ConfigurationChange(changes, transition))
+        )
 
     def read(self, node_id: int, context: bytes) -> bool:
         self.checker.read_asked(self.nodes[node_id], context)

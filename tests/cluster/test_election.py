@@ -86,7 +86,7 @@ def test_a_node_alone_may_begin_its_term_without_an_entry() -> None:
     assert node.raft.campaign(quietly=True)
     assert node.leads
     assert node.raft.last_index == 2
-    assert node.raft.committed_in_term
+    assert node.raft.as_leader().committed_in_term
     cluster.settle()
     assert cluster.propose(1, b"y") == 3
     cluster.settle()
@@ -102,7 +102,7 @@ def test_who_is_not_alone_or_may_have_more_begins_its_term_with_an_entry(case: s
     node.crash()
     node.start()
     assert node.raft.campaign(quietly=True)
-    assert not node.raft.committed_in_term
+    assert not node.raft.as_leader().committed_in_term
     assert node.raft.last_index == 2
 
 
@@ -312,7 +312,7 @@ def test_a_promise_outlives_a_rise_of_the_term() -> None:
         raft.tick()
     cluster.mail.clear()
     raft.step(vote_of(3, 9, 2))
-    assert (raft.term, raft._vote) == (9, 3)
+    assert (raft.term, raft.vote) == (9, 3)
 
 
 def test_a_node_that_was_started_again_votes_for_nobody_for_an_election_timeout() -> None:
@@ -363,7 +363,7 @@ def test_a_leader_hands_over_although_others_hear_it() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     cluster[3].raft.step(vote_of(2, 2, 3, context=CAMPAIGN_TRANSFER))
-    assert cluster[3].raft._vote == 2
+    assert cluster[3].raft.vote == 2
 
 
 # --- leaderships end ---
@@ -402,7 +402,7 @@ def test_a_node_of_a_higher_term_is_not_stuck() -> None:
     cluster.elect(1)
     cluster.isolate(3)
     cluster.tick(ELECTION_TICKS)
-    cluster[3].raft._campaign()
+    cluster[3].raft.become_candidate()
     cluster.settle()
     assert cluster[3].raft.term == 2
     cluster.heal()
@@ -455,7 +455,7 @@ def test_a_ring_finds_a_leader_that_can_commit() -> None:
     cluster.tick(8 * ELECTION_TICKS)
     leader = cluster.leader
     assert leader is not None
-    assert leader.raft.committed_in_term
+    assert leader.raft.as_leader().committed_in_term
 
 
 def test_a_leader_that_hears_nobody_gives_way_although_all_hear_it() -> None:

@@ -217,24 +217,6 @@ def test_who_fetches_stands_for_no_election() -> None:
     assert cluster[3].raft.role is Role.FOLLOWER
 
 
-def test_a_report_that_a_fetch_ended_is_faster_than_heartbeats() -> None:
-    cluster = lagging()
-    fetching(cluster)
-    cluster[1].raft.report_snapshot(2, True)  # nobody said so
-    cluster[3].fail_fetch()
-    cluster[1].raft.report_snapshot(3, False)
-    assert cluster[1].raft.progress()[3].state is ProgressState.PROBE
-    assert cluster[1].raft.progress()[3].next == 2
-    fetching(cluster)
-    snapshot = cluster[3].install(cluster[1])
-    cluster[1].raft.report_snapshot(3, True)
-    assert cluster[1].raft.progress()[3].next == snapshot.index + 1
-    cluster.tick(HEARTBEAT_TICKS)
-    cluster.propose(1, b"x")
-    cluster.settle()
-    assert cluster[3].data[-1] == b"x"
-
-
 def test_a_snapshot_of_what_is_here_already_is_not_fetched() -> None:
     cluster = Cluster(2)
     cluster.elect(1)
@@ -349,13 +331,13 @@ def test_a_removed_member_that_fetches_is_forgotten() -> None:
 def test_nothing_is_handed_out_for_applying_while_the_owner_says_so() -> None:
     cluster = Cluster(2)
     cluster.elect(1)
-    cluster[2].raft.suspended = True
+    cluster[2].raft.suspend()
     index = cluster.propose(1, b"x")
     cluster.settle()
     assert cluster[2].raft.commit == index  # the log goes on
     assert cluster[2].data == []
     assert not cluster[2].raft.has_ready
-    cluster[2].raft.suspended = False
+    cluster[2].raft.resume()
     cluster.settle()
     assert cluster[2].data == [b"x"]
 
@@ -367,6 +349,7 @@ def test_a_log_that_leads_on_from_another_state_stays() -> None:
     cluster.settle()
     raft = cluster[2].raft
     assert raft.keeps_log(Snapshot(3, 1, Configuration((1, 2))))
+    raft.prepare_restore(Snapshot(3, 1, Configuration((1, 2))))
     assert raft.last_index == 3
     cluster.propose(1, b"z")
     cluster.settle()
@@ -385,6 +368,7 @@ def test_a_log_that_does_not_lead_there_takes_nothing_until_it_is_replaced(snaps
         Entry(1, 2, 1, b"x"), Entry(1, 3, 1, b"not committed")]))  # fmt: skip
     cluster.settle()
     assert not raft.keeps_log(snapshot)
+    raft.prepare_restore(snapshot)
     raft.step(
         Message(MessageType.APP, 3, 1, 1, log_term=1, index=3, commit=1, entries=[Entry(1, 4, 1, b"y")])
     )
@@ -510,6 +494,7 @@ def test_a_leader_of_an_earlier_term_than_the_fetched_state_is_not_answered() ->
     raft = with_committed(1, 1)
     raft.step(Message(MessageType.HEARTBEAT, 1, 2, 8))
     assert not raft.keeps_log(Snapshot(20, 9, Configuration((1, 2, 3))))
+    raft.prepare_restore(Snapshot(20, 9, Configuration((1, 2, 3))))
     raft.snapshot_installed(Snapshot(20, 9, Configuration((1, 2, 3))))
     raft.step(append(3, 8, 8))
     raft.step(append(20, 8))

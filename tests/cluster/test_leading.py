@@ -38,7 +38,7 @@ def test_who_does_not_lead_names_who_does() -> None:
 
 def test_what_waits_for_a_majority_is_bounded() -> None:
     size = 100 + ENTRY_OVERHEAD_BYTES
-    cluster = Cluster(3, max_uncommitted_bytes=3 * size)
+    cluster = Cluster(3, uncommitted_bytes_max=3 * size)
     cluster.elect(1)
     cluster.isolate(1)
     for _ in range(3):
@@ -55,7 +55,7 @@ def test_what_waits_for_a_majority_is_bounded() -> None:
 
 
 def test_what_is_larger_than_the_bound_passes_when_nothing_else_waits() -> None:
-    cluster = Cluster(3, max_uncommitted_bytes=10)
+    cluster = Cluster(3, uncommitted_bytes_max=10)
     cluster.elect(1)
     cluster.propose(1, bytes(1000))
     with pytest.raises(errors.Overloaded):
@@ -65,7 +65,7 @@ def test_what_is_larger_than_the_bound_passes_when_nothing_else_waits() -> None:
 
 
 def test_a_new_leader_begins_its_term_however_much_waits() -> None:
-    cluster = Cluster(3, max_uncommitted_bytes=10)
+    cluster = Cluster(3, uncommitted_bytes_max=10)
     cluster.elect(1)
     cluster.propose(1, bytes(1000))
     cluster[1].pump()
@@ -74,12 +74,12 @@ def test_a_new_leader_begins_its_term_however_much_waits() -> None:
     cluster[2].sync()
     cluster[1].crash()
     cluster.elect(2)
-    assert cluster[2].raft.committed_in_term
+    assert cluster[2].raft.as_leader().committed_in_term
     assert cluster[2].data == [bytes(1000)]
 
 
 def test_what_is_not_applied_here_is_bounded_too() -> None:
-    cluster = Cluster(1, max_unapplied_bytes=1000)
+    cluster = Cluster(1, unapplied_bytes_max=1000)
     leader = cluster.elect(1)
     waiting: list[object] = []
     leader.apply = waiting.append  # type: ignore[method-assign, assignment]
@@ -96,7 +96,7 @@ def test_what_is_not_applied_here_is_bounded_too() -> None:
 def test_a_node_alone_appends_what_its_owner_writes_itself() -> None:
     cluster = Cluster(1)
     node = cluster.elect(1)
-    entries = [node.raft.append_alone(1, b"%d" % number) for number in range(3)]
+    entries = [node.raft.as_leader().append_alone(1, b"%d" % number) for number in range(3)]
     assert entries == [Entry(1, 2, 1, b"0"), Entry(1, 3, 1, b"1"), Entry(1, 4, 1, b"2")]
     assert not node.raft.has_ready
     node.disk.write(None, entries, None)
@@ -110,7 +110,7 @@ def test_a_node_alone_appends_what_its_owner_writes_itself() -> None:
 def test_with_company_nothing_is_appended_alone(cluster: Cluster) -> None:
     cluster.elect(1)
     with pytest.raises(errors.NotLeader):
-        cluster[1].raft.append_alone(1, b"")
+        cluster[1].raft.as_leader().append_alone(1, b"")
 
 
 def test_alone_ends_when_a_member_comes_and_begins_when_it_goes() -> None:
@@ -120,10 +120,10 @@ def test_alone_ends_when_a_member_comes_and_begins_when_it_goes() -> None:
     cluster.change(1, learn(2))
     cluster.settle()
     with pytest.raises(errors.NotLeader):
-        cluster[1].raft.append_alone(1, b"")
+        cluster[1].raft.as_leader().append_alone(1, b"")
     cluster.change(1, remove(2))
     cluster.settle()
-    assert cluster[1].raft.append_alone(1, b"").index == 4
+    assert cluster[1].raft.as_leader().append_alone(1, b"").index == 4
 
 
 def test_what_was_not_handed_out_comes_before_what_is_appended_alone() -> None:
@@ -131,13 +131,13 @@ def test_what_was_not_handed_out_comes_before_what_is_appended_alone() -> None:
     cluster.elect(1)
     cluster.propose(1, b"x")
     with pytest.raises(AssertionError):
-        cluster[1].raft.append_alone(1, b"y")
+        cluster[1].raft.as_leader().append_alone(1, b"y")
 
 
 def test_a_follower_or_candidate_is_not_alone() -> None:
     cluster = Cluster(1)
     with pytest.raises(errors.NotLeader):
-        cluster[1].raft.append_alone(1, b"")
+        cluster[1].raft.as_leader().append_alone(1, b"")
 
 
 # --- members come and go ---
@@ -226,7 +226,7 @@ def test_an_explicit_joint_configuration_stays_until_it_is_left() -> None:
     cluster.settle()
     cluster.tick(2 * ELECTION_TICKS)
     assert cluster[1].raft.configuration == Configuration((1, 2), (1, 2, 3))
-    assert cluster[1].raft.change_pending
+    assert cluster[1].raft.as_leader().change_pending
     with pytest.raises(errors.InvalidArgument, match="can't apply simple config change in joint config"):
         cluster.change(1, add(3))
     cluster.change(1)
@@ -239,15 +239,15 @@ def test_what_is_meant_for_the_members_of_now_and_a_change_of_them_wait_for_each
     cluster.elect(1)
     leader = cluster[1].raft
     cluster.add_node(4)
-    leader.propose_to_members(b"x")
+    leader.as_leader().propose_to_members(b"x")
     with pytest.raises(errors.Busy):
         cluster.change(1, learn(4))
     cluster.settle()
     cluster.change(1, learn(4))
     with pytest.raises(errors.Busy):
-        leader.propose_to_members(b"y")
+        leader.as_leader().propose_to_members(b"y")
     cluster.settle()
-    leader.propose_to_members(b"y")
+    leader.as_leader().propose_to_members(b"y")
     cluster.settle()
     assert cluster[4].data == [b"x", b"y"]
 
@@ -258,9 +258,9 @@ def test_nothing_is_said_to_the_members_of_now_while_it_is_not_certain_who_they_
     cluster.change(1, remove(3), transition=Transition.JOINT_EXPLICIT)
     cluster.settle()
     with pytest.raises(errors.Busy):
-        cluster[1].raft.propose_to_members(b"x")
+        cluster[1].raft.as_leader().propose_to_members(b"x")
     with pytest.raises(errors.NotLeader):
-        cluster[2].raft.propose_to_members(b"x")
+        cluster[2].raft.as_leader().propose_to_members(b"x")
 
 
 def test_a_joint_configuration_commits_with_both_majorities() -> None:
@@ -321,12 +321,12 @@ def test_one_change_at_a_time() -> None:
     cluster.elect(1)
     cluster.isolate(1)
     cluster.change(1, remove(3))
-    pending = [cluster[1].raft.change_pending]
+    pending = [cluster[1].raft.as_leader().change_pending]
     with pytest.raises(errors.Busy):
         cluster.change(1, remove(2))
     cluster.heal()
     cluster.tick(4 * HEARTBEAT_TICKS)
-    pending.append(cluster[1].raft.change_pending)
+    pending.append(cluster[1].raft.as_leader().change_pending)
     assert pending == [True, False]
     cluster.change(1, remove(2))
 
@@ -344,7 +344,7 @@ def test_a_new_leader_waits_until_old_changes_are_applied() -> None:
     cluster.mail.clear()
     leader = cluster[2]
     cluster.tick(ELECTION_TICKS, settle=False)
-    leader.raft._campaign()
+    leader.raft.become_candidate()
     for node in (3, 4):
         leader.raft.step(Message(MessageType.VOTE_RESP, 2, node, leader.raft.term))
     assert leader.leads
@@ -359,7 +359,7 @@ def test_a_change_waits_for_something_of_the_leaders_own_term() -> None:
     cluster.elect(1)
     cluster[1].raft.transfer_leader(2)
     cluster.until(lambda: cluster[2].leads)
-    assert not cluster[2].raft.committed_in_term
+    assert not cluster[2].raft.as_leader().committed_in_term
     assert cluster[2].raft.log.applied == cluster[2].raft.log.committed
     with pytest.raises(errors.Busy):
         cluster.change(2, remove(4))
@@ -420,7 +420,7 @@ def test_a_leader_without_a_vote_takes_nothing_more_and_stays_until_the_others_k
     assert leader.raft.configuration == Configuration((2,))
     assert cluster[2].raft.configuration == Configuration((1, 2))
     assert cluster.leader is leader
-    assert leader.raft.transferring
+    assert leader.raft.as_leader().transferring
     assert not leader.raft.read_index(b"r")
     leader.raft.step(Message(MessageType.READ_INDEX, 1, 2, leader.raft.term, context=b"r"))
     with pytest.raises(errors.NotLeader):
@@ -492,12 +492,12 @@ def test_who_is_no_voter_can_not_lead(to: int) -> None:
     cluster.elect(1)
     with pytest.raises(errors.InvalidArgument):
         cluster[1].raft.transfer_leader(to)
-    assert not cluster[1].raft.transferring
-    assert not cluster[1].raft.transferred_in_term
+    assert not cluster[1].raft.as_leader().transferring
+    assert not cluster[1].raft.as_leader().transferred_in_term
     cluster[2].raft.transfer_leader(to)  # asked of another node: the leader does not do it
     cluster.settle()
     assert cluster[1].leads
-    assert not cluster[1].raft.transferring
+    assert not cluster[1].raft.as_leader().transferring
 
 
 def test_another_node_passes_the_wish_on() -> None:
@@ -523,7 +523,7 @@ def test_nothing_is_proposed_while_leadership_is_handed_over() -> None:
     cluster.isolate(3)
     cluster[1].raft.transfer_leader(3)
     cluster.settle()
-    assert cluster[1].raft.transferring
+    assert cluster[1].raft.as_leader().transferring
     with pytest.raises(errors.NotLeader):
         cluster.propose(1, b"x")
     with pytest.raises(errors.NotLeader):
@@ -537,7 +537,7 @@ def test_a_transfer_that_takes_longer_than_an_election_timeout_is_given_up() -> 
     cluster.tick(5)
     cluster[1].raft.transfer_leader(3)
     cluster.tick(ELECTION_TICKS - 1)
-    assert cluster[1].raft.transferring
+    assert cluster[1].raft.as_leader().transferring
     cluster.tick()
     cluster.propose(1, b"x")
     cluster.settle()
@@ -549,13 +549,13 @@ def test_a_transfer_to_oneself_or_again_to_the_same_changes_nothing() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     cluster[1].raft.transfer_leader(1)
-    assert not cluster[1].raft.transferring
+    assert not cluster[1].raft.as_leader().transferring
     cluster.isolate(3)
     cluster[1].raft.transfer_leader(3)
     cluster.tick(ELECTION_TICKS - 1)
     cluster[1].raft.transfer_leader(3)
     cluster.tick()
-    assert not cluster[1].raft.transferring
+    assert not cluster[1].raft.as_leader().transferring
 
 
 def test_a_second_transfer_takes_the_place_of_the_first() -> None:
@@ -577,7 +577,7 @@ def test_a_transfer_ends_when_its_target_is_removed() -> None:
     leader.raft.transfer_leader(3)
     cluster.settle()
     assert leader.raft.configuration == Configuration((1, 2))
-    assert not leader.raft.transferring
+    assert not leader.raft.as_leader().transferring
     cluster.propose(1, b"x")
 
 
@@ -608,7 +608,7 @@ def test_a_late_order_to_stand_is_void_in_a_later_term() -> None:
 def test_the_kinds_of_entries_are_kept() -> None:
     cluster = Cluster(3)
     leader = cluster.elect(1)
-    leader.raft.propose([(int(EntryKind.PROPOSAL), b"p"), (int(EntryKind.NORMAL), b"n")])
+    leader.raft.as_leader().propose([(int(EntryKind.PROPOSAL), b"p"), (int(EntryKind.NORMAL), b"n")])
     cluster.settle()
     log = cluster[3].raft.log
     assert [entry.kind for entry in log.slice(1, 3, 1 << 20)] == [1, 3, 1]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from aspenfs.cluster.messages import MessageType
+from aspenfs.cluster.messages import Message, MessageType
 from aspenfs.cluster.types import Role
 from tests.cluster.replicas import Replicas
 
@@ -14,7 +14,7 @@ def test_a_majority_has_entries_at_once_and_the_rest_together_later() -> None:
     for number in range(10):
         results += leader.propose(b"%d" % number)
         cluster.settle()
-    (far,) = leader.raft.can_wait
+    (far,) = leader.raft.as_leader().deferred
     near = 5 - far
     assert len(leader.applied) == 10
     assert leader.appends == {near: 10}
@@ -34,9 +34,9 @@ def test_five_have_two_that_can_wait() -> None:
     leader = cluster.elect()
     leader.propose(b"a")
     cluster.settle()
-    assert len(leader.raft.can_wait) == 2
+    assert len(leader.raft.as_leader().deferred) == 2
     assert leader.applied == [b"a"]
-    assert set(leader.appends) == {2, 3, 4, 5} - set(leader.raft.can_wait)
+    assert set(leader.appends) == {2, 3, 4, 5} - set(leader.raft.as_leader().deferred)
 
 
 @pytest.mark.parametrize("asks", ["reads", "proposes"])
@@ -45,7 +45,7 @@ def test_who_asks_has_everything_at_once(asks: str) -> None:
     leader = cluster.elect()
     leader.propose(b"a")
     cluster.settle()
-    (far,) = leader.raft.can_wait
+    (far,) = leader.raft.as_leader().deferred
     answers: list[object] = []
     if asks == "reads":
         cluster[far].replica.read(answers.append)
@@ -63,8 +63,8 @@ def test_who_asks_has_everything_at_once(asks: str) -> None:
     cluster.tick(5)
     leader.propose(b"d")
     cluster.settle()
-    assert leader.raft.can_wait  # it has asked long ago
-    assert b"d" not in cluster[leader.raft.can_wait[0]].applied
+    assert leader.raft.as_leader().deferred  # it has asked long ago
+    assert b"d" not in cluster[leader.raft.as_leader().deferred[0]].applied
 
 
 @pytest.mark.parametrize("trouble", ["cut off", "a slow disk"])
@@ -73,7 +73,7 @@ def test_if_a_majority_does_not_answer_in_time_all_have_everything_for_a_while(t
     leader = cluster.elect()
     leader.propose(b"a")
     cluster.settle()
-    (far,) = leader.raft.can_wait
+    (far,) = leader.raft.as_leader().deferred
     near = 5 - far
     if trouble == "cut off":
         cluster.cut.add(near)
@@ -89,7 +89,7 @@ def test_if_a_majority_does_not_answer_in_time_all_have_everything_for_a_while(t
     leader.propose(b"c")
     cluster.settle()
     assert leader.applied[-1] == b"c"
-    assert leader.raft.can_wait == ()
+    assert leader.raft.as_leader().deferred == ()
 
 
 def test_what_is_on_its_way_is_told_by_a_later_reminder() -> None:
@@ -119,7 +119,7 @@ def test_a_follower_tells_nobody_anything() -> None:
     cluster.settle()
     assert cluster[2].raft.role is Role.LEADER
     leader.appends.clear()
-    leader.raft.tell()
+    leader.replica.receive(Message(MessageType.READ_INDEX, 1, 3, leader.raft.term, context=b"read"))
     leader.remember()
     leader.replica.pump()
     assert not leader.appends
@@ -208,7 +208,7 @@ def test_readers_elsewhere_see_it(lease: bool, syncing: bool) -> None:
         leader.propose(b"a")
     assert leader.replica.begin(b"b", None, print)
     if not lease:
-        leader.replica.leases_allowed = lambda: False
+        leader.replica.reads.guard_lease(lambda: False)
     seen: list[list[bytes]] = []
     reader = cluster[3]
     reader.replica.read(lambda index: seen.append(list(reader.applied)))

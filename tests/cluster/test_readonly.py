@@ -66,7 +66,7 @@ def test_a_leader_answers_nobody_before_something_of_its_term_is_committed() -> 
     cluster.settle()
     cluster[1].raft.transfer_leader(2)
     cluster.until(lambda: cluster[2].leads)
-    assert not cluster[2].raft.committed_in_term
+    assert not cluster[2].raft.as_leader().committed_in_term
     cluster.read(2, b"r")
     cluster.pump()
     assert cluster[2].reads == {}
@@ -210,19 +210,19 @@ def test_nobody_is_elected_while_a_round_may_still_count() -> None:
 def test_a_leader_that_began_a_transfer_says_so_for_the_rest_of_its_term() -> None:
     cluster = Cluster(3)
     leader = cluster.elect(1)
-    said = [leader.raft.transferred_in_term]
+    said = [leader.raft.as_leader().transferred_in_term]
     cluster.isolate(3)
     leader.raft.transfer_leader(3)
     cluster.tick(2 * ELECTION_TICKS)
-    assert not leader.raft.transferring
+    assert not leader.raft.as_leader().transferring
     assert leader.raft.term == 1
-    said.append(leader.raft.transferred_in_term)
+    said.append(leader.raft.as_leader().transferred_in_term)
     leader.raft.transfer_leader(2)
     cluster.settle()
     cluster[2].raft.transfer_leader(1)
     cluster.settle()
     assert leader.leads
-    said.append(leader.raft.transferred_in_term)
+    said.append(leader.raft.as_leader().transferred_in_term)
     assert said == [False, True, False]
 
 

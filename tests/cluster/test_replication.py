@@ -137,7 +137,7 @@ def test_leader_does_not_commit_entry_of_earlier_term_by_counting() -> None:
         give_log(cluster[node_id], *terms, term=3)
     cluster[5].crash()
     leader = cluster[1]
-    leader.raft._campaign()
+    leader.raft.become_candidate()
     for _ in range(8):
         cluster.round(0)
         for _ in range(len(cluster.mail)):
@@ -192,7 +192,7 @@ def test_logs_that_differ_are_brought_to_agree_with_few_probes(terms: tuple[int,
     give_log(cluster[2], *LEADERS_TERMS, term=7)
     give_log(cluster[3], *terms, term=7)
     cluster.isolate(3)
-    cluster[1].raft._campaign()
+    cluster[1].raft.become_candidate()
     cluster.settle()
     assert cluster[1].leads
     cluster.heal()
@@ -278,7 +278,7 @@ def test_a_commit_index_travels_with_the_next_entries() -> None:
 
 
 def test_appends_on_their_way_are_limited_in_number() -> None:
-    cluster = Cluster(2, max_inflight_messages=3, max_append_bytes=1)
+    cluster = Cluster(2, inflight_messages_max=3, append_bytes_max=1)
     cluster.elect(1)
     cluster.propose(1, *[b"x"] * 10)
     cluster[1].pump()
@@ -288,7 +288,7 @@ def test_appends_on_their_way_are_limited_in_number() -> None:
 
 
 def test_appends_on_their_way_are_limited_in_bytes() -> None:
-    cluster = Cluster(2, max_inflight_bytes=500, max_append_bytes=1)
+    cluster = Cluster(2, inflight_bytes_max=500, append_bytes_max=1)
     cluster.elect(1)
     cluster.propose(1, *[bytes(136)] * 10)  # 200 with what an entry costs
     cluster[1].pump()
@@ -298,14 +298,14 @@ def test_appends_on_their_way_are_limited_in_bytes() -> None:
 
 
 def test_an_append_is_limited_in_bytes_but_one_large_entry_passes() -> None:
-    cluster = Cluster(2, max_append_bytes=1000)
+    cluster = Cluster(2, append_bytes_max=1000)
     cluster.elect(1)
     cluster.propose(1, bytes(5000), *[bytes(136)] * 7)
     cluster[1].pump()
     assert [len(message.entries) for message in appends(cluster, 2)] == [1, 5, 2]
 
 
-@pytest.mark.parametrize("options", [{}, {"max_inflight_messages": 2, "max_append_bytes": 1}])
+@pytest.mark.parametrize("options", [{}, {"inflight_messages_max": 2, "append_bytes_max": 1}])
 def test_lost_appends_are_sent_again_after_a_heartbeat(options: dict[str, Any]) -> None:
     cluster = Cluster(3, **options)
     cluster.elect(1)
@@ -364,7 +364,7 @@ def test_a_lost_acknowledgement_is_made_good_by_heartbeats() -> None:
 
 
 def test_a_follower_that_applies_slowly_is_not_flooded_and_catches_up() -> None:
-    cluster = Cluster(3, max_unapplied_bytes=1000)
+    cluster = Cluster(3, unapplied_bytes_max=1000)
     leader = cluster.elect(1)
     slow = cluster[3]
     apply = slow.apply
@@ -384,7 +384,7 @@ def test_a_follower_that_applies_slowly_is_not_flooded_and_catches_up() -> None:
 
 
 def test_a_log_full_of_what_was_not_applied_before_a_crash_is_no_reason_to_take_nothing() -> None:
-    cluster = Cluster(3, max_unapplied_bytes=500)
+    cluster = Cluster(3, unapplied_bytes_max=500)
     cluster.elect(1)
     for _ in range(10):
         cluster.propose(1, bytes(136))
@@ -400,11 +400,11 @@ def test_a_log_full_of_what_was_not_applied_before_a_crash_is_no_reason_to_take_
 
 def test_entries_of_earlier_terms_in_the_place_of_void_ones_are_no_reason_to_take_nothing() -> None:
     """A sync is believed again with the first entry of the leader's own term: it must get through."""
-    cluster = Cluster(3, max_unapplied_bytes=100, max_append_bytes=1)
+    cluster = Cluster(3, unapplied_bytes_max=100, append_bytes_max=1)
     for node, terms in ((1, (1,) * 8), (2, (1,) * 8), (3, (1, 2, 2))):
         give_log(cluster[node], *terms, term=2)
     cluster.isolate(3)
-    cluster[1].raft._campaign()
+    cluster[1].raft.become_candidate()
     cluster.settle()
     cluster.heal()
     cluster.tick(10 * HEARTBEAT_TICKS)

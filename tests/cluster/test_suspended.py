@@ -17,7 +17,7 @@ def suspended() -> Cluster:
     cluster.settle()
     cluster.tick(2)
     assert cluster[3].data == [b"a", b"b"]
-    cluster[3].raft.suspended = True
+    cluster[3].raft.suspend()
     return cluster
 
 
@@ -25,9 +25,10 @@ def take_over(cluster: Cluster, source: int) -> None:
     """3 gets the state that `source` has applied, as far as its log leads on from there."""
     node, state = cluster[3], cluster[source].state
     assert node.raft.keeps_log(state.snapshot(state.index))
+    node.raft.prepare_restore(state.snapshot(state.index))
     node.state = state.until(state.index)
     node.apply = _behind(cluster, state.index)  # type: ignore[method-assign]
-    node.raft.suspended = False
+    node.raft.resume()
 
 
 def _behind(cluster: Cluster, index: int):  # type: ignore[no-untyped-def]
@@ -51,7 +52,7 @@ def test_its_log_goes_on_and_counts_and_nothing_is_applied() -> None:
     assert cluster[1].data == [b"a", b"b", b"c", b"d"]  # committed with the help of 3
     assert cluster[3].raft.commit == cluster[1].raft.commit
     assert cluster[3].data == [b"a", b"b"]
-    cluster[3].raft.suspended = False
+    cluster[3].raft.resume()
     cluster.settle()
     assert cluster[3].data == cluster[1].data
 
@@ -100,6 +101,7 @@ def test_what_it_takes_over_is_committed_though_it_has_not_heard_so() -> None:
     snapshot = cluster[1].state.snapshot(cluster[1].state.index)
     cluster.isolate(3)
     assert raft.keeps_log(snapshot)
+    raft.prepare_restore(snapshot)
     assert raft.commit == snapshot.index
 
 
@@ -111,6 +113,7 @@ def test_a_log_that_ends_before_the_new_state_is_emptied_and_acknowledges_nothin
     node, raft = cluster[3], cluster[3].raft
     snapshot = cluster[1].state.snapshot(cluster[1].state.index)
     assert not raft.keeps_log(snapshot)
+    raft.prepare_restore(snapshot)
     last = raft.last_index
     entry = Entry(1, last + 1, 1, b"c")
     raft.step(Message(MessageType.APP, 3, 1, 1, log_term=1, index=last, commit=last, entries=[entry]))
@@ -119,7 +122,7 @@ def test_a_log_that_ends_before_the_new_state_is_emptied_and_acknowledges_nothin
     node.fetching = snapshot
     cluster.heal()
     node.install(cluster[1])
-    raft.suspended = False
+    raft.resume()
     cluster.propose(1, b"e")
     cluster.settle()
     cluster.tick(4)
@@ -144,15 +147,16 @@ def test_a_log_that_has_something_else_in_its_place_is_emptied() -> None:
             break
         cluster.tick()
     assert raft.role.name == "PRE_CANDIDATE"
-    raft.suspended = True
+    raft.suspend()
     snapshot: Snapshot = leader.state.snapshot(leader.state.index)
     assert snapshot.index <= raft.last_index + 1
     assert not raft.keeps_log(snapshot)
+    raft.prepare_restore(snapshot)
     assert raft.role is Role.FOLLOWER
     assert not raft.campaign()
     node.fetching = snapshot
     node.install(leader)
-    raft.suspended = False
+    raft.resume()
     cluster.heal()
     cluster.tick(4 * ELECTION_TICKS)
     assert node.data == leader.data == [b"a", b"b", b"c"]
@@ -161,4 +165,4 @@ def test_a_log_that_has_something_else_in_its_place_is_emptied() -> None:
 def test_a_leader_lacks_nothing_that_is_committed() -> None:
     cluster = suspended()
     with pytest.raises(AssertionError):
-        cluster[1].raft.keeps_log(Snapshot(99, 1, cluster.genesis))
+        cluster[1].raft.prepare_restore(Snapshot(99, 1, cluster.genesis))

@@ -100,6 +100,11 @@ def names(node: int) -> str:
     return f"n{node}"
 
 
+def read_under_lease(store: NodeStore) -> bool:
+    store.consensus.replica.keep_lease()
+    return store.consensus.replica.can_read()
+
+
 def loud(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
 
@@ -122,7 +127,7 @@ def test_on_one_machine_all_clocks_run_alike(tmp_path: Path, caplog: pytest.LogC
                 assert figures["read_leases_off"] == figures["clocks_doubted"] == 0
                 assert abs(figures["clock_gain_ppm"]) <= figures["clock_uncertainty_ppm"] + 1
             _, leader = await cluster.lead()
-            await until(leader._replica.read_now)
+            await until(lambda: read_under_lease(leader))
 
     trio.run(main)
     assert loud(caplog) == []
@@ -144,8 +149,8 @@ def test_a_clock_that_runs_otherwise_ends_leases_and_reads_go_on(
             for store in cluster.stores.values():
                 done = await store.txn([], [put(b"k/a", b"%d" % store.node_id)])
                 assert await store.barrier() >= done.revision
-                assert not store.consensus.replica.read_now()
-            assert not leader._replica._has_lease()
+                assert not store.consensus.replica.can_read()
+            assert not leader._replica.reads.has_lease()
             problem = clock_problem(watches[node].rates.doubts, names)
             assert problem is not None
             assert problem.cause.endswith(f"n{bad}'s is {'fast' if gain > 0 else 'slow'}")
@@ -166,13 +171,13 @@ def test_a_machine_that_slept_says_so_and_uses_no_lease(
     async def main() -> None:
         async with watched(tmp_path, 2) as cluster:
             node, leader = await cluster.lead()
-            await until(leader._replica.read_now)
+            await until(lambda: read_under_lease(leader))
             part = cluster.parts[node]
             part.clocks.slept_ns = 50_000_000
-            assert not leader._replica.read_now()  # at once
+            assert not leader._replica.can_read()  # at once
             await until(lambda: part.watch.rates.leap_ns)
             await leader.barrier()
-            assert not leader._replica.read_now()
+            assert not leader._replica.can_read()
             assert _clock_figures(part.watch.rates)["read_leases_off"] == 1
 
     trio.run(main)
@@ -186,7 +191,7 @@ def test_a_node_of_an_older_release_hurts_nobody(tmp_path: Path, caplog: pytest.
             await trio.sleep(3 * PERIOD_S)
             assert watch.rates.rates == {}
             _, leader = await cluster.lead()
-            await until(leader._replica.read_now)
+            await until(lambda: read_under_lease(leader))
 
     trio.run(main)
     assert loud(caplog) == []

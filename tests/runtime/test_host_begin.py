@@ -51,7 +51,7 @@ def test_only_the_leader_begins_and_nothing_of_others_may_be_under_way(tmp_path:
                 for number in range(50):
                     nursery.start_soon(other.txn, [], [put(b"k/%d" % number, b"")])
                 with trio.fail_after(SECONDS_MAX):
-                    while replica.raft.last_index == leader.revision and not replica._foreign_queued:
+                    while replica.raft.last_index == leader.revision and not replica.queue.foreign_count:
                         await trio.lowlevel.checkpoint()
                 assert leader.begin([], [put(b"k/y", b"")]) is None
             own = [leader.begin([], [put(b"k/%d" % number, b"own")]) for number in range(3)]

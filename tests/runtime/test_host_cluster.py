@@ -116,14 +116,14 @@ def test_without_majority_calls_fail_after_a_bounded_time_and_stale_reads_go_on(
         async with store_cluster(tmp_path) as cluster:
             store = followers(cluster)[0]
             await store.txn([], [put(b"k/a", b"1")])
-            settings = store.consensus.replica._settings
-            store.consensus.replica._settings = settings._replace(timeout_ns=10**9)
+            timeout_ns = store.consensus.replica._timeout_ns
+            store.consensus.replica._timeout_ns = 10**9
             cluster.isolate(store.node_id)
             with trio.fail_after(BOUND_S), pytest.raises(errors.NoQuorum):
                 await store.txn([], [put(b"k/a", b"2")])
             with trio.fail_after(BOUND_S), pytest.raises(errors.NoQuorum):
                 await store.barrier()
-            store.consensus.replica._settings = settings  # on a busy machine a second is soon over
+            store.consensus.replica._timeout_ns = timeout_ns  # on a busy machine a second is soon over
             assert store.get(b"k/a") is not None
             others = [other for other in cluster.stores.values() if other is not store]
             with trio.fail_after(SECONDS_MAX):

@@ -76,7 +76,7 @@ class Scenario:
 
         def there() -> list[int]:
             leading = [one for one in self.cluster.processes() if one.raft.role is Role.LEADER and of(one)]
-            ready = [one for one in leading if one.raft.committed_in_term]
+            ready = [one for one in leading if one.raft.as_leader().committed_in_term]
             return [one.node for one in sorted(ready, key=lambda one: one.raft.term)]
 
         self.until(lambda: bool(there()))

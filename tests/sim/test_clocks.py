@@ -24,13 +24,14 @@ def three() -> Iterator[Scenario]:
 
 
 def leases(scenario: Scenario, node: int) -> bool:
-    return scenario[node].replica.leases_allowed()
+    return scenario[node].clocks.rates.leases_allowed()
 
 
 def has_lease(scenario: Scenario, node: int) -> bool:
     """After a read, which makes one if it may."""
     scenario.get(node, b"k/a")
-    return scenario[node].replica.read_now()
+    scenario[node].replica.keep_lease()
+    return scenario[node].replica.can_read()
 
 
 @pytest.mark.parametrize("ppm", [BAD_PPM, -BAD_PPM])
@@ -66,7 +67,7 @@ def test_a_leap_of_its_clock_ends_a_leaders_lease_at_once(three: Scenario) -> No
     leader = three.leader()
     assert has_lease(three, leader)
     three.cluster.machines[leader].clock.leap(10 * MS)
-    assert not three[leader].replica.read_now()
+    assert not three[leader].replica.can_read()
     assert not has_lease(three, leader)
     three.until(lambda: leases(three, leader), CLEAN_MS)
     assert has_lease(three, leader)

@@ -15,7 +15,7 @@ from aspenfs import errors
 from aspenfs.cluster.membership import Change, ChangeKind, ConfigurationChange
 from aspenfs.cluster.raft import Raft
 from aspenfs.cluster.replica import Replica
-from aspenfs.cluster.types import Role
+from aspenfs.cluster.types import Limits, Role
 from aspenfs.kv import types
 from aspenfs.kv.types import Batch, TxnResult
 from aspenfs.limits import ELECTION_TICKS, TICK_MS, WATCH_BUFFER_BATCHES
@@ -32,7 +32,7 @@ from tests.sim.scenario import NO_QUORUM, Answer, Scenario, value
 ELECTION_MS = ELECTION_TICKS * TICK_MS
 SMALL: dict[str, Any] = {  # for small segments of the log
     "segment_bytes": 16 << 10,
-    "make_raft": functools.partial(Raft, max_append_bytes=2 << 10),
+    "make_raft": functools.partial(Raft, limits=Limits(append_bytes_max=2 << 10)),
     "make_replica": functools.partial(Replica, batch_bytes=2 << 10),
 }
 

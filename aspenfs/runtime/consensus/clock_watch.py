@@ -58,7 +58,7 @@ class ClockWatch:
         self._boot_ns, self._period_s = clocks.monotonic_ns, period_s
         self.rates = ClockRates(clocks.monotonic_ns, clocks.awake_ns)
         self._told: Set[int] = frozenset()  # whose clocks the log says are doubted
-        consensus.replica.leases_allowed = self.rates.leases_allowed
+        consensus.replica.reads.guard_lease(self.rates.leases_allowed)
         requests.handle(KIND, self._answer)
 
     async def _answer(self, sender: NodeId, body: Any) -> tuple[int, int]:

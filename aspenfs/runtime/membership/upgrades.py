@@ -5,7 +5,7 @@ out who knows too little (`peers/network.py`, `peers/admission.py`).
 
 A release that does not know a level stops at the entry that raises it, and at a state that has it. So the
 leader proposes the entry only when all members of the configuration, learners too, know the level, and
-no change of the configuration is under way (`Raft.propose_to_members`). What a member knows stands in its
+no change of the configuration is under way (`Leader.propose_to_members`). What a member knows stands in its
 row, which it writes itself at its start; the greeting of its running process counts if that says less.
 
 With two or more members the level rises by itself. A node alone keeps its level until something requires

@@ -2,7 +2,7 @@
 
 Belongs here: when it is done, from whom, and its progress. Not here: the transfer
 (`snapshots/client.py`), putting the state in place (`replacement.py`), when it is needed
-(`cluster/following.py`, `divergence.py`).
+(`cluster/follower.py`, `divergence.py`).
 """
 
 import logging

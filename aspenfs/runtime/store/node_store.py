@@ -237,7 +237,8 @@ class NodeStore:
 
     async def barrier(self) -> int:
         self.health.check_sound()
-        if not self._replica.read_now():
+        self._replica.keep_lease()
+        if not self._replica.can_read():
             await self.consensus.read_index()
         return self.engine.revision
 

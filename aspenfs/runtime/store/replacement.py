@@ -64,6 +64,7 @@ class StateReplacement:
         snapshot = Snapshot(fetched.index, fetched.term, stored_configuration(fetched.configuration))
         raft, storage = self._replica.raft, self._storage
         keeps_log = raft.keeps_log(snapshot)
+        raft.prepare_restore(snapshot)
         while keeps_log and raft.log.persisted < fetched.index:
             self._pipeline.syncer.request()  # after a loss of power the log must still continue that state
             await trio.sleep(TICK_MS / 1000)
