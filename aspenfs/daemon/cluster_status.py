@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from aspenfs.cluster.clock_rates import ClockRates, Rate
 from aspenfs.kv import levels
 from aspenfs.runtime.consensus.driver import Consensus
-from aspenfs.runtime.consensus.replication_lag import Lags
+from aspenfs.runtime.consensus.replication_lag import ReplicationLag
 from aspenfs.runtime.encoding.shown import for_readers, utc
 from aspenfs.runtime.membership import cluster_view
 from aspenfs.runtime.membership.cluster_view import Problem
@@ -46,7 +46,7 @@ class ClusterFacts(NamedTuple):
 
     node: int  # this one
     members: Members
-    lags: Lags
+    lags: ReplicationLag
     consensus: Consensus
     peering: Peering
     blobs: Callable[[], BlobFacts]
@@ -66,11 +66,10 @@ class Told(NamedTuple):
 
 def describe_cluster(facts: ClusterFacts, now_ns: int) -> Told:
     members, consensus, peering = facts.members, facts.consensus, facts.peering
-    raft = consensus.replica.raft
     rows = cluster_view.member_rows(members, facts.lags, peering.network, facts.node,
                                     facts.reports.causes(facts.node),
                                     facts.reports.releases(facts.node))  # fmt: skip
-    problems = cluster_view.problems(rows, raft.configuration, raft.leader, facts.node, now_ns)
+    problems = cluster_view.problems(rows, consensus.configuration, consensus.leader, facts.node, now_ns)
     verdict, quarantine = facts.states()
     name = partial(cluster_view.name_of, members)
     problems = cluster_view.state_problems(verdict, quarantine, facts.node, name) + problems
@@ -88,8 +87,8 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> Told:
     fields: dict[str, Any] = {
         "node": facts.node,
         "release": facts.reports.releases(facts.node)[facts.node],
-        "leader": cluster_view.name_of(members, raft.leader) if raft.leader else None,
-        "term": raft.term,
+        "leader": cluster_view.name_of(members, consensus.leader) if consensus.leader else None,
+        "term": consensus.term,
         "members": shown,
         "listen": peering.settings.listen if network is not None and peering.settings is not None else None,
         "certificate_expires": utc(keeper.expires_ns) if keeper is not None else None,
@@ -112,8 +111,8 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> Told:
                               "bytes_total": progress.bytes_total}  # fmt: skip
     figures = {
         "leads": int(consensus.leading),
-        "has_leader": int(bool(raft.leader)),
-        "term": raft.term,
+        "has_leader": int(bool(consensus.leader)),
+        "term": consensus.term,
         "members": len(shown),
         "members_unreachable": sum(row["state"] == "unreachable" for row in shown),
         "members_in_trouble": sum(bool(report.problems) for report in reports.values()),

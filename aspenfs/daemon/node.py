@@ -50,7 +50,7 @@ from aspenfs.runtime.backup.writing import OnlineBackup
 from aspenfs.runtime.chunks.durable import GroupSync
 from aspenfs.runtime.chunks.replicator import BlobReplicator
 from aspenfs.runtime.consensus.clock_watch import ClockWatch
-from aspenfs.runtime.consensus.replication_lag import Lags
+from aspenfs.runtime.consensus.replication_lag import ReplicationLag
 from aspenfs.runtime.control.command import Call
 from aspenfs.runtime.control.command import Command as ControlCommand
 from aspenfs.runtime.control.server import ControlServer
@@ -202,7 +202,7 @@ class Node:
             self.blobs,
             store,
             switch,
-            lambda: consensus.replica.raft.configuration,
+            lambda: consensus.configuration,
             NodeId(store.node_id),
             clock,
             self.garbage,
@@ -213,7 +213,7 @@ class Node:
         store.observe(replicator.observe, (BLOB_PREFIX[:2],))
         store.replaced.append(replicator.state_replaced)
         self.members = Members(store, consensus, switch, replicator.lacking)
-        self.lags = Lags(consensus)
+        self.lags = ReplicationLag(consensus)
         settings = peer_settings.effective(path, options.listen, options.advertise)
         own = self.members.table().get(store.node_id)
         if settings is None and own is not None and not store.alone:
@@ -282,7 +282,7 @@ class Node:
         return {**status.fields, "problems": [problem._asdict() for problem in status.problems]}
 
     def _view(self) -> notices.View:
-        raft, network = self.store.consensus.replica.raft, self.peering.network
+        consensus, network = self.store.consensus, self.peering.network
         up = {self.store.node_id, *(network.connected() if network is not None else ())}
         members = {
             int(node): notices.Member(
@@ -293,7 +293,7 @@ class Node:
             )
             for node in self.members.configuration.members
         }
-        return notices.View(raft.leader, raft.term, members)
+        return notices.View(consensus.leader, consensus.term, members)
 
     def _blob_facts(self) -> BlobFacts:
         status = self.replicator.status()
@@ -302,7 +302,7 @@ class Node:
     # --- coherence ---
 
     def _is_member(self, node_id: int) -> bool:
-        now = self.store.consensus.replica.raft.configuration
+        now = self.store.consensus.configuration
         return any(node_id in some for some in (now.voters, now.outgoing, now.learners, now.learners_next))
 
     # --- life ---

@@ -22,12 +22,13 @@ from aspenfs.kv.engine import Engine
 from aspenfs.kv.state import Effect
 from aspenfs.kv.types import Event
 from aspenfs.limits import NOTICE_MS, TICK_MS
-from aspenfs.runtime.consensus.driver import META_TERM, Consensus
+from aspenfs.runtime.consensus.driver import Consensus
 from aspenfs.runtime.log.syncer import Syncer
 from aspenfs.runtime.log.wal import Wal
 from aspenfs.runtime.state import recovery
 from aspenfs.runtime.state.applier import Applier
 from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.readers import TERM
 from aspenfs.sim.clock_exchange import ClockExchange
 from aspenfs.sim.disk import SimulatedCrash
 from aspenfs.sim.invariants import Violation
@@ -440,7 +441,7 @@ class Process(Consensus):
     def _install(self, image: Image) -> None:
         """The state is replaced in one durable step, then the log; a start in between finishes it."""
         machine = self.machine
-        index, term = image.applied_index, int.from_bytes(image.meta[META_TERM], "big")
+        index, term = image.applied_index, int.from_bytes(image.meta[TERM], "big")
         if index <= self.engine.revision:
             self._fetch_failed()
             return

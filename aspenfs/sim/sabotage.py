@@ -21,7 +21,8 @@ from aspenfs.cluster.replica import Replica
 from aspenfs.cluster.types import Entry, EntryKind, HardState, Role
 from aspenfs.kv import dedup, levels
 from aspenfs.kv.watch import Hub
-from aspenfs.runtime.consensus.driver import META_CONFIGURATION, Consensus
+from aspenfs.runtime.consensus.driver import Consensus
+from aspenfs.runtime.state.readers import CONFIGURATION
 from aspenfs.sim import machine
 from aspenfs.sim.faults import Swarm
 from aspenfs.sim.process import Process
@@ -188,7 +189,7 @@ def _whoever_comes_meanwhile(self: Leader, data: bytes) -> int:
 
 
 def _ask_voters_alone(self: Consensus, known: Callable[[int], int]) -> bool:
-    learners = self.replica.raft.configuration.learners
+    learners = self.configuration.learners
     return _right_raise_level(self, lambda node: levels.KNOWN if node in learners else known(node))
 
 
@@ -227,7 +228,7 @@ def _take_repetitions(self: Replica, message: Message) -> None:
 
 def _forget_configuration(self: Consensus, index: int) -> dict[str, bytes]:
     meta = dict(_right_meta_at(self, index))
-    del meta[META_CONFIGURATION]
+    del meta[CONFIGURATION]
     return meta
 
 

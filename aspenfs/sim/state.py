@@ -13,12 +13,8 @@ from aspenfs.kv.apply import state_hash
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.state import Effect
 from aspenfs.kv.types import Record
-from aspenfs.runtime.consensus.driver import (
-    META_CONFIGURATION,
-    META_TERM,
-    decode_configuration,
-    encode_configuration,
-)
+from aspenfs.runtime.consensus.driver import decode_configuration, encode_configuration
+from aspenfs.runtime.state.readers import CONFIGURATION, TERM
 
 
 class Image:
@@ -93,15 +89,15 @@ class SimState:
 
 
 def meta_of(term: int, configuration: Configuration) -> dict[str, bytes]:
-    return {META_TERM: term.to_bytes(8, "big"), META_CONFIGURATION: encode_configuration(configuration)}
+    return {TERM: term.to_bytes(8, "big"), CONFIGURATION: encode_configuration(configuration)}
 
 
 def term_of(state: SimState) -> int:
     """Of the entry at the applied index."""
-    return int.from_bytes(state.meta(META_TERM) or b"", "big")
+    return int.from_bytes(state.meta(TERM) or b"", "big")
 
 
 def configuration_of(state: SimState) -> Configuration:
-    packed = state.meta(META_CONFIGURATION)
+    packed = state.meta(CONFIGURATION)
     assert packed is not None
     return decode_configuration(packed)

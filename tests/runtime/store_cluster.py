@@ -11,7 +11,6 @@ import trio
 
 from aspenfs.cluster.membership import Change, ChangeKind, ConfigurationChange
 from aspenfs.cluster.messages import Message
-from aspenfs.cluster.types import Role
 from aspenfs.runtime.machine import identity
 from aspenfs.runtime.machine.identity import Identity
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
@@ -91,8 +90,8 @@ class StoreCluster:
             self.cut |= {(node, other), (other, node)}
 
     def leader(self) -> NodeStore | None:
-        led = [store for store in self.stores.values() if store.consensus.replica.raft.role is Role.LEADER]
-        return max(led, key=lambda store: store.consensus.replica.raft.term, default=None)
+        led = [store for store in self.stores.values() if store.consensus.leading]
+        return max(led, key=lambda store: store.consensus.term, default=None)
 
     async def change(self, kind: ChangeKind, node: int) -> None:
         """By the leader; until every node that runs has applied it."""
@@ -119,7 +118,7 @@ class StoreCluster:
             await self.change(ChangeKind.ADD_LEARNER, node)
             await self.change(ChangeKind.ADD_VOTER, node)
         everybody = tuple(range(1, count + 1))
-        await until(lambda: all(store.consensus.replica.raft.configuration.voters == everybody
+        await until(lambda: all(store.consensus.configuration.voters == everybody
                                 for store in self.stores.values()))  # fmt: skip
 
 

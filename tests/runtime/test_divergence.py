@@ -250,7 +250,7 @@ def test_it_starts_in_quarantine_and_gets_well(tmp_path: Path) -> None:
             with pytest.raises(errors.Diverged):
                 store.get(b"k/7")
             revision = other_than(cluster, bad).revision
-            await until(lambda: store.consensus.replica.raft.commit >= revision)
+            await until(lambda: store.consensus.commit >= revision)
             assert store.revision < revision, "it has built upon a bad state"
             cluster.refused = lambda sender, to, kind: False
             with trio.fail_after(20):
@@ -372,7 +372,7 @@ def test_a_log_that_does_not_reach_the_new_state_is_emptied(tmp_path: Path) -> N
             cluster.isolate(bad)  # no entries come in, requests go on
             for number in range(20):
                 await other_than(cluster, bad).txn([], [put(b"k/later/%d" % number, b"x")])
-            last, applied = store.consensus.replica.raft.last_index, other_than(cluster, bad).revision
+            last, applied = store.consensus.last_index, other_than(cluster, bad).revision
             for other in cluster.stores.values():
                 if other is not store:
                     await other.applied(applied)
@@ -402,15 +402,15 @@ def test_changes_of_the_configuration_that_it_passes_over_count(tmp_path: Path) 
             await cluster.start(4)
             await cluster.change(ChangeKind.ADD_LEARNER, 4)
             healthy = other_than(cluster, bad)
-            await until(lambda: 4 in healthy.consensus.replica.raft.configuration.learners)
+            await until(lambda: 4 in healthy.consensus.configuration.learners)
             await cluster.settled_but(bad)
             cluster.refused = lambda sender, to, kind: False
             with trio.fail_after(20):
                 await store.health.wait_recovered()
                 await store.barrier()
-            assert store.consensus.replica.raft.configuration.learners == (4,)
+            assert store.consensus.configuration.learners == (4,)
             await cluster.change(ChangeKind.ADD_VOTER, 4)
-            await until(lambda: all(each.consensus.replica.raft.configuration.voters == (1, 2, 3, 4)
+            await until(lambda: all(each.consensus.configuration.voters == (1, 2, 3, 4)
                                     for each in cluster.stores.values()))  # fmt: skip
             await cluster.settled()
             assert len({hash_of(each) for each in cluster.stores.values()}) == 1

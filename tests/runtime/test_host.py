@@ -13,8 +13,8 @@ from aspenfs.kv import commands
 from aspenfs.kv.commands import Command
 from aspenfs.kv.types import absent, put
 from aspenfs.limits import HISTORY_REVISIONS, TXN_OPS_MAX
-from aspenfs.runtime.consensus.driver import META_TERM
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.runtime.state.readers import TERM
 from aspenfs.runtime.store.node_store import NodeStore
 from tests.runtime.host_driver import SECONDS_MAX, hash_of, load, open_store, running, until
 
@@ -394,7 +394,7 @@ def test_the_state_keeps_the_term_of_its_last_entry(tmp_path: Path) -> None:
             await store.committed()
             store.pipeline.apply_now()
             last = list(store._storage.wal.replay(store.revision))[-1]
-            stored = store.state.meta(META_TERM)
+            stored = store.state.meta(TERM)
             assert stored == last.term.to_bytes(8, "big") == life.to_bytes(8, "big")
             assert store.consensus.term_at(store.revision) == last.term
             store.close()

@@ -194,10 +194,10 @@ def test_three_become_one_again_and_it_is_alone(tmp_path: Path) -> None:
         async with store_cluster(tmp_path) as cluster:
             leader = cluster.leader()
             assert leader is not None
-            raft = leader.consensus.replica.raft
+            consensus = leader.consensus
             for count, store in enumerate(followers(cluster), 1):
                 await cluster.change(ChangeKind.REMOVE, store.node_id)
-                await until(lambda left=3 - count: len(raft.configuration.voters) == left)  # type: ignore[misc]
+                await until(lambda left=3 - count: len(consensus.configuration.voters) == left)  # type: ignore[misc]
             await until(lambda: leader.alone)
             assert (await leader.txn([], [put(b"k/a", b"1")])).succeeded
 
@@ -225,9 +225,9 @@ def test_a_node_that_hears_of_lost_entries_stops_and_serves_nothing(tmp_path: Pa
     async def main() -> None:
         async with store_cluster(tmp_path) as cluster:
             store, other = followers(cluster)
-            raft, sent = store.consensus.replica.raft, []
-            term = raft.term + 1
-            lost = Message(MessageType.APP, store.node_id, other.node_id, term, term, index=raft.commit)
+            consensus, sent = store.consensus, []
+            term = consensus.term + 1
+            lost = Message(MessageType.APP, store.node_id, other.node_id, term, term, index=consensus.commit)
             cluster.carry = lambda *message: sent.append(message)  # type: ignore[method-assign]
             store.consensus.receive(other.node_id, [lost])
             store.consensus.receive(other.node_id, [lost._replace(type=MessageType.VOTE, term=term + 1)])

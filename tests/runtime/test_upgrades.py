@@ -135,7 +135,7 @@ def test_a_learner_counts(tmp_path: Path) -> None:
         async with nodes(tmp_path) as found:
             await found.cluster.change(ChangeKind.ADD_LEARNER, 3)
             leader = found.cluster.stores[leader_of(found.cluster)]
-            await until(lambda: leader.consensus.replica.raft.configuration.learners == (3,))
+            await until(lambda: leader.consensus.configuration.learners == (3,))
             assert not leader.consensus.raise_level({1: NEW, 2: NEW, 3: OLD}.__getitem__)
             assert leader.consensus.raise_level({1: NEW, 2: NEW, 3: NEW}.__getitem__)
             leader.consensus.wake()

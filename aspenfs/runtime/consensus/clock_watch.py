@@ -72,9 +72,9 @@ class ClockWatch:
 
     async def look(self) -> None:
         """Once at all clocks."""
-        raft = self._consensus.replica.raft
-        configuration = raft.configuration
-        voters = {*configuration.voters, *configuration.outgoing} - {raft.node_id}
+        consensus = self._consensus
+        configuration = consensus.configuration
+        voters = {*configuration.voters, *configuration.outgoing} - {consensus.node_id}
         self.rates.look()
         self.rates.keep(voters)
         async with trio.open_nursery() as nursery:
@@ -115,7 +115,7 @@ class ClockWatch:
                            rates.leap_ns / _NS_PER_S, CLOCK_CLEAN_S)  # fmt: skip
         now = {*doubts, _OWN} if rates.leap_ns else set(doubts)
         for node in self._told - now:
-            logger.info("node=%d clock: doubted no more", node or self._consensus.replica.raft.node_id)
+            logger.info("node=%d clock: doubted no more", node or self._consensus.node_id)
         self._told = now
 
 

@@ -1,11 +1,11 @@
 """The replica of this node over its real log, state machine and network; the loop that drives it.
 
-Belongs here: what `cluster.replica.Owner` asks for, turned into WAL frames, evaluation and messages;
-terms and configurations by index, which the state database keeps with what it applies; tasks that
-pump and tick. Not here: the Store port, threads, failing (`node_store.py`), sockets (`peers/`).
+Belongs here: `cluster.replica.Owner` in terms of WAL frames, evaluation and messages; terms and
+configurations by index, for the state database; the tasks that pump and tick; the core's state for the rest
+of the daemon. Not here: the Store port, threads and failures (`store/`), sockets (`peers/`).
 
-All methods belong to the loop's thread, but `meta_at` and `ticket`, which read what the loop replaces
-as a whole.
+All methods belong to the loop's thread. Other threads may use `meta_at` and `ticket`, which read values that
+the loop replaces as a whole.
 """
 
 import logging
@@ -20,6 +20,7 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.membership import read_configuration
 from aspenfs.cluster.messages import HEADER, Message
+from aspenfs.cluster.progress import ProgressView
 from aspenfs.cluster.raft import Raft
 from aspenfs.cluster.replica import Replica
 from aspenfs.cluster.types import Configuration, Done, Entry, EntryKind, HardState, Role, Snapshot
@@ -32,28 +33,28 @@ from aspenfs.limits import NOTICE_MS, TICK_MS
 from aspenfs.runtime.log.syncer import Syncer
 from aspenfs.runtime.log.wal import Kind, Wal
 from aspenfs.runtime.state.applier import Applier
+from aspenfs.runtime.state.readers import CONFIGURATION, TERM
 
 logger = logging.getLogger(__name__)
 
-META_TERM, META_CONFIGURATION = "term", "configuration"
 
-_IDLE_TICK_SECONDS = 0.25  # alone there is nobody to beat a heart for
+_IDLE_TICK_SECONDS = 0.25  # a node alone sends no heartbeats
 _VOTE_BYTES = 8
 
-Landmark = tuple[int, Any]  # from this index on, this
+SinceIndex = tuple[int, Any]  # an index, and the value that holds from it on
 
 
 class Network(Protocol):
-    """The way to the other members: `runtime.peers.PeerNetwork`."""
+    """The links to the other members: `runtime.peers.PeerNetwork`."""
 
     def send(self, to: int, message: Message) -> None: ...
 
     def flush(self) -> None:
-        """What was sent may leave now: `Consensus` says so after each turn."""
+        """Transmits the buffered messages; called after each turn."""
 
 
 class _Alone:
-    """Nobody else is there."""
+    """The network of a node without peers."""
 
     def send(self, to: int, message: Message) -> None:
         logger.debug("no network: message to=%d dropped", to)
@@ -87,14 +88,14 @@ class Consensus:
     """Owner of this node's `Replica`. Made when the log and the state have been opened."""
 
     def __init__(self, wal: Wal, engine: Engine, applier: Applier, syncer: Syncer,
-                 failed: Callable[[BaseException], object], terms: Iterable[Landmark],
+                 failed: Callable[[BaseException], object], terms: Iterable[SinceIndex],
                  configuration: Configuration) -> None:  # fmt: skip
-        """`terms`: (first index, term) of what is known of the log. `failed` hears of what stops the node."""
+        """`terms`: (first index, term) pairs of the log. `failed` receives errors that stop the node."""
         self._wal, self._engine, self._applier, self._syncer = wal, engine, applier, syncer
         self._failed = failed
-        self._terms: tuple[Landmark, ...] = tuple(terms) or ((0, 0),)
-        self._configurations: tuple[Landmark, ...] = ((0, configuration),)
-        self.ticket = 0  # of the last write; a sync covers those that it found
+        self._terms: tuple[SinceIndex, ...] = tuple(terms) or ((0, 0),)
+        self._configurations: tuple[SinceIndex, ...] = ((0, configuration),)
+        self.ticket = 0  # of the last write; a sync covers the writes before its start
         self.network: Network = _Alone()
         self.replica: Replica
         self._waiting: trio.lowlevel.Task | None = None
@@ -105,7 +106,7 @@ class Consensus:
         self.configuration_changed: list[Callable[[Configuration], object]] = []
         self._sync_due = False  # at the end of this turn
         self._reminder = trio.Event()
-        self.run_inline = True  # no task pumps: whoever wakes does
+        self.run_inline = True  # no task runs, so `wake` pumps by itself
 
     def start(self, raft: Raft, monotonic_ns: Callable[[], int], incarnation: int) -> Replica:
         self.replica = Replica(raft, self, monotonic_ns, incarnation=incarnation)
@@ -114,7 +115,7 @@ class Consensus:
     # --- tasks ---
 
     async def run(self) -> None:
-        """Pumps whenever something was put in, and ticks, until cancelled."""
+        """Pumps after each `wake`, and ticks, until cancelled."""
         self.run_inline = False
         try:
             async with trio.open_nursery() as nursery:
@@ -125,7 +126,7 @@ class Consensus:
             self.run_inline = True
 
     def wake(self) -> None:
-        """Something was put in: the pump runs when all tasks that are ready have had their turn."""
+        """Schedules a pump, which runs when all tasks that are ready have had their turn."""
         if self.run_inline:
             self.replica.pump()
             self.network.flush()
@@ -165,20 +166,20 @@ class Consensus:
                 self._guarded(self.replica.tick)
 
     def _guarded(self, act: Callable[[], object]) -> None:
-        """A replica that fails must not go on: what it did may be half done."""
+        """Runs one turn of the replica. Any exception stops the node, since the turn may be half done."""
         try:
             act()
         except Exception as error:
             self._failed(error)
             return
-        # First to the others: their disks are further away than ours.
+        # Send first: the other members' syncs end later than the local one.
         self.network.flush()
         if self._sync_due:
             self._sync_due = False
             self._syncer.request()
 
     def receive(self, sender: int, messages: Sequence[Message]) -> None:
-        """From `sender`, which the link has proved. What it says in another's name is dropped."""
+        """Handles messages of the authenticated `sender`, and drops any that name another sender."""
         try:
             for message in messages:
                 if message.sender == sender:
@@ -191,7 +192,7 @@ class Consensus:
         except Exception as error:
             self._failed(error)
             return
-        # At once: they came in one frame, and each turn of the loop is time that somebody waits.
+        # Pump at once: the messages came in one frame, and another turn of the loop would add latency.
         self._guarded(self.replica.pump)
 
     def unreachable(self, node: int) -> None:
@@ -206,9 +207,9 @@ class Consensus:
     # --- proposing ---
 
     async def propose(self, command: Command, encoded: bytes, origin: object) -> object:
-        """The result of evaluating it here once it is committed, an AspenError among them.
+        """Returns this node's result of the committed command, which may be an AspenError.
 
-        Cancelled, it may be applied all the same.
+        After a cancellation the command may still be applied.
         """
         return await self._answer(lambda resolve: self.replica.propose(
             encoded, (command, origin), resolve, repeatable=command.dedup is not None))  # fmt: skip
@@ -221,9 +222,11 @@ class Consensus:
         return begun if self.replica.begin(encoded, (command, origin), begun.resolve) else None
 
     def raise_level(self, known: Callable[[int], int]) -> bool:
-        """As the leader: has the feature level raised to the highest one that all members know, if it is not
-        that high. `known` tells it of a member. NotLeader; Busy: the members are just being changed."""
-        level = min(map(known, self.replica.raft.configuration.members))
+        """Proposes the highest feature level that all members support; False if it is in effect already.
+
+        `known(node)` is a member's highest level. NotLeader; Busy during a change of the configuration.
+        """
+        level = min(map(known, self.configuration.members))
         if level <= self._engine.level:
             return False
         self.replica.propose_to_members(commands.encode(self._engine.level_command(level)))
@@ -238,7 +241,7 @@ class Consensus:
         return index
 
     async def _answer(self, ask: Callable[[Done], object]) -> object:
-        """What the replica resolves `ask`'s question with."""
+        """Passes a callback to `ask`, and waits for the result that the replica gives it."""
         if self.run_inline:
             raise errors.NoQuorum("this node does not run: there is nobody to agree with")
         task = trio.lowlevel.current_task()
@@ -284,7 +287,7 @@ class Consensus:
 
     def request_sync(self) -> None:
         if self.run_inline:
-            return  # who runs no threads syncs by hand
+            return  # without threads the store syncs explicitly
         self._sync_due = True
 
     def send(self, to: int, message: Message) -> None:
@@ -325,8 +328,8 @@ class Consensus:
         self._accept(entry.index, nothing_changed(None))
         logger.info("index=%d configuration voters=%s outgoing=%s learners=%s", entry.index,
                     *map(list, configuration[:3]))  # fmt: skip
-        for tell in self.configuration_changed:
-            tell(configuration)
+        for notify in self.configuration_changed:
+            notify(configuration)
 
     def committed(self, index: int) -> None:
         self._engine.committed_to(index)
@@ -340,38 +343,77 @@ class Consensus:
     # --- terms and configurations by index ---
 
     def note_term(self, index: int, term: int) -> None:
-        """The entry `index`, and those after it until told otherwise, are of `term`."""
+        """Records that the entries from `index` on are of `term`."""
         if self._terms[-1][0] < index and self._terms[-1][1] == term:
             return
-        kept = tuple(landmark for landmark in self._terms if landmark[0] < index)
+        kept = tuple(change for change in self._terms if change[0] < index)
         self._terms = (*kept, (index, term))
 
     def term_at(self, index: int) -> int:
         return int(_at(self._terms, index))
 
     def meta_at(self, index: int) -> Mapping[str, bytes]:
-        """What the state database keeps beside the entries up to `index`. From any thread."""
+        """The term and configuration at `index`, for the state database. From any thread."""
         return {
-            META_TERM: self.term_at(index).to_bytes(8, "big"),
-            META_CONFIGURATION: encode_configuration(_at(self._configurations, index)),
+            TERM: self.term_at(index).to_bytes(8, "big"),
+            CONFIGURATION: encode_configuration(_at(self._configurations, index)),
         }
 
     def state_is_at(self, index: int) -> None:
-        """The state database has all up to `index`."""
+        """Records that the state database includes the entries up to `index`."""
         configuration: Configuration = _at(self._configurations, index)
         self._terms = _since(self._terms, index)
         self._configurations = _since(self._configurations, index)
         self.replica.state_is_at(Snapshot(index, self.term_at(index), configuration))
 
     def rebase(self, snapshot: Snapshot, *, keeps_log: bool) -> None:
-        """The state is that of a snapshot now; `keeps_log`: of one that the log leads on from."""
-        later = tuple(landmark for landmark in self._terms if landmark[0] > snapshot.index)
+        """Records that a snapshot has replaced the state; `keeps_log`: the log continues from it."""
+        later = tuple(change for change in self._terms if change[0] > snapshot.index)
         self._terms = ((snapshot.index, snapshot.term), *(later if keeps_log else ()))
         self._configurations = ((snapshot.index, snapshot.configuration),)
-        for tell in self.configuration_changed:
-            tell(snapshot.configuration)
+        for notify in self.configuration_changed:
+            notify(snapshot.configuration)
 
-    # --- looking at it ---
+    def prepare_restore(self, snapshot: Snapshot) -> bool:
+        """Prepares the core for a fetched state. Returns False if the caller must empty the log."""
+        self.replica.raft.prepare_restore(snapshot)
+        return self.replica.raft.keeps_log(snapshot)
+
+    # --- the state of the core ---
+
+    @property
+    def node_id(self) -> int:
+        return self.replica.raft.node_id
+
+    @property
+    def term(self) -> int:
+        return self.replica.raft.term
+
+    @property
+    def leader(self) -> int:
+        """The leader's id, or 0 if none is known."""
+        return self.replica.raft.leader
+
+    @property
+    def configuration(self) -> Configuration:
+        return self.replica.raft.configuration
+
+    @property
+    def last_index(self) -> int:
+        return self.replica.raft.last_index
+
+    @property
+    def commit(self) -> int:
+        return self.replica.raft.commit
+
+    @property
+    def persisted(self) -> int:
+        """The index up to which this node's log is durable."""
+        return self.replica.raft.log.persisted
+
+    def progress(self) -> dict[int, ProgressView]:
+        """The progress of each member; empty unless this node leads."""
+        return self.replica.raft.progress()
 
     @property
     def leading(self) -> bool:
@@ -388,15 +430,15 @@ class Consensus:
         }
 
 
-def _at(landmarks: Sequence[Landmark], index: int) -> Any:
-    """What holds at `index`: the landmark at or before it; the first one for what is older."""
-    return landmarks[max(0, bisect_right(landmarks, index, key=lambda landmark: landmark[0]) - 1)][1]
+def _at(changes: Sequence[SinceIndex], index: int) -> Any:
+    """The value at `index`; for an index before all changes, the first value."""
+    return changes[max(0, bisect_right(changes, index, key=lambda change: change[0]) - 1)][1]
 
 
-def _since(landmarks: tuple[Landmark, ...], index: int) -> tuple[Landmark, ...]:
-    """Without those that are out of date at `index`."""
-    first = max(0, bisect_right(landmarks, index, key=lambda landmark: landmark[0]) - 1)
-    return landmarks[first:] if first else landmarks
+def _since(changes: tuple[SinceIndex, ...], index: int) -> tuple[SinceIndex, ...]:
+    """Drops the changes that are superseded at `index`."""
+    first = max(0, bisect_right(changes, index, key=lambda change: change[0]) - 1)
+    return changes[first:] if first else changes
 
 
 def encode_configuration(configuration: Configuration) -> bytes:

@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 KIND: Final = "member.lags"
 _INTERVAL_S: Final = 1.0
-_TOLD_S: Final = 5.0  # what the leader told so long ago is not shown any more
+_REPORT_AGE_S_MAX: Final = 5.0  # an older report of the leader is not shown
 
 
 class Requests(Protocol):
@@ -29,47 +29,47 @@ class Requests(Protocol):
     async def request(self, to: NodeId, kind: str, body: Any, *, timeout_s: float) -> Any: ...
 
 
-class Lags:
+class ReplicationLag:
     """`run` as long as there is a network."""
 
     def __init__(self, consensus: Consensus) -> None:
         self._consensus = consensus
-        self._told: Mapping[int, int] = {}
-        self._told_at = float("-inf")
+        self._reported: Mapping[int, int] = {}
+        self._reported_at = float("-inf")
 
     def of(self, node: int) -> int | None:
-        """Entries behind the leader; None if nobody knows."""
+        """Entries behind the leader; None if unknown."""
         if self._consensus.leading:
             return self._own().get(node)
-        if trio.current_time() - self._told_at > _TOLD_S:
+        if trio.current_time() - self._reported_at > _REPORT_AGE_S_MAX:
             return None
-        return self._told.get(node)
+        return self._reported.get(node)
 
     def _own(self) -> dict[int, int]:
-        """Of a leader. Who has not answered it yet may have all or nothing."""
-        raft = self._consensus.replica.raft
-        known = {node: each.match for node, each in raft.progress().items() if each.match}
-        lags = {node: max(0, raft.last_index - match) for node, match in known.items()}
-        return {**lags, raft.node_id: 0}
+        """The leader's own figures. A member that has not answered yet has none."""
+        consensus = self._consensus
+        known = {node: each.match for node, each in consensus.progress().items() if each.match}
+        lags = {node: max(0, consensus.last_index - match) for node, match in known.items()}
+        return {**lags, consensus.node_id: 0}
 
     async def answer(self, sender: NodeId, body: Any) -> list[tuple[int, int]]:
-        """The request of another node."""
+        """Answers `member.lags`."""
         if not self._consensus.leading:
-            raise errors.NotLeader(leader=self._consensus.replica.raft.leader)
+            raise errors.NotLeader(leader=self._consensus.leader)
         return list(self._own().items())
 
     async def run(self, requests: Requests) -> None:
         """Asks the leader until cancelled."""
         while True:
             await trio.sleep(_INTERVAL_S)
-            raft = self._consensus.replica.raft
-            if self._consensus.leading or not raft.leader:
+            consensus = self._consensus
+            if consensus.leading or not consensus.leader:
                 continue
             try:
-                told = await requests.request(NodeId(raft.leader), KIND, None, timeout_s=_INTERVAL_S)
+                reported = await requests.request(NodeId(consensus.leader), KIND, None, timeout_s=_INTERVAL_S)
             except errors.AspenError as error:
-                logger.debug("leader=%d does not tell: %s", raft.leader, error)
+                logger.debug("leader=%d does not tell: %s", consensus.leader, error)
                 continue
-            match told:
-                case tuple() if all(type(each) is tuple and len(each) == 2 for each in told):
-                    self._told, self._told_at = dict(told), trio.current_time()
+            match reported:
+                case tuple() if all(type(each) is tuple and len(each) == 2 for each in reported):
+                    self._reported, self._reported_at = dict(reported), trio.current_time()

@@ -32,7 +32,7 @@ class NodeHost:
     def leader(self) -> int:
         store = self._store
         return (
-            store.consensus.replica.raft.leader
+            store.consensus.leader
             if isinstance(store, NodeStore) and not store.alone
             else store.node_id
         )

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from aspenfs.cluster.clock_rates import Rate
 from aspenfs.cluster.types import Configuration
 from aspenfs.kv import levels
-from aspenfs.runtime.consensus.replication_lag import Lags
+from aspenfs.runtime.consensus.replication_lag import ReplicationLag
 from aspenfs.runtime.encoding.refusals import COPIED, EXPIRED, OLD_COPY, OUTDATED, REMOVED, RUNS
 from aspenfs.runtime.membership.members import Member, Members
 from aspenfs.runtime.peers.lives import Refused
@@ -95,7 +95,7 @@ def _name(member: Member | None, node: int) -> str:
     return member.name if member is not None else f"node {node}"
 
 
-def member_rows(members: Members, lags: Lags, network: PeerNetwork | None, own: int,
+def member_rows(members: Members, lags: ReplicationLag, network: PeerNetwork | None, own: int,
                 troubles: Mapping[int, str],
                 releases: Mapping[int, str]) -> list[dict[str, Any]]:  # fmt: skip
     """Who belongs to the cluster, as this node knows it, as plain values. `troubles`: what is wrong with the

@@ -109,7 +109,7 @@ class Members:
     @property
     def leader(self) -> int:
         """0: nobody, as far as this node knows."""
-        return self._consensus.replica.raft.leader
+        return self._consensus.leader
 
     def is_voter(self, node: int) -> bool:
         configuration = self.configuration
@@ -117,12 +117,12 @@ class Members:
 
     @property
     def configuration(self) -> Configuration:
-        return self._consensus.replica.raft.configuration
+        return self._consensus.configuration
 
     def role(self, node: int) -> str:
         """voter, learner, leader, or none of them."""
         configuration = self.configuration
-        if node == self._consensus.replica.raft.leader:
+        if node == self._consensus.leader:
             return "leader"
         if node in configuration.voters or node in configuration.outgoing:
             return "voter"
@@ -173,7 +173,7 @@ class Members:
 
     async def introduce(self, name: str, addresses: Sequence[str], born: bytes, incarnation: int) -> None:
         """This node's own row: what it is called and where it is found, as of its start `incarnation`."""
-        node = self._consensus.replica.raft.node_id
+        node = self._consensus.node_id
         while True:
             record = self._store.get(key_of(node))
             if record is None:
@@ -194,7 +194,7 @@ class Members:
 
     async def note_level(self, level: int) -> None:
         """This node's own row: the highest feature level that its release knows."""
-        await self._write(self._consensus.replica.raft.node_id, level=level)
+        await self._write(self._consensus.node_id, level=level)
 
     async def promote(self, node: int) -> None:
         """A learner that has caught up becomes a voter. Busy when it lags."""
@@ -225,7 +225,7 @@ class Members:
         write its row any more.
         """
         self._lead()
-        own = self._consensus.replica.raft.node_id
+        own = self._consensus.node_id
         configuration = self.configuration
         if configuration.voters == (node,):
             raise errors.InvalidArgument("the only voter cannot be removed")
@@ -242,16 +242,16 @@ class Members:
 
     async def lead(self, node: int) -> None:
         """Hands leadership over; returns when `node` leads. Busy when that does not happen in time."""
-        raft = self._consensus.replica.raft
+        consensus = self._consensus
         self._lead()
         if node not in self.configuration.voters:
             raise errors.InvalidArgument(f"node {node} is {self.role(node)}: only a voter can lead")
-        if node == raft.node_id:
+        if node == consensus.node_id:
             return
         self._consensus.replica.transfer_leader(node)
         self._consensus.wake()
         with trio.move_on_after(PROPOSAL_TIMEOUT_MS / 1000):
-            while raft.leader != node:  # noqa: ASYNC110 – a change of leader has no event
+            while consensus.leader != node:  # noqa: ASYNC110 – a change of leader has no event
                 await trio.sleep(TICK_MS / 1000)
             return
         raise errors.Busy(f"node {node} did not take over: is it reachable and up to date?")
@@ -271,15 +271,14 @@ class Members:
 
     def _heir(self) -> int | None:
         """As the leader: of the other voters that are there, the one that has most of the log."""
-        raft = self._consensus.replica.raft
-        active = [(each.match, node) for node, each in raft.progress().items()
-                  if each.active and node != raft.node_id and node in self.configuration.voters]  # fmt: skip
+        others = set(self.configuration.voters) - {self._consensus.node_id}
+        progress = self._consensus.progress()
+        active = [(each.match, node) for node, each in progress.items() if each.active and node in others]
         return max(active)[1] if active else None
 
     def _lead(self) -> None:
-        raft = self._consensus.replica.raft
         if not self._consensus.leading:
-            raise errors.NotLeader(leader=raft.leader)
+            raise errors.NotLeader(leader=self.leader)
 
     async def _write(self, node: int, **fields: Any) -> None:
         while True:
@@ -303,7 +302,6 @@ class Members:
         """Proposes it and waits until it is applied and no longer joint."""
         consensus = self._consensus
         change = ConfigurationChange((Change(kind, node),))
-        raft = consensus.replica.raft
         with trio.move_on_after(PROPOSAL_TIMEOUT_MS / 1000):
             while True:
                 self._lead()
@@ -315,11 +313,11 @@ class Members:
                 except errors.Busy:  # another change is under way, or the term has just begun
                     consensus.wake()
                     await trio.sleep(TICK_MS / 1000)
-            term = raft.term
+            term = consensus.term
             consensus.wake()
-            while consensus.revision < index or raft.configuration.outgoing:
+            while consensus.revision < index or consensus.configuration.outgoing:
                 await trio.sleep(TICK_MS / 1000)
-                if raft.term != term and consensus.revision < index:
+                if consensus.term != term and consensus.revision < index:
                     raise errors.NotLeader("leadership changed meanwhile: look at `aspen member list`")
             return
         raise errors.NoQuorum("the change of members has no majority yet: `aspen status` says why")
@@ -338,7 +336,7 @@ class Members:
             except errors.NotLeader as error:
                 if not error.leader:
                     raise errors.NoQuorum("there is no leader now: `aspen status` says why") from None
-                if self._requests is not None and error.leader != self._consensus.replica.raft.node_id:
+                if self._requests is not None and error.leader != self._consensus.node_id:
                     await self._requests.request(NodeId(error.leader), CHANGE, [act, node],
                                                 timeout_s=2 * PROPOSAL_TIMEOUT_MS / 1000)  # fmt: skip
                     return
@@ -348,7 +346,7 @@ class Members:
     async def _remove_patiently(self, node: int) -> None:
         """Removing may take two leaders: one that goes hands over first. It may be done again, so
         whatever became of a request, the leader that is there now is asked."""
-        raft = self._consensus.replica.raft
+        consensus = self._consensus
         end = trio.current_time() + PROPOSAL_TIMEOUT_MS / 1000
         while True:
             failure: errors.AspenError
@@ -356,7 +354,7 @@ class Members:
                 if self._consensus.leading:
                     await self.remove(node)
                     return
-                if self._requests is not None and self.leader not in (0, raft.node_id):
+                if self._requests is not None and self.leader not in (0, consensus.node_id):
                     await self._requests.request(NodeId(self.leader), CHANGE, ["remove", node],
                                                 timeout_s=2 * PROPOSAL_TIMEOUT_MS / 1000)  # fmt: skip
                     return
@@ -364,7 +362,7 @@ class Members:
             except errors.NotLeader as error:
                 failure = error
             except errors.PeerUnreachable as error:
-                if node != raft.node_id:
+                if node != consensus.node_id:
                     raise
                 if (error.code, error.node) == (REMOVED, node):
                     return  # the connections of this node end before the answer comes
@@ -398,8 +396,8 @@ class Members:
     async def _check_rest(self, leaving: int) -> None:
         """Before a voter leaves that may be the only one with some chunk: those that stay have all of them.
         One that does not answer any more has nothing to give."""
-        progress = self._consensus.replica.raft.progress().get(leaving)
-        own = leaving == self._consensus.replica.raft.node_id
+        progress = self._consensus.progress().get(leaving)
+        own = leaving == self._consensus.node_id
         if not self.is_voter(leaving) or progress is None or not (progress.active or own):
             return
         for node in self.configuration.voters:
@@ -409,9 +407,9 @@ class Members:
     # --- learners that have caught up ---
 
     def _caught_up(self, node: int) -> bool:
-        raft = self._consensus.replica.raft
-        progress = raft.progress().get(node)
-        return progress is not None and progress.match + LEARNER_LAG_MAX >= raft.last_index
+        consensus = self._consensus
+        progress = consensus.progress().get(node)
+        return progress is not None and progress.match + LEARNER_LAG_MAX >= consensus.last_index
 
     async def run(self) -> None:
         """Promotes, as the leader, who shall be promoted and has caught up."""

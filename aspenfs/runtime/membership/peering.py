@@ -14,7 +14,7 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.types import NodeId
 from aspenfs.runtime.consensus.replication_lag import KIND as LAGS
-from aspenfs.runtime.consensus.replication_lag import Lags
+from aspenfs.runtime.consensus.replication_lag import ReplicationLag
 from aspenfs.runtime.machine.identity import Life
 from aspenfs.runtime.membership.members import CHANGE, Members
 from aspenfs.runtime.peers import bootstrap as contacts
@@ -77,8 +77,8 @@ class Switch:
 class Peering:
     """`run` as long as the node runs; `begin` gives it a network if it has none."""
 
-    def __init__(self, directory: Path, store: NodeStore, members: Members, lags: Lags, switch: Switch,
-                 life: Life, clock: Clock, entropy: Entropy,
+    def __init__(self, directory: Path, store: NodeStore, members: Members, lags: ReplicationLag,
+                 switch: Switch, life: Life, clock: Clock, entropy: Entropy,
                  settings: PeerSettings | None) -> None:  # fmt: skip
         """`settings` None: no network, until `begin`. IdentityLost, Corrupt: the certificate here is not
         for what else is here."""

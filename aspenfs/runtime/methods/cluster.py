@@ -15,7 +15,7 @@ from aspenfs import errors
 from aspenfs.errors import AspenError, InvalidArgument, NotSupported
 from aspenfs.kv.store import Store
 from aspenfs.limits import PEER_ADDRESSES_MAX, PEER_SEEK_ADDRESSES_MAX
-from aspenfs.runtime.consensus.replication_lag import Lags
+from aspenfs.runtime.consensus.replication_lag import ReplicationLag
 from aspenfs.runtime.control.command import Call, Handler
 from aspenfs.runtime.machine.identity import Identity
 from aspenfs.runtime.membership.cluster_view import member_rows, name_of
@@ -61,7 +61,7 @@ class Peering(Protocol):
 class ClusterControl:
     """The handlers, by method: see `docs/design/control-socket.md`."""
 
-    def __init__(self, node: Identity, store: Store, members: Members, lags: Lags, peering: Peering,
+    def __init__(self, node: Identity, store: Store, members: Members, lags: ReplicationLag, peering: Peering,
                  reports: Reports, clock: Clock, entropy: Entropy) -> None:  # fmt: skip
         self._node, self._store, self._members, self._lags = node, store, members, lags
         self._reports = reports

@@ -83,7 +83,7 @@ class CatchingUp:
         wanted = replica.installing
         assert wanted is not None
         logger.info("index=%d the log does not reach back: fetching the state", wanted.index)
-        fetched = await self._client.fetch(lambda: replica.raft.leader, wanted.index, self._note)
+        fetched = await self._client.fetch(lambda: self._store.consensus.leader, wanted.index, self._note)
         await self._store.replacement.replace(fetched)
         logger.info("index=%d state fetched rows=%d bytes=%d", fetched.index, fetched.rows, fetched.bytes)
 

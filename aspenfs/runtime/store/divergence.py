@@ -213,7 +213,7 @@ class Divergence:
 
     def _unreadable(self, error: Corrupt) -> None:
         """The next entry can not be applied: the state is damaged where it would have to be read."""
-        members = _members(self._store.consensus.replica.raft.configuration)
+        members = _members(self._store.consensus.configuration)
         others = tuple(node for node in members if node != self._store.node_id)
         if not others:
             self._store.health.fail(error)
@@ -243,7 +243,7 @@ class Divergence:
             return found
 
     async def _compare(self, found: _Round) -> None:
-        configuration = self._store.consensus.replica.raft.configuration
+        configuration = self._store.consensus.configuration
         try:
             with trio.move_on_after(DIGEST_AGE_MAX_S + _ASK_S):
                 async with trio.open_nursery() as nursery:
@@ -319,7 +319,7 @@ class Divergence:
     async def _answer_compare(self, node: int, body: Any) -> dict[str, Any]:
         """`state.compare`."""
         if not self._leads or self._store.quarantine is not None:
-            raise errors.NotLeader(leader=self._store.consensus.replica.raft.leader)
+            raise errors.NotLeader(leader=self._store.consensus.leader)
         match body:
             case {"index": int(index)}:
                 pass
@@ -344,7 +344,7 @@ class Divergence:
         while True:
             if self._store.quarantine is not None:
                 raise self._store.quarantine.error()
-            leader, body = self._store.consensus.replica.raft.leader, {"index": index}
+            leader, body = self._store.consensus.leader, {"index": index}
             try:
                 if leader == own:
                     answer = await self._answer_compare(own, body)

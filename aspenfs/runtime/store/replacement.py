@@ -62,10 +62,9 @@ class StateReplacement:
         """
         assert fetched.index >= self._engine.revision, "a state of the past"
         snapshot = Snapshot(fetched.index, fetched.term, stored_configuration(fetched.configuration))
-        raft, storage = self._replica.raft, self._storage
-        keeps_log = raft.keeps_log(snapshot)
-        raft.prepare_restore(snapshot)
-        while keeps_log and raft.log.persisted < fetched.index:
+        consensus, storage = self._pipeline.consensus, self._storage
+        keeps_log = consensus.prepare_restore(snapshot)
+        while keeps_log and consensus.persisted < fetched.index:
             self._pipeline.syncer.request()  # after a loss of power the log must still continue that state
             await trio.sleep(TICK_MS / 1000)
         put_in_place = partial(install, storage.directory, storage.wal, fetched.index, keeps_log=keeps_log)

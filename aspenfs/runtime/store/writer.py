@@ -88,7 +88,7 @@ class Writer:
         result = outcome[0]
         if isinstance(result, AspenError):
             raise result
-        term = self._replica.raft.term
+        term = self._consensus.term
         try:
             self._wal.append(_ENTRY, term, index, encoded)
         except SyncFailed as error:
