@@ -1,5 +1,6 @@
 """What all tests of the simulator share."""
 
+import gc
 import logging
 from collections.abc import Iterator
 
@@ -14,3 +15,12 @@ def quiet() -> Iterator[None]:
     logger.setLevel(logging.CRITICAL)
     yield
     logger.setLevel(level)
+
+
+@pytest.fixture(autouse=True)
+def rare_collections() -> Iterator[None]:
+    """A simulation keeps its whole history, and the garbage collector would scan it again and again."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(50_000)
+    yield
+    gc.set_threshold(*thresholds)
