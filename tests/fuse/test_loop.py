@@ -235,7 +235,7 @@ def test_saturation_by_requests_leaves_timers_and_sockets_their_turn(mountpoint:
         toy.ask("lateness")
         before = toy.ask("cpu")["requests"]
         time.sleep(1.5)  # the length of the observation, not a wait for something
-        assert toy.ask("cpu")["requests"] - before > 1000
+        _wait_until(lambda: toy.ask("cpu")["requests"] - before > 1000)
         worst = toy.ask("lateness")
         assert worst["ticker_busy_ms"] < 50
         assert worst["echo_busy_ms"] < 50

@@ -190,6 +190,7 @@ def test_set_read_ahead_changes_the_mount_and_nothing_else(mountpoint: Path) -> 
 @on_mount
 def test_background_limits_are_raised_and_never_lowered(mountpoint: Path, fusectl: Path) -> None:
     with ToyDaemon(mountpoint) as toy:
+        toy.run_in_mount("os.stat(m)")  # the reply to INIT sets the limits too: let it come first
         connection = toy.ask("connection")["connection"]
         assert mounts.raise_background_limits(connection, 64, 48, fusectl=fusectl)
         assert mounts.raise_background_limits(connection, 20, 10, fusectl=fusectl)

@@ -80,7 +80,7 @@ def test_a_request_that_pyfuse3_does_not_carry_is_answered(tmp_path: Path, optio
             FALLOCATE + "print(fallocate(0, 1), fallocate(20, 1), fallocate(0, 3), fallocate(0, 4))\n"
             # The kernel sends one fallocate(2) of a file at a time.
             "files = [os.open(f'{m}/f{n}', os.O_CREAT | os.O_RDWR) for n in range(8)]\n"
-            "threads = [threading.Thread(target=fallocate, args=(300, 1, file)) for file in files]\n"
+            "threads = [threading.Thread(target=fallocate, args=(1000, 1, file)) for file in files]\n"
             "began = time.monotonic()\n"
             "for thread in threads: thread.start()\n"
             "for thread in threads: thread.join()\n"
@@ -88,14 +88,14 @@ def test_a_request_that_pyfuse3_does_not_carry_is_answered(tmp_path: Path, optio
         )
         first, took_s = answers.splitlines()
         assert [int(answer) for answer in first.split()] == [0, 0, errno.EDQUOT, errno.EIO]
-        assert float(took_s) < 1.5, "eight requests of 300 ms each were served one after the other"
+        assert float(took_s) < 5, "eight requests of 1 s each were served one after the other"
 
 
 def test_a_signal_ends_a_request_unless_its_outcome_is_decided(tmp_path: Path) -> None:
     with ToyDaemon(tmp_path / "mount", "--idle") as toy:
         answers = toy.run_in_mount(
             FALLOCATE + "signal.signal(signal.SIGALRM, lambda *_: None)\n"
-            "signal.setitimer(signal.ITIMER_REAL, 0.1)\n"
+            "signal.setitimer(signal.ITIMER_REAL, 0.1, 0.1)\n"
             "print(fallocate(60_000, 1))\n"
             "signal.setitimer(signal.ITIMER_REAL, 0.1)\n"
             "print(fallocate(500, 2))"
@@ -118,7 +118,6 @@ def test_lookups_in_one_directory_are_sent_beside_each_other(tmp_path: Path) -> 
             "looks = [threading.Thread(target=os.path.exists, args=(f'{m}/meet-4-{n}',)) for n in range(4)]\n"
             "for look in looks: look.start()\n"
             "for look in looks: look.join()",
-            deadline_s=10,
         )
 
 

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from tests.mount.clusters import Cluster, Node
+from tests.mount.mounting import wait_for
 from tests.mount.tearing import environment, tear
 
 # Of the node that has a disk of its own, sparse. A node that is started again within two minutes collects no
@@ -52,7 +53,9 @@ class SmallDisk:
         self._filler.unlink(missing_ok=True)
 
     def release(self) -> None:
-        subprocess.run(["umount", str(self._path)], check=True, timeout=60)
+        # A sync that the killed daemon left with the kernel may hold a file for a moment.
+        command = ["umount", str(self._path)]
+        assert wait_for(lambda: not subprocess.run(command, check=False, timeout=60).returncode, 60)
 
 
 class Fault(NamedTuple):

@@ -31,11 +31,12 @@ from tests.mount.networks import Network, usable_network
 NAME: Final = "demo"
 COMMAND_S: Final = 60.0  # for the programs of ours: two cores may start many at once
 DYING_S: Final = 2.0  # for the threads of a killed daemon to end
-ANSWER_S: Final = 5.0  # of a daemon that is well, on its control socket
+ANSWER_S: Final = 5.0  # of a daemon that is well, to a request for its status
+WAIT_S: Final = 60.0  # for a state that the cluster reaches by itself; only a failing test waits so long
 # What a change of members or leaders may have to wait for, most of all on a busy machine.
 _NOT_NOW: Final = re.compile(
     "has not caught up yet|is still fetching|did not take over|no leader now|not the leader|can lead now"
-    "|leadership (changed|moves)"
+    "|leadership (changed|moves)|the comparison came to nothing"
 )
 
 
@@ -46,7 +47,7 @@ class Ended(AssertionError):
 class Node(Mount):
     """One node; `number` from 1 is its place in the network."""
 
-    def __init__(self, number: int, network: Network, options: str = "", *, deadline_s: float) -> None:
+    def __init__(self, number: int, network: Network, options: str = "", *, deadline_s: float = 290.0) -> None:
         super().__init__(options, deadline_s=deadline_s)
         self.number, self.network = number, network
         self.paused = False
@@ -109,7 +110,7 @@ class Node(Mount):
         assert wait_for(is_done, COMMAND_S), said
         return said[-1]
 
-    def call(self, method: str, *, timeout_s: float = ANSWER_S, **params: Any) -> Any:
+    def call(self, method: str, *, timeout_s: float = COMMAND_S, **params: Any) -> Any:
         """A request on the control socket; its result. An AspenError if the daemon is not well."""
         with Client(str(self.state / "ctl.sock"), timeout_s=timeout_s) as client:
             return client.call(method, **params).result
@@ -119,7 +120,7 @@ class Node(Mount):
         if not self.lives:
             return None
         try:
-            found: dict[str, Any] = self.call("status")
+            found: dict[str, Any] = self.call("status", timeout_s=ANSWER_S)
         except errors.AspenError:
             return None
         return found
@@ -310,7 +311,7 @@ class Cluster:
                 leaders.append((status["term"], node))
         return max(leaders, key=lambda found: found[0])[1] if leaders else None
 
-    def wait_leader(self, seconds: float = 20.0, *, but: Node | None = None) -> Node:
+    def wait_leader(self, seconds: float = WAIT_S, *, but: Node | None = None) -> Node:
         """Waits for a leader that is not `but`."""
         found: list[Node] = []
 
@@ -324,7 +325,7 @@ class Cluster:
         assert wait_for(elected, seconds), self.describe()
         return found[0]
 
-    def wait_healthy(self, seconds: float = 30.0) -> None:
+    def wait_healthy(self, seconds: float = WAIT_S) -> None:
         """Every node is there, complains about nothing, sees every member and has what the leader has."""
         assert wait_for(lambda: all(map(self._is_healthy, self)), seconds), self.describe()
 
@@ -335,8 +336,21 @@ class Cluster:
         members = status["members"]
         return len(members) >= len(self) and all(member["lag"] == 0 for member in members)
 
-    def wait_for(self, condition: Callable[[], bool], seconds: float = 20.0) -> None:
+    def wait_for(self, condition: Callable[[], bool], seconds: float = WAIT_S) -> None:
         assert wait_for(condition, seconds), self.describe()
+
+    def wait_shown(self, script: str, expected: str) -> None:
+        """Waits until the script prints `expected` at every mount.
+
+        stat(2) runs no barrier, so another host may show older attributes for a moment.
+        """
+        shown: list[str] = []
+
+        def is_shown() -> bool:
+            shown[:] = [node.sh(script) for node in self]
+            return set(shown) == {expected}
+
+        assert wait_for(is_shown, WAIT_S), shown
 
     def wait_usable(self, seconds: float) -> float:
         """Waits until a file can be made at every mount and is seen at every other one; the time it took."""
@@ -353,7 +367,7 @@ class Cluster:
                 assert seen.strip() == str(begun), f"{other} sees {seen!r} of {node}"
         return time.monotonic() - begun
 
-    def digests(self, seconds: float = 30.0) -> dict[int, str]:
+    def digests(self, seconds: float = WAIT_S) -> dict[int, str]:
         """The digest of each living node's state, all at the same applied index. They should be one."""
         end = time.monotonic() + seconds
         while True:

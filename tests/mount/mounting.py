@@ -14,6 +14,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from aspenfs.fuse import mounts
@@ -179,26 +180,26 @@ class Mount:
 def alive(pid: int) -> bool:
     """Whether any of its threads is left. A killed process whose sync thread still waits for the disk shows
     as a zombie, but holds its files: its mount does not answer, and its locks are not free."""
-    try:
-        threads = os.listdir(f"/proc/{pid}/task")
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    return any(_runs(f"/proc/{pid}/task/{thread}/stat") for thread in threads)
+    return bool(thread_states(pid) - {"Z", "X"})
 
 
-def _runs(path: str) -> bool:
-    try:
-        state = Path(path).read_text().rsplit(")", 1)[1].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    return state not in "ZX"
+def thread_states(pid: int) -> set[str]:
+    """The states of its threads, as the letters of proc(5); empty if the process is gone."""
+    states = set()
+    with suppress(FileNotFoundError, ProcessLookupError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with suppress(FileNotFoundError, ProcessLookupError):
+                states.add(Path(f"/proc/{pid}/task/{thread}/stat").read_text().rsplit(")", 1)[1].split()[0])
+    return states
 
 
 def wait_for(condition: Callable[[], bool], seconds: float) -> bool:
-    """Polls until `condition` holds; False if it does not within `seconds`."""
-    end = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > end:
+    """Polls until `condition` holds; False if a poll that begins after `seconds` fails too."""
+    begun = time.monotonic()
+    while True:
+        waited_s = time.monotonic() - begun
+        if condition():
+            return True
+        if waited_s >= seconds:
             return False
-        time.sleep(0.02)
-    return True
+        time.sleep(min(max(0.02, waited_s / 20), 0.2))  # many polls cost a request to each daemon

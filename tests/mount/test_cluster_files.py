@@ -43,9 +43,11 @@ def test_events_can_be_followed(own_mount: Mount, tmp_path: Path) -> None:
     events, seen = own_mount.mountpoint / "cluster" / "events", tmp_path / "seen"
     follow = ["tail", "-n", "+1", "-f", str(events)]
     with seen.open("wb") as output, subprocess.Popen(follow, stdout=output) as tail:
-        opened = Path(f"/proc/{tail.pid}/fd")
-        assert wait_for(lambda: events in [each.resolve() for each in opened.iterdir()], 20)
-        own_mount.aspen("ticket", "create", "--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:7420")
-        assert wait_for(lambda: "joined as a voter" in events.read_text(), 20)
-        assert wait_for(lambda: seen.read_text() == events.read_text(), 20)
-        tail.terminate()
+        try:
+            is_open = ["find", f"/proc/{tail.pid}/fd", "-lname", str(events)]
+            assert wait_for(lambda: bool(subprocess.run(is_open, capture_output=True).stdout), 60)
+            own_mount.aspen("ticket", "create", "--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:7420")
+            assert wait_for(lambda: "joined as a voter" in events.read_text(), 60)
+            assert wait_for(lambda: seen.read_text() == events.read_text(), 60)
+        finally:
+            tail.terminate()

@@ -31,7 +31,7 @@ class Api:
 
     def __init__(self) -> None:
         self.url = f"http://127.0.0.1:{free_port()}"
-        self.mount = Mount(f"http={self.url.removeprefix('http://')}", deadline_s=170).start()
+        self.mount = Mount(f"http={self.url.removeprefix('http://')}").start()
         self.client = hvac.Client(self.url)
         made = self.client.sys.initialize(secret_shares=3, secret_threshold=2)
         self.keys, self.token = made["keys_base64"], made["root_token"]
@@ -54,7 +54,7 @@ def shared_api() -> Iterator[Api]:
 
 @pytest.fixture
 def api(shared_api: Api) -> Iterator[Api]:
-    shared_api.mount.extend(170)
+    shared_api.mount.extend()
     shared_api.mount.new_log()
     yield shared_api
     shared_api.mount.rest()

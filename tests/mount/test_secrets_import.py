@@ -27,8 +27,9 @@ def there() -> Iterator[Api]:
 
 
 @pytest.fixture
-def here() -> Iterator[Mount]:
-    mount = Mount(deadline_s=170)
+def here(there: Api) -> Iterator[Mount]:
+    there.mount.extend()
+    mount = Mount()
     try:
         mount.start()
         mount.aspen("secrets", "init")

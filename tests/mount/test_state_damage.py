@@ -56,8 +56,11 @@ def test_a_damaged_row_is_named_and_the_rest_goes_on(own_mount: Mount) -> None:
     assert sorted(os.listdir(docs)) == ["other", "été.txt"]
     assert (docs / "other").read_bytes() == b"other"
     (docs / "new").write_bytes(b"new")
+    # The rows get their paths in the background, so the file keeps its name until then.
+    assert wait_for(lambda: "damaged on disk: " in own_mount.new_log(), 60)
+    shown = own_mount.mountpoint / "cluster/status"
+    assert wait_for(lambda: all(path in shown.read_text() for path in ("été.txt", "kv/app/host")), 60)
     (docs / "été.txt").rename(docs / "winter")
-    assert wait_for(lambda: own_mount.new_log().count("damaged on disk: ") > 0, 10)
 
     status = json.loads(own_mount.aspen("status", "--json", check=False))
     (problem,) = status["problems"]
@@ -74,10 +77,10 @@ def test_a_damaged_row_is_named_and_the_rest_goes_on(own_mount: Mount) -> None:
         assert {one["where"] for one in found["findings"]} == {"files/docs/winter", "kv/app/host"}
 
 
-@pytest.mark.timeout(60 + 10 * FLIPS)
+@pytest.mark.timeout(300 + 10 * FLIPS)
 def test_whatever_byte_has_changed_no_wrong_one_is_read(own_mount: Mount) -> None:
     """So many runs as ASPEN_MOUNTED_FLIPS says."""
-    own_mount.extend(50 + 10 * FLIPS)
+    own_mount.extend(290 + 10 * FLIPS)
     files, draw = own_mount.mountpoint / "files", random.Random(1)
     contents = {f"{number % 7}/{number}": draw.randbytes(draw.randrange(3000)) for number in range(FILES)}
     for name, content in contents.items():

@@ -39,6 +39,10 @@ def cluster(shared_cluster: Cluster) -> Iterator[Cluster]:
     shared_cluster.wait_healthy()
     shared_cluster[1].sh("find files kv -mindepth 1 -delete")
     assert len(set(shared_cluster.digests().values())) == 1
+    # No kernel may show the next test a deleted name.
+    shared_cluster.wait_for(
+        lambda: not any(node.call("status")["figures"]["invalidations_pending"] for node in shared_cluster)
+    )
     shared_cluster.rest()
 
 
@@ -46,7 +50,7 @@ def cluster(shared_cluster: Cluster) -> Iterator[Cluster]:
 def stranger(network: Network) -> Iterator[Node]:
     """A node with nothing on its disk, at a place in the network of the cluster. It is for the test to end
     its membership, if it gets one."""
-    node = Node(NODES + 1, network, deadline_s=100)
+    node = Node(NODES + 1, network)
     try:
         yield node
     finally:
@@ -55,7 +59,7 @@ def stranger(network: Network) -> Iterator[Node]:
 
 @pytest.fixture
 def another(network: Network) -> Iterator[Node]:
-    node = Node(NODES + 2, network, deadline_s=100)
+    node = Node(NODES + 2, network)
     try:
         yield node
     finally:

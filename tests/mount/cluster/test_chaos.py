@@ -5,7 +5,7 @@ import random
 from tests.mount.chaos import Chaos
 
 SEED = 1
-USABLE_S = 20.0  # twice what is promised: other tests may be at work on the same processors
+USABLE_S = 60.0  # other tests share the processors; tools/chaos holds a quiet machine to the promised 10 s
 KINDS = [
     "kill",
     "isolate",

@@ -173,6 +173,7 @@ def steps():
 """) as step:  # fmt: skip
         assert step() == "in"
         first.sh("rmdir files/cwd")
+        second.sh("ls files")  # a barrier: the second host has applied the removal
         time.sleep(KEPT_S + 0.2)
         assert step() == "0"
         assert step() == "gone"

@@ -34,10 +34,10 @@ def spoil(node: Node, old: bytes, new: bytes) -> None:
 
 def test_a_node_with_another_state_serves_nothing_and_gets_well(cluster: Cluster) -> None:
     first, second, third = cluster
-    first.sh("echo sound and safe > files/spoiled; sync")
+    first.sh("echo sound and safe > files/spoiled")
     if cluster.wait_leader() is second:
         first.insist("leader", "transfer", "n1")
-    third.aspen("check", "--cluster")  # so that the leader's own comparison is not due in the middle of this
+    third.insist("check", "--cluster")  # so that the leader's own comparison is not due in the middle of this
     second.stop()
     spoil(second, b"sound and safe", b"round and safe")
     second.start()
@@ -59,9 +59,10 @@ def test_a_node_with_another_state_serves_nothing_and_gets_well(cluster: Cluster
     assert wait_for(well, WELL_S), answers
     assert set(answers) <= {"round and safe", REFUSED, "sound and safe"}
     assert answers == sorted(answers, key=["round and safe", REFUSED, "sound and safe"].index)
+    cluster.wait_for(lambda: "the quarantine is over" in (second.state / "daemon.log").read_text())
     log = (second.state / "daemon.log").read_text()
     begun = log.index("quarantine: the state of this node differs")
     assert "the quarantine is over" in log[begun:]
-    third.aspen("check", "--cluster")
+    third.insist("check", "--cluster")
     cluster.wait_healthy()
     assert second.sh("echo more >> files/spoiled; cat files/spoiled") == "sound and safe\nmore\n"

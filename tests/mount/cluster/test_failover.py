@@ -42,7 +42,7 @@ def test_after_the_death_of_the_leader_a_write_returns_within_two_seconds(cluste
         survivor.sh("ls files > /dev/null")
         leader.kill()
         begun = time.monotonic()
-        survivor.sh(f"echo after {attempt} > files/first", timeout_s=20)
+        survivor.sh(f"echo after {attempt} > files/first")
         elapsed.append(time.monotonic() - begun)
         told = other.sh("cat files/acknowledged files/first")
         assert told == f"before {attempt}\nafter {attempt}\n"
@@ -59,19 +59,19 @@ def test_a_leader_that_was_stopped_longer_than_its_lease_serves_nothing_old(clus
     other, _ = others(cluster, old)
     old.sh("echo old > kv/stopped; cat kv/stopped")
     old.pause()
-    other.sh("echo new > kv/stopped", timeout_s=20)
+    other.sh("echo new > kv/stopped")
     old.resume()
-    assert old.sh("cat kv/stopped", timeout_s=20) == "new\n"
+    assert old.sh("cat kv/stopped") == "new\n"
 
 
 def test_a_leader_that_is_cut_off_is_replaced_and_comes_back(cluster: Cluster) -> None:
     old = cluster.wait_leader()
     other, _ = others(cluster, old)
     cluster.isolate(old)
-    other.sh("echo new > files/cut-off", timeout_s=20)
+    other.sh("echo new > files/cut-off")
     cluster.wait_leader(but=old)
     cluster.mend()
-    assert old.sh("cat files/cut-off", timeout_s=20) == "new\n"
+    assert old.sh("cat files/cut-off") == "new\n"
 
 
 @pytest.mark.parametrize("direction", ["hears nobody", "is heard by nobody"])
@@ -83,10 +83,10 @@ def test_a_leader_of_which_one_direction_is_cut_does_not_stop_the_others(
     for node in (other, last):
         ways = (node, old) if direction == "hears nobody" else (old, node)
         cluster.network.cut(ways[0].number, ways[1].number)
-    other.sh(f"echo {direction} > files/one-way", timeout_s=20)
-    assert last.sh("cat files/one-way", timeout_s=20) == f"{direction}\n"
+    other.sh(f"echo {direction} > files/one-way")
+    assert last.sh("cat files/one-way") == f"{direction}\n"
     cluster.mend()
-    assert old.sh("cat files/one-way", timeout_s=20) == f"{direction}\n"
+    assert old.sh("cat files/one-way") == f"{direction}\n"
 
 
 def test_after_the_end_of_all_nodes_everything_is_there(cluster: Cluster) -> None:
@@ -110,7 +110,7 @@ def test_a_node_that_ends_by_umount_leaves_and_comes_back_by_its_name_alone(clus
     node = cluster.wait_leader()
     other, _ = others(cluster, node)
     node.stop()
-    other.sh("echo meanwhile > files/umounted", timeout_s=20)
+    other.sh("echo meanwhile > files/umounted")
     node.start()
     assert node.sh("cat files/umounted") == "meanwhile\n"
 
@@ -121,4 +121,4 @@ def test_a_node_that_is_killed_as_soon_as_it_is_mounted_can_be_mounted_again(clu
         node.kill()
         node.start()
         time.sleep(delay_s)
-    assert node.sh("cat cluster/health") == "ok\n"
+    cluster.wait_for(lambda: node.sh("cat cluster/health") == "ok\n")

@@ -61,7 +61,7 @@ class Writers:
 
 def grows(cluster: Cluster, writers: Writers, by: int) -> None:
     before = len(writers.acknowledged())
-    cluster.wait_for(lambda: len(writers.acknowledged()) >= before + by, 40)
+    cluster.wait_for(lambda: len(writers.acknowledged()) >= before + by, 120)
 
 
 def first_commit(node: Node, repository: str) -> None:

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.mount.clusters import Cluster, Node
+from tests.mount.mounting import thread_states
 from tests.mount.networks import HostNetwork, namespaces_work
 
 pytestmark = [
@@ -34,7 +35,8 @@ def network() -> HostNetwork:
 def cluster(network: HostNetwork) -> Iterator[Cluster]:
     with Cluster(3, network=network) as cluster:
         for number in cluster.nodes:
-            cluster.nodes[number] = Found(number, network, deadline_s=110)
+            cluster[number].close()
+            cluster.nodes[number] = Found(number, network)
         yield cluster.start()
 
 
@@ -58,10 +60,12 @@ def test_a_host_that_gets_another_address_is_found_there(cluster: Cluster, netwo
     third.start()
     cluster.wait_healthy()
     move(network, 3, "10.77.0.34")
-    cluster.wait_for(lambda: bool(problems(first)))
-    cluster.wait_healthy(60)
-    rows = {row["name"]: row for row in first.call("member.list")["members"]}
-    assert rows["n3"]["addresses"] == ["10.77.0.34:7420"]
+
+    def addresses() -> dict[str, list[str]]:
+        return {row["name"]: row["addresses"] for row in first.call("member.list")["members"]}
+
+    cluster.wait_for(lambda: addresses()["n3"] == ["10.77.0.34:7420"])
+    cluster.wait_healthy()
     third.sh("echo moved > files/moved")
     assert first.sh("cat files/moved") == "moved\n"
 
@@ -111,10 +115,14 @@ def test_a_clone_of_a_host_is_refused_and_named_and_the_host_goes_on(
     cluster: Cluster, network: HostNetwork
 ) -> None:
     first, _, third = cluster
-    clone = Found(CLONE, network, deadline_s=110)
+    clone = Found(CLONE, network)
     try:
-        # Not everything can be copied while it changes: files of the log come and go.
-        subprocess.run(["cp", "-a", str(third.state), str(clone.state)], capture_output=True, check=False)
+        # A snapshot of a machine is of one moment. A copy beside a running daemon is not.
+        third.pause()
+        cluster.wait_for(lambda: thread_states(third.pid) == {"T"})
+        subprocess.run(["cp", "-a", str(third.state), str(clone.state)], check=True)
+        third.resume()
+        cluster.wait_healthy()
         for name in ("ctl.sock", "daemon.pid"):
             (clone.state / name).unlink()
         clone.start()

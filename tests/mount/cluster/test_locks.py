@@ -90,10 +90,12 @@ def test_three_hosts_write_to_one_sqlite_database(cluster: Cluster) -> None:
 
 def test_of_three_cron_jobs_one_runs(cluster: Cluster) -> None:
     cluster[1].sh("touch files/lock files/ran")
-    job = "flock -n files/lock -c 'echo ran >> files/ran; sleep 2' || true"
+    # The winner keeps the lock until each of the three has either run or given up.
+    work = "echo ran >> files/ran; until [ $(wc -l < files/ran) = 3 ]; do sleep 0.1; done"
+    job = f"flock -n files/lock -c '{work}' || echo refused >> files/ran"
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda node: node.sh(job), cluster))
-    assert cluster[1].sh("cat files/ran") == "ran\n"
+    assert cluster[1].sh("sort files/ran") == "ran\nrefused\nrefused\n"
     # Those that wait come one after the other.
     with ThreadPoolExecutor() as pool:
         job = "flock files/lock -c 'test ! -e files/busy; touch files/busy; sleep 0.1; rm files/busy'"
@@ -106,6 +108,7 @@ def test_a_killed_holder_and_an_interrupted_waiter_leave_nothing_behind(cluster:
     with running(first, "hold", "flock", "files/f") as holder:
         assert says(holder) == "locked"
         assert not is_free(second)
+        third.sh("ls files")  # a barrier, which cluster/ does not run
         shown = third.sh("cat cluster/locks")
         assert "n1" in shown
         assert "flock  exclusive  all" in shown
@@ -115,7 +118,7 @@ def test_a_killed_holder_and_an_interrupted_waiter_leave_nothing_behind(cluster:
         cluster.wait_for(lambda: "waits" not in third.sh("cat cluster/locks"))
         holder.kill()
         holder.wait()
-        assert third.sh("flock -w 5 files/f echo mine") == "mine\n"
+        assert third.sh("flock files/f echo mine") == "mine\n"
     cluster.wait_for(lambda: not third.sh("cat cluster/locks"))
 
 

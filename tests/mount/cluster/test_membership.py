@@ -73,7 +73,7 @@ def test_ticket_is_good_for_one_node_and_says_later_for_which(cluster: Cluster, 
     assert "n4 (node" in cluster[2].insist("member", "remove", str(node))
     wipe(stranger)
     assert f"node {node} has joined with this ticket" in refused_join(stranger, ticket)
-    assert "n4" not in members(cluster[1])
+    cluster.wait_for(lambda: "n4" not in members(cluster[1]))
 
 
 def test_a_join_that_ended_before_it_was_a_node_is_ended_by_the_same_command(
@@ -154,10 +154,8 @@ def test_join_to_an_address_where_nobody_finds_it_ends_and_is_mended_by_a_mount(
     assert "mount it with -o advertise=HOST:PORT" in said
     assert not stranger.is_mounted()
     assert not alive(int((stranger.state / "daemon.pid").read_text()))
-    leader = cluster.wait_leader()
-    cluster.wait_for(
-        lambda: f"the learner n4 is unreachable at {nowhere}" in str((leader.status() or {}).get("problems"))
-    )
+    problem = f"the learner n4 is unreachable at {nowhere}"
+    cluster.wait_for(lambda: problem in str(cluster.wait_leader().call("status")["problems"]))
     stranger.start(f"listen={cluster.network.listen(stranger.number)},advertise={here}")
     cluster.wait_for(lambda: members(cluster[1])["n4"] == "voter")
     cluster[1].insist("member", "remove", "n4")
@@ -255,8 +253,7 @@ def test_leader_is_removed_and_its_host_joins_again_under_its_name(own_cluster: 
     node = leader if asked == "the leader" else others[0]
     assert "is removed" in node.aspen("member", "remove", name).decode()  # the first time
     cluster.wait_for(lambda: "was removed" in str((leader.status() or {}).get("problems")))
-    for other in others:
-        assert sorted(members(other).values()) == ["leader", "voter"]
+    cluster.wait_for(lambda: all(sorted(members(other).values()) == ["leader", "voter"] for other in others))
     cluster.wait_for(lambda: all((other.status() or {}).get("problems") == [] for other in others))
     wipe(leader)
     leader.join(cluster.ticket())

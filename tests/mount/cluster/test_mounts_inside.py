@@ -37,6 +37,7 @@ class Container:
         """
         command = [*node.network.place(node.number), "unshare", "--mount", "bash", "-c", script]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        assert self.look() == MOUNTED  # before the test cuts the node off
 
     def look(self) -> str:
         """What is in the volume, and how the setting begins."""
@@ -88,7 +89,7 @@ def test_mounts_inside_stay_when_a_second_host_joins(pair: Cluster, environment:
         assert container.look() == MOUNTED
         assert first.sh("ls files/deep/scratch") == "x\n"
         second.sh("echo made > files/deep/absent")
-        assert first.sh("cat files/deep/absent") == "made\n"
+        pair.wait_shown("cat files/deep/absent || true", "made\n")
         second.sh("rm -r files/here")
         pair.wait_for(lambda: "No such file" in container.look())
         assert first.sh("ls files/deep/scratch") == "x\n"
@@ -122,10 +123,10 @@ def test_mounts_inside_stay_and_can_be_reached_without_a_majority(pair: Cluster)
 
 def test_mounts_inside_stay_while_a_node_whose_state_differs_gets_another(cluster: Cluster) -> None:
     first, second, third = cluster
-    first.sh("echo sound and safe > files/spoiled; sync")
+    first.sh("echo sound and safe > files/spoiled")
     if cluster.wait_leader() is second:
         first.insist("leader", "transfer", "n1")
-    third.aspen("check", "--cluster")  # so that the leader's own comparison is not due in the middle of this
+    third.insist("check", "--cluster")  # so that the leader's own comparison is not due in the middle of this
     second.stop()
     spoil(second, b"sound and safe", b"round and safe")
     second.start()

@@ -130,9 +130,11 @@ def steps():
         for attempt in range(ATTEMPTS):
             lead(cluster, leader)
             assert step() == "ready"
-            cluster.isolate(leader)
+            # Only this one command runs between the read and open(2), which needs the lease of that read.
+            cluster.network.cut(leader.number, *(node.number for node in cluster if node is not leader))
             try:
                 opening = pool.submit(step)
+                cluster.isolate(leader)
                 early = bool(wait([opening], EARLY_S).done)
                 if early:
                     cluster.wait_leader(but=leader)

@@ -10,7 +10,7 @@ import pytest
 from tests.mount.cluster.test_coherence import at_once, python
 from tests.mount.clusters import Cluster, Node
 
-pytestmark = [pytest.mark.mount, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.mount
 
 USER = 1000
 MAKE = """
@@ -62,6 +62,8 @@ def test_a_write_takes_what_the_file_lent(cluster: Cluster, writer: Node, flags:
         python(cluster[1], MAKE, name, "1")
         assert look(writer, name) == ["0o6777", "capable"]
         python(writer, WRITE, name, str(flags), str(user))
+        assert look(writer, name) == [left]
+        cluster.wait_shown(f"stat -c 0o%a files/{name}", f"{left}\n")
         assert [look(node, name) for node in cluster] == [[left]] * 3
         writer.sh(f"rm files/{name}")
 
@@ -116,7 +118,7 @@ os.close(file)
 
     _, was = at_once(lambda: python(second, script), set_later)
     assert was.split() == ["6777"]
-    assert {node.sh("stat -c %a files/set-later").strip() for node in cluster} == {"777"}
+    cluster.wait_shown("stat -c %a files/set-later", "777\n")
     first.sh("rm -r files/signs")
 
 
@@ -201,4 +203,4 @@ os.pwrite(root, b"other", 0)
             chmod 6777 files/cut files/filled; touch files/signs/set""")
 
     at_once(lambda: python(writer, script), set_later)
-    assert {node.sh("stat -c %a files/cut files/filled") for node in cluster} == {"777\n777\n"}
+    cluster.wait_shown("stat -c %a files/cut files/filled", "777\n777\n")

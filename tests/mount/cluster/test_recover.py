@@ -19,7 +19,7 @@ def test_a_survivor_goes_on_as_a_new_cluster(own_cluster: Cluster) -> None:
     one.sh(LARGE)
     one.aspen("kv", "put", "app/db", "kept")
     cluster.wait_healthy()
-    old = json.loads(one.aspen("status", "--json"))["daemon"]
+    old = json.loads(one.aspen("status", "--json", check=False))["daemon"]
 
     two.kill()
     three.kill()
@@ -41,7 +41,7 @@ def test_a_survivor_goes_on_as_a_new_cluster(own_cluster: Cluster) -> None:
     one.sh("sha256sum -c files/sum; echo new > files/new")
     assert one.aspen("kv", "get", "app/db") == b"kept"
     one.aspen("kv", "put", "app/db", "goes on")
-    new = json.loads(one.aspen("status", "--json"))["daemon"]
+    new = json.loads(one.aspen("status", "--json", check=False))["daemon"]
     assert new["cluster_id"] == told["cluster_id"] != old["cluster_id"]
 
     # An old member comes back: it finds nobody, and does not get in.

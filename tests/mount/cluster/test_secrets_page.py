@@ -63,12 +63,10 @@ def network() -> Iterator[Network]:
 def test_the_page_is_true_on_a_cluster_of_three(network: Network) -> None:
     *first, last = sessions()
     assert any(ANOTHER in command for command, _ in last)
-    another = Node(4, network, deadline_s=200)
+    another = Node(4, network)
     try:
         with Cluster(3, network=network) as cluster:
             cluster.start()
-            for node in cluster:
-                node.extend(200)
             for steps in first:
                 type_in(cluster[1], steps)
             shares = (cluster[1].base / "shares").read_text()

@@ -25,11 +25,11 @@ def is_sealed(node: Node) -> bool:
 ])  # fmt: skip
 def test_what_is_damaged_comes_from_another_node(cluster: Cluster, old: bytes, new: bytes) -> None:
     first, second, third = cluster
-    first.sh("mkdir -p files/d; echo sound and safe > files/d/a-name-of-its-own; touch files/d/z; sync")
+    first.sh("mkdir -p files/d; echo sound and safe > files/d/a-name-of-its-own; touch files/d/z")
     cluster.wait_for(lambda: is_sealed(second))
     if cluster.wait_leader() is second:
         first.insist("leader", "transfer", "n1")
-    third.aspen("check", "--cluster")
+    third.insist("check", "--cluster")
     second.stop()
     file = compact(second.state / "state")
     data = file.read_bytes()
@@ -45,8 +45,8 @@ def test_what_is_damaged_comes_from_another_node(cluster: Cluster, old: bytes, n
 
     assert wait_for(well, WELL_S), answers
     assert set(answers) <= {EIO, "sound and safe"}
-    assert "the quarantine is over" in second.new_log()
+    cluster.wait_for(lambda: "the quarantine is over" in second.new_log())
     cluster.wait_healthy()
-    third.aspen("check", "--cluster")
+    third.insist("check", "--cluster")
     assert second.sh("ls files/d") == "a-name-of-its-own\nz\n"
     first.sh("rm -r files/d")

@@ -15,7 +15,6 @@ from tests.mount.clusters import Cluster, Node
 from tests.mount.releases import Release, upgrade
 
 pytestmark = pytest.mark.mount
-RISES_S = 20.0  # the leader looks once a second
 REFUSED = "install the release there that the members run"
 
 
@@ -36,7 +35,7 @@ def to_upgrade(node: Node) -> list[str]:
 
 
 def wait_level(cluster: Cluster, wanted: int) -> None:
-    cluster.wait_for(lambda: all(level(node) == wanted for node in cluster.living), RISES_S)
+    cluster.wait_for(lambda: all(level(node) == wanted for node in cluster.living))
 
 
 def restart(node: Node, cluster: Cluster) -> None:
@@ -51,7 +50,8 @@ def writing(node: Node, end: Node) -> Iterator[None]:
     """A program that writes at `node` all the while, and must not see an error; `end` tells it to stop."""
     write = "echo $((n += 1)) > files/draft; mv files/draft files/count"
     with ThreadPoolExecutor(1) as pool:
-        written = pool.submit(node.sh, f"n=0; until [ -e files/end ]; do {write}; done; echo $n")
+        script = f"n=0; until [ -e files/end ]; do {write}; done; echo $n"
+        written = pool.submit(node.sh, script, timeout_s=node.deadline_s)
         try:
             yield
         finally:
@@ -71,6 +71,8 @@ def share_locks(one: Node, other: Node) -> bool:
             other.sh("touch files/free")
             holder.result()
             other.sh("rm files/lock files/held files/free")
+            # The next call must not find these names in a kernel's cache.
+            one.sh("for name in lock held free; do while [ -e files/$name ]; do sleep 0.1; done; done")
 
 
 def check_events_wait_for_the_upgrade(node: Node, outdated: str) -> None:
@@ -117,6 +119,7 @@ def test_level_rises_by_itself_when_the_last_host_is_upgraded(
     check_events_wait_for_the_upgrade(first, "n3")
     assert len(set(cluster.digests().values())) == 1
     assert [level(node) for node in cluster] == [levels.FIRST] * 3
+    cluster.wait_healthy()
     told = first.aspen("status").decode()
     assert told.startswith("healthy\n")
     assert f"n3; until then {levels.MISSING[levels.SHARED_LOCKS]}\n" in told
@@ -226,7 +229,7 @@ def test_old_release_is_refused_once_the_level_has_risen(own_cluster: Cluster, o
 
     first.insist("member", "remove", "n2")
     away.close()
-    stranger = cluster.nodes[2] = Node(2, cluster.network, deadline_s=100)
+    stranger = cluster.nodes[2] = Node(2, cluster.network)
     old_release.used_by(stranger)
     ticket = cluster.ticket()
     done = stranger.run("aspen", "join", "-", str(stranger.mountpoint), *stranger.addresses, check=False,

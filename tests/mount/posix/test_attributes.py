@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.mount.mounting import wait_for
 from tests.mount.places import Place
 from tests.mount.posix.calls import (
     OTHER,
@@ -400,7 +401,8 @@ def test_inodes_are_counted(place: Place) -> None:
         assert after == before - 10
     os.unlink(place.path / "3")
     if place.is_aspen:
-        assert os.statvfs(place.path).f_ffree == before - 9
+        # The inode counts until its RELEASE, which the kernel sends after close(2) has returned.
+        assert wait_for(lambda: os.statvfs(place.path).f_ffree == before - 9, 60)
 
 
 def test_df_works(here: Path) -> None:

@@ -7,7 +7,7 @@ import socket
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -63,7 +63,7 @@ class Served:
         self.path, self.port = path, 0
         self._front, self._certificate = Front(routes), certificate
         self._started = threading.Event()
-        clock = None if rate == 1 else trio.testing.MockClock(rate=rate)
+        self._clock = clock = None if rate == 1 else trio.testing.MockClock(rate=rate)
         self._thread = threading.Thread(target=partial(trio.run, self._main, clock=clock), daemon=True)
 
     def start(self) -> None:
@@ -77,6 +77,10 @@ class Served:
             await nursery.start(self._front.serve_unix, str(self.path))
             self.port = await nursery.start(self._front.serve_tcp, "127.0.0.1:0", self._certificate)
             self._started.set()
+
+    def set_rate(self, rate: float) -> None:
+        """Changes the speed of a fast clock. A client that must meet the deadlines needs a rate of 1."""
+        trio.from_thread.run_sync(setattr, self._clock, "rate", rate, trio_token=self._token)
 
     def stop(self) -> None:
         trio.from_thread.run_sync(self._scope.cancel, trio_token=self._token)
@@ -99,7 +103,8 @@ class Served:
         with self.connect() as connection:
             connection.sendall(request)
             if ends:
-                connection.shutdown(socket.SHUT_WR)
+                with suppress(OSError):  # ENOTCONN if the server has reset the connection already
+                    connection.shutdown(socket.SHUT_WR)
             return drain(connection)
 
     def ask(

@@ -80,9 +80,11 @@ def test_a_renewed_certificate_is_taken_up_and_a_broken_one_is_not(
         while not caplog.records and time.monotonic() < deadline:
             time.sleep(0.02)
         assert "goes on with the former certificate" in caplog.text
+        server.set_rate(1)
         assert ask(server, "a.example", old).endswith(b"https")
         os.replace(tmp_path / "b.crt", tmp_path / "a.crt")
         os.replace(tmp_path / "b.key", tmp_path / "a.key")
+        deadline = time.monotonic() + DEADLINE_S
         while True:
             try:
                 assert ask(server, "b.example", tmp_path / "a.crt").endswith(b"https")

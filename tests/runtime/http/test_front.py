@@ -1,6 +1,7 @@
 """The HTTP addresses: who is let in, and what slow, huge and hostile clients can do to others."""
 
 import os
+import select
 import socket
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from aspenfs.errors import Busy
 from aspenfs.limits import HTTP_CONNECTIONS_MAX, HTTP_HEADER_BYTES_MAX
 from aspenfs.runtime.http.front import Front
 from aspenfs.runtime.http.worker import client_of
-from tests.runtime.http.serving import Served, drain, served
+from tests.runtime.http.serving import DEADLINE_S, Served, drain, served
 
 GET = b"GET /peer HTTP/1.1\r\nHost: x\r\n\r\n"
 LARGE = 50 << 20
@@ -151,6 +152,7 @@ def test_a_body_that_stops_on_its_way_is_given_up() -> None:
     with served(routes, rate=100) as server:
         head = b"POST /length HTTP/1.1\r\nHost: x\r\nContent-Length: 10\r\n\r\n1234"
         assert b"200" not in server.raw(head, ends=False)
+        server.set_rate(1)
         assert server.ask("POST", "/length", b"1234567890") == (200, 10)
 
 
@@ -183,8 +185,10 @@ def test_who_does_not_read_keeps_neither_others_waiting_nor_the_server_from_endi
 def test_who_does_not_read_is_given_up_in_time() -> None:
     with served(routes, rate=100) as server, server.connect() as connection:
         connection.sendall(GET.replace(b"peer", b"large"))
-        time.sleep(1)  # 100 s for the server
+        select.select([connection], [], [], DEADLINE_S)  # the deadline runs once the answer has begun
+        time.sleep(2)  # 200 s for the server
         assert len(drain(connection)) < LARGE
+        server.set_rate(1)
         assert answers(server)
 
 

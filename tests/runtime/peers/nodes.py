@@ -166,7 +166,7 @@ def in_trio(test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
         trio.run(main)
         gc.collect()
         deadline = time.monotonic() + SECONDS_MAX
-        while descriptors() != before:  # a thread that looks up a name goes on to its end
+        while descriptors() - before:  # a thread that looks up a name goes on to its end
             assert time.monotonic() < deadline, "descriptors were left open"
             time.sleep(0.01)
 

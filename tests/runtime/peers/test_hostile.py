@@ -172,6 +172,11 @@ def send(sock: socket.socket, data: bytes) -> None:
         sock.sendall(data)
 
 
+def finish(sock: socket.socket) -> None:
+    with contextlib.suppress(OSError):  # ENOTCONN if the node has reset the connection already
+        sock.shutdown(socket.SHUT_WR)
+
+
 # --- before TLS ---
 
 
@@ -180,7 +185,7 @@ def send(sock: socket.socket, data: bytes) -> None:
 def test_bytes_that_are_no_tls_end_their_connection(target: Target, data: bytes) -> None:
     with target.connect() as sock:
         send(sock, data)
-        sock.shutdown(socket.SHUT_WR)
+        finish(sock)
         until_closed(sock)
 
 
@@ -189,7 +194,7 @@ def test_bytes_that_are_no_tls_end_their_connection(target: Target, data: bytes)
 def test_bytes_that_look_like_tls_end_their_connection(target: Target, data: bytes, kind: int) -> None:
     with target.connect() as sock:
         send(sock, bytes([kind, 3, 3]) + len(data).to_bytes(2, "big") + data)
-        sock.shutdown(socket.SHUT_WR)
+        finish(sock)
         until_closed(sock)
 
 
@@ -353,7 +358,7 @@ def test_without_a_certificate_a_greeting_is_refused(target: Target) -> None:
 def test_garbage_instead_of_a_greeting_is_refused(target: Target, data: bytes, certified: bool) -> None:
     with target.as_member() if certified else target.tls(_no_certificate(target)) as tls:
         send(tls, data)
-        tls.shutdown(socket.SHUT_WR)
+        finish(tls)
         until_closed(tls)
 
 
@@ -422,7 +427,7 @@ def test_more_than_a_greeting_is_refused(target: Target) -> None:
 def test_garbage_from_a_member_ends_its_connection(target: Target, data: bytes) -> None:
     with target.greeted() as tls:
         send(tls, data)
-        tls.shutdown(socket.SHUT_WR)
+        finish(tls)
         until_closed(tls)
 
 
@@ -432,7 +437,7 @@ def test_a_frame_of_any_kind_from_a_member_does_no_harm(target: Target, kind: in
     payload = msgpack.packb(value)
     with target.greeted() as tls:
         send(tls, (len(payload) + 1).to_bytes(4, "big") + bytes([kind]) + payload)
-        tls.shutdown(socket.SHUT_WR)
+        finish(tls)
         until_closed(tls)
 
 
@@ -443,7 +448,7 @@ def test_a_message_with_one_field_changed_does_no_harm(target: Target, data: st.
     fields[data.draw(st.integers(0, len(fields) - 1))] = data.draw(VALUES)
     with target.greeted() as tls:
         send(tls, frames.encode_messages([msgpack.packb(fields)]))
-        tls.shutdown(socket.SHUT_WR)
+        finish(tls)
         until_closed(tls)
 
 
@@ -477,7 +482,7 @@ def test_a_frame_that_is_cut_off_ends_with_its_connection(target: Target) -> Non
     for size in (1, 4, 5, 100, 70_000, len(frame) - 1):
         with target.greeted() as tls:
             send(tls, frame[:size])
-            tls.shutdown(socket.SHUT_WR)
+            finish(tls)
             until_closed(tls)
 
 

@@ -112,7 +112,8 @@ async def test_the_queue_of_a_peer_that_does_not_read_is_bounded_and_what_is_dro
         assert channel.queued_bytes <= PEER_QUEUE_BYTES_MAX
         await until(lambda: one.lost == [2])
         await until(lambda: not channel.queued_bytes)
-        assert count // 3 < len(two.received) < count
+        await until(lambda: len(two.received) > count // 3)  # some are still in the sockets
+        assert len(two.received) < count
 
 
 @in_trio
