@@ -215,7 +215,8 @@ def test_a_damaged_file_leaves_not_even_the_directory(tmp_path: Path, whole: byt
 
 
 def test_a_directory_in_use_is_left_alone(tmp_path: Path, whole: bytes) -> None:
-    with StateLock.acquire(StateDirectory(tmp_path)):
+    with StateLock.acquire(StateDirectory(tmp_path)) as lock:
+        lock.serves(999_999)  # a holder without a mount is about to end, and would be waited for
         assert run(tmp_path, "restore", "-", stdin=whole).exit_code == REFUSED
         assert run(tmp_path, "recover", "--force-new-cluster", "--yes").exit_code == REFUSED
 

@@ -137,7 +137,8 @@ def test_state_directory_under_the_mount_is_refused(place: Place) -> None:
 
 
 def test_state_directory_that_is_used_is_refused_with_the_pid_of_its_daemon(place: Place) -> None:
-    with StateLock.acquire(place.state):
+    with StateLock.acquire(place.state) as lock:
+        lock.serves(999_999)  # a holder without a mount is about to end, and would be waited for
         done = place.mount("demo", str(place.mountpoint))
     assert done.returncode == MOUNT_FAILED
     assert f"in use by the daemon with pid {os.getpid()}" in done.stderr

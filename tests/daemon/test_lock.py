@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 from pathlib import Path
 
 import pytest
@@ -56,6 +57,13 @@ def test_lock_of_a_killed_process_is_free_though_its_pid_file_is_there(directory
     assert holder_pid(directory) == child
     with StateLock.acquire(directory):
         assert holder_pid(directory) == os.getpid()
+
+
+def test_holder_without_a_mount_is_waited_for_and_then_named(directory: StateDirectory) -> None:
+    begun_s = time.monotonic()
+    with StateLock.acquire(directory), pytest.raises(errors.Busy, match=f"pid {os.getpid()};"):
+        StateLock.acquire(directory, patience_s=0.1)
+    assert time.monotonic() - begun_s >= 0.1
 
 
 def test_unreadable_pid_file_leaves_the_holder_unnamed(directory: StateDirectory) -> None:

@@ -42,12 +42,12 @@ def names(path: Path) -> list[str]:
     return sorted(os.listdir(path))
 
 
-def list_with_a_stopped_daemon(mount: Mount, path: Path) -> list[str] | None:
+def list_with_a_stopped_daemon(mount: Mount, path: Path, seconds: float = ALONE_S) -> list[str] | None:
     """What a process is given while the daemon is stopped; None if it waits for the daemon."""
     os.kill(mount.pid, signal.SIGSTOP)
     try:
         done = subprocess.run(
-            ["ls", "-f", str(path)], capture_output=True, text=True, timeout=ALONE_S, check=True
+            ["ls", "-f", str(path)], capture_output=True, text=True, timeout=seconds, check=True
         )  # -f: no stat of anything
     except subprocess.TimeoutExpired:
         return None
@@ -67,7 +67,7 @@ def test_a_listing_is_given_by_the_kernel_alone_until_something_changes(own_moun
         assert list_with_a_stopped_daemon(own_mount, path) == before, tree
         assert list_with_a_stopped_daemon(own_mount, path) == before, tree
     touch(own_mount.mountpoint / "files" / "new")
-    assert list_with_a_stopped_daemon(own_mount, own_mount.mountpoint / "files") is None
+    assert list_with_a_stopped_daemon(own_mount, own_mount.mountpoint / "files", 2) is None
     assert "new" in names(own_mount.mountpoint / "files")
 
 

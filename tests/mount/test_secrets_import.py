@@ -157,13 +157,13 @@ def refused(here: Mount, *arguments: str, stdin: bytes = b"hvs.wrong") -> str:
 
 def test_what_cannot_be_asked_is_named_and_the_token_is_not_shown(there: Api, here: Mount) -> None:
     token = "--token-file=-"
-    assert "permission denied" in refused(here, there.url, token)
+    denied, unreached = refused(here, there.url, token), refused(here, "http://127.0.0.1:1", token)
+    assert "permission denied" in denied
     assert "not one like https://" in refused(here, "vault.example.com", token)
     assert "not a token" in refused(here, there.url, token, stdin=b"two words")
-    assert "refused" in refused(here, "http://127.0.0.1:1", token)
+    assert "refused" in unreached
     assert "nothing" in refused(here, there.url, token, "nothing", stdin=there.token.encode())
-    for text in (refused(here, there.url, token), refused(here, "http://127.0.0.1:1", token)):
-        assert "hvs.wrong" not in text
+    assert "hvs.wrong" not in denied + unreached
 
 
 class OldVault(BaseHTTPRequestHandler):

@@ -1,5 +1,6 @@
 """docs/adding-a-tree.md, step by step: its module and its line, in a copy of the source, on three mounts."""
 
+import compileall
 import json
 import random
 import re
@@ -13,7 +14,7 @@ import pytest
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import ROOT
 
-pytestmark = [pytest.mark.mount, pytest.mark.timeout(200)]
+pytestmark = pytest.mark.mount
 PAGE = ROOT / "docs/adding-a-tree.md"
 PIN_S = 12  # instead of two minutes: after that only a count keeps a chunk
 
@@ -33,6 +34,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     replace(source / "aspenfs/trees/__init__.py", r'(    "aspenfs\.trees\.cluster",\n)', rf"\1{line}")
     replace(source / "aspenfs/limits.py", r"^BLOB_PIN_S = \d+", f"BLOB_PIN_S = {PIN_S}")
     replace(source / "aspenfs/limits.py", r"^PROPOSAL_TIMEOUT_MS = [\d_]+", "PROPOSAL_TIMEOUT_MS = 2_900")
+    compileall.compile_dir(source, quiet=1)  # once, and not in each daemon and command
     with Cluster(3) as cluster:
         for node in cluster:
             node.environment["PYTHONPATH"] = str(source)

@@ -65,13 +65,21 @@ def is_free(node: Node, path: str = "files/f") -> bool:
     return node.sh(f"flock -n {path} true && echo free || echo taken") == "free\n"
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_three_hosts_count_under_a_lock(cluster: Cluster, kind: str) -> None:
-    cluster[1].sh("echo 0 > files/counter")
+@pytest.mark.timeout(600)
+def test_three_hosts_count_under_each_kind_of_lock(cluster: Cluster) -> None:
+    """Each kind has its own counter. They run side by side, so that they share their commits."""
+
+    def count(kind: str) -> None:
+        everywhere(cluster, "count", kind, f"files/{kind}", str(TIMES // PARTS))
+
+    for kind in KINDS:
+        cluster[1].sh(f"echo 0 > files/{kind}")
     for _ in range(PARTS):
         cluster.extend()
-        everywhere(cluster, "count", kind, "files/counter", str(TIMES // PARTS))
-    assert {node.sh("cat files/counter").strip() for node in cluster} == {str(3 * TIMES)}
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(count, KINDS))
+    for kind in KINDS:
+        assert {node.sh(f"cat files/{kind}").strip() for node in cluster} == {str(3 * TIMES)}, kind
 
 
 def test_three_hosts_write_to_one_sqlite_database(cluster: Cluster) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from tests.mount.cluster.test_coherence import at_once, python
 from tests.mount.clusters import Cluster, Node
+from tests.mount.networks import Network
 
 pytestmark = pytest.mark.mount
 
@@ -42,17 +43,18 @@ def look(node: Node, name: str) -> list[str]:
     return python(node, LOOK, name).split()
 
 
+@pytest.fixture(scope="module")
+def shared_cluster(network: Network) -> Iterator[Cluster]:
+    """The third mount is strict."""
+    with Cluster(3, network=network) as cluster:
+        cluster[3].options = "consistency=strict"
+        yield cluster.start()
+
+
 @pytest.fixture(params=["open", "strict"])
-def writer(request: pytest.FixtureRequest, cluster: Cluster) -> Iterator[Node]:
-    """The node whose user writes; the mounts of the others have the default."""
-    node = cluster[2]
-    if request.param == "open":
-        yield node
-    else:
-        node.stop()
-        yield node.start("consistency=strict")
-        node.stop()
-        node.start()
+def writer(request: pytest.FixtureRequest, cluster: Cluster) -> Node:
+    """The node whose user writes."""
+    return cluster[2 if request.param == "open" else 3]
 
 
 @pytest.mark.parametrize(("flags", "what"), [(0, "over"), (os.O_APPEND, "behind"), (os.O_TRUNC, "nothing")])
