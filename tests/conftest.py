@@ -14,7 +14,7 @@ _CLONE_NEWNS: Final = 0x20000
 _HERE: Final = Path(__file__).parent
 # Files in these directories take up to minutes. They all start within this share of the run, so that no
 # worker is left alone with one at the end.
-_LONG: Final = {_HERE / "sim": 0.7, _HERE / "mount/cluster": 0.7, _HERE / "mount": 0.9}
+_LONG: Final = {_HERE / "sim": 0.7, _HERE / "mount/cluster": 0.8, _HERE / "mount": 0.95}
 
 # No limits of time: they would measure the load of the machine. The same code gets the same examples, unless
 # `--hypothesis-profile explore` asks for new ones.

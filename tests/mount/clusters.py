@@ -47,7 +47,9 @@ class Ended(AssertionError):
 class Node(Mount):
     """One node; `number` from 1 is its place in the network."""
 
-    def __init__(self, number: int, network: Network, options: str = "", *, deadline_s: float = 290.0) -> None:
+    def __init__(
+        self, number: int, network: Network, options: str = "", *, deadline_s: float = 290.0
+    ) -> None:
         super().__init__(options, deadline_s=deadline_s)
         self.number, self.network = number, network
         self.paused = False
