@@ -10,6 +10,8 @@ from typing import Final
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.mount.networks import without_mounts
+
 _CLONE_NEWNS: Final = 0x20000
 _HERE: Final = Path(__file__).parent
 # Files in these directories take up to minutes. They all start within this share of the run, so that no
@@ -35,6 +37,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # their daemons from ending at umount. Without the privilege for this call, no such test runs either.
     if _is_worker(config) and ctypes.CDLL(None).unshare(_CLONE_NEWNS) == 0:
         subprocess.run(["mount", "--make-rprivate", "/"], check=True)
+        subprocess.run(["sh", "-c", without_mounts()], check=False)  # one may have gone meanwhile
 
 
 @pytest.hookimpl(trylast=True)
