@@ -111,6 +111,7 @@ SEALER = """
     state = StateDb(sys.argv[1])
     print("open", flush=True)
     while not state.sealed:
+        sys.stdin.readline()
         state.seal_some()
         print("step", flush=True)
     state.close()
@@ -118,13 +119,16 @@ SEALER = """
 
 
 def test_sealing_goes_on_after_a_kill_at_any_moment(tmp_path: Path) -> None:
-    items = old(tmp_path, 12 * SEAL_ROWS)
+    items = old(tmp_path, 16 * SEAL_ROWS)
     draw, kills = random.Random(3), 0
     while True:
         with subprocess.Popen([sys.executable, "-c", textwrap.dedent(SEALER), str(tmp_path)],
-                              stdout=subprocess.PIPE) as sealer:  # fmt: skip
+                              stdin=subprocess.PIPE, stdout=subprocess.PIPE) as sealer:  # fmt: skip
             assert sealer.stdout is not None
-            for _ in range(1 + draw.randrange(5)):
+            assert sealer.stdin is not None
+            steps = 1 + draw.randrange(5)
+            os.write(sealer.stdin.fileno(), b"\n" * steps)  # it gets no further, however late the kill comes
+            for _ in range(steps):
                 sealer.stdout.readline()
             os.kill(sealer.pid, signal.SIGKILL)
         state = StateDb(tmp_path)

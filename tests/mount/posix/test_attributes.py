@@ -188,7 +188,7 @@ def test_utime_omit_and_utime_now(here: Path) -> None:
     assert (os.stat(path).st_atime_ns, os.stat(path).st_mtime_ns) == (10_000_000_001, 30_000_000_003)
     utimensat(path, (40, 4), (0, UTIME_OMIT))
     assert (os.stat(path).st_atime_ns, os.stat(path).st_mtime_ns) == (40_000_000_004, 30_000_000_003)
-    start = time.time_ns() - 20_000_000  # the kernel's clock for files ticks every few ms
+    start = time.clock_gettime_ns(COARSE_CLOCK)  # the kernel's clock for files ticks every few ms
     utimensat(path, (0, UTIME_NOW), (0, UTIME_OMIT))
     assert start <= os.stat(path).st_atime_ns <= time.time_ns()
     assert os.stat(path).st_mtime_ns == 30_000_000_003
@@ -291,7 +291,7 @@ def test_which_times_move_of_a_directory(here: Path) -> None:
 
 
 def test_all_times_of_something_new_are_the_same_moment(here: Path) -> None:
-    start = time.time_ns() - 20_000_000
+    start = time.clock_gettime_ns(COARSE_CLOCK)
     touch(here / "file")
     (here / "directory").mkdir()
     (here / "link").symlink_to("x")
