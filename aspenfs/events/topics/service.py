@@ -113,7 +113,7 @@ class Topics(Catalog):
         return places, repeated
 
     def start_publish(
-        self, topic: str, messages: Sequence[Message], producer: bytes, sequence: int, done: Done
+        self, done: Done, topic: str, messages: Sequence[Message], producer: bytes = b"", sequence: int = 0
     ) -> bool:
         """`publish_counted` without a task. False, and no effect, if it may need an upload or a barrier."""
         size = _check_batch(messages, producer, sequence)

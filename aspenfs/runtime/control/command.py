@@ -59,6 +59,10 @@ class Call:
 
 Handler = Callable[[Call], Awaitable[Any]]
 
+# (params, done) -> whether it has started the request; if not, the handler runs. It does not raise. In a
+# later turn of the loop it calls `done` once, with an exception or a small result.
+Shortcut = Callable[[Mapping[str, Any], Callable[[Any], None]], bool]
+
 
 class Command(NamedTuple):
     """`ordered`: no later request of the connection starts before the handler calls `accepted` or ends.
@@ -71,3 +75,4 @@ class Command(NamedTuple):
     handler: Handler
     ordered: bool = False
     lasting: bool = False
+    shortcut: Shortcut | None = None

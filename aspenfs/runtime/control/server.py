@@ -34,6 +34,7 @@ from aspenfs.runtime.control import protocol
 from aspenfs.runtime.control.command import Call, Command, Follower
 from aspenfs.runtime.control.followers import Feeds, Followers
 from aspenfs.runtime.control.outbox import Outbox
+from aspenfs.runtime.control.shortcuts import Shortcuts
 from aspenfs.runtime.machine import free_memory
 
 log = logging.getLogger(__name__)
@@ -165,7 +166,7 @@ class _Peer(NamedTuple):
 
 class _Connection:
     """An admitted client. One task reads and starts requests, one writes; each request is a task until it
-    ends or becomes a follower."""
+    ends or becomes a follower, unless its command has a shortcut."""
 
     def __init__(self, stream: trio.SocketStream, frames: _Frames, commands: Mapping[str, Command],
                  client: bytes, peer: _Peer, store: Store, *, spare: bool) -> None:
@@ -175,6 +176,7 @@ class _Connection:
         self._frames, self._commands = frames, commands
         self._running: dict[int, trio.CancelScope] = {}
         self.outbox = Outbox(stream)
+        self._shortcuts = Shortcuts(self.outbox)
 
     async def run(self, feeds: Feeds) -> None:
         """Until the client leaves or breaks the protocol (ProtocolError); what still ran is cancelled."""
@@ -182,6 +184,7 @@ class _Connection:
         async with trio.open_nursery() as nursery:
             self._followers = Followers(feeds, self.outbox, nursery, partial(self._end_follower, nursery))
             nursery.start_soon(self._write, nursery.cancel_scope)
+            nursery.start_soon(self._shortcuts.run)
             try:
                 await self._read(nursery)
             except errors.ProtocolError as error:
@@ -203,22 +206,27 @@ class _Connection:
         connection.cancel()
 
     async def _read(self, nursery: trio.Nursery) -> None:
+        taskless = self._shortcuts.running
         while (message := await self._received()) is not None:
             if type(number := message.get("cancel")) is int:
                 if scope := self._running.get(number):
                     scope.cancel()
+                elif number in taskless:
+                    self._shortcuts.cancel(number)
                 elif number in self._followers:
                     self._followers.remove(number)
                     self._end_follower(nursery, number, errors.Closed("cancelled"))
                 continue
             request = protocol.read_request(message)
-            if request.id in self._running or request.id in self._followers:
+            if request.id in self._running or request.id in self._followers or request.id in taskless:
                 raise errors.ProtocolError(f"request {request.id} is still under way")
-            if len(self._running) + len(self._followers) >= CONTROL_REQUESTS_MAX:
+            if len(self._running) + len(self._followers) + len(taskless) >= CONTROL_REQUESTS_MAX:
                 overloaded = errors.Overloaded(f"{CONTROL_REQUESTS_MAX} requests are under way here")
                 await self.outbox.send({"id": request.id, "error": protocol.encode_error(overloaded)})
                 continue
             command = self._commands.get(request.method)
+            if command is not None and command.shortcut and self._shortcuts.start(request, command.shortcut):
+                continue
             if command is not None and command.ordered and not self._store.alone:
                 # In a cluster a request has its place only once it is committed. Until then no later message
                 # is read, not even a cancel, so the request needs no task.
@@ -233,7 +241,7 @@ class _Connection:
         while self._spare:
             with trio.move_on_after(CONTROL_SPARE_SECONDS_MAX):
                 return await self._frames.receive()
-            if not self._running and not self.outbox.is_busy:
+            if not self._running and not self._shortcuts.running and not self.outbox.is_busy:
                 return None
         return await self._frames.receive()
 

@@ -69,8 +69,21 @@ class _Methods:
             batch = [Message(**fields) for fields in messages]
         except TypeError:
             raise errors.InvalidArgument("messages is a list of {payload, key, headers, upload}") from None
-        places, repeated = await self._topics.publish_counted(topic, batch, producer, sequence)
-        return {"places": places, "repeated": repeated}
+        return _published(await self._topics.publish_counted(topic, batch, producer, sequence))
+
+    def start_publish(self, params: Mapping[str, Any], done: Callable[[Any], None]) -> bool:
+        """The `Shortcut` of `publish`, which reports the mistakes in a request."""
+
+        def answer(outcome: Any) -> None:
+            done(outcome if isinstance(outcome, Exception) else _published(outcome))
+
+        try:
+            batch = [Message(**fields) for fields in params["messages"]]
+            return type(params["topic"]) is str and self._topics.start_publish(
+                answer, **{**params, "messages": batch}
+            )
+        except (KeyError, TypeError, errors.AspenError):
+            return False
 
     async def read(self, topic: str, offsets: Any, limit: int = 1, wait_ms: int = 0, id: int = 0) -> Any:
         check_number("limit", limit, 1, model.BATCH_MESSAGES_MAX)
@@ -113,6 +126,10 @@ class _Methods:
             await call.item(part)
 
 
+def _published(result: tuple[Any, int]) -> dict[str, Any]:
+    return {"places": result[0], "repeated": result[1]}
+
+
 def _wire(message: model.Stored) -> dict[str, Any]:
     fields = message._asdict()
     fields["payload"] = fields.pop("inline")
@@ -127,7 +144,7 @@ def topic_commands(topics: Topics) -> Mapping[str, Command]:
         "topic.list": _command(methods.all),
         "topic.show": _command(methods.show),
         "topic.groups": _command(methods.groups),
-        "topic.publish": _command(methods.publish),
+        "topic.publish": _command(methods.publish)._replace(shortcut=methods.start_publish),
         "topic.download": _command(methods.download),
         "topic.read": _command(methods.read, lasting=True),
         "topic.receive": _command(methods.receive, lasting=True),

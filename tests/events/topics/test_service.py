@@ -253,7 +253,7 @@ async def test_full_disk_refuses_publishes_and_lets_groups_drain(node: Node, top
     node.chunks.txn = commit_if_essential
     good, bad = await topics.receive("t", "g", 2)
     outcomes: list[Any] = []
-    topics.start_publish("t", [Message(b"")], b"", 0, outcomes.append)  # shares the envelope of the ack
+    topics.start_publish(outcomes.append, "t", [Message(b"")])  # shares the envelope of the ack
     assert await topics.ack("t", "g", [good.id]) == await topics.nack("t", "g", [bad.id]) == []
     assert list(map(type, outcomes)) == [errors.NoSpace]
     revision = node.store.revision

@@ -1,0 +1,73 @@
+"""The requests of one connection that run without a task (`Command.shortcut`).
+
+A task and a write of its own cost a small request more than its work does. These requests start in the order
+of their arrival, and the answers of one turn of the loop share a write.
+"""
+
+import logging
+from functools import partial
+from typing import Any
+
+import trio
+
+from aspenfs import errors
+from aspenfs.runtime.control import protocol
+from aspenfs.runtime.control.command import Shortcut
+from aspenfs.runtime.control.outbox import Outbox
+
+log = logging.getLogger(__name__)
+
+
+class Shortcuts:
+    """`running` keeps a request until its answer is written, so the bound on requests bounds answers too."""
+
+    def __init__(self, outbox: Outbox) -> None:
+        self._outbox = outbox
+        self.running: dict[int, protocol.Request] = {}
+        self._answers: dict[int, bytes] = {}
+        self._answered = trio.Event()
+
+    def start(self, request: protocol.Request, shortcut: Shortcut) -> bool:
+        """False: the request needs its handler."""
+        is_started = shortcut(request.params, partial(self._answer, request))
+        if is_started:
+            self.running[request.id] = request
+        return is_started
+
+    def cancel(self, number: int) -> None:
+        """Answers with Closed. The request may still take effect."""
+        self._answer(self.running[number], errors.Closed("cancelled"))
+
+    def _answer(self, request: protocol.Request, outcome: Any) -> None:
+        if self.running.get(request.id) is not request or request.id in self._answers:
+            return  # it was cancelled, or the connection has ended
+        if not isinstance(outcome, Exception):
+            message = {"id": request.id, "result": outcome}
+        else:
+            if not isinstance(outcome, errors.AspenError):
+                log.error("control: method=%s failed", request.method, exc_info=outcome)
+                outcome = errors.RemoteFailure(f"the daemon failed at {request.method}; see its log")
+            message = {"id": request.id, "error": protocol.encode_error(outcome)}
+        self._answers[request.id] = protocol.encode(message)
+        if len(self._answers) == len(self.running) and not self._outbox.is_busy:
+            self._write()  # no further answer can join these
+        else:
+            self._answered.set()
+
+    def _write(self) -> None:
+        answers, self._answers = self._answers, {}
+        for number in answers:
+            del self.running[number]
+        self._outbox.write(b"".join(answers.values()))
+
+    async def run(self) -> None:
+        """Writes the answers that had to wait, until the connection cancels it."""
+        try:
+            while True:
+                await self._answered.wait()
+                self._answered = trio.Event()
+                if self._answers:
+                    await self._outbox.wait_room()
+                    self._write()
+        finally:
+            self.running.clear()
