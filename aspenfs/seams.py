@@ -1,10 +1,11 @@
-"""What floors 0-3 need of the world: time, entropy and a disk, as ports.
+"""What floors 0-3 need of the world: time, entropy, a disk and the other nodes, as ports.
 
 Nothing here does anything; `runtime/machine/system.py` and `runtime/machine/disk.py` are the real world,
-`sim/` the simulated one.
+`sim/` the simulated one. `runtime/peers/` reaches the other nodes.
 """
 
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Set
+from typing import Any, Protocol
 
 
 class Clock(Protocol):
@@ -66,3 +67,19 @@ class Disk(Protocol):
 
     def free_bytes(self) -> int:
         """Bytes that may still be written."""
+
+
+class PeerRequests(Protocol):
+    """Requests to the other nodes and from them, by node id. Bodies and answers are msgpack values."""
+
+    async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
+        """The answer of the handler of `kind` on node `to`, or the AspenError that the handler raised.
+
+        After PeerUnreachable the request may have been carried out. A release refuses kinds that it lacks.
+        """
+
+    def handle(self, kind: str, handler: Callable[[Any, Any], Awaitable[Any]]) -> None:
+        """Registers the only handler of `kind`. It is called with the sender's id and the body."""
+
+    def connected(self) -> Set[int]:
+        """The nodes to which a connection is up."""

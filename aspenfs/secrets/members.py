@@ -6,28 +6,21 @@ Each node puts the shares together by itself: no node hands out its root key. Wh
 typed on one host travels by the TLS connections of the cluster.
 """
 
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, Protocol
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.seams import PeerRequests
 from aspenfs.secrets.seal import Seal
 
 KIND: Final = "secrets.unseal"
 _ANSWER_S: Final = 10.0
 
 
-class Peers(Protocol):
-    """Asking other nodes, and answering them."""
-
-    def handle(self, kind: str, handler: Callable[[Any, Any], Awaitable[Any]]) -> None: ...
-
-    async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any: ...
-
-
 class Members:
     """`names`: of all members but this one, by node."""
 
-    def __init__(self, seal: Seal, peers: Peers, names: Callable[[], Mapping[int, str]]) -> None:
+    def __init__(self, seal: Seal, peers: PeerRequests, names: Callable[[], Mapping[int, str]]) -> None:
         self._seal, self._peers, self._names = seal, peers, names
         peers.handle(KIND, self._answer)
 

@@ -1,26 +1,16 @@
 """Views: what a mount can show, one module a tree. `aspenfs/trees/` lists them."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from aspenfs.events.stream.notices import View
 from aspenfs.filesystem.volume import Volume
 from aspenfs.kv.store import Store
-from aspenfs.seams import Clock
+from aspenfs.seams import Clock, PeerRequests
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Tree, Usage
-
-
-class Peers(Protocol):
-    """Asking other nodes, and answering them."""
-
-    def handle(self, kind: str, handler: Callable[[Any, Any], Awaitable[Any]]) -> None:
-        """Who answers requests of that kind. Releases that do not know a kind refuse it."""
-
-    async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
-        """PeerUnreachable, and what the other side raises."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +31,7 @@ class Resources:
     gid: int = 0
     node_names: Callable[[], Mapping[int, str]] = dict  # of all members, by node id
     has_network: bool = False  # other nodes can join this one while it is mounted
-    peers: Peers | None = None  # asking other nodes
+    peers: PeerRequests | None = None  # asking other nodes
     unseal: str | None = None  # file with what opens the secrets at the start
     hooks_file: str = ""  # says what hooks may do on this host
     state_directory: str = ""  # of this node, on its disk

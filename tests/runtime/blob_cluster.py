@@ -76,7 +76,7 @@ class Port:
     def handle(self, kind: str, handler: Handler) -> None:
         self.handlers[kind] = handler
 
-    async def request(self, to: NodeId, kind: str, body: Any, *, timeout_s: float) -> Any:
+    async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
         network = self.network
         network.requests.append((self.node, to, kind, len(body or ())))
         network.times.append(trio.current_time())

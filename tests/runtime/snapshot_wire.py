@@ -41,7 +41,7 @@ def filled(path: Path, index: int, seed: int = 0, count: int = ITEMS, **options:
 
 
 class Wire:
-    """The `Peers` of two nodes without sockets: what is asked and answered goes through msgpack.
+    """The `PeerRequests` of two nodes without sockets: what is asked and answered goes through msgpack.
 
     `cut` is called with (kind, number of the request) and ("answer", number); PeerUnreachable loses it.
     """
@@ -67,6 +67,9 @@ class End:
 
     def handle(self, kind: str, handler: Handler) -> None:
         self._wire.handlers[self._node, kind] = handler
+
+    def connected(self) -> set[int]:
+        return {node for node, _ in self._wire.handlers} - {self._node}
 
     async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
         wire = self._wire

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 import pytest
 import trio
 
-from aspenfs.cluster.types import NodeId
 from aspenfs.daemon.cluster_status import _clock_figures
 from aspenfs.kv.types import put
 from aspenfs.runtime.consensus.clock_watch import KIND, ClockWatch
@@ -202,7 +201,7 @@ def test_an_answer_that_is_none_is_passed_over(tmp_path: Path, told: Any) -> Non
     class Liars:
         def handle(self, kind: str, handler: Any) -> None: ...
 
-        async def request(self, to: NodeId, kind: str, body: Any, *, timeout_s: float) -> Any:
+        async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
             await trio.lowlevel.checkpoint()
             return told
 

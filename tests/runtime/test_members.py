@@ -9,7 +9,6 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.types import NodeId
 from aspenfs.kv.types import put
 from aspenfs.runtime.encoding.refusals import REMOVED
 from aspenfs.runtime.membership.members import CHANGE, Members
@@ -22,13 +21,14 @@ class Line:
 
     def __init__(self, node: int, wire: Wire, everybody: dict[int, Members]) -> None:
         self._node, self._end, self._everybody = node, wire.end(node), everybody
+        self.handle, self.connected = self._end.handle, self._end.connected
 
     def _check(self, to: int) -> None:
         row = self._everybody[to].table().get(self._node)
         if row is not None and row.state == "removed":
             raise errors.PeerUnreachable("it says why", REMOVED, self._node)
 
-    async def request(self, to: NodeId, kind: str, body: Any, *, timeout_s: float) -> Any:
+    async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
         self._check(to)
         try:
             return await self._end.request(to, kind, body, timeout_s=timeout_s)

@@ -16,7 +16,7 @@ Handler = Callable[[Any, Any], Awaitable[Any]]
 
 
 class Wire:
-    """`Peers` of one node; all nodes share `handlers`."""
+    """`PeerRequests` of one node; all nodes share `handlers`."""
 
     def __init__(self, number: int, handlers: dict[int, Handler]) -> None:
         self.number, self._handlers = number, handlers
@@ -24,6 +24,9 @@ class Wire:
     def handle(self, kind: str, handler: Handler) -> None:
         assert kind == KIND
         self._handlers[self.number] = handler
+
+    def connected(self) -> set[int]:
+        return self._handlers.keys() - {self.number}
 
     async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
         if to not in self._handlers:

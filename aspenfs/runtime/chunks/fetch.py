@@ -16,7 +16,7 @@ from aspenfs.blobs.store import BlobStore
 from aspenfs.cluster.types import NodeId
 from aspenfs.limits import BLOB_ASK_MAX, BLOB_FETCH_REQUESTS_MAX
 from aspenfs.runtime.chunks import wire
-from aspenfs.runtime.chunks.wire import Peers
+from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class Lacking(NamedTuple):
 class Fetcher:
     """See the head of this file. All methods run in the loop's thread."""
 
-    def __init__(self, blobs: BlobStore, peers: Peers, now_ns: Callable[[], int],
+    def __init__(self, blobs: BlobStore, peers: PeerRequests, now_ns: Callable[[], int],
                  has_room: Callable[[], bool], kept: Callable[[bytes], object]) -> None:  # fmt: skip
         """`kept` hears of each chunk that was stored here."""
         self._blobs, self._peers, self._now, self._kept = blobs, peers, now_ns, kept

@@ -28,7 +28,8 @@ from aspenfs.limits import (
     PROPOSAL_TIMEOUT_MS,
 )
 from aspenfs.runtime.chunks import wire
-from aspenfs.runtime.chunks.wire import BATCH_BYTES_MAX, CHUNK_OVERHEAD, Peers, Verdict
+from aspenfs.runtime.chunks.wire import BATCH_BYTES_MAX, CHUNK_OVERHEAD, Verdict
+from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)
 
@@ -81,7 +82,7 @@ class _Peer:
 class Pusher:
     """See the head of this file."""
 
-    def __init__(self, blobs: BlobStore, peers: Peers, configuration: Callable[[], Configuration],
+    def __init__(self, blobs: BlobStore, peers: PeerRequests, configuration: Callable[[], Configuration],
                  node: NodeId, sync: Callable[[], Awaitable[None]],
                  now_ns: Callable[[], int]) -> None:  # fmt: skip
         """`sync` returns when what was put here before is on disk."""

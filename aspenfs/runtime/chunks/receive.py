@@ -15,7 +15,8 @@ from aspenfs.blobs.format import digest_of
 from aspenfs.blobs.store import BlobStore
 from aspenfs.runtime.chunks import wire
 from aspenfs.runtime.chunks.pins import Pins
-from aspenfs.runtime.chunks.wire import BATCH_BYTES_MAX, CHUNK_OVERHEAD, Peers, Verdict
+from aspenfs.runtime.chunks.wire import BATCH_BYTES_MAX, CHUNK_OVERHEAD, Verdict
+from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +31,7 @@ class Receiver:
         self._has_room, self._damaged = has_room, damaged
         self.received_bytes = self.served_bytes = 0
 
-    def serve(self, peers: Peers) -> None:
+    def serve(self, peers: PeerRequests) -> None:
         peers.handle(wire.PUT, self.put)
         peers.handle(wire.HAVE, self.have)
         peers.handle(wire.GET, self.get)

@@ -27,8 +27,7 @@ from aspenfs.runtime.chunks.pins import Pins
 from aspenfs.runtime.chunks.push import Pusher
 from aspenfs.runtime.chunks.receive import Receiver
 from aspenfs.runtime.chunks.repair import DELAY_S, Repair
-from aspenfs.runtime.chunks.wire import Peers
-from aspenfs.seams import Clock
+from aspenfs.seams import Clock, PeerRequests
 
 LACKS_TIMEOUT_S: Final = 5.0
 _BUSY_NS: Final = 10**9  # since somebody read or wrote
@@ -61,7 +60,7 @@ class ReplicationStatus(NamedTuple):
 class BlobReplicator:
     """See the head of this file. All methods run in the loop's thread."""
 
-    def __init__(self, blobs: BlobStore, store: Store, peers: Peers,
+    def __init__(self, blobs: BlobStore, store: Store, peers: PeerRequests,
                  configuration: Callable[[], Configuration], node: NodeId, clock: Clock, garbage: Garbage, *,
                  sync: Callable[[], Awaitable[None]], leads: Callable[[], bool],
                  refusal: Callable[[], NoSpace | None] = lambda: None) -> None:  # fmt: skip

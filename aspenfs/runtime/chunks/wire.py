@@ -4,12 +4,10 @@ Bodies and answers are msgpack values. What a peer sends is not trusted to have 
 here, once, on both sides. Whether bytes fit their digest is checked by who takes them in.
 """
 
-from collections.abc import Awaitable, Callable, Set
 from enum import IntEnum
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from aspenfs.blobs.format import DIGEST_BYTES
-from aspenfs.cluster.types import NodeId
 from aspenfs.errors import ProtocolError
 from aspenfs.limits import BLOB_ASK_MAX, CHUNK_BYTES_MAX, KIB, PEER_REQUEST_BYTES_MAX
 
@@ -30,17 +28,6 @@ class Verdict(IntEnum):
     FULL = 1  # there is no room for it
     DAMAGED = 2  # these are not the bytes of that digest
     BUSY = 3  # more is spared already than may be: later
-
-
-class Peers(Protocol):
-    """The other nodes (docs/design/cluster.md, "Peers")."""
-
-    async def request(self, to: NodeId, kind: str, body: Any, *, timeout_s: float) -> Any:
-        """The answer of that node. PeerUnreachable, PeerRefused, ProtocolError."""
-
-    def connected(self) -> Set[int]: ...
-
-    def handle(self, kind: str, handler: Callable[[int, Any], Awaitable[Any]]) -> None: ...
 
 
 def digests_of(body: Any) -> list[bytes]:

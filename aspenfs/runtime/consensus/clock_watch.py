@@ -9,7 +9,7 @@ leases rest on what is supposed of it, as long as nothing else is known.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Set
+from collections.abc import Set
 from typing import Any, Final, Protocol
 
 import trio
@@ -19,6 +19,7 @@ from aspenfs.cluster.clock_rates import ClockRates, Reading
 from aspenfs.cluster.types import NodeId
 from aspenfs.limits import CLOCK_CLEAN_S, CLOCK_DOUBT_PPM, CLOCK_READINGS, CLOCK_SAMPLE_S
 from aspenfs.runtime.consensus.driver import Consensus
+from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)
 
@@ -38,20 +39,10 @@ class Clocks(Protocol):
         """CLOCK_MONOTONIC: stands still while the machine sleeps."""
 
 
-class Requests(Protocol):
-    """Asking other nodes: `peering.Switch`."""
-
-    def handle(self, kind: str, handler: Callable[[NodeId, Any], Awaitable[Any]]) -> None: ...
-
-    async def request(self, to: NodeId, kind: str, body: Any, *, timeout_s: float) -> Any: ...
-
-    def connected(self) -> Set[Any]: ...
-
-
 class ClockWatch:
     """`run` as long as the node runs. From its construction on it decides whether leases may be used."""
 
-    def __init__(self, consensus: Consensus, requests: Requests, clocks: Clocks, incarnation: int, *,
+    def __init__(self, consensus: Consensus, requests: PeerRequests, clocks: Clocks, incarnation: int, *,
                  period_s: float = CLOCK_SAMPLE_S) -> None:  # fmt: skip
         """`incarnation`: greater with each start of this node."""
         self._consensus, self._requests, self._incarnation = consensus, requests, incarnation

@@ -8,25 +8,20 @@ same everywhere without waiting for anybody: what they show is at most two inter
 
 import logging
 from collections.abc import Mapping
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import trio
 
 from aspenfs import errors
 from aspenfs.cluster.types import NodeId
 from aspenfs.runtime.consensus.driver import Consensus
+from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)
 
 KIND: Final = "member.lags"
 _INTERVAL_S: Final = 1.0
 _REPORT_AGE_S_MAX: Final = 5.0  # an older report of the leader is not shown
-
-
-class Requests(Protocol):
-    """Asking another node: `runtime.peers.PeerNetwork`."""
-
-    async def request(self, to: NodeId, kind: str, body: Any, *, timeout_s: float) -> Any: ...
 
 
 class ReplicationLag:
@@ -58,7 +53,7 @@ class ReplicationLag:
             raise errors.NotLeader(leader=self._consensus.leader)
         return list(self._own().items())
 
-    async def run(self, requests: Requests) -> None:
+    async def run(self, requests: PeerRequests) -> None:
         """Asks the leader until cancelled."""
         while True:
             await trio.sleep(_INTERVAL_S)

@@ -11,7 +11,7 @@ Changes are made by the leader; another node hands them on to it (`member.change
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, Literal, NamedTuple, Protocol
+from typing import Any, Final, Literal, NamedTuple
 
 import msgpack
 import trio
@@ -26,6 +26,7 @@ from aspenfs.limits import LEARNER_LAG_MAX, PROPOSAL_TIMEOUT_MS, TICK_MS
 from aspenfs.runtime.consensus.driver import Consensus
 from aspenfs.runtime.encoding.refusals import REMOVED, outdated
 from aspenfs.runtime.peers.admission import Newcomer
+from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)
 
@@ -52,12 +53,6 @@ class Member(NamedTuple):
     level: int = levels.FIRST  # the highest feature level that its release knows
 
 
-class Requests(Protocol):
-    """Asking another node: `runtime.peers.PeerNetwork`."""
-
-    async def request(self, to: NodeId, kind: str, body: Any, *, timeout_s: float) -> Any: ...
-
-
 def key_of(node: int) -> bytes:
     return PREFIX + node.to_bytes(8, "big")
 
@@ -80,7 +75,7 @@ class Members:
         self,
         store: Store,
         consensus: Consensus,
-        requests: Requests | None = None,
+        requests: PeerRequests | None = None,
         lacking: Callable[[NodeId], Awaitable[tuple[int, bool]]] | None = None,
     ) -> None:
         """`requests`: how to ask other nodes. `lacking`: how many chunks a node lacks, and whether that is

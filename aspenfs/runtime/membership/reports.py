@@ -11,7 +11,7 @@ A node of release 0.1.0 does not know the kind: nothing is known of it then.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 import trio
@@ -26,7 +26,7 @@ from aspenfs.limits import (
     REPORT_S,
 )
 from aspenfs.runtime.membership.cluster_view import Problem
-from aspenfs.seams import Clock
+from aspenfs.seams import Clock, PeerRequests
 
 logger = logging.getLogger(__name__)
 
@@ -35,14 +35,8 @@ _ANSWER_S: Final = 2.0  # a clock that was read longer ago tells nothing
 _KEPT_S: Final = 3 * (REPORT_S + _ANSWER_S)
 
 
-class Requests(Protocol):
-    """Asking other nodes: `peering.Switch`."""
-
-    def handle(self, kind: str, handler: Callable[[NodeId, Any], Awaitable[Any]]) -> None: ...
-
-    async def request(self, to: NodeId, kind: str, body: Any, *, timeout_s: float) -> Any: ...
-
-    def connected(self) -> Set[Any]: ...
+class Peers(PeerRequests, Protocol):
+    """Requests, and the exchange of addresses between members; `peering.LatePeers` fits."""
 
     def reached_at(self) -> Mapping[int, str]:
         """The address at which each connected member answers."""
@@ -60,7 +54,7 @@ class Report(NamedTuple):
 class Reports:
     """`run` as long as the node runs."""
 
-    def __init__(self, requests: Requests, clock: Clock, own: Callable[[], Sequence[Problem]],
+    def __init__(self, requests: Peers, clock: Clock, own: Callable[[], Sequence[Problem]],
                  release: str = "") -> None:  # fmt: skip
         """`own`: what is wrong with this node. `release`: that it runs."""
         self._release = release

@@ -12,7 +12,7 @@ its readers and the Raft core meanwhile (`store/replacement.py`), the order of t
 import logging
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import trio
 from blake3 import blake3
@@ -27,6 +27,7 @@ from aspenfs.runtime.snapshots.blocks import finish_load
 from aspenfs.runtime.snapshots.server import DIGEST
 from aspenfs.runtime.state import quarantine
 from aspenfs.runtime.state.database import MAP_BYTES, StateDb
+from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)
 
@@ -37,12 +38,6 @@ _REQUEST_SECONDS: Final = 15.0
 PAUSE_SECONDS: Final = 0.5  # before asking again
 _CLOSE_SECONDS: Final = 0.5
 _DAMAGED_MAX: Final = 3  # fetches in a row whose digests did not match
-
-
-class Requests(Protocol):
-    """The part of `Peers` with which others are asked."""
-
-    async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any: ...
 
 
 class Fetched(NamedTuple):
@@ -94,7 +89,7 @@ _Outbox = trio.MemorySendChannel[_Block]
 class SnapshotClient:
     """Fetches states for the node in `directory`. One fetch at a time."""
 
-    def __init__(self, peers: Requests, directory: Path, *, map_bytes: int = MAP_BYTES,
+    def __init__(self, peers: PeerRequests, directory: Path, *, map_bytes: int = MAP_BYTES,
                  block_bytes: int = SNAPSHOT_BLOCK_BYTES, resume_s: float = RESUME_SECONDS,
                  pause_s: float = PAUSE_SECONDS, seals: Callable[[], bool] = lambda: True) -> None:
         """`seals`: whether the state that is made has them (`StateDb`)."""

@@ -20,7 +20,7 @@ Belongs here: the life of pins and these answers. Not here: fetching (`client.py
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import trio
 from blake3 import blake3
@@ -36,7 +36,7 @@ from aspenfs.limits import (
 )
 from aspenfs.runtime.snapshots.blocks import Block, StateDigest, digest_of, next_block
 from aspenfs.runtime.state.database import StateDb
-from aspenfs.seams import Entropy
+from aspenfs.seams import Entropy, PeerRequests
 
 logger = logging.getLogger(__name__)
 
@@ -46,12 +46,6 @@ _ID_BYTES: Final = 8
 
 Answer = dict[str, Any]
 Handler = Callable[[int, Any], Awaitable[Answer]]
-
-
-class Handling(Protocol):
-    """The part of `Peers` on which requests are answered."""
-
-    def handle(self, kind: str, handler: Handler) -> None: ...
 
 
 class _Pin:
@@ -94,7 +88,7 @@ class SnapshotServer:
         self.sent: dict[int, int] = {}  # by node: the index of the last snapshot that it read to the end
         self._digesting = trio.Lock()
 
-    def register(self, peers: Handling) -> None:
+    def register(self, peers: PeerRequests) -> None:
         peers.handle("snapshot.open", self.open)
         peers.handle("snapshot.read", self.read)
         peers.handle("snapshot.close", self.end)

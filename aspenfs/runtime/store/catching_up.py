@@ -6,9 +6,9 @@ Belongs here: when it is done, from whom, and its progress. Not here: the transf
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Set
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Final
 
 import trio
 
@@ -16,24 +16,17 @@ from aspenfs.cluster.types import Snapshot
 from aspenfs.errors import NoSpace, StorageError
 from aspenfs.runtime.snapshots.client import Progress, SnapshotClient
 from aspenfs.runtime.store.node_store import NodeStore
+from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)
 
 _AGAIN_S: Final = 5.0  # after this node's disk has refused
 
 
-class Peers(Protocol):
-    """The part of the port by which others are asked."""
-
-    def connected(self) -> Set[Any]: ...
-
-    async def request(self, to: Any, kind: str, body: Any, *, timeout_s: float) -> Any: ...
-
-
 class CatchingUp:
     """`run` beside the store, while there may be a network."""
 
-    def __init__(self, store: NodeStore, peers: Peers, directory: Path) -> None:
+    def __init__(self, store: NodeStore, peers: PeerRequests, directory: Path) -> None:
         self._store, self._peers = store, peers
         self._client = SnapshotClient(peers, directory, seals=lambda: store.state.seals)
         self._asked = trio.Event()

@@ -15,7 +15,7 @@ quarantine means (`quarantine.py`), recovery (`catching_up.py`). Steps: docs/des
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import msgpack
 import trio
@@ -35,7 +35,7 @@ from aspenfs.runtime.state import quarantine
 from aspenfs.runtime.state.quarantine import Quarantine
 from aspenfs.runtime.store.checkpoints import UNREADABLE, Checkpoints, Digest
 from aspenfs.runtime.store.node_store import NodeStore
-from aspenfs.seams import Clock
+from aspenfs.seams import Clock, PeerRequests
 
 logger = logging.getLogger(__name__)
 
@@ -51,14 +51,6 @@ _FAILURES_MAX: Final = 3  # answers that did not come, in a row
 _ANSWER_S: Final = 5.0  # what `state.compare` waits for the end
 _COMPARE_S: Final = _ANSWER_S + PROPOSAL_TIMEOUT_MS / 1000
 _ATTEMPTS: Final = 3  # of `compare`, where leadership moves about
-
-
-class Peers(Protocol):
-    """The part of the port by which other nodes are asked and answered."""
-
-    def handle(self, kind: str, handler: Callable[[Any, Any], Awaitable[Any]]) -> None: ...
-
-    async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any: ...
 
 
 class Verdict(NamedTuple):
@@ -133,7 +125,7 @@ class _Round:
 class Divergence:
     """See the head of this file. All methods belong to the loop's thread."""
 
-    def __init__(self, store: NodeStore, checkpoints: Checkpoints, peers: Peers, clock: Clock,
+    def __init__(self, store: NodeStore, checkpoints: Checkpoints, peers: PeerRequests, clock: Clock,
                  hand_over: Callable[[], Awaitable[object]], *, period_s: float = DIGEST_PERIOD_S,
                  again_s: float = DIGEST_AGAIN_S) -> None:  # fmt: skip
         """`hand_over` makes another node the leader, if that works."""
