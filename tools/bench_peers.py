@@ -33,7 +33,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from aspenfs.cli.mount import MALLOC_ENVIRONMENT
 from aspenfs.cluster.messages import Message, MessageType
 from aspenfs.runtime.machine import identity
-from aspenfs.runtime.machine.identity import Identity, Life
+from aspenfs.runtime.machine.identity import Identity, Incarnation
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.runtime.peers import ca, credentials
 from aspenfs.runtime.peers.ca import NodeName
@@ -49,12 +49,12 @@ Report = dict[str, Figures]
 
 class Row:
     def __init__(self, port: int) -> None:
-        self.addresses, self.state, self.born, self.topology = (f"127.0.0.1:{port}",), "member", b"", 0
+        self.addresses, self.state, self.log_id, self.topology = (f"127.0.0.1:{port}",), "member", b"", 0
 
 
 def make(directory: Path, authority: ca.Authority, node: int) -> None:
     identity.write(directory, Identity(b"c" * 16, "bench", node))
-    name = NodeName(b"c" * 16, node, identity.give_birth(directory, ENTROPY))
+    name = NodeName(b"c" * 16, node, identity.create_log_id(directory, ENTROPY))
     key = credentials.make_node_key(directory).public_key()
     certificate = ca.sign(authority, key, name, CLOCK.time_ns())
     credentials.install(directory, certificate, [authority.certificate])
@@ -91,7 +91,7 @@ class Bench:
         self.arrived = trio.Event()
         mine = shown(directory)
         self.id = mine.name.node_id
-        self.network = PeerNetwork(mine, Life(1, self.id), CLOCK, deliver=self._deliver,
+        self.network = PeerNetwork(mine, Incarnation(1, self.id), CLOCK, deliver=self._deliver,
                                    unreachable=lambda peer: None)  # fmt: skip
         self.network.handle("echo", self._echo)
         self.network.handle("blob.put", self._put)

@@ -132,11 +132,11 @@ def refuse_inhabited(directory: StateDirectory, mountpoint: str, *, joining: boo
 
 
 def _is_begun_join(path: Path, remains: Sequence[str]) -> bool:
-    """Whether that is all from before it was a node: the birth mark, perhaps a certificate. The cluster
+    """Whether that is all from before it was a node: the log id, perhaps a certificate. The cluster
     knows who comes again by the mark and the key."""
     if not {*remains} <= {"wal", identity.NODE_CERTIFICATE_FILE}:
         return False
-    mark = (path / identity.BORN_FILE).name
+    mark = (path / identity.LOG_ID_FILE).name
     return "wal" not in remains or {entry.name for entry in (path / "wal").iterdir()} <= {mark, f"{mark}.new"}
 
 

@@ -25,9 +25,8 @@ from aspenfs.cli.reporter import Reporter
 from aspenfs.errors import TicketMalformed
 from aspenfs.limits import LEARNER_LAG_MAX, PEER_BACKOFF_MS_MAX
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
-from aspenfs.runtime.peers import bootstrap as contacts
+from aspenfs.runtime.peers import bootstrap, tickets
 from aspenfs.runtime.peers import settings as peer_settings
-from aspenfs.runtime.peers import tickets
 from aspenfs.runtime.peers.join import Joined
 from aspenfs.runtime.peers.join import join as ask_to_join
 from aspenfs.runtime.peers.tickets import Ticket
@@ -110,7 +109,7 @@ def _become_member(wanted: Wanted, ticket: Ticket, learner: bool, reporter: "_Jo
     with Making(wanted.directory) as making:
         joined = trio.run(_ask, wanted, ticket, learner)
         peer_settings.write(wanted.directory.path, wanted.settings)
-        contacts.write(wanted.directory.path, joined.members)
+        bootstrap.write(wanted.directory.path, joined.members)
         making.keep()  # a member now: to forget that would leave one behind that never answers
         making.hand_over()
         reporter.say(f"admitted as node {joined.identity.node_id}; mounting")

@@ -78,7 +78,7 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> Told:
     problems += _reported(reports, name, {problem.cause for problem in problems})
     ahead_ns = {facts.node: 0, **{node: report.ahead_ns for node, report in reports.items()}}
     problems += wall_clock_problems(ahead_ns, facts.node, name)
-    network, keeper, blobs = peering.network, peering.keeper, facts.blobs()
+    network, certificates, blobs = peering.network, peering.certificates, facts.blobs()
     if (problem := cluster_view.clock_problem(facts.clocks.doubts, name)) is not None:
         problems.append(problem)
     if blobs.unavailable:
@@ -91,7 +91,7 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> Told:
         "term": consensus.term,
         "members": shown,
         "listen": peering.settings.listen if network is not None and peering.settings is not None else None,
-        "certificate_expires": utc(keeper.expires_ns) if keeper is not None else None,
+        "certificate_expires": utc(certificates.expires_ns) if certificates is not None else None,
     }
     fields["feature_level"] = level = facts.upgrades.level
     outdated = facts.upgrades.outdated()

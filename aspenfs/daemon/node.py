@@ -61,7 +61,7 @@ from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.runtime.membership.cluster_view import REFUSED, WAS_REMOVED, name_of
 from aspenfs.runtime.membership.members import Members
-from aspenfs.runtime.membership.peering import Peering, Switch
+from aspenfs.runtime.membership.peering import LatePeers, Peering
 from aspenfs.runtime.membership.reports import Reports
 from aspenfs.runtime.membership.upgrades import Upgrades
 from aspenfs.runtime.methods.cluster import ClusterControl
@@ -96,8 +96,8 @@ class Node:
         swap.recover(disk)  # before any read: it may finish a replacement of the state
         if credentials.load(directory.path) is None:  # with a certificate, `load` detects a lost log
             identity.check_kept(directory.path)
-            identity.give_birth(directory.path, SystemEntropy())
-        life = identity.begin_incarnation(directory.path, SystemEntropy())
+            identity.create_log_id(directory.path, SystemEntropy())
+        incarnation = identity.begin_incarnation(directory.path, SystemEntropy())
         self.blobs = BlobStore.open(disk)
         self.store = NodeStore.open(
             directory.path,
@@ -109,7 +109,7 @@ class Node:
             pre_sync_due=lambda: self.blobs.dirty,
             verify_entry=self._has_chunks_of,
             reserve=Reserve(directory.path),
-            incarnation=life.incarnation,
+            incarnation=incarnation.number,
             salvages=True,
             before_propose=self._before_propose,
             essential=[prefix for record in records() for prefix in record.essential()],
@@ -119,7 +119,7 @@ class Node:
                 f"{directory.path} holds the cluster {self.store.identity.name!r}, not {options.name!r}: "
                 "mount it by its name, or name another state directory with -o state_dir="
             )
-        self._make_cluster_parts(disk, life)
+        self._make_cluster_parts(disk, incarnation)
         self.tasks = Tasks()
         self.volume = Volume(
             self.store,
@@ -138,7 +138,7 @@ class Node:
                 clock=clock,
                 status=self.status,
                 node_names=lambda: {node: member.name for node, member in self.members.table().items()},
-                peers=self.switch,
+                peers=self.peers,
                 unseal=options.unseal,
                 hooks_file=options.hooks,
                 state_directory=str(directory.path),
@@ -191,17 +191,17 @@ class Node:
         self.stop = trio.Event()
         self.events = Events(self._cluster_view, clock.time_ns)
 
-    def _make_cluster_parts(self, disk: RealDisk, life: identity.Life) -> None:
+    def _make_cluster_parts(self, disk: RealDisk, incarnation: identity.Incarnation) -> None:
         """The parts that deal with other nodes, whether there are any or not."""
         path, store, clock, entropy = self.directory.path, self.store, self.clock, SystemEntropy()
         consensus, options = store.consensus, self.options
-        self.switch = switch = Switch()
+        self.peers = peers = LatePeers()
         self.blob_sync = GroupSync(self.blobs.sync, lambda: self.blobs.dirty)
         self.garbage = Garbage(store)
         self.replicator = replicator = BlobReplicator(
             self.blobs,
             store,
-            switch,
+            peers,
             lambda: consensus.configuration,
             NodeId(store.node_id),
             clock,
@@ -212,7 +212,7 @@ class Node:
         )
         store.observe(replicator.observe, (BLOB_PREFIX[:2],))
         store.replaced.append(replicator.state_replaced)
-        self.members = Members(store, consensus, switch, replicator.lacking)
+        self.members = Members(store, consensus, peers, replicator.lacking)
         self.lags = ReplicationLag(consensus)
         settings = peer_settings.effective(path, options.listen, options.advertise)
         own = self.members.table().get(store.node_id)
@@ -220,23 +220,23 @@ class Node:
             settings = peer_settings.make_again(path, own.name, own.addresses)
         # The node may get a network later, but the flags negotiated with the kernel at mount time stay.
         self.has_network = settings is not None
-        self.peering = Peering(path, store, self.members, self.lags, switch, life, clock, entropy,
+        self.peering = Peering(path, store, self.members, self.lags, peers, incarnation, clock, entropy,
                                settings)  # fmt: skip
         self.upgrades = Upgrades(store, self.members, self.peering.known_level)
-        self.clocks = ClockWatch(consensus, switch, clock, life.incarnation)
+        self.clocks = ClockWatch(consensus, peers, clock, incarnation.number)
         self.damaged = DamagedRows(store)
         self.troubles = Troubles(path, store, self.blobs, self.members, self.peering, clock,
                                  self._blob_facts, damaged=self.damaged,
                                  has_network=self.has_network,
                                  of_trees=lambda: self.trees.problems())  # fmt: skip
-        self.reports = Reports(switch, clock, self.troubles, installed.release())
-        self.catching_up = CatchingUp(store, switch, path)
+        self.reports = Reports(peers, clock, self.troubles, installed.release())
+        self.catching_up = CatchingUp(store, peers, path)
         self.snapshots = SnapshotServer(store.state, entropy, disk.free_bytes,
                                         lambda: store.quarantine and store.quarantine.error())  # fmt: skip
-        self.snapshots.register(switch)
-        store.suspended.append(self.snapshots.look)
+        self.snapshots.register(peers)
+        store.suspended.append(self.snapshots.expire)
         self.checkpoints = Checkpoints(store.state, store.pipeline.applier, disk.free_bytes)
-        self.divergence = Divergence(store, self.checkpoints, switch, clock, self.members.step_down)
+        self.divergence = Divergence(store, self.checkpoints, peers, clock, self.members.step_down)
 
     # --- ports that the floors below are given ---
 

@@ -33,7 +33,7 @@ class Troubles:
         self._peering, self._clock, self._missing = peering, clock, missing
 
     def __call__(self) -> list[Problem]:
-        found, keeper = self._condition(), self._peering.keeper
+        found, certificates = self._condition(), self._peering.certificates
         if (problem := self._damaged.problem()) is not None:
             found.append(problem)
         if damaged := self._blobs.stats().damaged:
@@ -47,7 +47,9 @@ class Troubles:
             found.append(Problem("it was mounted without a network: its kernel keeps flock and fcntl locks, "
                                  "and on other hosts they fail with ENOLCK",
                                  "unmount it and mount it again"))  # fmt: skip
-        if keeper is not None and (problem := certificate_problem(keeper.expires_ns, self._clock.time_ns())):
+        if certificates is not None and (
+            problem := certificate_problem(certificates.expires_ns, self._clock.time_ns())
+        ):
             found.append(problem)
         if (network := self._peering.network) is not None:
             found += second_problems(network.refused, partial(name_of, self._members))

@@ -67,7 +67,7 @@ class ComparedCluster(StoreCluster):
         snapshots = SnapshotServer(store.state, FakeEntropy(), lambda: PLENTY,
                                    lambda: store.quarantine and store.quarantine.error())  # fmt: skip
         snapshots.register(line)
-        store.suspended.append(snapshots.look)
+        store.suspended.append(snapshots.expire)
         checkpoints = Checkpoints(store.state, store.pipeline.applier, lambda: PLENTY)
         divergence = Divergence(store, checkpoints, line, SystemClock(),
                                 Members(store, store.consensus).step_down, period_s=self.period_s,

@@ -156,12 +156,12 @@ def test_keys_and_certificates_of_the_old_cluster_are_gone_and_its_log_too(tmp_p
     a_survivor(tmp_path)
     old = identity.read(tmp_path)
     assert old is not None
-    mark = identity.born(tmp_path)
+    mark = identity.read_log_id(tmp_path)
     assert mark is not None
     recovered(tmp_path)
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         "blobs", "cluster.json", "peer.json", "state", "wal"]  # fmt: skip
-    assert identity.born(tmp_path) != mark
+    assert identity.read_log_id(tmp_path) != mark
     with pytest.raises(errors.StorageError, match="belongs to cluster"):
         Wal.open(RealDisk(tmp_path), "wal", old.cluster_id, background=False)
     made = credentials.establish(tmp_path, FakeClock(), SystemEntropy())

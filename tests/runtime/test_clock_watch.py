@@ -12,9 +12,9 @@ import trio
 from aspenfs.daemon.cluster_status import _clock_figures
 from aspenfs.kv.types import put
 from aspenfs.runtime.consensus.clock_watch import KIND, ClockWatch
-from aspenfs.runtime.machine.identity import Life
+from aspenfs.runtime.machine.identity import Incarnation
 from aspenfs.runtime.membership.cluster_view import clock_problem
-from aspenfs.runtime.membership.peering import Switch
+from aspenfs.runtime.membership.peering import LatePeers
 from aspenfs.runtime.peers.network import PeerNetwork
 from aspenfs.runtime.store.node_store import NodeStore
 from tests.runtime.peers.nodes import CLOCK, Row, make_authority, make_credentials
@@ -61,18 +61,18 @@ class WatchedCluster(StoreCluster):
     async def start(self, node: int, **options: Any) -> NodeStore:
         shown = make_credentials(self.directory / str(node), self.authority, node)
         store = await super().start(node, **options)
-        consensus, switch, clocks = store.consensus, Switch(), Clocks()
-        network = PeerNetwork(shown, Life(self.lives, self.lives), CLOCK, deliver=consensus.receive,
+        consensus, peers, clocks = store.consensus, LatePeers(), Clocks()
+        network = PeerNetwork(shown, Incarnation(self.lives, self.lives), CLOCK, deliver=consensus.receive,
                               unreachable=consensus.unreachable)  # fmt: skip
-        watch = ClockWatch(consensus, switch, clocks, self.lives, period_s=PERIOD_S)
+        watch = ClockWatch(consensus, peers, clocks, self.lives, period_s=PERIOD_S)
         await self.nursery.start(network.run, ["127.0.0.1:0"])
-        switch.attach(network)
+        peers.attach(network)
         if node in self.old:
             del network.handlers[KIND]
         else:
             self.nursery.start_soon(watch.run)
         consensus.network = network
-        row = Row((f"127.0.0.1:{network.ports[0]}",), born=shown.name.born)
+        row = Row((f"127.0.0.1:{network.ports[0]}",), log_id=shown.name.log_id)
         self.parts[node] = Part(network, watch, clocks, row)
         for part in self.parts.values():
             part.network.set_members({number: each.row for number, each in self.parts.items()})

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.errors import Corrupt, IdentityLost, InvalidArgument
-from aspenfs.limits import PEER_FORMER_LIVES_MAX
+from aspenfs.limits import PEER_PREVIOUS_NONCES_MAX
 from aspenfs.runtime.machine import identity
 from tests.kv.subject import FakeEntropy
 
@@ -56,33 +56,33 @@ def test_a_node_of_any_id_is_written_and_read_back(tmp_path: Path) -> None:
     assert identity.read(tmp_path) == node
 
 
-# --- the birth mark ---
+# --- the log id ---
 
 
 def test_a_log_is_born_once(tmp_path: Path) -> None:
-    assert identity.born(tmp_path) is None
+    assert identity.read_log_id(tmp_path) is None
     entropy = FakeEntropy()
-    mark = identity.give_birth(tmp_path, entropy)
-    assert len(mark) == identity.BORN_BYTES
-    assert identity.give_birth(tmp_path, entropy) == mark == identity.born(tmp_path)
-    identity.check_born(tmp_path, mark)
+    mark = identity.create_log_id(tmp_path, entropy)
+    assert len(mark) == identity.LOG_ID_BYTES
+    assert identity.create_log_id(tmp_path, entropy) == mark == identity.read_log_id(tmp_path)
+    identity.check_log_id(tmp_path, mark)
 
 
 def test_a_log_that_is_gone_or_another_one_is_not_taken_for_the_one_that_was_there(tmp_path: Path) -> None:
-    mark = identity.give_birth(tmp_path, FakeEntropy())
+    mark = identity.create_log_id(tmp_path, FakeEntropy())
     with pytest.raises(IdentityLost):
-        identity.check_born(tmp_path, b"x" * identity.BORN_BYTES)
-    (tmp_path / identity.BORN_FILE).unlink()
+        identity.check_log_id(tmp_path, b"x" * identity.LOG_ID_BYTES)
+    (tmp_path / identity.LOG_ID_FILE).unlink()
     with pytest.raises(IdentityLost):
-        identity.check_born(tmp_path, mark)
+        identity.check_log_id(tmp_path, mark)
 
 
 @pytest.mark.parametrize("text", [b"", b"00", b"zz" * 16, b"\xff" * 32, b"00" * 17])
 def test_a_birth_mark_that_cannot_be_understood_is_corrupt(tmp_path: Path, text: bytes) -> None:
-    identity.give_birth(tmp_path, FakeEntropy())
-    (tmp_path / identity.BORN_FILE).write_bytes(text)
-    with pytest.raises(Corrupt, match="birth mark"):
-        identity.give_birth(tmp_path, FakeEntropy())
+    identity.create_log_id(tmp_path, FakeEntropy())
+    (tmp_path / identity.LOG_ID_FILE).write_bytes(text)
+    with pytest.raises(Corrupt, match="log id"):
+        identity.create_log_id(tmp_path, FakeEntropy())
 
 
 # --- what is left of a node ---
@@ -92,7 +92,7 @@ def test_who_was_killed_at_its_first_start_may_start(tmp_path: Path) -> None:
     identity.create(tmp_path, "demo", FakeEntropy())
     for _ in range(2):
         identity.check_kept(tmp_path)
-        identity.give_birth(tmp_path, FakeEntropy())
+        identity.create_log_id(tmp_path, FakeEntropy())
     for _ in range(2):
         identity.begin_incarnation(tmp_path, FakeEntropy())
         identity.check_kept(tmp_path)
@@ -122,23 +122,23 @@ def test_a_log_of_an_earlier_version_needs_no_birth_mark(tmp_path: Path, name: s
 
 def test_a_life_knows_the_marks_of_those_before_it(tmp_path: Path) -> None:
     entropy = FakeEntropy()
-    lives = [identity.begin_incarnation(tmp_path, entropy) for _ in range(PEER_FORMER_LIVES_MAX + 3)]
-    marks = [life.mark for life in lives]
-    assert len(set(marks)) == len(marks)
-    assert lives[2].former == (marks[1], marks[0])
-    assert lives[-1].former == tuple(reversed(marks[-1 - PEER_FORMER_LIVES_MAX : -1]))
+    starts = [identity.begin_incarnation(tmp_path, entropy) for _ in range(PEER_PREVIOUS_NONCES_MAX + 3)]
+    nonces = [incarnation.nonce for incarnation in starts]
+    assert len(set(nonces)) == len(nonces)
+    assert starts[2].previous == (nonces[1], nonces[0])
+    assert starts[-1].previous == tuple(reversed(nonces[-1 - PEER_PREVIOUS_NONCES_MAX : -1]))
 
 
 def test_of_a_directory_of_an_earlier_release_only_the_count_is_known(tmp_path: Path) -> None:
     (tmp_path / identity.INCARNATION_FILE).write_text('{"format": 1, "incarnation": 7}')
-    life = identity.begin_incarnation(tmp_path, FakeEntropy())
-    assert (life.incarnation, life.former) == (8, ())
-    assert identity.begin_incarnation(tmp_path, FakeEntropy()).former == (life.mark,)
+    incarnation = identity.begin_incarnation(tmp_path, FakeEntropy())
+    assert (incarnation.number, incarnation.previous) == (8, ())
+    assert identity.begin_incarnation(tmp_path, FakeEntropy()).previous == (incarnation.nonce,)
 
 
 def test_each_start_is_a_new_incarnation(tmp_path: Path) -> None:
     assert identity.incarnation(tmp_path) == 0
-    assert [identity.begin_incarnation(tmp_path, FakeEntropy()).incarnation for _ in range(3)] == [1, 2, 3]
+    assert [identity.begin_incarnation(tmp_path, FakeEntropy()).number for _ in range(3)] == [1, 2, 3]
     assert identity.incarnation(tmp_path) == 3
 
 

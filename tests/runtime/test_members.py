@@ -5,13 +5,14 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import pytest
 import trio
 
 from aspenfs import errors
 from aspenfs.kv.types import put
 from aspenfs.runtime.encoding.refusals import REMOVED
-from aspenfs.runtime.membership.members import CHANGE, Members
+from aspenfs.runtime.membership.members import CHANGE, Member, Members, pack, unpack
 from tests.runtime.snapshot_wire import Wire
 from tests.runtime.store_cluster import StoreCluster, store_cluster, until
 
@@ -111,3 +112,10 @@ def test_leader_that_nobody_can_succeed_stays(tmp_path: Path) -> None:
             assert leader in everybody[leader].configuration.voters
 
     trio.run(main)
+
+
+def test_a_row_is_stored_with_the_keys_of_the_first_release() -> None:
+    row = {"node": 2, "name": "b", "addresses": ["b:1"], "state": "member", "born": b"log", "promote": True}
+    member = Member(2, "b", ("b:1",), "member", log_id=b"log", promote=True)
+    assert pack(member) == msgpack.packb({**row, "topology": 0, "level": member.level})
+    assert unpack(msgpack.packb({**row, "of a later release": 1})) == member

@@ -55,14 +55,14 @@ def test_every_member_learns_what_is_wrong_with_another_and_that_it_is_over() ->
         a = Reports(Wires(1, wires), FakeClock(), list, "1.1")
         Reports(Wires(2, wires), clock, lambda: troubles, "1.2")
         Wires(3, wires)  # of a release that does not know of reports
-        await a.look()
+        await a.collect()
         assert {node: report.problems for node, report in a.latest.items()} == {2: (FULL,)}
         assert a.latest[2].ahead_ns == 3_600 * 10**9
         assert wires[1].heard == {1: "192.0.2.1:7420", 3: "192.0.2.3:7420"}
         assert a.causes(1) == {2: FULL.cause}
         assert a.releases(1) == {1: "1.1", 2: "1.2"}
         troubles.clear()
-        await a.look()
+        await a.collect()
         assert a.causes(1) == {}
         del wires[2]
         assert not a.latest, "it is not connected any more"
@@ -75,7 +75,7 @@ def test_a_report_is_bounded_and_nonsense_is_none() -> None:
         wires: dict[int, Wires] = {}
         a = Reports(Wires(1, wires), SystemClock(), list)
         Reports(Wires(2, wires), SystemClock(), lambda: [Problem("ü" * 10_000, "")] * 100)
-        await a.look()
+        await a.collect()
         problems = a.latest[2].problems
         assert len(problems) == REPORT_PROBLEMS_MAX
         assert len(problems[0].cause.encode()) == REPORT_PROBLEM_BYTES_MAX
@@ -87,7 +87,7 @@ def test_a_report_is_bounded_and_nonsense_is_none() -> None:
 
             third = Wires(3, wires)
             third.handler = answer
-            await a.look()
+            await a.collect()
             assert 3 not in a.latest
 
     trio.run(main)
@@ -98,10 +98,10 @@ def test_a_report_that_is_old_counts_no_more() -> None:
         wires: dict[int, Wires] = {}
         a = Reports(Wires(1, wires), SystemClock(), list)
         Reports(Wires(2, wires), SystemClock(), lambda: [FULL])
-        await a.look()
+        await a.collect()
         wires[2].handler = None
         await trio.sleep(REPORT_S)
-        await a.look()
+        await a.collect()
         assert a.causes(1)
         await trio.sleep(10 * REPORT_S)
         assert not a.causes(1)

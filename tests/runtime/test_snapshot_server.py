@@ -97,14 +97,14 @@ def test_it_ends_when_it_is_too_old_or_nobody_reads_it(tmp_path: Path) -> None:
         after = b""
         for _ in range(limits.SNAPSHOT_AGE_MAX_S // limits.SNAPSHOT_IDLE_S_MAX):
             clock.jump(limits.SNAPSHOT_IDLE_S_MAX - 1)
-            setup.server.look()
+            setup.server.expire()
             after = (await setup.read(number, after))["last"]
             clock.jump(1)
-        setup.server.look()
+        setup.server.expire()
         assert "gone" in await setup.read(idle, node=2)
         assert "rows" in await setup.read(number, after)
         clock.jump(1)
-        setup.server.look()
+        setup.server.expire()
         assert "gone" in await setup.read(number, after)
         assert setup.server.pinned == 0
 
@@ -117,7 +117,7 @@ def test_it_ends_when_it_costs_too_much(tmp_path: Path, cost: str, monkeypatch: 
 
     async def test(setup: Setup) -> None:
         number = (await setup.opened())["id"]
-        setup.server.look()
+        setup.server.expire()
         assert setup.server.pinned == 1
         if cost == "growth":
             for index in range(101, 111):
@@ -125,7 +125,7 @@ def test_it_ends_when_it_costs_too_much(tmp_path: Path, cost: str, monkeypatch: 
                 setup.state.refresh()
         else:
             setup.free_bytes = limits.SNAPSHOT_FREE_BYTES_MIN - 1
-        setup.server.look()
+        setup.server.expire()
         assert "gone" in await setup.read(number)
         assert cost == "growth" or "refused" in await setup.opened()
 

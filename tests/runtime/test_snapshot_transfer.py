@@ -156,7 +156,7 @@ def test_a_snapshot_that_is_gone_is_replaced_by_another_one(tmp_path: Path) -> N
     async def test(nodes: Nodes) -> None:
         def change(kind: str, answer: Any) -> Any:
             if nodes.wire.count("snapshot.read") == 5 and kind == "snapshot.read":
-                nodes.servers[LEADER].look = lambda: None  # type: ignore[method-assign]
+                nodes.servers[LEADER].expire = lambda: None  # type: ignore[method-assign]
                 for number in list(nodes.servers[LEADER]._pins):
                     nodes.servers[LEADER]._end(number, "a test")
             return answer

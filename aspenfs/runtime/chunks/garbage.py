@@ -66,7 +66,7 @@ class GarbageSearch:
 
     async def _once(self) -> None:
         for some in _slices(self._pins.ended()):
-            await self._look_at(some)
+            await self._note_unnamed(some)
         if self._leads() and not self._led:
             # Rows of 0 that no leader has taken away yet: see `Collector.find_garbage`.
             self._garbage.request_search()
@@ -83,9 +83,9 @@ class GarbageSearch:
             if some is None:
                 self._walk = None
             else:
-                await self._look_at(some)
+                await self._note_unnamed(some)
 
-    async def _look_at(self, digests: list[bytes]) -> None:
+    async def _note_unnamed(self, digests: list[bytes]) -> None:
         for digest in digests:
             if references.count(self._store, digest) <= 0 and digest not in self._pins:
                 self.unnamed(digest)

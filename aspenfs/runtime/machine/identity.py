@@ -1,19 +1,19 @@
-"""Who a state directory is: cluster, node, birth mark, incarnation. Small files, written durably and whole.
+"""Who a state directory is: cluster, node, log id, incarnation. Small files, written durably and whole.
 
     cluster.json   {"format": 1, "cluster_id": 32 hex digits, "name": the cluster's name, "node_id": 1}
     incarnation    {"format": 1, "incarnation": n, "marks": [16 hex digits, ...]}: how often a node started
-                   here, and what was drawn at the last starts, the latest last
-    wal/born       32 hex digits and a newline: the birth mark
+                   here, and the nonces of the last starts, the latest last
+    wal/born       32 hex digits and a newline: the log id
     node.key, node.crt, ca.crt, ca.key   what peers/ca.py makes, PEM
 
 All but the incarnation and what is certified are written once.
 
-The *birth mark* is drawn once for a log and lies beside it, so that it goes when the log goes. The node's
+The *log id* is drawn once for a log and lies beside it, so that it goes when the log goes. The node's
 certificate and its row among the members name it too: who lost the log cannot come back under the old id,
 because it may have forgotten a vote or entries that it had promised to keep (Raft §5.2, §5.4).
 
 Belongs here: reading and writing these files. Not here: what certificates mean (`peers/ca.py`), and who
-compares marks and incarnations of others (`peers/`).
+compares log ids and incarnations of others (`peers/`).
 """
 
 import json
@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from aspenfs.errors import Corrupt, IdentityLost, InvalidArgument
-from aspenfs.limits import PEER_FORMER_LIVES_MAX
+from aspenfs.limits import PEER_PREVIOUS_NONCES_MAX
 from aspenfs.runtime.machine.disk import sync_directory
 from aspenfs.seams import Entropy
 
@@ -33,9 +33,9 @@ CLUSTER_NAME_BYTES_MAX = 64  # it stands in /etc/fstab and in the mount table
 
 INCARNATION_FILE = "incarnation"
 INCARNATION_MAX = (1 << 24) - 1  # proposals are numbered incarnation << 40 | count in 64 bits
-MARK_BYTES = 8
-BORN_FILE = "wal/born"
-BORN_BYTES = 16
+NONCE_BYTES = 8
+LOG_ID_FILE = "wal/born"
+LOG_ID_BYTES = 16
 NODE_KEY_FILE, NODE_CERTIFICATE_FILE = "node.key", "node.crt"
 CA_BUNDLE_FILE, CA_KEY_FILE = "ca.crt", "ca.key"
 
@@ -94,41 +94,41 @@ def check_name(name: str) -> None:
         raise InvalidArgument(f"cluster name {name!r}: {wanted}")
 
 
-# --- the birth mark ---
+# --- the log id ---
 
 
-def born(directory: Path) -> bytes | None:
-    """The birth mark of the log in `directory`; None if it has none. Corrupt if it cannot be understood."""
-    path = directory / BORN_FILE
+def read_log_id(directory: Path) -> bytes | None:
+    """The id of the log in `directory`; None if it has none. Corrupt if it cannot be understood."""
+    path = directory / LOG_ID_FILE
     try:
         text = path.read_bytes()
     except (FileNotFoundError, NotADirectoryError):
         return None
     try:
-        mark = bytes.fromhex(text.decode("ascii"))
+        log_id = bytes.fromhex(text.decode("ascii"))
     except ValueError:
-        mark = b""
-    if len(mark) != BORN_BYTES:
-        raise Corrupt(str(path), 0, "not a birth mark", "join again with an empty state directory")
-    return mark
+        log_id = b""
+    if len(log_id) != LOG_ID_BYTES:
+        raise Corrupt(str(path), 0, "not a log id", "join again with an empty state directory")
+    return log_id
 
 
-def give_birth(directory: Path, entropy: Entropy) -> bytes:
-    """The birth mark, drawn now if there is none. Only for a log that no certificate names yet, and after
+def create_log_id(directory: Path, entropy: Entropy) -> bytes:
+    """The log id, drawn now if there is none. Only for a log that no certificate names yet, and after
     `check_kept`."""
-    mark = born(directory)
-    if mark is None:
-        mark = entropy.random_bytes(BORN_BYTES)
-        log = (directory / BORN_FILE).parent
+    log_id = read_log_id(directory)
+    if log_id is None:
+        log_id = entropy.random_bytes(LOG_ID_BYTES)
+        log = (directory / LOG_ID_FILE).parent
         log.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_file(directory / BORN_FILE, mark.hex().encode() + b"\n")
+        write_file(directory / LOG_ID_FILE, log_id.hex().encode() + b"\n")
         sync_directory(directory)
-    return mark
+    return log_id
 
 
-def check_born(directory: Path, expected: bytes) -> None:
+def check_log_id(directory: Path, expected: bytes) -> None:
     """IdentityLost unless the log here is the one that was there when `expected` was certified."""
-    if born(directory) != expected:
+    if read_log_id(directory) != expected:
         raise IdentityLost(
             f"{directory} has the certificate of a cluster member, but not the log that belongs to it: the "
             "disk was replaced, or the log was removed. A node that has forgotten its votes must not come "
@@ -137,13 +137,12 @@ def check_born(directory: Path, expected: bytes) -> None:
 
 
 def check_kept(directory: Path) -> None:
-    """IdentityLost if a node has started here, of which neither log nor state is left. Also for a node
-    without a certificate: with nothing it would be taken for a new cluster.
+    """Raises IdentityLost if this directory belonged to a node whose log and state are both gone. Also for a
+    node without a certificate, which would otherwise be taken for a new cluster.
 
-    The birth mark is durable before the first incarnation, so who was killed at its first start has it.
-    Logs of earlier versions may have none.
-    """
-    if born(directory) is not None or not incarnation(directory):
+    The log id is durable before the first incarnation, so a node killed at its first start has one. Logs of
+    earlier versions may have none."""
+    if read_log_id(directory) is not None or not incarnation(directory):
         return
     if not any(_has_files(directory / name) for name in _PROMISED):
         raise IdentityLost(
@@ -156,55 +155,56 @@ def check_kept(directory: Path) -> None:
 # --- the incarnation ---
 
 
-class Life(NamedTuple):
-    """What tells one start of a node from all others, also of a copy of its directory.
+class Incarnation(NamedTuple):
+    """One start of a node, distinct from all others, also from those of a copy of its directory.
 
-    A copy counts on from where it was made, so its numbers come to be those of the original; its marks do
-    not. `former`: those of the lives `incarnation` - 1, `incarnation` - 2, ..., as far as they are known.
-    """
+    A copy counts on from where it was made, so it repeats the original's numbers, but not its random nonces.
+    `previous`: the nonces of the starts `number` - 1, `number` - 2, ..., as far as they are known."""
 
-    incarnation: int
-    mark: int
-    former: tuple[int, ...] = ()
+    number: int
+    nonce: int
+    previous: tuple[int, ...] = ()
 
 
 def incarnation(directory: Path) -> int:
     """How often a node started here so far. Corrupt if the file cannot be understood."""
-    return _read_lives(directory)[0]
+    return _read_incarnations(directory)[0]
 
 
-def _read_lives(directory: Path) -> tuple[int, list[int]]:
-    """How many there were, and the marks of the last ones, the latest last."""
+def _read_incarnations(directory: Path) -> tuple[int, list[int]]:
+    """The number of starts so far, and the nonces of the last ones, the latest last."""
     path = directory / INCARNATION_FILE
-    number, marks = None, []
+    number, nonces = None, []
     try:
         fields: Any = json.loads(path.read_bytes())
         if fields["format"] == FORMAT:
-            marks = [int.from_bytes(bytes.fromhex(mark)) for mark in fields.get("marks", [])]
+            nonces = [int.from_bytes(bytes.fromhex(nonce)) for nonce in fields.get("marks", [])]
             number = fields["incarnation"]
     except FileNotFoundError:
         return 0, []
     except (ValueError, KeyError, TypeError, AttributeError):
         pass
-    if (type(number) is not int or not 0 < number <= INCARNATION_MAX or len(marks) > number
-            or not all(mark < 1 << 8 * MARK_BYTES for mark in marks)):  # fmt: skip
+    if (type(number) is not int or not 0 < number <= INCARNATION_MAX or len(nonces) > number
+            or not all(nonce < 1 << 8 * NONCE_BYTES for nonce in nonces)):  # fmt: skip
         advice = "write the number of the member's row (`aspen member list`), or any greater one, into it"
         raise Corrupt(str(path), 0, "not an incarnation", advice)
-    return number, marks
+    return number, nonces
 
 
-def begin_incarnation(directory: Path, entropy: Entropy) -> Life:
-    """The life that begins now, numbered from 1; durable when this returns."""
-    number, former = _read_lives(directory)
+def begin_incarnation(directory: Path, entropy: Entropy) -> Incarnation:
+    """The incarnation that begins now, numbered from 1; durable when this returns."""
+    number, previous = _read_incarnations(directory)
     number += 1
     if number > INCARNATION_MAX:
         raise InvalidArgument(f"{directory} has seen {INCARNATION_MAX} starts: join again with a new ticket")
-    former = former[-PEER_FORMER_LIVES_MAX:]
-    life = Life(number, int.from_bytes(entropy.random_bytes(MARK_BYTES)) | 1, tuple(reversed(former)))
-    marks = [mark.to_bytes(MARK_BYTES).hex() for mark in (*former, life.mark)]
-    fields = {"format": FORMAT, "incarnation": number, "marks": marks}
+    previous = previous[-PEER_PREVIOUS_NONCES_MAX:]
+    started = Incarnation(
+        number, int.from_bytes(entropy.random_bytes(NONCE_BYTES)) | 1, tuple(reversed(previous))
+    )
+    nonces = [nonce.to_bytes(NONCE_BYTES).hex() for nonce in (*previous, started.nonce)]
+    fields = {"format": FORMAT, "incarnation": number, "marks": nonces}
     write_file(directory / INCARNATION_FILE, json.dumps(fields).encode() + b"\n")
-    return life
+    return started
 
 
 # --- files ---

@@ -14,7 +14,7 @@ from aspenfs.kv import levels
 from aspenfs.runtime.consensus.replication_lag import ReplicationLag
 from aspenfs.runtime.encoding.refusals import COPIED, EXPIRED, OLD_COPY, OUTDATED, REMOVED, RUNS
 from aspenfs.runtime.membership.members import Member, Members
-from aspenfs.runtime.peers.lives import Refused
+from aspenfs.runtime.peers.incarnations import Refused
 from aspenfs.runtime.peers.network import PeerNetwork
 from aspenfs.runtime.state.quarantine import Quarantine
 from aspenfs.runtime.store.divergence import Verdict

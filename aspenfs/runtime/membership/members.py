@@ -47,7 +47,7 @@ class Member(NamedTuple):
     name: str
     addresses: tuple[str, ...]  # HOST:PORT, the first one preferred
     state: State
-    born: bytes  # the birth mark of its log: see identity.py
+    log_id: bytes  # see identity.py
     promote: bool  # becomes a voter when it has caught up
     topology: int = 0  # the start of it, counted, since which it is found at these addresses
     level: int = levels.FIRST  # the highest feature level that its release knows
@@ -57,14 +57,18 @@ def key_of(node: int) -> bytes:
     return PREFIX + node.to_bytes(8, "big")
 
 
+_STORED: Final = tuple("born" if name == "log_id" else name for name in Member._fields)  # keys of a row
+
+
 def pack(member: Member) -> bytes:
-    packed: bytes = msgpack.packb({**member._asdict(), "addresses": list(member.addresses)})
+    packed: bytes = msgpack.packb(dict(zip(_STORED, member, strict=True)))
     return packed
 
 
 def unpack(value: bytes) -> Member:
     """What later releases may have added is passed over."""
-    fields = {name: field for name, field in msgpack.unpackb(value).items() if name in Member._fields}
+    row = msgpack.unpackb(value)
+    fields = {name: row[key] for name, key in zip(Member._fields, _STORED, strict=True) if key in row}
     return Member(**{**fields, "addresses": tuple(fields["addresses"])})
 
 
@@ -147,7 +151,7 @@ class Members:
         """
         self._lead()
         node = newcomer.node
-        member = Member(node, newcomer.name, newcomer.addresses, "joining", newcomer.born, newcomer.promote,
+        member = Member(node, newcomer.name, newcomer.addresses, "joining", newcomer.log_id, newcomer.promote,
                         level=newcomer.level)  # fmt: skip
         free = compare_mod_revision(key_of(node), _EQUAL, 0)
         done = await self._store.txn([free, *compares], [put(key_of(node), pack(member)), *operations])
@@ -166,13 +170,13 @@ class Members:
                 await self._write(node, level=level)
             await self._change(ChangeKind.ADD_LEARNER, node)
 
-    async def introduce(self, name: str, addresses: Sequence[str], born: bytes, incarnation: int) -> None:
+    async def introduce(self, name: str, addresses: Sequence[str], log_id: bytes, incarnation: int) -> None:
         """This node's own row: what it is called and where it is found, as of its start `incarnation`."""
         node = self._consensus.node_id
         while True:
             record = self._store.get(key_of(node))
             if record is None:
-                member = Member(node, name, tuple(addresses), "member", born, False, incarnation,
+                member = Member(node, name, tuple(addresses), "member", log_id, False, incarnation,
                                 levels.KNOWN)  # fmt: skip
             else:
                 member = unpack(record.value)

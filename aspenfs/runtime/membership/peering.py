@@ -15,14 +15,13 @@ from aspenfs import errors
 from aspenfs.cluster.types import NodeId
 from aspenfs.runtime.consensus.replication_lag import KIND as LAGS
 from aspenfs.runtime.consensus.replication_lag import ReplicationLag
-from aspenfs.runtime.machine.identity import Life
+from aspenfs.runtime.machine.identity import Incarnation
 from aspenfs.runtime.membership.members import CHANGE, Members
-from aspenfs.runtime.peers import bootstrap as contacts
-from aspenfs.runtime.peers import credentials
+from aspenfs.runtime.peers import bootstrap, credentials
 from aspenfs.runtime.peers import settings as peer_settings
 from aspenfs.runtime.peers.address_book import Member
-from aspenfs.runtime.peers.admission import Reception
-from aspenfs.runtime.peers.authority import Keeper
+from aspenfs.runtime.peers.admission import JoinServer
+from aspenfs.runtime.peers.authority import CertificateManager
 from aspenfs.runtime.peers.credentials import Credentials
 from aspenfs.runtime.peers.network import PeerNetwork
 from aspenfs.runtime.peers.settings import PeerSettings
@@ -37,9 +36,8 @@ _LOOK_AT_ADDRESSES_S = 5.0
 Handler = Callable[[NodeId, Any], Awaitable[Any]]
 
 
-class Switch:
-    """The Peers port, but for Raft messages, of a node that may get its network later: until then nobody
-    is there."""
+class LatePeers:
+    """`PeerRequests` of a node that may get its network later. Until then no peer is connected."""
 
     def __init__(self) -> None:
         self._network: PeerNetwork | None = None
@@ -78,21 +76,21 @@ class Peering:
     """`run` as long as the node runs; `begin` gives it a network if it has none."""
 
     def __init__(self, directory: Path, store: NodeStore, members: Members, lags: ReplicationLag,
-                 switch: Switch, life: Life, clock: Clock, entropy: Entropy,
+                 peers: LatePeers, incarnation: Incarnation, clock: Clock, entropy: Entropy,
                  settings: PeerSettings | None) -> None:  # fmt: skip
         """`settings` None: no network, until `begin`. IdentityLost, Corrupt: the certificate here is not
         for what else is here."""
         self._directory, self._store, self._members, self._lags = directory, store, members, lags
-        self._switch, self._life, self._clock, self._entropy = switch, life, clock, entropy
+        self._peers, self._incarnation, self._clock, self._entropy = peers, incarnation, clock, entropy
         self.settings: PeerSettings | None = None
         self.network: PeerNetwork | None = None
-        self.keeper: Keeper | None = None
+        self.certificates: CertificateManager | None = None
         self._wanted = settings
-        self._known = contacts.read(directory)
+        self._known = bootstrap.read(directory)
         self._nursery: trio.Nursery | None = None
         self._beginning = trio.Lock()
-        switch.handle(CHANGE, members.answer)
-        switch.handle(LAGS, lags.answer)
+        peers.handle(CHANGE, members.answer)
+        peers.handle(LAGS, lags.answer)
         members.changed.append(self._members_changed)
         store.replaced.append(self._members_changed)
         store.level_changed.append(self._level_changed)
@@ -123,33 +121,33 @@ class Peering:
             credentials.establish, self._directory, self._clock, self._entropy
         )
         consensus = self._store.consensus
-        network = PeerNetwork(made, self._life, self._clock,
+        network = PeerNetwork(made, self._incarnation, self._clock,
                               deliver=consensus.receive, unreachable=consensus.unreachable,
                               advertise=settings.advertise, gathers=True)  # fmt: skip
-        keeper = Keeper(network, self._store, self._members, self._clock)
-        Reception(network, keeper, self._store, self._members, self._clock, self._entropy)
+        certificates = CertificateManager(network, self._store, self._members, self._clock)
+        JoinServer(network, certificates, self._store, self._members, self._clock, self._entropy)
         network.set_members(self._table())
         network.set_level(self._store.level)
         await self._nursery.start(network.run, [settings.listen])
-        self._switch.attach(network)
+        self._peers.attach(network)
         consensus.network = network
-        consensus.configuration_changed.append(lambda _: keeper.stir())
-        self.network, self.keeper, self.settings = network, keeper, settings
+        consensus.configuration_changed.append(lambda _: certificates.stir())
+        self.network, self.certificates, self.settings = network, certificates, settings
         logger.info("listening on=%s found at=%s", settings.listen, ",".join(settings.advertise))
-        self._nursery.start_soon(keeper.run)
+        self._nursery.start_soon(certificates.run)
         self._nursery.start_soon(self._lags.run, network)
         self._nursery.start_soon(self._follow_addresses, network, made)
         if self._store.alone:
             await self._introduce(made)
-            await keeper.establish()
+            await certificates.establish()
         else:
             self._nursery.start_soon(self._introduce_patiently, made)
 
     async def _introduce(self, made: Credentials) -> None:
         settings = self.settings
         assert settings is not None
-        await self._members.introduce(settings.name, settings.advertise, made.name.born,
-                                      self._life.incarnation)  # fmt: skip
+        await self._members.introduce(settings.name, settings.advertise, made.name.log_id,
+                                      self._incarnation.number)  # fmt: skip
 
     async def _introduce_patiently(self, made: Credentials) -> None:
         """The others get to know this node's addresses as they are now, as soon as they agree on anything."""

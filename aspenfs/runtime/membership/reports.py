@@ -88,10 +88,10 @@ class Reports:
     async def run(self) -> None:
         """Until cancelled."""
         while True:
-            await self.look()
+            await self.collect()
             await trio.sleep(REPORT_S)
 
-    async def look(self) -> None:
+    async def collect(self) -> None:
         """Asks all who are connected, once."""
         async with trio.open_nursery() as nursery:
             for node in sorted(self._requests.connected()):

@@ -67,11 +67,11 @@ class Upgrades:
             await trio.sleep(_LOOK_S)
             if self._store.level < levels.KNOWN and not self._store.alone:
                 try:
-                    await self._look()
+                    await self._update_levels()
                 except errors.AspenError as error:
                     logger.debug("level=%d not raised yet: %s", self._store.level, error)
 
-    async def _look(self) -> None:
+    async def _update_levels(self) -> None:
         row = self._members.table().get(self._store.node_id)
         if row is not None and row.state != "removed" and row.level != levels.KNOWN:
             # A leader of release 0.1.0 writes the row of whom it promotes, without the level.

@@ -23,7 +23,7 @@ from aspenfs.runtime.membership.members import Act, Member, Members
 from aspenfs.runtime.membership.reports import Reports
 from aspenfs.runtime.peers import addresses, tickets
 from aspenfs.runtime.peers import settings as peer_settings
-from aspenfs.runtime.peers.authority import Keeper
+from aspenfs.runtime.peers.authority import CertificateManager
 from aspenfs.runtime.peers.network import PeerNetwork
 from aspenfs.runtime.peers.settings import PeerSettings
 from aspenfs.runtime.peers.tickets import Known
@@ -51,7 +51,7 @@ class Peering(Protocol):
     def network(self) -> PeerNetwork | None: ...
 
     @property
-    def keeper(self) -> Keeper | None: ...
+    def certificates(self) -> CertificateManager | None: ...
 
     async def begin(self, settings: PeerSettings) -> None:
         """Makes CA and certificate if there are none, listens, keeps the settings for the next start.
@@ -88,13 +88,13 @@ class ClusterControl:
         if type(ttl_s) is not int:
             raise InvalidArgument("ttl_s must be a number")
         began = await self._begin(call.params)
-        keeper, settings = self._peering.keeper, self._peering.settings
-        assert keeper is not None
+        certificates, settings = self._peering.certificates, self._peering.settings
+        assert certificates is not None
         assert settings is not None
         await self._store.barrier()
         now_ns = self._clock.time_ns()
         ticket = tickets.new(self._node.cluster_id, self._node.name, self._addresses(),
-                             keeper.signing_fingerprint, ttl_s, now_ns, self._entropy)  # fmt: skip
+                             certificates.signing_fingerprint, ttl_s, now_ns, self._entropy)  # fmt: skip
         done = await self._store.txn(*tickets.create(self._store, ticket, now_ns))
         await self._store.committed(done.revision)
         log.info("ticket=%s created ttl_s=%d", ticket_id(ticket.hash), ttl_s)
@@ -236,8 +236,8 @@ class ClusterControl:
 
     async def ca_rotate(self, call: Call) -> dict[str, Any]:
         """Items are lines that tell how far it is. It may be cut off and asked for again at any point."""
-        keeper = self._peering.keeper
-        if keeper is None:
+        certificates = self._peering.certificates
+        if certificates is None:
             raise NotSupported("this cluster has no CA yet: `aspen ticket create` makes it")
         outbox, lines = trio.open_memory_channel[str](64)
         failure: AspenError | None = None
@@ -246,7 +246,7 @@ class ClusterControl:
             nonlocal failure
             with outbox:
                 try:
-                    await keeper.rotate(outbox.send_nowait)
+                    await certificates.rotate(outbox.send_nowait)
                 except AspenError as error:
                     failure = error
 
@@ -256,7 +256,7 @@ class ClusterControl:
                 await call.item(line)
         if failure is not None:
             raise failure
-        return {"expires_ns": keeper.expires_ns}
+        return {"expires_ns": certificates.expires_ns}
 
 
 def ticket_id(ticket_hash: bytes) -> str:

@@ -47,8 +47,8 @@ class Member(Protocol):
         """The incarnation since which the addresses hold: of two versions the later one is right."""
 
     @property
-    def born(self) -> bytes:
-        """The birth mark that its certificate must have; b"": any."""
+    def log_id(self) -> bytes:
+        """The log id that its certificate must have; b"": any."""
 
 
 class _Greeted(NamedTuple):

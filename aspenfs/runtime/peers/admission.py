@@ -38,7 +38,7 @@ from aspenfs.runtime.encoding.refusals import outdated
 from aspenfs.runtime.machine import identity
 from aspenfs.runtime.peers import addresses, ca, frames, tickets
 from aspenfs.runtime.peers.address_book import Member
-from aspenfs.runtime.peers.authority import Keeper
+from aspenfs.runtime.peers.authority import CertificateManager
 from aspenfs.runtime.peers.ca import NodeName
 from aspenfs.runtime.peers.frames import Admitted, Type
 from aspenfs.runtime.peers.network import PeerNetwork
@@ -59,7 +59,7 @@ class Newcomer(NamedTuple):
     node: int
     name: str
     addresses: tuple[str, ...]
-    born: bytes
+    log_id: bytes
     promote: bool  # becomes a voter when it has caught up
     level: int  # the highest feature level that its release knows
 
@@ -93,7 +93,7 @@ class Candidate(NamedTuple):
 
     ticket: bytes  # hash of the secret
     request: bytes  # for a certificate, DER
-    born: bytes
+    log_id: bytes
     name: str
     addresses: tuple[str, ...]
     promote: bool
@@ -121,12 +121,12 @@ class Failures:
             self._until.popitem(last=False)
 
 
-class Reception:
+class JoinServer:
     """Answers strangers, and `member.join`, for the network that it is made for."""
 
-    def __init__(self, network: PeerNetwork, keeper: Keeper, store: Store, cluster: Cluster, clock: Clock,
-                 entropy: Entropy) -> None:  # fmt: skip
-        self._network, self._keeper, self._store, self._cluster = network, keeper, store, cluster
+    def __init__(self, network: PeerNetwork, certificates: CertificateManager, store: Store, cluster: Cluster,
+                 clock: Clock, entropy: Entropy) -> None:  # fmt: skip
+        self._network, self._certificates, self._store, self._cluster = network, certificates, store, cluster
         self._clock, self._entropy = clock, entropy
         self._failures = Failures(clock)
         self._under_way = 0
@@ -140,7 +140,7 @@ class Reception:
         if kind == Type.AUTHORITIES:
             frames.decode_question(payload)
             cluster_id = self._network.credentials.name.cluster_id
-            return frames.encode_authorities(cluster_id, map(ca.der, self._keeper.bundle))
+            return frames.encode_authorities(cluster_id, map(ca.der, self._certificates.bundle))
         if kind != Type.JOIN:
             raise ProtocolError("a certificate of this cluster, or a ticket, is needed")
         self._failures.check(host)
@@ -201,7 +201,7 @@ class Reception:
             raise errors.NotLeader(leader=self._cluster.leader)
         public_key = ca.check_request(candidate.request)
         own = self._network.credentials.name
-        self._keeper.check_signs()  # before anything is changed
+        self._certificates.check_signs()  # before anything is changed
         await self._store.barrier()
         for _ in range(_ATTEMPTS):
             try:
@@ -211,10 +211,11 @@ class Reception:
                 continue
         else:
             raise errors.Conflict("others took the ticket: make a new one with `aspen ticket create`")
-        certificate = self._keeper.sign(public_key, NodeName(own.cluster_id, node, candidate.born))
+        certificate = self._certificates.sign(public_key, NodeName(own.cluster_id, node, candidate.log_id))
         log.info("join: node=%d name=%s admitted", node, candidate.name)
         return Admitted(node, self._cluster_name(), ca.der(certificate),
-                        tuple(ca.der(each) for each in self._keeper.bundle), self._contacts())  # fmt: skip
+                        tuple(ca.der(each) for each in self._certificates.bundle),
+                        self._bootstrap_peers())  # fmt: skip
 
     async def _member_for(self, candidate: Candidate, key: bytes) -> int:
         """The id that the candidate has from now on. Conflict: look again."""
@@ -225,7 +226,7 @@ class Reception:
         known, mod_revision = found
         self._check_level(candidate)
         if known.node:
-            if (known.born, known.key) != (candidate.born, key):
+            if (known.log_id, known.key) != (candidate.log_id, key):
                 raise errors.TicketUsed(f"node {known.node} has joined with this ticket; each node needs its "
                                         "own: `aspen ticket create` makes one")  # fmt: skip
             await self._cluster.readmit(known.node, candidate.level)
@@ -234,8 +235,8 @@ class Reception:
             raise errors.TicketExpired("the ticket is over; make a new one with `aspen ticket create`")
         node = self._free_id()
         compares, operations = tickets.use(candidate.ticket, known, mod_revision, node=node,
-                                           born=candidate.born, key=key)  # fmt: skip
-        newcomer = Newcomer(node, candidate.name, candidate.addresses, candidate.born, candidate.promote,
+                                           log_id=candidate.log_id, key=key)  # fmt: skip
+        newcomer = Newcomer(node, candidate.name, candidate.addresses, candidate.log_id, candidate.promote,
                             candidate.level)  # fmt: skip
         await self._cluster.admit(newcomer, compares, operations)
         return node
@@ -253,8 +254,8 @@ class Reception:
             if node > 1 and node not in table:
                 return node
 
-    def _contacts(self) -> tuple[tuple[int, tuple[str, ...], bytes], ...]:
-        return tuple((node, tuple(member.addresses), member.born)
+    def _bootstrap_peers(self) -> tuple[tuple[int, tuple[str, ...], bytes], ...]:
+        return tuple((node, tuple(member.addresses), member.log_id)
                      for node, member in sorted(self._cluster.table().items())
                      if member.state != "removed")  # fmt: skip
 
@@ -273,6 +274,6 @@ def check_node_name(name: str) -> None:
 def _checked(candidate: Candidate) -> Candidate:
     check_node_name(candidate.name)
     addresses.parse_all(candidate.addresses)
-    if len(candidate.born) != identity.BORN_BYTES:
-        raise InvalidArgument("not a birth mark")
+    if len(candidate.log_id) != identity.LOG_ID_BYTES:
+        raise InvalidArgument("not a log id")
     return candidate

@@ -1,4 +1,4 @@
-"""Keeper: what a running node does about certificates: renewing its own, signing for others, rotating CAs.
+"""CertificateManager: renews this node's certificate, signs those of other nodes, and rotates the CA.
 
 Belongs here: the requests `ca.*`, the row `c/authority`, the steps of a rotation. Not here: the files
 (`credentials.py`), letting new nodes in (`admission.py`).
@@ -51,7 +51,7 @@ _ASK_S = PROPOSAL_TIMEOUT_MS / 1000
 
 
 class Cluster(Protocol):
-    """What the keeper needs of the node; its host implements it."""
+    """What the certificate manager needs of the node; its host implements it."""
 
     def table(self) -> Mapping[int, Member]: ...
 
@@ -89,7 +89,7 @@ class State(NamedTuple):
     keys: tuple[bytes, ...]
 
 
-class Keeper:
+class CertificateManager:
     """Made once a node has credentials. `run` as long as the node runs."""
 
     def __init__(self, network: PeerNetwork, store: Store, cluster: Cluster, clock: Clock) -> None:
@@ -155,9 +155,9 @@ class Keeper:
         if type(body) is not bytes:
             raise InvalidArgument("a certificate signing request was expected")
         member = self._cluster.table().get(peer)
-        if member is None or member.state == "removed" or not member.born:
+        if member is None or member.state == "removed" or not member.log_id:
             raise AccessDenied(f"node {peer} is no member that could have a certificate")
-        name = NodeName(self._network.credentials.name.cluster_id, peer, member.born)
+        name = NodeName(self._network.credentials.name.cluster_id, peer, member.log_id)
         certificate = self.sign(ca.check_request(body), name)
         log.info("ca: node=%d certificate renewed", peer)
         return ca.der(certificate)

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from aspenfs.errors import Corrupt
 from aspenfs.runtime.machine import identity
-from aspenfs.runtime.peers.join import Contact
+from aspenfs.runtime.peers.join import BootstrapPeer
 
 FILE_NAME: Final = "contacts.json"
 FORMAT: Final = 1
@@ -20,22 +20,22 @@ FORMAT: Final = 1
 _ADVICE = "remove it if this node has been running before; else join again with a new ticket"
 
 
-def write(directory: Path, members: Mapping[int, Contact]) -> None:
+def write(directory: Path, members: Mapping[int, BootstrapPeer]) -> None:
     """Durable on return."""
-    rows = [{"node": node, "addresses": list(each.addresses), "born": each.born.hex()}
+    rows = [{"node": node, "addresses": list(each.addresses), "born": each.log_id.hex()}
             for node, each in members.items()]  # fmt: skip
     body = json.dumps({"format": FORMAT, "members": rows})
     identity.write_file(directory / FILE_NAME, body.encode() + b"\n")
 
 
-def read(directory: Path) -> dict[int, Contact]:
+def read(directory: Path) -> dict[int, BootstrapPeer]:
     """Empty if there is no such file. Corrupt."""
     path = directory / FILE_NAME
     try:
         fields: Any = json.loads(path.read_bytes())
         if fields["format"] != FORMAT:
             raise Corrupt(str(path), 0, f"format {fields['format']!r}", "use the version that wrote it")
-        return {int(row["node"]): Contact(tuple(map(str, row["addresses"])), bytes.fromhex(row["born"]))
+        return {int(row["node"]): BootstrapPeer(tuple(map(str, row["addresses"])), bytes.fromhex(row["born"]))
                 for row in fields["members"]}  # fmt: skip
     except FileNotFoundError:
         return {}

@@ -6,7 +6,7 @@ as ns since the epoch. Not here: which files they are in (`credentials.py`), who
 
 A node is named by the one URI among its certificate's alternative names:
 
-    aspen://<cluster id, 32 hex digits>/node/<node id, decimal>/<birth mark, 32 hex digits>
+    aspen://<cluster id, 32 hex digits>/node/<node id, decimal>/<log id, 32 hex digits>
 
 That name, under a signature of the CA, is all that decides who is at the other end of a connection.
 Host names and addresses play no part. Keys are ECDSA on P-256 (RFC 8446 §9.1: every TLS 1.3 has it).
@@ -38,13 +38,14 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from aspenfs.errors import InvalidArgument, PeerRefused
 from aspenfs.limits import CA_CERTIFICATE_S, CERTIFICATE_S
 from aspenfs.runtime.encoding.refusals import EXPIRED
-from aspenfs.runtime.machine.identity import BORN_BYTES, CLUSTER_ID_BYTES
+from aspenfs.runtime.machine.identity import CLUSTER_ID_BYTES, LOG_ID_BYTES
 
 FINGERPRINT_BYTES = 32
 NODE_ID_MAX = (1 << 63) - 1
 
 _URI = re.compile(
-    rf"aspen://([0-9a-f]{{{2 * CLUSTER_ID_BYTES}}})/node/([1-9][0-9]{{0,18}})/([0-9a-f]{{{2 * BORN_BYTES}}})"
+    rf"aspen://([0-9a-f]{{{2 * CLUSTER_ID_BYTES}}})/node/([1-9][0-9]{{0,18}})/"
+    rf"([0-9a-f]{{{2 * LOG_ID_BYTES}}})"
 )
 _NS_PER_S = 1_000_000_000
 _BEGINNING = datetime.datetime.fromtimestamp(0, datetime.UTC)
@@ -55,10 +56,10 @@ class NodeName(NamedTuple):
 
     cluster_id: bytes
     node_id: int
-    born: bytes
+    log_id: bytes
 
     def uri(self) -> str:
-        return f"aspen://{self.cluster_id.hex()}/node/{self.node_id}/{self.born.hex()}"
+        return f"aspen://{self.cluster_id.hex()}/node/{self.node_id}/{self.log_id.hex()}"
 
 
 def parse_uri(uri: str) -> NodeName | None:

@@ -178,7 +178,7 @@ class Channel:
                 async with trio.open_nursery() as self.nursery:
                     nursery = self.nursery
                     nursery.start_soon(self._until_broken, self._write)
-                    nursery.start_soon(self._look_after)
+                    nursery.start_soon(self._watch_silence)
                     await self._until_broken(self._read)
             if self._farewell and not self.stream.flushing:
                 with trio.move_on_after(_FAREWELL_S):
@@ -203,7 +203,7 @@ class Channel:
         """Judges what comes in; ends by raising Broken or ProtocolError."""
         raise NotImplementedError
 
-    async def _look_after(self) -> None:
+    async def _watch_silence(self) -> None:
         """Once per ping interval: notices the other end's silence."""
         interval, patience = PEER_PING_MS / 1000, PEER_IDLE_MS / 1000
         looked = trio.current_time()
@@ -214,7 +214,7 @@ class Channel:
             if now - looked < 2 * interval and now - self.stream.received_at > patience:
                 self.end(f"nothing was heard of it for {patience:g} s")
             looked = now
-            self._looked()
+            self._on_ping_interval()
 
-    def _looked(self) -> None:
+    def _on_ping_interval(self) -> None:
         """Called once per ping interval. For subclasses."""

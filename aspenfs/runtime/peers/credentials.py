@@ -85,7 +85,7 @@ def load(directory: Path) -> Credentials | None:
     here = identity.read(directory)
     if name is None or here is None or (name.cluster_id, name.node_id) != (here.cluster_id, here.node_id):
         raise Corrupt(str(path), 0, f"the certificate is not for the node of {identity.FILE_NAME}", _ADVICE)
-    identity.check_born(directory, name.born)
+    identity.check_log_id(directory, name.log_id)
     key = node_key(directory)
     if key is None or ca.key_fingerprint(key.public_key()) != ca.fingerprint(certificate):
         raise Corrupt(str(path), 0, f"{identity.NODE_KEY_FILE} is not its key", _ADVICE)
@@ -105,7 +105,7 @@ def establish(directory: Path, clock: Clock, entropy: Entropy) -> Credentials:
         return found
     here = identity.read(directory)
     assert here is not None, "a node without an identity"
-    name = NodeName(here.cluster_id, here.node_id, identity.give_birth(directory, entropy))
+    name = NodeName(here.cluster_id, here.node_id, identity.create_log_id(directory, entropy))
     authority = _authority(directory, here, clock)
     key = make_node_key(directory)
     certificate = ca.sign(authority, key.public_key(), name, clock.time_ns())

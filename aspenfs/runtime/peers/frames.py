@@ -18,10 +18,10 @@ from aspenfs.kv import levels
 from aspenfs.limits import (
     PEER_ADDRESS_BYTES_MAX,
     PEER_ADDRESSES_MAX,
-    PEER_FORMER_LIVES_MAX,
     PEER_FRAME_BYTES_MAX,
     PEER_GREETING_BYTES_MAX,
     PEER_ITEMS_MAX,
+    PEER_PREVIOUS_NONCES_MAX,
     PEER_REQUEST_BYTES_MAX,
 )
 from aspenfs.runtime.control.protocol import decode_error, encode_error
@@ -152,7 +152,7 @@ class Join(NamedTuple):
     cluster_id: bytes
     secret: bytes  # of the ticket
     request: bytes  # for a certificate, DER
-    born: bytes
+    log_id: bytes
     name: str
     addresses: tuple[str, ...]
     promote: bool
@@ -170,7 +170,7 @@ class Admitted(NamedTuple):
     cluster_name: str
     certificate: bytes  # DER
     bundle: tuple[bytes, ...]  # DER
-    members: tuple[tuple[int, tuple[str, ...], bytes], ...]  # id, addresses and birth mark of each
+    members: tuple[tuple[int, tuple[str, ...], bytes], ...]  # id, addresses and log id of each
 
 
 def encode_admitted(admitted: Admitted) -> bytes:
@@ -371,8 +371,8 @@ def _read_level(rest: tuple[Any, ...]) -> int:
 
 
 def _check_former(value: Any) -> tuple[int, ...]:
-    if type(value) is not tuple or len(value) > PEER_FORMER_LIVES_MAX:
-        raise errors.ProtocolError(f"former lives must be a list of at most {PEER_FORMER_LIVES_MAX}")
+    if type(value) is not tuple or len(value) > PEER_PREVIOUS_NONCES_MAX:
+        raise errors.ProtocolError(f"former lives must be a list of at most {PEER_PREVIOUS_NONCES_MAX}")
     _check_numbers(value)
     return value
 

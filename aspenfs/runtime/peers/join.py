@@ -2,7 +2,7 @@
 
 Belongs here: the joiner's side of `admission.py`. Not here: what `aspen join` prints, starting the node.
 
-Each step may be the last before a crash; the same call goes on, with the same key and birth mark, and the
+Each step may be the last before a crash; the same call goes on, with the same key and log id, and the
 cluster knows it again.
 
 1. `node.key` and `wal/born` are made here, if they are not there yet.
@@ -51,11 +51,11 @@ _ONLY_HERE = (
 _FINAL = (errors.TicketExpired, errors.TicketUsed, errors.TicketUnknown, InvalidArgument, errors.NotSupported)
 
 
-class Contact(NamedTuple):
+class BootstrapPeer(NamedTuple):
     """A member to talk to before the table has come in; fits `address_book.Member`."""
 
     addresses: tuple[str, ...]
-    born: bytes
+    log_id: bytes
     state: str = "member"
 
     @property
@@ -66,7 +66,7 @@ class Contact(NamedTuple):
 
 class Joined(NamedTuple):
     identity: Identity
-    members: dict[int, Contact]  # as the cluster had them, this node among them
+    members: dict[int, BootstrapPeer]  # as the cluster had them, this node among them
 
 
 async def join(ticket: Ticket, directory: Path, name: str, own_addresses: Sequence[str], clock: Clock,
@@ -81,12 +81,12 @@ async def join(ticket: Ticket, directory: Path, name: str, own_addresses: Sequen
     if ticket.expires_s * _NS_PER_S <= clock.time_ns():
         raise errors.TicketExpired("the ticket is over (or the clock of this host is wrong): make a new one "
                                    "with `aspen ticket create`")  # fmt: skip
-    born, key = await trio.to_thread.run_sync(_prepare, directory, entropy)
+    log_id, key = await trio.to_thread.run_sync(_prepare, directory, entropy)
     request = ca.request(key, name)
-    wish = Join(ticket.cluster_id, ticket.secret, request, born, name, tuple(own_addresses), promote,
+    wish = Join(ticket.cluster_id, ticket.secret, request, log_id, name, tuple(own_addresses), promote,
                 levels.KNOWN)  # fmt: skip
     admitted, bundle = await _ask_each(ticket, wish, clock)
-    return await trio.to_thread.run_sync(_put_down, directory, ticket, admitted, born, bundle, clock)
+    return await trio.to_thread.run_sync(_put_down, directory, ticket, admitted, log_id, bundle, clock)
 
 
 def _prepare(directory: Path, entropy: Entropy) -> tuple[bytes, bytes]:
@@ -94,8 +94,8 @@ def _prepare(directory: Path, entropy: Entropy) -> tuple[bytes, bytes]:
     if identity.read(directory) is not None or (directory / "state").exists():
         raise errors.AlreadyExists(f"{directory} belongs to a node already: choose another state directory")
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    born = identity.give_birth(directory, entropy)
-    return born, ca.keys_pem([credentials.make_node_key(directory)])
+    log_id = identity.create_log_id(directory, entropy)
+    return log_id, ca.keys_pem([credentials.make_node_key(directory)])
 
 
 async def _ask_each(ticket: Ticket, wish: Join, clock: Clock) -> tuple[Admitted, list[x509.Certificate]]:
@@ -181,14 +181,14 @@ async def _answer(stream: TlsStream, frame: bytes, wanted: Type, bytes_max: int)
     return payload
 
 
-def _put_down(directory: Path, ticket: Ticket, admitted: Admitted, born: bytes,
+def _put_down(directory: Path, ticket: Ticket, admitted: Admitted, log_id: bytes,
               bundle: Sequence[x509.Certificate], clock: Clock) -> Joined:  # fmt: skip
     (certificate,) = ca.load_certificates([admitted.certificate])
     ca.check_time(certificate, clock.time_ns(), _HERE)  # the leader's clock may be years behind
-    if ca.name_of(certificate) != NodeName(ticket.cluster_id, admitted.node, born):
+    if ca.name_of(certificate) != NodeName(ticket.cluster_id, admitted.node, log_id):
         raise ProtocolError("the certificate that came is not for this node")
     credentials.install(directory, certificate, bundle)
     here = Identity(ticket.cluster_id, admitted.cluster_name, admitted.node)
     identity.write(directory, here)
-    contacts = {node: Contact(places, mark) for node, places, mark in admitted.members}
-    return Joined(here, contacts)
+    members = {node: BootstrapPeer(places, mark) for node, places, mark in admitted.members}
+    return Joined(here, members)

@@ -32,7 +32,7 @@ from aspenfs.limits import (
     PEER_REQUESTS_BYTES_MAX,
     PEER_REQUESTS_MAX,
 )
-from aspenfs.runtime.machine.identity import Life
+from aspenfs.runtime.machine.identity import Incarnation
 from aspenfs.runtime.peers import addresses, ca, frames
 from aspenfs.runtime.peers.addresses import Address
 from aspenfs.runtime.peers.ca import NodeName
@@ -64,8 +64,8 @@ class LinkOwner(Protocol):
     def check_level(self, peer: int, level: int) -> None:
         """PeerRefused if the release of the peer, which knows that feature level, is too old."""
 
-    async def check_life(self, peer: int, life: Life) -> None:
-        """PeerRefused if another start of the peer is known that this one does not follow: see `lives.py`."""
+    async def check_incarnation(self, peer: int, incarnation: Incarnation) -> None:
+        """PeerRefused unless this start follows the latest known one: see `incarnations.py`."""
 
     def link_up(self, peer: int, kind: LinkKind) -> None: ...
 
@@ -162,7 +162,7 @@ class Outgoing(Channel):
     def _emptied(self) -> None:
         self._end_if_retired()
 
-    def _looked(self) -> None:
+    def _on_ping_interval(self) -> None:
         self.push(frames.encode(Type.PING, (self._clock(),)))
         used = self.stream.bytes_sent + self.stream.bytes_received
         if used > PEER_LINK_BYTES_MAX or trio.current_time() > self._renew_at:
@@ -298,8 +298,8 @@ class Link:
             with trio.move_on_after(PEER_HANDSHAKE_S):
                 welcome = await self._greet(stream)
                 self._owner.check_level(self.peer, welcome.level)
-                await self._owner.check_life(
-                    self.peer, Life(welcome.incarnation, welcome.process, welcome.former)
+                await self._owner.check_incarnation(
+                    self.peer, Incarnation(welcome.incarnation, welcome.process, welcome.former)
                 )
                 return Outgoing(stream, self.peer, welcome.incarnation, self._clock)
         except Broken as error:

@@ -4,7 +4,7 @@ Belongs here: the links to each member, the choice of link for a request, and th
 Not here: connections (`links.py`, `server.py`), bytes (`frames.py`), addresses (`address_book.py`), joins
 (`admission.py`).
 
-The certificate alone identifies a peer: its CA, then node id and birth mark against the table of members. The
+The certificate alone identifies a peer: its CA, then node id and log id against the table of members. The
 peer's greeting must agree with it.
 
 All methods belong to the loop's thread. Only `run`, `request` and the handshake suspend.
@@ -33,7 +33,7 @@ from aspenfs.errors import (
 from aspenfs.kv import levels
 from aspenfs.limits import PEER_SMALL_REQUEST_BYTES
 from aspenfs.runtime.encoding.refusals import REMOVED, RUNS, WORDS, outdated
-from aspenfs.runtime.machine.identity import Life
+from aspenfs.runtime.machine.identity import Incarnation
 from aspenfs.runtime.peers import addresses, frames
 from aspenfs.runtime.peers.address_book import AddressBook, Member
 from aspenfs.runtime.peers.addresses import Address
@@ -41,8 +41,8 @@ from aspenfs.runtime.peers.ca import NodeName
 from aspenfs.runtime.peers.channel import Channel
 from aspenfs.runtime.peers.credentials import Credentials
 from aspenfs.runtime.peers.frames import Hello, LinkKind, Welcome
+from aspenfs.runtime.peers.incarnations import Incarnations, Refused
 from aspenfs.runtime.peers.links import Link, Outgoing
-from aspenfs.runtime.peers.lives import Lives, Refused
 from aspenfs.runtime.peers.server import Handler, Incoming, Server, open_listeners
 from aspenfs.runtime.peers.stream import TlsStream
 from aspenfs.seams import Clock
@@ -74,7 +74,7 @@ class PeerNetwork:
     `deliver` and a bug are the only things that end `run` with an error.
     """
 
-    def __init__(self, credentials: Credentials, life: Life, clock: Clock, *,
+    def __init__(self, credentials: Credentials, incarnation: Incarnation, clock: Clock, *,
                  deliver: Deliver, unreachable: Callable[[int], object],
                  advertise: Sequence[str] = (), knows_level: int = levels.KNOWN,
                  gathers: bool = False) -> None:  # fmt: skip
@@ -87,12 +87,12 @@ class PeerNetwork:
         self._gathered: dict[int, Channel] = {}  # channels whose messages wait for `flush`
         self.strangers: Strangers | None = None  # answers clients without a certificate (`admission.py`)
         self.ports: list[int] = []  # listened on, while `run` runs
-        self._life, self._clock = life, clock
+        self._incarnation, self._clock = incarnation, clock
         self._unreachable = unreachable
         self._members: Mapping[int, Member] = {}
         self.address_book = AddressBook()
         self._advertise = tuple(advertise)
-        self._lives = Lives(self._channels)
+        self._incarnations = Incarnations(self._channels)
         self._knows_level, self._level = knows_level, levels.FIRST  # the latter is in force
         self._known_levels: dict[int, int] = {}  # the highest level of each peer, from its greeting
         self._links: dict[tuple[int, LinkKind], Link] = {}
@@ -176,7 +176,7 @@ class PeerNetwork:
                     link.hurry()
         for channel in self._incoming:
             try:
-                self._check_member(channel.peer, channel.born)
+                self._check_member(channel.peer, channel.log_id)
             except errors.ClusterError as error:
                 channel.end(str(error), error)
 
@@ -305,8 +305,8 @@ class PeerNetwork:
 
     def hello(self, kind: LinkKind) -> Hello:
         name = self.credentials.name
-        incarnation, mark, former = self._life
-        return Hello(kind, name.cluster_id, name.node_id, incarnation, mark, self._advertise, former,
+        number, nonce, previous = self._incarnation
+        return Hello(kind, name.cluster_id, name.node_id, number, nonce, self._advertise, previous,
                      self._knows_level)  # fmt: skip
 
     def client_context(self) -> ssl.SSLContext:
@@ -323,7 +323,7 @@ class PeerNetwork:
         assert name is not None
         if name.node_id != peer:
             raise PeerRefused(f"node {name.node_id} answers where node {peer} should: correct its address")
-        self._check_member(peer, name.born)
+        self._check_member(peer, name.log_id)
 
     def check_level(self, peer: int, level: int) -> None:
         self._known_levels[peer] = level
@@ -334,11 +334,11 @@ class PeerNetwork:
         if known < self._level:
             raise outdated(f"node {peer}", known, self._level, peer)
 
-    async def check_life(self, peer: int, life: Life, host: str = "") -> None:
-        if not await self._lives.check(peer, life, host):
+    async def check_incarnation(self, peer: int, incarnation: Incarnation, host: str = "") -> None:
+        if not await self._incarnations.admit(peer, incarnation, host):
             return
         for channel in self._channels(peer):
-            if channel.incarnation < life.incarnation:
+            if channel.incarnation < incarnation.number:
                 channel.end("the node was started again")
         self._hurry(peer)
 
@@ -348,7 +348,7 @@ class PeerNetwork:
             log.info("peers: node=%d connected", peer)
 
     def link_down(self, peer: int, kind: LinkKind, error: AspenError) -> None:
-        self._lives.ended(peer)
+        self._incarnations.ended(peer)
         if kind != LinkKind.MESSAGES or (peer, kind) not in self._links:
             return
         cause = str(error)
@@ -375,9 +375,11 @@ class PeerNetwork:
         self._check_name(name)
         if (hello.cluster_id, hello.node_id) != (name.cluster_id, name.node_id):
             raise PeerRefused("the greeting and the certificate name different nodes")
-        self._check_member(name.node_id, name.born)
+        self._check_member(name.node_id, name.log_id)
         self.check_level(name.node_id, hello.level)
-        await self.check_life(name.node_id, Life(hello.incarnation, hello.process, hello.former), host)
+        await self.check_incarnation(
+            name.node_id, Incarnation(hello.incarnation, hello.process, hello.former), host
+        )
         if self.address_book.add_greeting(hello, host):
             self._hurry(name.node_id)
 
@@ -388,7 +390,7 @@ class PeerNetwork:
             raise errors.ForeignCluster(f"the certificate is of the cluster {name.cluster_id.hex()}, "
                                         f"not {self.credentials.name.cluster_id.hex()}")  # fmt: skip
 
-    def _check_member(self, peer: int, born: bytes) -> None:
+    def _check_member(self, peer: int, log_id: bytes) -> None:
         if peer == self.node_id:
             raise PeerRefused(f"node {peer} calls itself: its state directory was copied, or its address "
                               "is another node's")  # fmt: skip
@@ -399,7 +401,7 @@ class PeerNetwork:
             raise PeerRefused(f"node {peer} {WORDS[REMOVED]}: empty its state directory and join again with "
                               "a new ticket", REMOVED, peer)  # fmt: skip
         self._check_self(peer)
-        if member.born and member.born != born:
+        if member.log_id and member.log_id != log_id:
             raise IdentityLost(f"the log of node {peer} is not the one that it had when it became a member: "
                                "its disk was replaced; remove the member and join again with a new ticket")
 
@@ -418,7 +420,7 @@ class PeerNetwork:
     @property
     def refused(self) -> Mapping[int, Refused]:
         """Processes that claim to be a member which is another process, by member; of the last seconds."""
-        return self._lives.refused
+        return self._incarnations.refused
 
     def _channels(self, peer: int) -> list[Incoming | Outgoing]:
         """The connections with a peer that are not over."""
@@ -427,7 +429,7 @@ class PeerNetwork:
         return [each for each in (*made, *found) if each is not None and not each.over.is_set()]
 
     def welcome(self) -> Welcome:
-        return Welcome(*self._life, self._knows_level)
+        return Welcome(*self._incarnation, self._knows_level)
 
     def came_in(self, channel: Incoming) -> None:
         # A renewal leaves the former one to end by itself; many of them are a peer that lost track.
@@ -443,7 +445,7 @@ class PeerNetwork:
 
     def went_away(self, channel: Incoming) -> None:
         del self._incoming[channel]
-        self._lives.ended(channel.peer)
+        self._incarnations.ended(channel.peer)
 
     def decode(self, peer: int, values: Sequence[Any]) -> Sequence[Message]:
         try:
@@ -453,7 +455,7 @@ class PeerNetwork:
         for message in messages:
             if message.sender != peer or message.to != self.node_id:
                 raise ProtocolError(f"a message from node {message.sender} to node {message.to}")
-        self._lives.received(peer, messages)
+        self._incarnations.received(peer, messages)
         return messages
 
     async def answer_stranger(self, kind: int, payload: bytes, host: str) -> bytes:

@@ -86,7 +86,7 @@ class Incoming(Channel):
     def __init__(self, stream: TlsStream, hello: Hello, owner: ServerOwner, name: NodeName,
                  issuer: x509.Name) -> None:  # fmt: skip
         super().__init__(stream)
-        self.hello, self.peer, self.born = hello, name.node_id, name.born
+        self.hello, self.peer, self.log_id = hello, name.node_id, name.log_id
         self.incarnation = hello.incarnation
         self.issuer = issuer  # the CA of its certificate
         self._owner = owner
@@ -119,7 +119,7 @@ class Incoming(Channel):
             raise ProtocolError(f"a frame of type {kind} is not for the end that accepted")
         return ()
 
-    def _looked(self) -> None:
+    def _on_ping_interval(self) -> None:
         # Unasked: the other end's own ping may wait behind a long frame on a slow line.
         self.push(frames.encode(Type.PONG, (0,)))
 

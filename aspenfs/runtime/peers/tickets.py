@@ -153,8 +153,11 @@ class Known(NamedTuple):
     expires_ns: int
     created_ns: int
     node: int = 0  # that joined with it
-    born: bytes = b""  # its birth mark
+    log_id: bytes = b""  # of that node
     key: bytes = b""  # and the fingerprint of its key
+
+
+_STORED: Final = ("expires_ns", "created_ns", "node", "born", "key")  # the keys of those fields in a row
 
 
 def key_of(ticket_hash: bytes) -> bytes:
@@ -162,14 +165,14 @@ def key_of(ticket_hash: bytes) -> bytes:
 
 
 def pack(known: Known) -> bytes:
-    packed: bytes = msgpack.packb(known._asdict())
+    packed: bytes = msgpack.packb(dict(zip(_STORED, known, strict=True)))
     return packed
 
 
 def unpack(value: bytes) -> Known:
     """Fields that a later release added are not looked at."""
     fields = msgpack.unpackb(value)
-    return Known(**{name: fields[name] for name in Known._fields})
+    return Known(*(fields[key] for key in _STORED))
 
 
 def find(store: Reader, ticket_hash: bytes) -> tuple[Known, int] | None:
@@ -206,9 +209,9 @@ def withdraw(ticket_hash: bytes) -> Operation:
     return delete(key_of(ticket_hash))
 
 
-def use(ticket_hash: bytes, known: Known, mod_revision: int, *, node: int, born: bytes,
+def use(ticket_hash: bytes, known: Known, mod_revision: int, *, node: int, log_id: bytes,
         key: bytes) -> Transaction:  # fmt: skip
     """The ticket is used by this node, if it is still what `find` found; of two that try, one succeeds."""
     row = key_of(ticket_hash)
-    used = known._replace(node=node, born=born, key=key)
+    used = known._replace(node=node, log_id=log_id, key=key)
     return [compare_mod_revision(row, EQUAL, mod_revision)], [put(row, pack(used))]

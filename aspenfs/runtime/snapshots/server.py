@@ -99,13 +99,13 @@ class SnapshotServer:
         try:
             while True:
                 await trio.sleep(_LOOK_SECONDS)
-                self.look()
+                self.expire()
         finally:
             for number in list(self._pins):
                 self._end(number, "the node stops")
 
-    def look(self) -> None:
-        """What `run` does now and then."""
+    def expire(self) -> None:
+        """Ends the snapshots that may no longer be held. `run` calls it periodically."""
         now, refusal = trio.current_time(), self._refusal()
         for number, pin in list(self._pins.items()):
             why = ""

@@ -81,7 +81,7 @@ def test_a_join_that_ended_before_it_was_a_node_is_ended_by_the_same_command(
 ) -> None:
     ticket = cluster.ticket("--learner")
     stranger.state.mkdir(mode=0o700)
-    identity.give_birth(stranger.state, SystemEntropy())
+    identity.create_log_id(stranger.state, SystemEntropy())
     credentials.make_node_key(stranger.state)
     obstacle = stranger.state / "cluster.json.new"
     obstacle.mkdir()

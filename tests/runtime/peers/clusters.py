@@ -1,4 +1,4 @@
-"""A cluster for tests of joining and certificates: real networks, keepers and receptions over a MemoryStore.
+"""A cluster for tests of joining and certificates: real networks, CAs and join servers over a MemoryStore.
 
 The one store stands for the replicated one: what one node commits, all have applied. Who leads and who
 votes, the test says.
@@ -17,8 +17,8 @@ from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Compare, Operation, absent, put
 from aspenfs.runtime.machine import identity
 from aspenfs.runtime.peers import credentials, tickets
-from aspenfs.runtime.peers.admission import Newcomer, Reception
-from aspenfs.runtime.peers.authority import Keeper
+from aspenfs.runtime.peers.admission import JoinServer, Newcomer
+from aspenfs.runtime.peers.authority import CertificateManager
 from aspenfs.runtime.peers.join import Joined, join
 from aspenfs.runtime.peers.network import PeerNetwork
 from aspenfs.runtime.peers.tickets import Ticket
@@ -45,7 +45,7 @@ class Row(NamedTuple):
     name: str
     addresses: tuple[str, ...]
     state: str
-    born: bytes
+    log_id: bytes
     topology: int = 0
 
 
@@ -81,7 +81,7 @@ class Cluster:
     async def admit(self, newcomer: Newcomer, compares: Sequence[Compare],
                     operations: Sequence[Operation]) -> None:  # fmt: skip
         await trio.lowlevel.checkpoint()
-        row = Row(newcomer.name, newcomer.addresses, "member", newcomer.born)
+        row = Row(newcomer.name, newcomer.addresses, "member", newcomer.log_id)
         key = _key(newcomer.node)
         done = await self.store.txn([absent(key), *compares], [put(key, msgpack.packb(row)), *operations])
         if not done.succeeded:
@@ -106,8 +106,8 @@ class Member:
         self.network = PeerNetwork(shown, identity.begin_incarnation(directory, ENTROPY), clock,
                                    deliver=lambda peer, messages: None,
                                    unreachable=lambda peer: None)  # fmt: skip
-        self.keeper = Keeper(self.network, cluster.store, cluster, clock)
-        self.reception = Reception(self.network, self.keeper, cluster.store, cluster, clock, ENTROPY)
+        self.certificates = CertificateManager(self.network, cluster.store, cluster, clock)
+        self.reception = JoinServer(self.network, self.certificates, cluster.store, cluster, clock, ENTROPY)
 
 
 class Running:
@@ -125,7 +125,7 @@ class Running:
         identity.create(directory, "demo", ENTROPY)
         credentials.establish(directory, self.clock, ENTROPY)
         member = await self.start(directory)
-        await member.keeper.establish()
+        await member.certificates.establish()
         return member
 
     async def start(self, directory: Path, clock: Clock | None = None) -> Member:
@@ -136,9 +136,9 @@ class Running:
         started = trio.Event()
         self._nursery.start_soon(self._run, member, scope, started)
         await started.wait()
-        born = member.network.credentials.name.born
+        log_id = member.network.credentials.name.log_id
         address = f"127.0.0.1:{member.network.ports[0]}"
-        self.cluster.write(member.id, Row(f"n{member.id}", (address,), "member", born))
+        self.cluster.write(member.id, Row(f"n{member.id}", (address,), "member", log_id))
         self.tell()
         return member
 
@@ -146,7 +146,7 @@ class Running:
         with scope:
             async with trio.open_nursery() as nursery:
                 await nursery.start(member.network.run, ["127.0.0.1:0"])
-                nursery.start_soon(member.keeper.run)
+                nursery.start_soon(member.certificates.run)
                 started.set()
 
     def stop(self, node: int) -> None:
@@ -157,13 +157,13 @@ class Running:
         """All members learn of the table, as they would by applying."""
         for member in self.members.values():
             member.network.set_members(self.cluster.table())
-            member.keeper.stir()
+            member.certificates.stir()
 
     async def make_ticket(self, *addresses: str, ttl_s: int = 600) -> Ticket:
         first = self.members[self.cluster.leader]
         name = first.network.credentials.name
         places = addresses or tuple(f"127.0.0.1:{each.network.ports[0]}" for each in self.members.values())
-        ticket = tickets.new(name.cluster_id, "demo", places, first.keeper.signing_fingerprint, ttl_s,
+        ticket = tickets.new(name.cluster_id, "demo", places, first.certificates.signing_fingerprint, ttl_s,
                              self.clock.time_ns(), ENTROPY)  # fmt: skip
         compares, operations = tickets.create(self.cluster.store, ticket, self.clock.time_ns())
         done = await self.cluster.store.txn(compares, operations)

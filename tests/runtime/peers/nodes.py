@@ -15,7 +15,7 @@ import trio
 from aspenfs.cluster.messages import Message, MessageType
 from aspenfs.kv import levels
 from aspenfs.runtime.machine import identity
-from aspenfs.runtime.machine.identity import Identity, Life
+from aspenfs.runtime.machine.identity import Identity, Incarnation
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.runtime.peers import ca, credentials
 from aspenfs.runtime.peers.ca import Authority, NodeName
@@ -34,7 +34,7 @@ class Row(NamedTuple):
 
     addresses: tuple[str, ...]
     state: str = "member"
-    born: bytes = b""
+    log_id: bytes = b""
     topology: int = 0
 
 
@@ -46,10 +46,10 @@ def make_credentials(directory: Path, authority: Authority, node_id: int, *, clu
                      made_s_ago: int = 0, lifetime_s: int = 3600) -> Credentials:  # fmt: skip
     """A node's directory, as after a join."""
     identity.write(directory, Identity(cluster_id, "demo", node_id))
-    born = identity.give_birth(directory, ENTROPY)
+    log_id = identity.create_log_id(directory, ENTROPY)
     key = credentials.make_node_key(directory)
     now = CLOCK.time_ns() - made_s_ago * 1_000_000_000
-    certificate = ca.sign(authority, key.public_key(), NodeName(cluster_id, node_id, born), now, lifetime_s)
+    certificate = ca.sign(authority, key.public_key(), NodeName(cluster_id, node_id, log_id), now, lifetime_s)
     return credentials.install(directory, certificate, [authority.certificate])
 
 
@@ -66,8 +66,8 @@ class Node:
         self.batches: list[int] = []  # how many messages came in one call
         self.lost: list[int] = []
         self.arrived = trio.Event()
-        life = Life(incarnation, mark or int.from_bytes(ENTROPY.random_bytes(8)), former)
-        self.network = PeerNetwork(shown, life, CLOCK, deliver=self._deliver,
+        started = Incarnation(incarnation, mark or int.from_bytes(ENTROPY.random_bytes(8)), former)
+        self.network = PeerNetwork(shown, started, CLOCK, deliver=self._deliver,
                                    unreachable=self.lost.append, advertise=advertise,
                                    knows_level=knows_level)  # fmt: skip
 
@@ -82,7 +82,7 @@ class Node:
 
     @property
     def row(self) -> Row:
-        return Row((self.address,), born=self.credentials.name.born)
+        return Row((self.address,), log_id=self.credentials.name.log_id)
 
 
 def message(to: int, sender: int, *, term: int = 1, commit: int = 0, context: bytes = b"") -> Message:

@@ -22,7 +22,7 @@ from tests.runtime.peers.nodes import in_trio, until
 def keys_of(member: Member) -> list[bytes]:
     """Fingerprints of those in the file that the running node has taken up too."""
     held = [each.fingerprint for each in credentials.authorities(member.directory)]
-    return held if tuple(held) == member.keeper.state().keys else []
+    return held if tuple(held) == member.certificates.state().keys else []
 
 
 def serial(member: Member) -> int:
@@ -42,8 +42,8 @@ async def test_the_cluster_knows_its_ca_from_the_start(tmp_path: Path) -> None:
         first = await running.found()
         found = read_row(running.cluster.store)
         assert found is not None
-        assert found[0] == Row(tuple(first.keeper.bundle), first.keeper.signing_fingerprint)
-        await first.keeper.establish()
+        assert found[0] == Row(tuple(first.certificates.bundle), first.certificates.signing_fingerprint)
+        await first.certificates.establish()
         assert read_row(running.cluster.store) == found
 
 
@@ -108,10 +108,10 @@ async def test_voters_get_the_key_of_the_ca_and_nobody_else(tmp_path: Path) -> N
         running.cluster.leader = 1
         running.cluster.voters.remove(second.id)
         running.tell()
-        await until(lambda: not second.keeper.state().keys)
+        await until(lambda: not second.certificates.state().keys)
         assert not (second.directory / identity.CA_KEY_FILE).exists()
         with pytest.raises(errors.NotSupported):
-            second.keeper.check_signs()
+            second.certificates.check_signs()
 
 
 @in_trio
@@ -224,7 +224,7 @@ async def test_a_learner_takes_no_certificate_that_a_clock_far_behind_made(tmp_p
         (certificate,) = ca.load_certificates([
             await second.network.request(1, RENEW, ca.request(ca.new_key(), "node"), timeout_s=5)])
         with pytest.raises(errors.InvalidArgument, match="clock"):
-            second.keeper._read_renewed(ca.der(certificate))
+            second.certificates._read_renewed(ca.der(certificate))
         assert serial(second) == before
 
 
@@ -239,14 +239,14 @@ async def test_a_rotation_replaces_the_ca_under_running_links(tmp_path: Path) ->
         third = await running.add("third")
         await settled(running)
         await until(lambda: keys_of(second))
-        old = first.keeper.signing_fingerprint
+        old = first.certificates.signing_fingerprint
         old_ticket = await running.make_ticket()
         lines: list[str] = []
-        await first.keeper.rotate(lines.append)
-        new = first.keeper.signing_fingerprint
+        await first.certificates.rotate(lines.append)
+        new = first.certificates.signing_fingerprint
         assert new != old
         for member in (first, second, third):
-            assert member.keeper.state() == ((new,), new, (new,) if member is not third else ())
+            assert member.certificates.state() == ((new,), new, (new,) if member is not third else ())
             assert credentials.load(member.directory) == member.network.credentials
         assert keys_of(first) == keys_of(second) == [new]
         assert not (third.directory / identity.CA_KEY_FILE).exists()
@@ -268,7 +268,7 @@ async def test_a_rotation_waits_for_a_member_that_is_away_and_goes_on(tmp_path: 
         running.stop(second.id)
         lines: list[str] = []
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(first.keeper.rotate, lines.append)
+            nursery.start_soon(first.certificates.rotate, lines.append)
             await until(lambda: f"waiting for node {second.id} to trust the new CA" in lines)
             await trio.sleep(0.5)
             nursery.cancel_scope.cancel()
@@ -278,9 +278,9 @@ async def test_a_rotation_waits_for_a_member_that_is_away_and_goes_on(tmp_path: 
         assert found[0].signing == ca.fingerprint(found[0].certificates[0])
         second = await running.start(second.directory)
         await settled(running)
-        await first.keeper.rotate(lines.append)
-        new = first.keeper.signing_fingerprint
-        assert first.keeper.state().trusted == second.keeper.state().trusted == (new,)
+        await first.certificates.rotate(lines.append)
+        new = first.certificates.signing_fingerprint
+        assert first.certificates.state().trusted == second.certificates.state().trusted == (new,)
 
 
 @in_trio
@@ -293,13 +293,13 @@ async def test_a_rotation_whose_new_key_was_lost_begins_anew(tmp_path: Path) -> 
         found = read_row(running.cluster.store)
         assert found is not None
         lost = ca.new_authority("demo", running.clock.time_ns()).certificate
-        await first.keeper._write_row(Row((*found[0].certificates, lost), found[0].signing), found[1])
+        await first.certificates._write_row(Row((*found[0].certificates, lost), found[0].signing), found[1])
         lines: list[str] = []
-        await second.keeper.rotate(lines.append)
+        await second.certificates.rotate(lines.append)
         assert "the new CA was lost with the node that made it: making another one" in lines
-        new = first.keeper.signing_fingerprint
+        new = first.certificates.signing_fingerprint
         assert new not in (ca.fingerprint(lost), found[0].signing)
-        assert first.keeper.state().trusted == second.keeper.state().trusted == (new,)
+        assert first.certificates.state().trusted == second.certificates.state().trusted == (new,)
 
 
 @in_trio
@@ -313,7 +313,7 @@ async def test_of_two_rotations_at_once_one_gives_way(tmp_path: Path) -> None:
 
         async def rotate(member: Member) -> None:
             try:
-                await member.keeper.rotate(lambda line: None)
+                await member.certificates.rotate(lambda line: None)
             except errors.Conflict:
                 results.append("gave way")
             else:
@@ -323,8 +323,8 @@ async def test_of_two_rotations_at_once_one_gives_way(tmp_path: Path) -> None:
             nursery.start_soon(rotate, first)
             nursery.start_soon(rotate, second)
         assert "done" in results
-        new = first.keeper.signing_fingerprint
-        assert first.keeper.state() == second.keeper.state() == ((new,), new, (new,))
+        new = first.certificates.signing_fingerprint
+        assert first.certificates.state() == second.certificates.state() == ((new,), new, (new,))
         await settled(running)
 
 
@@ -335,10 +335,10 @@ async def test_a_member_answers_about_its_state_and_nonsense_is_no_state(tmp_pat
         second = await running.add("second")
         await settled(running)
         answer = await second.network.request(1, STATE, None, timeout_s=5)
-        assert answer == tuple(first.keeper.state())
+        assert answer == tuple(first.certificates.state())
 
         async def nonsense(peer: int, body: object) -> object:
             return (1, 2, 3)
 
         second.network.handlers[STATE] = nonsense
-        assert not await first.keeper._fulfils(second.id, lambda state, voter: True)
+        assert not await first.certificates._fulfils(second.id, lambda state, voter: True)

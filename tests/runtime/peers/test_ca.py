@@ -26,9 +26,9 @@ def signed(authority: ca.Authority, name: NodeName = NAME) -> x509.Certificate:
 
 
 @given(cluster_id=st.binary(min_size=16, max_size=16), node=st.integers(1, (1 << 63) - 1),
-       born=st.binary(min_size=16, max_size=16))  # fmt: skip
-def test_a_name_is_read_back_from_its_uri(cluster_id: bytes, node: int, born: bytes) -> None:
-    name = NodeName(cluster_id, node, born)
+       log_id=st.binary(min_size=16, max_size=16))  # fmt: skip
+def test_a_name_is_read_back_from_its_uri(cluster_id: bytes, node: int, log_id: bytes) -> None:
+    name = NodeName(cluster_id, node, log_id)
     assert ca.parse_uri(name.uri()) == name
 
 

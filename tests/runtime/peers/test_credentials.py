@@ -13,7 +13,7 @@ from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.peers import ca, credentials
 from tests.runtime.peers.nodes import CLOCK, ENTROPY, make_authority, make_credentials
 
-FILES = [identity.BORN_FILE, identity.CA_KEY_FILE, identity.CA_BUNDLE_FILE, identity.NODE_KEY_FILE,
+FILES = [identity.LOG_ID_FILE, identity.CA_KEY_FILE, identity.CA_BUNDLE_FILE, identity.NODE_KEY_FILE,
          identity.NODE_CERTIFICATE_FILE]  # fmt: skip
 
 
@@ -22,7 +22,7 @@ def test_a_node_alone_becomes_the_first_of_a_cluster(tmp_path: Path) -> None:
     assert credentials.load(tmp_path) is None
     made = credentials.establish(tmp_path, CLOCK, ENTROPY)
     assert (made.name.cluster_id, made.name.node_id) == (here.cluster_id, here.node_id)
-    assert made.name.born == identity.born(tmp_path)
+    assert made.name.log_id == identity.read_log_id(tmp_path)
     assert credentials.load(tmp_path) == made == credentials.establish(tmp_path, CLOCK, ENTROPY)
     assert identity.read(tmp_path) == here
     (authority,) = credentials.authorities(tmp_path)
@@ -60,10 +60,10 @@ def test_a_crash_while_they_are_made_leaves_nothing_that_the_next_start_cannot_f
     with pytest.raises(OSError, match="power"):
         credentials.establish(tmp_path, CLOCK, ENTROPY)
     monkeypatch.setattr(identity, "write_file", write)
-    born = identity.born(tmp_path)
+    log_id = identity.read_log_id(tmp_path)
     made = credentials.establish(tmp_path, CLOCK, ENTROPY)
     assert credentials.load(tmp_path) == made
-    assert born in (None, made.name.born)
+    assert log_id in (None, made.name.log_id)
     made.server_context()
 
 
@@ -72,7 +72,7 @@ def test_a_certificate_without_its_log_is_refused(tmp_path: Path) -> None:
     shutil.rmtree(tmp_path / "n" / "wal")
     with pytest.raises(IdentityLost, match="join again with a new ticket"):
         credentials.load(tmp_path / "n")
-    identity.give_birth(tmp_path / "n", ENTROPY)  # another log took its place
+    identity.create_log_id(tmp_path / "n", ENTROPY)  # another log took its place
     with pytest.raises(IdentityLost):
         credentials.load(tmp_path / "n")
 

@@ -29,7 +29,7 @@ async def apart(directory: Path) -> AsyncIterator[tuple[Node, Node, FaultProxy]]
     async with running(one, two, connect=False) as nursery:
         proxy = FaultProxy("127.0.0.1", two.network.ports[0])
         await nursery.start(proxy.run)
-        one.network.set_members({1: one.row, 2: Row((proxy.address,), born=two.row.born)})
+        one.network.set_members({1: one.row, 2: Row((proxy.address,), log_id=two.row.log_id)})
         two.network.set_members({1: one.row, 2: two.row})
         await until(lambda: one.network.connected() == {2} and two.network.connected() == {1})
         yield one, two, proxy

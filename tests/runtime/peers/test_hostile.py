@@ -71,8 +71,8 @@ class Target:
     def start(self) -> None:
         async def prepare() -> None:
             table = {node.id: node.row for node in self.background.nodes}
-            table[3] = Row((), born=self.member.name.born)  # nobody calls it: that would be sockets, too
-            table[4] = Row(("127.0.0.1:1",), "removed", self.removed.name.born)
+            table[3] = Row((), log_id=self.member.name.log_id)  # nobody calls it: that would be sockets, too
+            table[4] = Row(("127.0.0.1:1",), "removed", self.removed.name.log_id)
             for node in self.background.nodes:
                 node.network.set_members(table)
             for node in self.background.nodes:  # both links, both ways: from here on, nothing new is opened
@@ -520,6 +520,6 @@ def test_who_a_member_is_is_decided_by_its_certificate(target: Target) -> None:
     with target.as_member() as tls:
         send(tls, frames.encode_hello(Hello(LinkKind.MESSAGES, CLUSTER_ID, 2, 1, 1)))
         assert "name different nodes" in refusal(tls)
-    name = NodeName(CLUSTER_ID, 2, target.member.name.born)
+    name = NodeName(CLUSTER_ID, 2, target.member.name.log_id)
     forged = ca.sign(make_authority(), target.authority.key.public_key(), name, CLOCK.time_ns())
     assert ca.issued_by(forged, [target.authority.certificate]) is None

@@ -29,11 +29,11 @@ async def test_a_node_with_a_ticket_becomes_a_learner_with_a_certificate(tmp_pat
         assert running.cluster.learners == {node}
         shown = credentials.load(tmp_path / "second")
         assert shown is not None
-        assert shown.name == (ticket.cluster_id, node, identity.born(tmp_path / "second"))
+        assert shown.name == (ticket.cluster_id, node, identity.read_log_id(tmp_path / "second"))
         assert set(joined.members) == {1, node}
-        address, born = f"127.0.0.1:{first.network.ports[0]}", first.network.credentials.name.born
-        assert joined.members[1] == ((address,), born, "member")
-        assert running.cluster.table()[node] == Row("second", ("127.0.0.1:1",), "member", shown.name.born)
+        address, log_id = f"127.0.0.1:{first.network.ports[0]}", first.network.credentials.name.log_id
+        assert joined.members[1] == ((address,), log_id, "member")
+        assert running.cluster.table()[node] == Row("second", ("127.0.0.1:1",), "member", shown.name.log_id)
         assert not (tmp_path / "second" / identity.CA_KEY_FILE).exists()
         second = await running.start(tmp_path / "second")
         await until(lambda: first.network.connected() == {node} and second.network.connected() == {1})

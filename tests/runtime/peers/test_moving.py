@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.limits import PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEER_FORMER_LIVES_MAX
+from aspenfs.limits import PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEER_PREVIOUS_NONCES_MAX
 from aspenfs.runtime.peers import addresses, frames
 from aspenfs.runtime.peers.credentials import Credentials
 from aspenfs.runtime.peers.frames import Hello, LinkKind, Welcome
@@ -50,7 +50,7 @@ class Host:
 
 
 def _row(shown: Credentials, address: str, topology: int = 1) -> Row:
-    return Row((address,), born=shown.name.born, topology=topology)
+    return Row((address,), log_id=shown.name.log_id, topology=topology)
 
 
 def _shown(directory: Path, count: int) -> dict[int, Credentials]:
@@ -168,7 +168,7 @@ def test_former_lives_go_with_greeting_and_answer_and_may_be_missing() -> None:
     assert frames.decode_welcome(memoryview(frames.pack([frames.VERSION, 5, 1]))) == Welcome(5, 1)
 
 
-@pytest.mark.parametrize("former", [7, "text", ["x"], [-1], [1] * (PEER_FORMER_LIVES_MAX + 1)])
+@pytest.mark.parametrize("former", [7, "text", ["x"], [-1], [1] * (PEER_PREVIOUS_NONCES_MAX + 1)])
 def test_what_are_no_former_lives_is_refused(former: object) -> None:
     fields = [frames.MAGIC, [frames.VERSION], LinkKind.BULK, CLUSTER_ID, 3, 5, 1, [], former]
     with pytest.raises(errors.ProtocolError):

@@ -385,7 +385,7 @@ async def test_a_member_that_lost_its_log_is_refused(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     async with running(one, two, connect=False):
         two.network.set_members({1: one.row, 2: two.row})
-        one.network.set_members({1: one.row, 2: two.row._replace(born=b"b" * 16)})
+        one.network.set_members({1: one.row, 2: two.row._replace(log_id=b"b" * 16)})
         await until(lambda: two.network.peer_error(1) and one.network.peer_error(2))
         for error in (two.network.peer_error(1), one.network.peer_error(2)):
             assert error is not None
@@ -399,7 +399,7 @@ async def test_who_answers_under_another_members_address_is_not_taken_for_it(tmp
         table = {node.id: node.row for node in (one, two, three)}
         two.network.set_members(table)
         three.network.set_members(table)
-        one.network.set_members({1: one.row, 2: three.row._replace(born=b""), 3: three.row})
+        one.network.set_members({1: one.row, 2: three.row._replace(log_id=b""), 3: three.row})
         await until(lambda: one.network.connected() == {3})
         await until(lambda: one.network.peer_error(2))
         assert "node 3 answers where node 2 should" in one.network.peer_error(2).cause  # type: ignore[union-attr]
@@ -615,7 +615,7 @@ async def test_a_node_does_not_talk_to_itself(tmp_path: Path) -> None:
     one, copy = Node(shown), Node(shown, incarnation=2)
     async with running(one, copy, connect=False):
         one.network.set_members({1: one.row})
-        copy.network.set_members({1: copy.row, 2: one.row._replace(born=b"")})
+        copy.network.set_members({1: copy.row, 2: one.row._replace(log_id=b"")})
         await until(lambda: copy.network.peer_error(2))
         assert "node 1 answers where node 2 should" in copy.network.peer_error(2).cause  # type: ignore[union-attr]
 

@@ -119,11 +119,11 @@ def test_of_two_that_use_a_ticket_at_once_one_succeeds() -> None:
         found = tickets.find(store, ticket.hash)
         assert found is not None
         assert found[0] == tickets.Known(ticket.expires_s * 10**9, NOW_NS)
-        both = [tickets.use(ticket.hash, *found, node=node, born=b"b", key=b"k") for node in (5, 6)]
+        both = [tickets.use(ticket.hash, *found, node=node, log_id=b"b", key=b"k") for node in (5, 6)]
         assert [(await store.txn(*use)).succeeded for use in both] == [True, False]
         used = tickets.find(store, ticket.hash)
         assert used is not None
-        assert used[0] == found[0]._replace(node=5, born=b"b", key=b"k")
+        assert used[0] == found[0]._replace(node=5, log_id=b"b", key=b"k")
         assert not (await store.txn(*tickets.create(store, ticket, NOW_NS))).succeeded
 
     trio.run(main)
@@ -150,3 +150,9 @@ def test_old_rows_are_forgotten_when_a_ticket_is_made_and_open_ones_are_bounded(
             tickets.create(store, make(60, now_ns=later), later)
 
     trio.run(main)
+
+
+def test_a_row_is_stored_with_the_keys_of_the_first_release() -> None:
+    stored = msgpack.packb({"expires_ns": 2, "created_ns": 1, "node": 3, "born": b"log", "key": b"key"})
+    known = tickets.Known(expires_ns=2, created_ns=1, node=3, log_id=b"log", key=b"key")
+    assert (tickets.pack(known), tickets.unpack(stored)) == (stored, known)
