@@ -89,17 +89,17 @@ RAFT_CONTEXT_BYTES_MAX = 1 * KIB  # of a message or a change of the configuratio
 RAFT_LOG_BYTES_MAX = 32 * MIB  # entries in memory for followers that lag; who lags more gets a snapshot
 LEARNER_LAG_MAX = 1_000  # entries behind the leader with which a learner may become a voter
 PEER_REQUEST_BYTES_MAX = 4 * MIB  # one request or answer between nodes
-BLOB_PIN_S = 120  # a chunk pushed or asked for is spared by collection so long, whatever names it
-BLOB_PINS_MAX = 512 * KIB  # such chunks on one node, some 110 bytes each; more are refused for a while
-BLOB_PUSH_BYTES_MAX = 64 * MIB  # of chunks held in memory until a majority has them; others are read again
-BLOB_PUSH_REQUESTS_MAX = 4  # to one peer at once: the link works while the peer's disk does
-BLOB_PUSH_QUEUE_MAX = 4_096  # chunks that one peer lags behind; what a majority has is then left to repair
-BLOB_ASK_MAX = 1_024  # digests in one request; looking for them takes some 3 ms
-BLOB_FACTS_MAX = 4_096  # chunks of which this node remembers who has them
-BLOB_FETCH_AHEAD_BYTES = 16 * MIB  # of a file, fetched behind a chunk that a reader waits for
-BLOB_FETCH_AHEAD_MAX = 256  # and chunks
-BLOB_FETCH_REQUESTS_MAX = 4  # for chunks that nobody waits for yet, at once
-BLOB_MISSING_MAX = 64 * KIB  # known to be missing here, some 200 bytes each; a walk finds the others later
+CHUNK_PIN_S = 120  # a chunk pushed or asked for is spared by collection so long, whatever names it
+CHUNK_PINS_MAX = 512 * KIB  # such chunks on one node, some 110 bytes each; more are refused for a while
+CHUNK_PUSH_BYTES_MAX = 64 * MIB  # of chunks held in memory until a majority has them; others are read again
+CHUNK_PUSH_REQUESTS_MAX = 4  # to one peer at once: the link works while the peer's disk does
+CHUNK_PUSH_QUEUE_MAX = 4_096  # chunks that one peer lags behind; what a majority has is then left to repair
+CHUNK_ASK_MAX = 1_024  # digests in one request; looking for them takes some 3 ms
+CHUNK_FACTS_MAX = 4_096  # chunks of which this node remembers who has them
+CHUNK_FETCH_AHEAD_BYTES = 16 * MIB  # of a file, fetched behind a chunk that a reader waits for
+CHUNK_FETCH_AHEAD_MAX = 256  # and chunks
+CHUNK_FETCH_REQUESTS_MAX = 4  # for chunks that nobody waits for yet, at once
+CHUNK_MISSING_MAX = 64 * KIB  # known to be missing here, some 200 bytes each; a walk finds the others later
 SNAPSHOT_AGE_MAX_S = 600  # a snapshot being sent pins pages of the state so long at most
 SNAPSHOT_IDLE_S_MAX = 60  # and is dropped when nobody has read from it for so long
 SNAPSHOTS_MAX = 2  # being sent at a time; who asks for more waits
@@ -216,8 +216,8 @@ assert 2 * SESSION_KEEPALIVE_MS < SESSION_TTL_MS
 assert 2 * LOCK_HOSTS_MAX + 2 <= TXN_OPS_MAX * 3 // 4  # the rest is for who waits in a circle
 assert LOCKS_MAX * 64 < VALUE_BYTES_MAX  # bytes of a lock in its row, at the most
 assert CHUNK_BYTES_MAX + 64 * KIB < PEER_REQUEST_BYTES_MAX
-assert BLOB_ASK_MAX * 64 <= 64 * KIB  # so much of a request is room for digests
-assert PEER_REQUEST_BYTES_MAX * BLOB_PUSH_REQUESTS_MAX <= BLOB_PUSH_BYTES_MAX
+assert CHUNK_ASK_MAX * 64 <= 64 * KIB  # so much of a request is room for digests
+assert PEER_REQUEST_BYTES_MAX * CHUNK_PUSH_REQUESTS_MAX <= CHUNK_PUSH_BYTES_MAX
 assert SNAPSHOT_BLOCK_BYTES + 2 * VALUE_BYTES_MAX < PEER_REQUEST_BYTES_MAX  # a largest row fits
 assert max(SNAPSHOT_BLOCK_BYTES + 2 * VALUE_BYTES_MAX, CHUNK_BYTES_MAX) <= BACKUP_FRAME_BYTES_MAX
 assert BACKUP_FRAME_BYTES_MAX + 4 * KIB < CONTROL_FRAME_BYTES_MAX
@@ -225,7 +225,7 @@ assert SNAPSHOT_FREE_BYTES_MIN > 2 * RESERVE_BYTES  # before the state finds no 
 assert DIGEST_MEAN_PERCENT < DIGEST_PERCENT < DIGEST_HURRY_PERCENT < 100
 assert DIGEST_AGAIN_S <= DIGEST_PERIOD_S
 assert DIGEST_HURRY_BYTES < DIGEST_GROWTH_BYTES_MAX < SNAPSHOT_GROWTH_BYTES_MAX
-assert PROPOSAL_TIMEOUT_MS < 1000 * BLOB_PIN_S / 4  # what a proposal names is there when it is applied
+assert PROPOSAL_TIMEOUT_MS < 1000 * CHUNK_PIN_S / 4  # what a proposal names is there when it is applied
 assert HEARTBEAT_TICKS * 4 < ELECTION_TICKS
 assert CLOCK_CLEAN_S <= CLOCK_SAMPLE_S * CLOCK_SAMPLES_MAX  # a clean interval is among what is kept
 assert TXN_BYTES_MAX + 16 < WAL_FRAME_BYTES_MAX < RAFT_INFLIGHT_BYTES_MAX

@@ -26,9 +26,9 @@ from aspenfs.blobs.store import BlobStore
 from aspenfs.cluster.types import Configuration, NodeId
 from aspenfs.filesystem.garbage import Garbage
 from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.limits import BLOB_FETCH_AHEAD_BYTES, KIB, MIB
+from aspenfs.limits import CHUNK_FETCH_AHEAD_BYTES, KIB, MIB
 from aspenfs.runtime.chunks.durable import GroupSync
-from aspenfs.runtime.chunks.replicator import BlobReplicator
+from aspenfs.runtime.chunks.replicator import ChunkReplicator
 from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.peers.credentials import load
 from tests.runtime.peers.nodes import CLOCK, ENTROPY, Node, Row, make_authority, make_credentials, until
@@ -49,7 +49,7 @@ class Bench:
         self.blobs = BlobStore.open(disk)
         store = MemoryStore(CLOCK, ENTROPY, trio.Event)
         self.sync = GroupSync(self.blobs.sync, lambda: self.blobs.dirty)
-        self.replicator = BlobReplicator(
+        self.replicator = ChunkReplicator(
             self.blobs, store, self.node.network, lambda: Configuration(NODES), NodeId(number), CLOCK,
             Garbage(store),
             sync=self.sync, leads=lambda: False,
@@ -128,7 +128,7 @@ async def read_all(bench: Bench, mib: int, size: int, processes: Sequence[int]) 
     meter = Meter(processes)
     for at, digest in enumerate(digests):
         if not bench.blobs.has(digest):
-            ahead = digests[at + 1 : at + 1 + BLOB_FETCH_AHEAD_BYTES // size]
+            ahead = digests[at + 1 : at + 1 + CHUNK_FETCH_AHEAD_BYTES // size]
             await bench.replicator.fetch(digest, [other for other in ahead if not bench.blobs.has(other)])
         bench.blobs.get(digest)
     return meter.figures(mib)

@@ -48,7 +48,7 @@ from aspenfs.fuse.session import serve
 from aspenfs.kv.commands import Command
 from aspenfs.runtime.backup.writing import OnlineBackup
 from aspenfs.runtime.chunks.durable import GroupSync
-from aspenfs.runtime.chunks.replicator import BlobReplicator
+from aspenfs.runtime.chunks.replicator import ChunkReplicator
 from aspenfs.runtime.consensus.clock_watch import ClockWatch
 from aspenfs.runtime.consensus.replication_lag import ReplicationLag
 from aspenfs.runtime.control.command import Call
@@ -198,7 +198,7 @@ class Node:
         self.peers = peers = LatePeers()
         self.blob_sync = GroupSync(self.blobs.sync, lambda: self.blobs.dirty)
         self.garbage = Garbage(store)
-        self.replicator = replicator = BlobReplicator(
+        self.replicator = replicator = ChunkReplicator(
             self.blobs,
             store,
             peers,

@@ -42,8 +42,8 @@ from aspenfs.kv.types import (
     put,
 )
 from aspenfs.limits import (
-    BLOB_FETCH_AHEAD_BYTES,
-    BLOB_FETCH_AHEAD_MAX,
+    CHUNK_FETCH_AHEAD_BYTES,
+    CHUNK_FETCH_AHEAD_MAX,
     FILE_BYTES_MAX,
     MIB,
     TXN_OPS_MAX,
@@ -119,7 +119,7 @@ class Content:
                 problem = error
             end = min(offset + size, file_size)
             wanted = self._absent(ino, offset, end)
-            ahead = self._absent(ino, end, min(end + BLOB_FETCH_AHEAD_BYTES, file_size))
+            ahead = self._absent(ino, end, min(end + CHUNK_FETCH_AHEAD_BYTES, file_size))
             for at, digest in enumerate(wanted):
                 if not self.blobs.has(digest) and digest not in chunks:  # it may have come meanwhile
                     others = [*wanted[at + 1 :], *ahead]
@@ -130,7 +130,7 @@ class Content:
         """The blobs of [start, end) that can not be read here, in order; the first of very many."""
         if start >= end:
             return []
-        extents = self.overlapping(ino, start, end, BLOB_FETCH_AHEAD_MAX)
+        extents = self.overlapping(ino, start, end, CHUNK_FETCH_AHEAD_MAX)
         digests = dict.fromkeys(extent.digest for extent in extents if extent.data is None)
         return [digest for digest in digests if not self.blobs.has(digest)]
 

@@ -25,7 +25,7 @@ from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.store import Dedup
 from aspenfs.kv.types import Compare, Operation, TxnResult
 from aspenfs.limits import KIB, PEER_REQUEST_BYTES_MAX
-from aspenfs.runtime.chunks.replicator import BlobReplicator
+from aspenfs.runtime.chunks.replicator import ChunkReplicator
 from aspenfs.sim.disk import SimDisk
 from aspenfs.vfs.tree import Usage
 from aspenfs.views.files import FilesTree
@@ -171,7 +171,7 @@ class Node:
         """Also again, after the death of the process: what is in memory only is new."""
         self.blobs = BlobStore.open(self.disk, segment_bytes=1 << 20)
         garbage = Garbage(self.store)
-        self.replicator = BlobReplicator(
+        self.replicator = ChunkReplicator(
             self.blobs, self.store, Port(self.cluster.network, self.number),
             lambda: self.cluster.configuration, NodeId(self.number), TrioClock(), garbage,
             sync=self._sync, leads=lambda: self.leads,

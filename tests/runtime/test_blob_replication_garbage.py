@@ -7,12 +7,12 @@ from aspenfs import errors
 from aspenfs.blobs.format import digest_of
 from aspenfs.filesystem.collecting import Collector
 from aspenfs.filesystem.layout import BLOB_PREFIX
-from aspenfs.limits import BLOB_PIN_S
+from aspenfs.limits import CHUNK_PIN_S
 from aspenfs.runtime.chunks import wire
 from aspenfs.runtime.chunks.garbage import PERIOD_S
 from tests.runtime.blob_cluster import Cluster, chunk, cluster, run, until
 
-AFTER_PINS_S = 1.3 * BLOB_PIN_S + 2 * PERIOD_S
+AFTER_PINS_S = 1.3 * CHUNK_PIN_S + 2 * PERIOD_S
 
 
 async def written_everywhere(nodes: Cluster, name: bytes, data: bytes) -> None:
@@ -51,7 +51,7 @@ def test_what_a_pusher_that_died_did_not_name_goes_when_nobody_can_be_waiting_fo
             await nodes[1].replicator.pusher.ensure([digest])
             await until(lambda: nodes[3].has(chunk(1)), 5)
             nodes[1].stop()
-            await trio.sleep(BLOB_PIN_S - 10)
+            await trio.sleep(CHUNK_PIN_S - 10)
             await nodes[2].collect()
             assert nodes[2].has(chunk(1)), "it may still be named"
             await trio.sleep(AFTER_PINS_S)
@@ -76,7 +76,7 @@ def test_a_receiver_that_restarted_keeps_what_it_promised_before() -> None:
             await nodes[1].replicator.pusher.ensure([digest])
             await until(lambda: nodes[2].has(chunk(1)), 5)
             await nodes[2].restart(nodes.nursery)
-            await trio.sleep(BLOB_PIN_S - 10)
+            await trio.sleep(CHUNK_PIN_S - 10)
             nodes[2].volume.unreference([digest])
             await nodes[2].collect()
             assert nodes[2].has(chunk(1))

@@ -11,7 +11,7 @@ from aspenfs.filesystem.garbage import Garbage
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import KIB, MIB
 from aspenfs.runtime.chunks.durable import GroupSync
-from aspenfs.runtime.chunks.replicator import BlobReplicator
+from aspenfs.runtime.chunks.replicator import ChunkReplicator
 from aspenfs.runtime.machine.disk import RealDisk
 from tests.runtime.blob_cluster import chunk, on_disk
 from tests.runtime.peers.nodes import CLOCK, ENTROPY, Node, in_trio, make_nodes, running, until
@@ -21,7 +21,7 @@ class Host:
     def __init__(self, directory: Path, node: Node) -> None:
         self.blobs = BlobStore.open(RealDisk(directory))
         store = MemoryStore(CLOCK, ENTROPY, trio.Event)
-        self.replicator = BlobReplicator(
+        self.replicator = ChunkReplicator(
             self.blobs, store, node.network, lambda: Configuration((1, 2, 3)), NodeId(node.id), CLOCK,
             Garbage(store),
             sync=GroupSync(self.blobs.sync, lambda: self.blobs.dirty), leads=lambda: node.id == 1,

@@ -14,7 +14,7 @@ from aspenfs import errors
 from aspenfs.filesystem import layout, references
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.types import GREATER, absent, compare_field, put
-from aspenfs.limits import BLOB_ASK_MAX, CHUNK_BYTES_MAX
+from aspenfs.limits import CHUNK_ASK_MAX, CHUNK_BYTES_MAX
 from aspenfs.runtime.chunks import wire
 from aspenfs.runtime.chunks.durable import GroupSync
 from aspenfs.runtime.chunks.pins import Pins
@@ -160,7 +160,7 @@ def test_bodies_of_any_form_are_taken_or_refused(reader: Callable[[Any], object]
 @pytest.mark.parametrize(
     ("reader", "body"),
     [
-        (wire.digests_of, [bytes(32)] * (BLOB_ASK_MAX + 1)),
+        (wire.digests_of, [bytes(32)] * (CHUNK_ASK_MAX + 1)),
         (wire.digests_of, [bytes(31)]),
         (wire.digests_of, {b"x": 1}),
         (wire.chunks_of, [[bytes(32), b""]]),

@@ -6,7 +6,7 @@ import trio
 from aspenfs import errors
 from aspenfs.blobs.format import digest_of
 from aspenfs.cluster.types import Configuration
-from aspenfs.limits import BLOB_PIN_S, BLOB_PUSH_BYTES_MAX, BLOB_PUSH_QUEUE_MAX, MIB, PROPOSAL_TIMEOUT_MS
+from aspenfs.limits import CHUNK_PIN_S, CHUNK_PUSH_BYTES_MAX, CHUNK_PUSH_QUEUE_MAX, MIB, PROPOSAL_TIMEOUT_MS
 from aspenfs.runtime.chunks import wire
 from aspenfs.runtime.chunks.push import RENEW_S, has_majority
 from tests.filesystem.volumes import CALLER
@@ -192,7 +192,7 @@ def test_a_disk_without_room_under_a_receiver_is_a_refusal() -> None:
             nodes[2].disk.fail("pwrite", 28, times=-1)
             request = nodes.network.ports[1].request
             body = [[digest_of(chunk(2)), chunk(2)]]
-            assert tuple(await request(2, wire.PUT, body, timeout_s=1)) == (wire.Verdict.FULL,)  # type: ignore[arg-type]
+            assert tuple(await request(2, wire.PUT, body, timeout_s=1)) == (wire.PutResult.FULL,)  # type: ignore[arg-type]
             await nodes[1].create(b"f", chunk(1))
             assert holders(nodes, chunk(1)) == {1, 3}
 
@@ -205,8 +205,8 @@ def test_a_receiver_takes_no_bytes_that_are_not_those_of_the_digest() -> None:
             request = nodes.network.ports[1].request
             body = [[digest_of(chunk(1)), chunk(2)], [digest_of(chunk(3)), chunk(3)]]
             assert tuple(await request(2, wire.PUT, body, timeout_s=1)) == (  # type: ignore[arg-type]
-                wire.Verdict.DAMAGED,
-                wire.Verdict.STORED,
+                wire.PutResult.DAMAGED,
+                wire.PutResult.STORED,
             )
             assert not nodes[2].has(chunk(1))
             assert not nodes[2].has(chunk(2))
@@ -336,7 +336,7 @@ def test_an_answer_is_not_relied_on_for_longer_than_the_peer_spares_the_chunk() 
             digest = nodes[1].replicator.put(chunk(1))
             await nodes[1].replicator.pusher.ensure([digest])
             await until(lambda: nodes[3].has(chunk(1)), 1)
-            await trio.sleep(2 * BLOB_PIN_S)
+            await trio.sleep(2 * CHUNK_PIN_S)
             for number in (2, 3):
                 nodes[number].blobs.delete([digest])
             await nodes[1].replicator.pusher.ensure([digest])
@@ -350,7 +350,7 @@ def test_memory_is_bounded_while_nobody_takes_what_is_put() -> None:
         async with cluster(3, off={2, 3}) as nodes:
             pusher = nodes[1].replicator.pusher
             digests = [nodes[1].replicator.put(chunk(number, MIB)) for number in range(70)]
-            assert pusher.held_bytes == BLOB_PUSH_BYTES_MAX
+            assert pusher.held_bytes == CHUNK_PUSH_BYTES_MAX
             nodes.network.down.clear()
             await pusher.ensure(digests)
             assert all(len(holders(nodes, chunk(number, MIB))) >= 2 for number in (0, 69))
@@ -364,9 +364,9 @@ def test_a_peer_that_lags_for_long_is_left_to_its_own_repair() -> None:
         async with cluster(3) as nodes:
             nodes.network.hung.add(3)
             pusher = nodes[1].replicator.pusher
-            for number in range(BLOB_PUSH_QUEUE_MAX + 100):
+            for number in range(CHUNK_PUSH_QUEUE_MAX + 100):
                 await pusher.ensure([nodes[1].replicator.put(number.to_bytes(4, "big"))])
-            assert len(pusher._queues[3].queue) <= BLOB_PUSH_QUEUE_MAX
+            assert len(pusher._queues[3].queue) <= CHUNK_PUSH_QUEUE_MAX
             assert pusher.held_bytes == 0
 
     run(test)

@@ -8,7 +8,7 @@ import trio
 from aspenfs import errors
 from aspenfs.blobs.format import digest_of
 from aspenfs.blobs.store import BlobStore
-from aspenfs.limits import BLOB_FETCH_AHEAD_BYTES, KIB, MIB
+from aspenfs.limits import CHUNK_FETCH_AHEAD_BYTES, KIB, MIB
 from aspenfs.runtime.chunks import wire
 from aspenfs.runtime.chunks.fetch import HEDGE_S, REQUEST_TIMEOUT_S
 from tests.runtime.blob_cluster import Cluster, Node, chunk, cluster, damage, run, until
@@ -213,7 +213,7 @@ def test_what_follows_in_the_file_is_fetched_ahead() -> None:
                 await trio.sleep(0.05)  # what the reader does with it
             waited = trio.current_time() - began - 24 * 0.05
             # A round trip for each window and no more than some: not one for each chunk.
-            windows = 24 * MIB // BLOB_FETCH_AHEAD_BYTES + 1
+            windows = 24 * MIB // CHUNK_FETCH_AHEAD_BYTES + 1
             assert waited < (windows + 2) * 0.1 < 24 * 0.1
 
     run(test)

@@ -8,9 +8,15 @@ from aspenfs.blobs.format import digest_of
 from aspenfs.cluster.types import NodeId
 from aspenfs.limits import KIB
 from aspenfs.runtime.chunks import repair, wire
+from aspenfs.runtime.chunks.replicator import ChunkReplicator
 from tests.runtime.blob_cluster import Cluster, chunk, cluster, run, until
 
 COUNT = 300
+
+
+def is_complete(replicator: ChunkReplicator) -> bool:
+    status = replicator.status()
+    return not status.missing and status.walked == 1.0
 
 
 async def many_files(nodes: Cluster) -> list[bytes]:
@@ -26,13 +32,13 @@ def test_what_a_node_did_not_get_it_fetches_once_it_applies_the_name() -> None:
             nodes.network.down.add(3)
             await nodes[1].create(b"f", chunk(1))
             assert nodes[3].replicator.status().missing == 1
-            assert not nodes[3].replicator.status().is_complete
+            assert not is_complete(nodes[3].replicator)
             with pytest.raises(errors.PeerUnreachable):
                 await nodes[1].replicator.lacking(NodeId(3))
             nodes.network.down.remove(3)
             assert await nodes[1].replicator.lacking(NodeId(3)) == (1, True)
             await until(lambda: nodes[3].has(chunk(1)), 5)
-            await until(lambda: nodes[3].replicator.status().is_complete, 5)
+            await until(lambda: is_complete(nodes[3].replicator), 5)
             assert await nodes[1].replicator.lacking(NodeId(3)) == (0, True)
             assert nodes[3].replicator.status().repaired == 1
 
@@ -47,7 +53,7 @@ def test_what_is_on_its_way_is_not_asked_for() -> None:
                 await nodes[1].create(b"%d" % number, chunk(number))
             await until(lambda: all(nodes[3].has(chunk(number)) for number in range(20)), 5)
             await trio.sleep(5)
-            assert nodes[3].replicator.status().is_complete
+            assert is_complete(nodes[3].replicator)
             assert nodes.network.asked(1, wire.GET) + nodes.network.asked(2, wire.GET) == 0
 
     run(test)
@@ -65,7 +71,7 @@ def test_a_node_that_was_away_or_new_gets_everything_it_lacks() -> None:
             nodes[3].start()
             nodes.network.down.remove(3)
             await nodes.nursery.start(nodes[3].run)
-            await until(lambda: nodes[3].replicator.status().is_complete, 60)
+            await until(lambda: is_complete(nodes[3].replicator), 60)
             assert nodes[3].has(*pieces)
             assert nodes[3].replicator.status().repaired == COUNT
             assert min(nodes.network.asked(number, wire.GET) for number in (1, 2)) > 0, "both help"
@@ -87,7 +93,7 @@ def test_after_a_snapshot_the_same() -> None:
             assert not nodes[3].has(pieces[0])
             nodes[3].replicator.state_replaced()
             assert not (await nodes[1].replicator.lacking(NodeId(3)))[1], "it does not know all yet"
-            await until(lambda: nodes[3].replicator.status().is_complete, 60)
+            await until(lambda: is_complete(nodes[3].replicator), 60)
             assert nodes[3].has(*pieces)
 
     run(test)
@@ -106,7 +112,7 @@ def test_repair_goes_on_after_a_restart_without_fetching_anything_twice() -> Non
             assert got < COUNT
             nodes.network.requests.clear()
             await nodes[3].restart(nodes.nursery)
-            await until(lambda: nodes[3].replicator.status().is_complete, 60)
+            await until(lambda: is_complete(nodes[3].replicator), 60)
             assert nodes[3].has(*pieces)
             asked = nodes.network.asked(1, wire.GET) + nodes.network.asked(2, wire.GET)
             assert asked <= COUNT - got + 2 * repair.BATCH, "at most what was under way"
@@ -150,7 +156,7 @@ def test_what_does_not_fit_on_the_disk_is_not_said_to_be_nowhere_and_comes_once_
             assert await node.read(b"0") == chunk(0)
             node.full = False
             await until(lambda: node.has(*map(chunk, range(3))), 4)
-            await until(lambda: node.replicator.status().is_complete, 2)
+            await until(lambda: is_complete(node.replicator), 2)
             assert node.replicator.status().waiting_for_room == 0
             assert node.replicator.status().repaired == 3
 
@@ -181,7 +187,7 @@ def test_what_is_named_no_more_is_not_fetched() -> None:
             await nodes[1].create(b"f", chunk(1))
             await nodes[1].tree.unlink(1, b"f")
             nodes.network.down.remove(3)
-            await until(lambda: nodes[3].replicator.status().is_complete, 5)
+            await until(lambda: is_complete(nodes[3].replicator), 5)
             assert not nodes[3].has(chunk(1))
             assert nodes.network.asked(1, wire.GET) + nodes.network.asked(2, wire.GET) == 0
 
@@ -223,7 +229,7 @@ def test_repair_gives_way_to_those_who_read_and_write() -> None:
             async def seconds() -> float:
                 """From the first request to the last."""
                 first = len(nodes.network.times)
-                await until(lambda: nodes[3].replicator.status().is_complete, 120)
+                await until(lambda: is_complete(nodes[3].replicator), 120)
                 requests = zip(nodes.network.requests[first:], nodes.network.times[first:], strict=True)
                 times = [time for request, time in requests if request[2] == wire.GET]
                 return times[-1] - times[0]

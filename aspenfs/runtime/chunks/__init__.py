@@ -1,6 +1,6 @@
 """The chunks of a cluster on several nodes, beside its log (docs/design/chunk-replication.md).
 
-replicator  BlobReplicator: what the file system, the store and the daemon call; it introduces the others
+replicator  ChunkReplicator: what the file system, the store and the daemon call; it introduces the others
 push        from the node that was given a chunk to the others, until a majority has it on disk
 fetch       from the others, for a reader that waits, and ahead of it
 receive     the answers to what other nodes ask

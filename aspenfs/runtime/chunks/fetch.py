@@ -14,7 +14,7 @@ from aspenfs import errors
 from aspenfs.blobs.format import digest_of
 from aspenfs.blobs.store import BlobStore
 from aspenfs.cluster.types import NodeId
-from aspenfs.limits import BLOB_ASK_MAX, BLOB_FETCH_REQUESTS_MAX
+from aspenfs.limits import CHUNK_ASK_MAX, CHUNK_FETCH_REQUESTS_MAX
 from aspenfs.runtime.chunks import wire
 from aspenfs.seams import PeerRequests
 
@@ -51,14 +51,14 @@ class Lacking(NamedTuple):
 class Fetcher:
     """See the head of this file. All methods run in the loop's thread."""
 
-    def __init__(self, blobs: BlobStore, peers: PeerRequests, now_ns: Callable[[], int],
+    def __init__(self, chunk_store: BlobStore, peers: PeerRequests, now_ns: Callable[[], int],
                  has_room: Callable[[], bool], kept: Callable[[bytes], object]) -> None:  # fmt: skip
         """`kept` hears of each chunk that was stored here."""
-        self._blobs, self._peers, self._now, self._kept = blobs, peers, now_ns, kept
+        self._chunk_store, self._peers, self._now, self._kept = chunk_store, peers, now_ns, kept
         self.has_room = has_room
         self._nursery: trio.Nursery | None = None
         self._wants: dict[bytes, _Want] = {}
-        self._background = trio.CapacityLimiter(BLOB_FETCH_REQUESTS_MAX)
+        self._background = trio.CapacityLimiter(CHUNK_FETCH_REQUESTS_MAX)
         self._load: dict[int, int] = {}  # requests under way
         self._failed_ns: dict[int, int] = {}
         self.fetched_bytes = self.fetched_chunks = 0
@@ -181,7 +181,7 @@ class Fetcher:
 
     async def _request(self, node: NodeId, wants: list[_Want]) -> list[bytes | None]:
         """What it has of the first of these; nothing if it fails."""
-        body = [want.digest for want in wants[:BLOB_ASK_MAX]]
+        body = [want.digest for want in wants[:CHUNK_ASK_MAX]]
         try:
             answer = await self._peers.request(node, wire.GET, body, timeout_s=REQUEST_TIMEOUT_S)
             return wire.found_of(answer, len(body))
@@ -214,7 +214,7 @@ class Fetcher:
         try:
             if not self.has_room():
                 return False
-            self._blobs.add(digest, data)
+            self._chunk_store.add(digest, data)
         except errors.NoSpace:
             return False
         self._kept(digest)

@@ -17,7 +17,7 @@ from aspenfs.blobs.store import BlobStore
 from aspenfs.filesystem import references
 from aspenfs.filesystem.garbage import Garbage
 from aspenfs.kv.store import Store
-from aspenfs.limits import BLOB_PIN_S
+from aspenfs.limits import CHUNK_PIN_S
 from aspenfs.runtime.chunks.pins import Pins
 
 logger = logging.getLogger(__name__)
@@ -30,15 +30,15 @@ PAUSE_S: Final = 0.01
 class GarbageSearch:
     """See the head of this file. `leads`: whether this node is the leader."""
 
-    def __init__(self, store: Store, blobs: BlobStore, pins: Pins, garbage: Garbage,
+    def __init__(self, store: Store, chunk_store: BlobStore, pins: Pins, garbage: Garbage,
                  is_shared: Callable[[], bool], leads: Callable[[], bool]) -> None:  # fmt: skip
-        self._store, self._blobs, self._pins, self._garbage = store, blobs, pins, garbage
+        self._store, self._chunk_store, self._pins, self._garbage = store, chunk_store, pins, garbage
         self._is_shared, self._leads = is_shared, leads
         self._led = False
         self._to_sweep = True
         self._walk: Iterator[list[bytes]] | None = None  # of the sweep under way
         # What the last life of this process promised is kept, though it is not known any more.
-        self._sweep_at = trio.current_time() + BLOB_PIN_S
+        self._sweep_at = trio.current_time() + CHUNK_PIN_S
 
     def sweep(self) -> None:
         """Looks at all chunks, once pins that nobody remembers are over."""
@@ -49,7 +49,7 @@ class GarbageSearch:
         return not self._is_shared() or trio.current_time() >= self._sweep_at
 
     def unnamed(self, digest: bytes) -> None:
-        """This blob's count was seen to be 0."""
+        """This chunk's count was seen to be 0."""
         if len(self._garbage.candidates) >= self._garbage.most:
             self._to_sweep = True
         self._garbage.add((digest,))
@@ -77,7 +77,7 @@ class GarbageSearch:
         """Goes on with the sweep until there are enough candidates for now."""
         if self._to_sweep and self._walk is None and self.may_collect:
             self._to_sweep = False
-            self._walk = _slices(self._blobs.digests())
+            self._walk = _slices(self._chunk_store.digests())
         while self._walk is not None and len(self._garbage.candidates) < self._garbage.most // 2:
             some = next(self._walk, None)
             if some is None:

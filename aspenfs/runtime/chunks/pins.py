@@ -1,4 +1,4 @@
-"""What other nodes were promised to find here: chunks that collection spares for BLOB_PIN_S.
+"""What other nodes were promised to find here: chunks that collection spares for CHUNK_PIN_S.
 
 A node that is about to name a chunk has asked a majority to keep it, and may be answered by a log entry
 only seconds later. Pins are kept in a few generations, so that they cost one set entry each and end many
@@ -8,7 +8,7 @@ at a time. They are not written down: a node that has just started spares everyt
 from collections.abc import Callable
 from typing import Final
 
-from aspenfs.limits import BLOB_PIN_S, BLOB_PINS_MAX
+from aspenfs.limits import CHUNK_PIN_S, CHUNK_PINS_MAX
 
 _PARTS: Final = 4  # a pin lasts one to one and a quarter times as long as was promised
 _NS: Final = 10**9
@@ -18,7 +18,7 @@ class Pins:
     """Digests that are spared. `now_ns` is CLOCK_BOOTTIME: a machine that slept has kept its promise."""
 
     def __init__(
-        self, now_ns: Callable[[], int], *, pin_s: float = BLOB_PIN_S, most: int = BLOB_PINS_MAX
+        self, now_ns: Callable[[], int], *, pin_s: float = CHUNK_PIN_S, most: int = CHUNK_PINS_MAX
     ) -> None:
         self._now, self._most = now_ns, most
         self._part_ns = int(pin_s * _NS) // _PARTS

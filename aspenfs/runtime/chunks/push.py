@@ -19,16 +19,16 @@ from aspenfs import errors
 from aspenfs.blobs.store import BlobStore
 from aspenfs.cluster.types import Configuration, NodeId
 from aspenfs.limits import (
-    BLOB_ASK_MAX,
-    BLOB_FACTS_MAX,
-    BLOB_PIN_S,
-    BLOB_PUSH_BYTES_MAX,
-    BLOB_PUSH_QUEUE_MAX,
-    BLOB_PUSH_REQUESTS_MAX,
+    CHUNK_ASK_MAX,
+    CHUNK_FACTS_MAX,
+    CHUNK_PIN_S,
+    CHUNK_PUSH_BYTES_MAX,
+    CHUNK_PUSH_QUEUE_MAX,
+    CHUNK_PUSH_REQUESTS_MAX,
     PROPOSAL_TIMEOUT_MS,
 )
 from aspenfs.runtime.chunks import wire
-from aspenfs.runtime.chunks.wire import BATCH_BYTES_MAX, CHUNK_OVERHEAD, Verdict
+from aspenfs.runtime.chunks.wire import BATCH_BYTES_MAX, CHUNK_OVERHEAD, PutResult
 from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ RENEW_S: Final = 0.25  # who came back meanwhile, and what voters are there now,
 PAUSE_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0)  # after a failure, before the next try
 FULL_NS: Final = 2 * 10**9  # a peer without room is sent nothing for so long
 # What a node has answered is relied on for so long: its pin, which began later, outlasts the proposal.
-FRESH_NS: Final = BLOB_PIN_S * 10**9 // 4
+FRESH_NS: Final = CHUNK_PIN_S * 10**9 // 4
 
 
 def has_majority(configuration: Configuration, holders: Collection[int]) -> bool:
@@ -82,11 +82,16 @@ class _Peer:
 class Pusher:
     """See the head of this file."""
 
-    def __init__(self, blobs: BlobStore, peers: PeerRequests, configuration: Callable[[], Configuration],
-                 node: NodeId, sync: Callable[[], Awaitable[None]],
+    def __init__(self, chunk_store: BlobStore, peers: PeerRequests,
+                 configuration: Callable[[], Configuration], node: NodeId, sync: Callable[[], Awaitable[None]],
                  now_ns: Callable[[], int]) -> None:  # fmt: skip
         """`sync` returns when what was put here before is on disk."""
-        self._blobs, self._peers, self._configuration, self._node = blobs, peers, configuration, node
+        self._chunk_store, self._peers, self._configuration, self._node = (
+            chunk_store,
+            peers,
+            configuration,
+            node,
+        )
         self._sync, self._now = sync, now_ns
         self._nursery: trio.Nursery | None = None
         self._chunks: dict[bytes, _Chunk] = {}
@@ -191,7 +196,7 @@ class Pusher:
             self._nursery.start_soon(self._sync_here, own)
 
     async def _sync_here(self, chunks: list[_Chunk]) -> None:
-        here = [chunk for chunk in chunks if self._blobs.has(chunk.digest)]
+        here = [chunk for chunk in chunks if self._chunk_store.has(chunk.digest)]
         await self._sync()
         for chunk in chunks:
             chunk.queued.discard(self._node)
@@ -209,7 +214,7 @@ class Pusher:
     def _length(self, digest: bytes) -> int:
         """0 if it is not here: then the others may have it all the same."""
         try:
-            return self._blobs.length(digest)
+            return self._chunk_store.length(digest)
         except errors.NotFound:
             return 0
 
@@ -217,7 +222,7 @@ class Pusher:
         """Without `data`, the others are asked first: what was here before may be there too."""
         self.active_ns = now = self._now()
         chunk = self._chunks[digest] = _Chunk(digest, size, now)
-        if data is not None and self._held_bytes + size <= BLOB_PUSH_BYTES_MAX:
+        if data is not None and self._held_bytes + size <= CHUNK_PUSH_BYTES_MAX:
             chunk.data = data
             self._held_bytes += size
         configuration = self._configuration()
@@ -225,7 +230,7 @@ class Pusher:
         for node in self._peers.connected():
             if node in members and node != self._node:
                 self._enqueue(node, chunk, data is None)
-        while len(self._chunks) > BLOB_FACTS_MAX:
+        while len(self._chunks) > CHUNK_FACTS_MAX:
             oldest = self._chunks.pop(next(iter(self._chunks)))
             if not oldest.users and not oldest.settled.is_set():
                 self._drop(oldest)
@@ -270,7 +275,7 @@ class Pusher:
             self._settle(chunk, self._configuration())
             return
         queue = peer.queue
-        while len(queue) >= BLOB_PUSH_QUEUE_MAX and queue[0][0].settled.is_set():
+        while len(queue) >= CHUNK_PUSH_QUEUE_MAX and queue[0][0].settled.is_set():
             queue.popleft()[0].queued.discard(node)
         queue.append((chunk, ask))
         chunk.queued.add(node)
@@ -280,7 +285,7 @@ class Pusher:
         """One more request, if there is something to send and room for it on the way."""
         if self._nursery is None or peer.starting or peer.paused or not peer.queue:
             return
-        if peer.in_flight < BLOB_PUSH_REQUESTS_MAX:
+        if peer.in_flight < CHUNK_PUSH_REQUESTS_MAX:
             peer.starting = True  # what is queued before it starts goes with it
             self._nursery.start_soon(self._send, peer)
 
@@ -311,7 +316,7 @@ class Pusher:
         sent: list[tuple[bytes, bytes]] = []
         size = 0
         asked = queue[0][1] if queue else False
-        while queue and len(batch) < BLOB_ASK_MAX:
+        while queue and len(batch) < CHUNK_ASK_MAX:
             chunk, ask = queue[0]
             wanted = not chunk.dropped and node not in chunk.holders and not (ask and chunk.settled.is_set())
             if wanted:
@@ -333,7 +338,7 @@ class Pusher:
 
     def _read(self, digest: bytes) -> bytes | None:
         try:
-            return self._blobs.read(digest)
+            return self._chunk_store.read(digest)
         except (errors.NotFound, errors.StorageError):
             return None  # no use to anybody
 
@@ -346,18 +351,18 @@ class Pusher:
             elif not chunk.settled.is_set():
                 self._enqueue(peer.node, chunk, False)
 
-    def _stored(self, peer: _Peer, batch: list[_Chunk], verdicts: list[Verdict]) -> None:
+    def _stored(self, peer: _Peer, batch: list[_Chunk], verdicts: list[PutResult]) -> None:
         busy = []
         for chunk, verdict in zip(batch, verdicts, strict=True):
-            if verdict == Verdict.BUSY:
+            if verdict == PutResult.BUSY:
                 busy.append(chunk)
                 continue
             chunk.queued.discard(peer.node)
-            if verdict == Verdict.STORED:
+            if verdict == PutResult.STORED:
                 self.pushed_bytes += chunk.size
                 self.pushed_chunks += 1
                 self._has(chunk, peer.node)
-            elif verdict == Verdict.FULL:
+            elif verdict == PutResult.FULL:
                 peer.full_until_ns = self._now() + FULL_NS
                 chunk.full.add(peer.node)
                 self._settle(chunk, self._configuration())

@@ -15,7 +15,7 @@ from aspenfs.blobs.format import digest_of
 from aspenfs.blobs.store import BlobStore
 from aspenfs.runtime.chunks import wire
 from aspenfs.runtime.chunks.pins import Pins
-from aspenfs.runtime.chunks.wire import BATCH_BYTES_MAX, CHUNK_OVERHEAD, Verdict
+from aspenfs.runtime.chunks.wire import BATCH_BYTES_MAX, CHUNK_OVERHEAD, PutResult
 from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)
@@ -24,10 +24,10 @@ logger = logging.getLogger(__name__)
 class Receiver:
     """See the head of this file."""
 
-    def __init__(self, blobs: BlobStore, pins: Pins, sync: Callable[[], Awaitable[None]],
+    def __init__(self, chunk_store: BlobStore, pins: Pins, sync: Callable[[], Awaitable[None]],
                  has_room: Callable[[], bool], damaged: Callable[[bytes], object]) -> None:  # fmt: skip
         """`damaged` hears of chunks that turn out to be unreadable here."""
-        self._blobs, self._pins, self._sync = blobs, pins, sync
+        self._chunk_store, self._pins, self._sync = chunk_store, pins, sync
         self._has_room, self._damaged = has_room, damaged
         self.received_bytes = self.served_bytes = 0
 
@@ -41,26 +41,26 @@ class Receiver:
         for digest, data in wire.chunks_of(body):
             verdicts.append(int(self._put(node, digest, data)))
             await trio.lowlevel.checkpoint()  # each one takes some 0.4 ms
-        if Verdict.STORED in verdicts:
+        if PutResult.STORED in verdicts:
             await self._sync()
         return verdicts
 
-    def _put(self, node: int, digest: bytes, data: bytes) -> Verdict:
+    def _put(self, node: int, digest: bytes, data: bytes) -> PutResult:
         if digest_of(data) != digest:
             logger.error("node=%d sent bytes that are not chunk %s", node, digest.hex())
-            return Verdict.DAMAGED
+            return PutResult.DAMAGED
         if not self._has_room():
-            return Verdict.FULL
+            return PutResult.FULL
         if not self._pins.add(digest):  # before it is there: nothing may take it away in between
-            return Verdict.BUSY
+            return PutResult.BUSY
         try:
             # A copy that was here before may have gone bad since somebody looked.
-            if not self._blobs.add(digest, data) and self._read(digest) is None:
-                self._blobs.add(digest, data)
+            if not self._chunk_store.add(digest, data) and self._read(digest) is None:
+                self._chunk_store.add(digest, data)
         except errors.NoSpace:
-            return Verdict.FULL
+            return PutResult.FULL
         self.received_bytes += len(data)
-        return Verdict.STORED
+        return PutResult.STORED
 
     async def have(self, node: int, body: Any) -> bytes:
         flags = bytearray()
@@ -87,7 +87,7 @@ class Receiver:
 
     def _read(self, digest: bytes) -> bytes | None:
         try:
-            return self._blobs.read(digest)
+            return self._chunk_store.read(digest)
         except errors.NotFound:
             return None
         except errors.Corrupt as error:

@@ -19,7 +19,7 @@ from aspenfs import errors
 from aspenfs.blobs.store import BlobStore
 from aspenfs.filesystem import references
 from aspenfs.kv.store import Store
-from aspenfs.limits import BLOB_MISSING_MAX
+from aspenfs.limits import CHUNK_MISSING_MAX
 from aspenfs.runtime.chunks.fetch import Fetcher
 
 logger = logging.getLogger(__name__)
@@ -38,10 +38,10 @@ AFTER_FAILURE_S: Final = 5.0
 class Repair:
     """See the head of this file. All methods run in the loop's thread."""
 
-    def __init__(self, store: Store, blobs: BlobStore, fetcher: Fetcher,
+    def __init__(self, store: Store, chunk_store: BlobStore, fetcher: Fetcher,
                  connected: Callable[[], Set[int]], is_busy: Callable[[], bool]) -> None:  # fmt: skip
         """`is_busy`: somebody reads or writes through this node."""
-        self._store, self._blobs, self._fetcher = store, blobs, fetcher
+        self._store, self._chunk_store, self._fetcher = store, chunk_store, fetcher
         self._connected, self._is_busy = connected, is_busy
         self._missing: dict[bytes, float] = {}  # when to fetch it, trio's time; the first to come first
         self._unavailable: dict[bytes, None] = {}  # nobody who was asked has it
@@ -51,7 +51,7 @@ class Repair:
         self._position: bytes | None = None  # of the walk: behind this digest; None: not walking
         self._overlooked = False
         self._wake = trio.Event()  # replaced when set
-        self.missing_max = BLOB_MISSING_MAX
+        self.missing_max = CHUNK_MISSING_MAX
         self.walks = self.repaired = 0
 
     # --- what others call ---
@@ -119,7 +119,7 @@ class Repair:
         if len(self._missing) < WALK_AHEAD:
             rows = references.rows(self._store, position, WALK_ROWS)
             for digest, count in rows:
-                if count > 0 and not self._blobs.has(digest):
+                if count > 0 and not self._chunk_store.has(digest):
                     self.miss(digest)
             if len(rows) == WALK_ROWS:
                 self._position = rows[-1][0]
@@ -166,7 +166,7 @@ class Repair:
         for digest, at in self._missing.items():
             if at > now or len(batch) == BATCH:
                 break
-            if self._blobs.has(digest) or references.count(self._store, digest) <= 0:
+            if self._chunk_store.has(digest) or references.count(self._store, digest) <= 0:
                 gone.append(digest)
             else:
                 batch.append(digest)

@@ -1,4 +1,4 @@
-"""BlobReplicator: the chunk store of a node among others.
+"""ChunkReplicator: the chunk store of a node among others.
 
 It stands where the file system expects its `Blobs` and its `Replicas`, where the store asks before it
 proposes, and where observers hear of what was applied. While the node is alone it passes everything
@@ -51,37 +51,32 @@ class ReplicationStatus(NamedTuple):
     fetched_bytes: int
     served_bytes: int
 
-    @property
-    def is_complete(self) -> bool:
-        """Is everything that is named here? Then this node may count as a copy."""
-        return not self.missing and self.walked == 1.0
 
-
-class BlobReplicator:
+class ChunkReplicator:
     """See the head of this file. All methods run in the loop's thread."""
 
-    def __init__(self, blobs: BlobStore, store: Store, peers: PeerRequests,
+    def __init__(self, chunk_store: BlobStore, store: Store, peers: PeerRequests,
                  configuration: Callable[[], Configuration], node: NodeId, clock: Clock, garbage: Garbage, *,
                  sync: Callable[[], Awaitable[None]], leads: Callable[[], bool],
                  refusal: Callable[[], NoSpace | None] = lambda: None) -> None:  # fmt: skip
         """`configuration` is the one in force here, the same object until it changes. `garbage` is that of
         the volume over these chunks. `sync` returns when what was put before is on disk (`GroupSync`).
         `refusal` says why nothing may be written now. To be made inside the loop."""
-        self.blobs, self.store, self.node = blobs, store, node
+        self.chunk_store, self.store, self.node = chunk_store, store, node
         self._configuration, self._refusal, self._leads = configuration, refusal, leads
         self._known: Configuration | None = None  # what `_shared` was derived from
         self._shared = True
         self._now = clock.monotonic_ns
         self.pins = Pins(self._now)
-        self.pusher = Pusher(blobs, peers, configuration, node, sync, self._now)
-        self.fetcher = Fetcher(blobs, peers, self._now, self._has_room, self._kept)
-        self.receiver = Receiver(blobs, self.pins, sync, self._has_room, self.damaged)
-        self.repair = Repair(store, blobs, self.fetcher, peers.connected, self._is_busy)
-        self._garbage = GarbageSearch(store, blobs, self.pins, garbage, lambda: self.shared, leads)
+        self.pusher = Pusher(chunk_store, peers, configuration, node, sync, self._now)
+        self.fetcher = Fetcher(chunk_store, peers, self._now, self._has_room, self._kept)
+        self.receiver = Receiver(chunk_store, self.pins, sync, self._has_room, self.damaged)
+        self.repair = Repair(store, chunk_store, self.fetcher, peers.connected, self._is_busy)
+        self._garbage = GarbageSearch(store, chunk_store, self.pins, garbage, lambda: self.shared, leads)
         self.receiver.serve(peers)
         peers.handle(wire.LACKS, self._lacks)
         self._peers = peers
-        self.get, self.has, self.delete = blobs.get, blobs.has, blobs.delete
+        self.get, self.has, self.delete = chunk_store.get, chunk_store.has, chunk_store.delete
 
     # --- the file system's: Blobs and Replicas ---
 
@@ -100,9 +95,9 @@ class BlobReplicator:
         if refusal is not None:
             raise refusal.with_traceback(None)
         if not self.shared:
-            return self.blobs.put(data)
+            return self.chunk_store.put(data)
         digest = digest_of(data)
-        is_new = self.blobs.add(digest, data)
+        is_new = self.chunk_store.add(digest, data)
         self.pins.add(digest)
         # What is named already needs no push: who names it again compares the count. And what was here,
         # but is not named, may be on the others too: they are asked before it is proposed.
@@ -127,7 +122,7 @@ class BlobReplicator:
     # --- the store's ---
 
     async def before_propose(self, command: Command) -> None:
-        """Returns when the blobs that this transaction names are on disk on a majority, or are named
+        """Returns when the chunks that this transaction names are on disk on a majority, or are named
         already. To be awaited before each proposal of a command of this node. NoQuorum, NoSpace."""
         if self.shared:
             digests = references.unguarded(command)
@@ -144,7 +139,7 @@ class BlobReplicator:
                 continue
             if references.count_in(record) <= 0:
                 self._garbage.unnamed(digest)
-            elif not self.blobs.has(digest):
+            elif not self.chunk_store.has(digest):
                 self.repair.miss(digest, DELAY_S)
 
     # --- the daemon's ---

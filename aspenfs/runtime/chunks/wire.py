@@ -9,22 +9,22 @@ from typing import Any, Final
 
 from aspenfs.blobs.format import DIGEST_BYTES
 from aspenfs.errors import ProtocolError
-from aspenfs.limits import BLOB_ASK_MAX, CHUNK_BYTES_MAX, KIB, PEER_REQUEST_BYTES_MAX
+from aspenfs.limits import CHUNK_ASK_MAX, CHUNK_BYTES_MAX, KIB, PEER_REQUEST_BYTES_MAX
 
-PUT: Final = "blob.put"  # [[digest, bytes], ...]; the answer: a Verdict for each
+PUT: Final = "blob.put"  # [[digest, bytes], ...]; the answer: a PutResult for each
 HAVE: Final = "blob.have"  # [digest, ...]; the answer: bytes, one for each: 1 on disk and spared, 0 not here
 GET: Final = "blob.get"  # [digest, ...]; the answer: the bytes, or nil, of at least the first, in order
 LACKS: Final = "blob.lacks"  # nil; the answer: [chunks known to be missing there, are these all?]
 
 BATCH_BYTES_MAX: Final = PEER_REQUEST_BYTES_MAX - 64 * KIB  # chunks and what comes with them, in one message
 CHUNK_OVERHEAD: Final = DIGEST_BYTES + 16  # what comes with a chunk, at most
-BATCH_CHUNKS_MAX: Final = BLOB_ASK_MAX
+BATCH_CHUNKS_MAX: Final = CHUNK_ASK_MAX
 
 
-class Verdict(IntEnum):
+class PutResult(IntEnum):
     """What became of a chunk that was pushed."""
 
-    STORED = 0  # it is on disk, and spared by collection for BLOB_PIN_S
+    STORED = 0  # it is on disk, and spared by collection for CHUNK_PIN_S
     FULL = 1  # there is no room for it
     DAMAGED = 2  # these are not the bytes of that digest
     BUSY = 3  # more is spared already than may be: later
@@ -32,7 +32,7 @@ class Verdict(IntEnum):
 
 def digests_of(body: Any) -> list[bytes]:
     """The body of HAVE and GET."""
-    if type(body) not in (list, tuple) or len(body) > BLOB_ASK_MAX:
+    if type(body) not in (list, tuple) or len(body) > CHUNK_ASK_MAX:
         raise ProtocolError("blobs: not a list of digests, or too long a one")
     for digest in body:
         _check_digest(digest)
@@ -54,11 +54,11 @@ def chunks_of(body: Any) -> list[tuple[bytes, bytes]]:
     return chunks
 
 
-def verdicts_of(answer: Any, count: int) -> list[Verdict]:
+def verdicts_of(answer: Any, count: int) -> list[PutResult]:
     if type(answer) not in (list, tuple) or len(answer) != count:
         raise ProtocolError("blobs: not a verdict for each chunk")
     try:
-        return [Verdict(verdict) for verdict in answer]
+        return [PutResult(verdict) for verdict in answer]
     except ValueError as error:
         raise ProtocolError(f"blobs: {error}") from error
 

@@ -83,7 +83,7 @@ class Members:
         lacking: Callable[[NodeId], Awaitable[tuple[int, bool]]] | None = None,
     ) -> None:
         """`requests`: how to ask other nodes. `lacking`: how many chunks a node lacks, and whether that is
-        all (`BlobReplicator.lacking`)."""
+        all (`ChunkReplicator.lacking`)."""
         self._store, self._consensus, self._requests, self._lacking = store, consensus, requests, lacking
         self.changed: list[Callable[[], object]] = []  # called when rows or configuration have changed
         store.observe(self._observe, (PREFIX[:2],))

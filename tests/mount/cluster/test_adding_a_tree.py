@@ -32,7 +32,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     module, line = re.findall(r"```python\n(.*?)```", PAGE.read_text(), flags=re.DOTALL)
     (source / "aspenfs/trees/notes.py").write_text(module)
     replace(source / "aspenfs/trees/__init__.py", r'(    "aspenfs\.trees\.cluster",\n)', rf"\1{line}")
-    replace(source / "aspenfs/limits.py", r"^BLOB_PIN_S = \d+", f"BLOB_PIN_S = {PIN_S}")
+    replace(source / "aspenfs/limits.py", r"^CHUNK_PIN_S = \d+", f"CHUNK_PIN_S = {PIN_S}")
     replace(source / "aspenfs/limits.py", r"^PROPOSAL_TIMEOUT_MS = [\d_]+", "PROPOSAL_TIMEOUT_MS = 2_900")
     compileall.compile_dir(source, quiet=1)  # once, and not in each daemon and command
     with Cluster(3) as cluster:
