@@ -33,8 +33,6 @@ from aspenfs.runtime.state.database import StateDb
 from aspenfs.runtime.state.scrubbing import before_start
 from aspenfs.seams import Clock, Entropy
 
-WAL: Final = "wal"
-STATE: Final = "state"
 _ADVICE: Final = "restore a backup, or recover another node"
 
 # What other nodes were shown and trusted; the new cluster makes its own at its first ticket.
@@ -67,8 +65,8 @@ def inspect(directory: Path, *, segment_bytes: int = WAL_SEGMENT_BYTES) -> Found
     """
     node, wal = _opened(directory, segment_bytes)
     try:
-        before_start(directory / STATE, math.inf)
-        state = StateDb(directory / STATE)
+        before_start(directory / swap.STATE_DIRECTORY, math.inf)
+        state = StateDb(directory / swap.STATE_DIRECTORY)
         try:
             _check_continuous(wal, state)
             table = [members.unpack(record.value) for _, record in state.items(members.PREFIX, members.END)]
@@ -108,7 +106,7 @@ def force_new_cluster(directory: Path, clock: Clock, entropy: Entropy,
         refounding.write_log(directory, new.cluster_id, term, index, segment_bytes)
         refounding.write_identity(directory, new)
         missing = _missing_blobs(directory)
-        parts = (WAL, STATE, identity.FILE_NAME)
+        parts = (swap.WAL_DIRECTORY, swap.STATE_DIRECTORY, identity.FILE_NAME)
         for part in parts:
             swap.sync_tree(disk, part + swap.NEW)
         progress("putting it in place")
@@ -136,7 +134,7 @@ def _opened(directory: Path, segment_bytes: int) -> tuple[Identity, Wal]:
             "another node, or restore a backup. If this is all that is left, remove "
             f"{directory / quarantine.FILE_NAME}, and check every file"
         )
-    wal = Wal.open(disk, WAL, node.cluster_id, segment_bytes=segment_bytes, background=False)
+    wal = Wal.open(disk, swap.WAL_DIRECTORY, node.cluster_id, segment_bytes=segment_bytes, background=False)
     if index is not None:
         reset_log(directory, wal, index)
     return node, wal
@@ -146,19 +144,19 @@ def _check_continuous(wal: Wal, state: StateDb) -> None:
     applied = state.applied_index
     if not wal.first_index - 1 <= applied <= wal.last_index:
         cause = f"it has entries {wal.first_index} to {wal.last_index}, the state ends with entry {applied}"
-        raise errors.Corrupt(WAL, 0, cause, _ADVICE)
+        raise errors.Corrupt(swap.WAL_DIRECTORY, 0, cause, _ADVICE)
 
 
 def _make_state(directory: Path, node: int, wal: Wal, clock: Clock, entropy: Entropy,
                 progress: Callable[[str], object]) -> tuple[int, int]:  # fmt: skip
     """`state.new`: the old one, the whole log, and what makes it a new cluster's; its index and term."""
-    old = StateDb(directory / STATE)
+    old = StateDb(directory / swap.STATE_DIRECTORY)
     try:
         _check_continuous(wal, old)
-        old.copy_to(directory / (STATE + swap.NEW))
+        old.copy_to(directory / (swap.STATE_DIRECTORY + swap.NEW))
     finally:
         old.close()
-    state = StateDb(directory / (STATE + swap.NEW), syncing=False)
+    state = StateDb(directory / (swap.STATE_DIRECTORY + swap.NEW), syncing=False)
     try:
         with state.snapshot() as snapshot:
             last_term = snapshot.term
@@ -180,7 +178,7 @@ def _make_state(directory: Path, node: int, wal: Wal, clock: Clock, entropy: Ent
 def _missing_blobs(directory: Path) -> int:
     """How many chunks the new state names that are not here. (A node fetches those it lacks from others.)"""
     blobs = BlobStore.open(RealDisk(directory))
-    state = StateDb(directory / (STATE + swap.NEW))
+    state = StateDb(directory / (swap.STATE_DIRECTORY + swap.NEW))
     try:
         missing = 0
         with state.snapshot() as snapshot:

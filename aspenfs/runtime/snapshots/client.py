@@ -31,7 +31,6 @@ from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)
 
-STATE: Final = "state"  # in the state directory, as swap.PARTS has it
 
 RESUME_SECONDS: Final = 20.0  # a sender that does not answer for so long is given up
 _REQUEST_SECONDS: Final = 15.0
@@ -95,7 +94,7 @@ class SnapshotClient:
         """`seals`: whether the state that is made has them (`StateDb`)."""
         self._peers, self._directory, self._map_bytes = peers, directory, map_bytes
         self._block_bytes, self._resume_s, self._pause_s = block_bytes, resume_s, pause_s
-        self._path, self._seals = directory / (STATE + swap.NEW), seals
+        self._path, self._seals = directory / (swap.STATE_DIRECTORY + swap.NEW), seals
 
     async def fetch(self, leader: Callable[[], int], min_index: int,
                     progress: Callable[[Progress], object] = lambda _: None) -> Fetched:  # fmt: skip
@@ -297,7 +296,9 @@ def install(directory: Path, wal: Wal, index: int, *, keeps_log: bool = False) -
     may be applied before it returns, and nothing appended to a log that is not kept.
     """
     disk = RealDisk(directory)
-    swap.commit(disk, swap.Swap((STATE,), (quarantine.FILE_NAME,), None if keeps_log else index))
+    swap.commit(
+        disk, swap.Swap((swap.STATE_DIRECTORY,), (quarantine.FILE_NAME,), None if keeps_log else index)
+    )
     swap.carry_out(disk)
     if keeps_log:
         swap.finish(disk)
@@ -310,6 +311,3 @@ def reset_log(directory: Path, wal: Wal, index: int) -> None:
     wal.reset(index)
     wal.sync()
     swap.finish(RealDisk(directory))
-
-
-assert STATE in swap.PARTS
