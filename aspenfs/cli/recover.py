@@ -14,7 +14,7 @@ from aspenfs.cli.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures,
 from aspenfs.cli.reporter import Reporter
 from aspenfs.daemon.lock import ENDING_S, StateLock
 from aspenfs.daemon.paths import StateDirectory, state_directory
-from aspenfs.runtime.backup.recovering import Found, Recovered, force_new_cluster, inspect
+from aspenfs.runtime.backup.recovering import Inspection, Recovered, force_new_cluster, inspect
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 
 _WARNING = """\
@@ -89,7 +89,7 @@ def _force(path: Path, reporter: Reporter) -> Recovered:
     return force_new_cluster(path, SystemClock(), SystemEntropy(), reporter.say)
 
 
-def _warn(found: Found, path: Path, own_state_dir: str | None, as_json: bool) -> None:
+def _warn(found: Inspection, path: Path, own_state_dir: str | None, as_json: bool) -> None:
     if as_json:
         print_json({"cluster": found.node.name, "node": found.node.node_id, "applied": found.applied_index,
                     "last_index": found.last_index, "last_term": found.last_term,

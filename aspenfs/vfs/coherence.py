@@ -192,9 +192,9 @@ class Coherence:
         if self.mode == STRICT:
             await self.store.barrier()
 
-    async def has_newer(self, revision: int) -> bool:
-        """Whether something was committed after `revision`, at which an operation was refused. Then the
-        operation must be tried again. NoQuorum."""
+    async def catch_up_since(self, revision: int) -> bool:
+        """Waits for a barrier after an operation was refused at `revision`. True if more has been committed
+        since: then the operation must be tried again. NoQuorum."""
         if self.mode == STALE or self.store.alone:
             return False
         return await self.store.barrier() > revision

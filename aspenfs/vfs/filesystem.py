@@ -169,7 +169,7 @@ class FileSystem:
         try:
             return await operation()
         except REFUSALS:
-            if not await coherence.has_newer(revision):
+            if not await coherence.catch_up_since(revision):
                 raise
         return await operation()
 

@@ -31,15 +31,7 @@ from aspenfs.kv.types import Event, Record
 from aspenfs.kv.watch import Signal
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.permissions import check_change, check_found, check_owner, in_group
-from aspenfs.vfs.tree import (
-    Attr,
-    Caller,
-    Invalidation,
-    OpenFile,
-    SetAttr,
-    Tree,
-    Usage,
-)
+from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
 from aspenfs.views.files_listing import Listing
 from aspenfs.views.files_open import OpenFiles
 from aspenfs.views.files_stat import InodeStats, to_attr

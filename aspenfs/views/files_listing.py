@@ -13,9 +13,7 @@ from aspenfs.filesystem import layout
 from aspenfs.filesystem.namespace import Namespace
 from aspenfs.filesystem.write_behind import WriteBehind
 from aspenfs.kv.store import Store
-from aspenfs.vfs.tree import (
-    Attr,
-)
+from aspenfs.vfs.tree import Attr
 from aspenfs.views.files_stat import InodeStats
 
 

@@ -17,10 +17,7 @@ from aspenfs.filesystem.volume import Volume
 from aspenfs.filesystem.write_behind import WriteBehind
 from aspenfs.kv.types import Record
 from aspenfs.limits import TXN_OPS_MAX
-from aspenfs.vfs.tree import (
-    Attr,
-    SetAttr,
-)
+from aspenfs.vfs.tree import Attr, SetAttr
 
 DAY_NS: Final = 24 * 3600 * 10**9
 

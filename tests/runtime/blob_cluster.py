@@ -61,7 +61,7 @@ class Network:
 
 
 class Port:
-    """The Peers port of one node. Bodies are packed and unpacked, as on a wire."""
+    """`PeerRequests` of one node. Bodies are packed and unpacked, as on a wire."""
 
     def __init__(self, network: Network, node: int) -> None:
         self.network, self.node = network, node

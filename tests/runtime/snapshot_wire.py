@@ -1,7 +1,7 @@
 """What the tests of snapshots share: states to send, and a way between two nodes that can be cut."""
 
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from pathlib import Path
 from typing import Any
 
@@ -68,7 +68,7 @@ class End:
     def handle(self, kind: str, handler: Handler) -> None:
         self._wire.handlers[self._node, kind] = handler
 
-    def connected(self) -> set[int]:
+    def connected(self) -> Set[int]:
         return {node for node, _ in self._wire.handlers} - {self._node}
 
     async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:

@@ -13,7 +13,7 @@ from aspenfs.filesystem.check import Check
 from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.types import Operation, put
-from aspenfs.runtime.backup.recovering import Found, Recovered, force_new_cluster, inspect
+from aspenfs.runtime.backup.recovering import Inspection, Recovered, force_new_cluster, inspect
 from aspenfs.runtime.consensus.driver import encode_configuration
 from aspenfs.runtime.log.wal import Wal
 from aspenfs.runtime.machine import identity, swap
@@ -96,7 +96,7 @@ def test_a_survivor_tells_what_it_has(tmp_path: Path) -> None:
     last = a_survivor(tmp_path)
     here = identity.read(tmp_path)
     assert here is not None
-    assert inspect(tmp_path) == Found(here, last - 6, last, 8, (f"node{OTHER_NODE} ({OTHER_NODE})",))
+    assert inspect(tmp_path) == Inspection(here, last - 6, last, 8, (f"node{OTHER_NODE} ({OTHER_NODE})",))
     assert inspect(tmp_path) == inspect(tmp_path)
 
 

@@ -93,7 +93,7 @@ def test_what_was_asked_for_is_spared_though_its_last_name_goes() -> None:
             await written_everywhere(nodes, b"f", chunk(1))
             await trio.sleep(AFTER_PINS_S)
             digest = digest_of(chunk(1))
-            await nodes.network.ports[1].request(2, wire.HAVE, [digest], timeout_s=1)  # type: ignore[arg-type]
+            await nodes.network.ports[1].request(2, wire.HAVE, [digest], timeout_s=1)
             await nodes[1].tree.unlink(1, b"f")
             await collected(nodes)
             assert [node.has(chunk(1)) for node in nodes.nodes.values()] == [False, True, False]

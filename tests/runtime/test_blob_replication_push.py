@@ -192,7 +192,7 @@ def test_a_disk_without_room_under_a_receiver_is_a_refusal() -> None:
             nodes[2].disk.fail("pwrite", 28, times=-1)
             request = nodes.network.ports[1].request
             body = [[digest_of(chunk(2)), chunk(2)]]
-            assert tuple(await request(2, wire.PUT, body, timeout_s=1)) == (wire.PutResult.FULL,)  # type: ignore[arg-type]
+            assert tuple(await request(2, wire.PUT, body, timeout_s=1)) == (wire.PutResult.FULL,)
             await nodes[1].create(b"f", chunk(1))
             assert holders(nodes, chunk(1)) == {1, 3}
 
@@ -204,7 +204,7 @@ def test_a_receiver_takes_no_bytes_that_are_not_those_of_the_digest() -> None:
         async with cluster(3) as nodes:
             request = nodes.network.ports[1].request
             body = [[digest_of(chunk(1)), chunk(2)], [digest_of(chunk(3)), chunk(3)]]
-            assert tuple(await request(2, wire.PUT, body, timeout_s=1)) == (  # type: ignore[arg-type]
+            assert tuple(await request(2, wire.PUT, body, timeout_s=1)) == (
                 wire.PutResult.DAMAGED,
                 wire.PutResult.STORED,
             )

@@ -41,7 +41,7 @@ _CREDENTIALS: Final = (
 )  # fmt: skip
 
 
-class Found(NamedTuple):
+class Inspection(NamedTuple):
     """What a node has. Of several nodes the one with the greatest (last_term, last_index) has the most."""
 
     node: Identity
@@ -57,7 +57,7 @@ class Recovered(NamedTuple):
     missing_blobs: int  # chunks that files name and this node does not have
 
 
-def inspect(directory: Path, *, segment_bytes: int = WAL_SEGMENT_BYTES) -> Found:
+def inspect(directory: Path, *, segment_bytes: int = WAL_SEGMENT_BYTES) -> Inspection:
     """What is there to go on with. NotFound: no node here. Corrupt: it could not start either. Diverged:
     its state is known to be bad.
 
@@ -76,7 +76,7 @@ def inspect(directory: Path, *, segment_bytes: int = WAL_SEGMENT_BYTES) -> Found
                 term = snapshot.term
             for frame in wal.replay(max(wal.last_index, state.applied_index + 1)):
                 term = frame.term
-            return Found(node, state.applied_index, wal.last_index, term, others)
+            return Inspection(node, state.applied_index, wal.last_index, term, others)
         finally:
             state.close()
     finally:

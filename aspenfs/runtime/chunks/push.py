@@ -83,8 +83,8 @@ class Pusher:
     """See the head of this file."""
 
     def __init__(self, chunk_store: BlobStore, peers: PeerRequests,
-                 configuration: Callable[[], Configuration], node: NodeId, sync: Callable[[], Awaitable[None]],
-                 now_ns: Callable[[], int]) -> None:  # fmt: skip
+                 configuration: Callable[[], Configuration], node: NodeId,
+                 sync: Callable[[], Awaitable[None]], now_ns: Callable[[], int]) -> None:  # fmt: skip
         """`sync` returns when what was put here before is on disk."""
         self._chunk_store, self._peers, self._configuration, self._node = (
             chunk_store,

@@ -9,9 +9,7 @@ from typing import Final
 
 from aspenfs.errors import SyncFailed
 from aspenfs.limits import MIB
-from aspenfs.runtime.log.format import (
-    FIRST_FRAME,
-)
+from aspenfs.runtime.log.format import FIRST_FRAME
 from aspenfs.runtime.log.recovery import Recovered, Segment, recover
 from aspenfs.runtime.log.segments import SegmentPool, storage_error
 from aspenfs.seams import Disk

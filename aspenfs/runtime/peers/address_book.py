@@ -18,9 +18,7 @@ from typing import NamedTuple, Protocol
 
 import trio
 
-from aspenfs.errors import (
-    InvalidArgument,
-)
+from aspenfs.errors import InvalidArgument
 from aspenfs.limits import PEER_SEEK_S
 from aspenfs.runtime.peers import addresses
 from aspenfs.runtime.peers.addresses import Address

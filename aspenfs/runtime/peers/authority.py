@@ -81,7 +81,7 @@ def read_row(store: Store) -> tuple[Row, int] | None:
     return Row(tuple(ca.load_certificates(fields["certificates"])), fields["signing"]), record.mod_revision
 
 
-class State(NamedTuple):
+class RotationProgress(NamedTuple):
     """How far a node has come with a rotation: fingerprints of CAs."""
 
     trusted: tuple[bytes, ...]
@@ -170,14 +170,17 @@ class CertificateManager:
             raise NotSupported(f"node {self._network.node_id} has no {identity.CA_KEY_FILE} itself")
         return ca.keys_pem(each.key for each in self._authorities)
 
-    async def _tell_state(self, peer: int, body: Any) -> State:
+    async def _tell_state(self, peer: int, body: Any) -> RotationProgress:
         return self.state()
 
-    def state(self) -> State:
+    def state(self) -> RotationProgress:
         shown = self._network.credentials
         issuer = ca.issued_by(shown.certificate, shown.bundle)
-        return State(tuple(map(ca.fingerprint, shown.bundle)), ca.fingerprint(issuer) if issuer else b"",
-                     tuple(each.fingerprint for each in self._authorities))  # fmt: skip
+        return RotationProgress(
+            tuple(map(ca.fingerprint, shown.bundle)),
+            ca.fingerprint(issuer) if issuer else b"",
+            tuple(each.fingerprint for each in self._authorities),
+        )
 
     # --- the loop ---
 
@@ -404,7 +407,7 @@ class CertificateManager:
         self.stir()
         return done.revision
 
-    async def _until_all(self, revision: int, condition: Callable[[State, bool], bool], what: str,
+    async def _until_all(self, revision: int, condition: Callable[[RotationProgress, bool], bool], what: str,
                          progress: Callable[[str], object]) -> None:  # fmt: skip
         """Conflict if the row changes meanwhile: somebody else goes on with the rotation."""
         told = ""
@@ -423,7 +426,7 @@ class CertificateManager:
                 told = line
             await trio.sleep(_RETRY_S)
 
-    async def _fulfils(self, node: int, condition: Callable[[State, bool], bool]) -> bool:
+    async def _fulfils(self, node: int, condition: Callable[[RotationProgress, bool], bool]) -> bool:
         if node == self._network.node_id:
             return condition(self.state(), self._cluster.is_voter(node))
         try:
@@ -433,16 +436,16 @@ class CertificateManager:
         return condition(state, self._cluster.is_voter(node))
 
 
-def _state(answer: Any) -> State:
+def _state(answer: Any) -> RotationProgress:
     match answer:
         case (tuple() as trusted, bytes() as issuer, tuple() as keys):
             if all(type(each) is bytes for each in (*trusted, *keys)):
-                return State(trusted, issuer, keys)
+                return RotationProgress(trusted, issuer, keys)
     raise InvalidArgument("not an answer to ca.state")
 
 
-def _has_both(fingerprints: set[bytes]) -> Callable[[State, bool], bool]:
-    def condition(state: State, voter: bool) -> bool:
+def _has_both(fingerprints: set[bytes]) -> Callable[[RotationProgress, bool], bool]:
+    def condition(state: RotationProgress, voter: bool) -> bool:
         return fingerprints <= set(state.trusted) and (not voter or fingerprints <= set(state.keys))
 
     return condition
