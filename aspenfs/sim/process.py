@@ -102,17 +102,17 @@ class Process(Consensus):
                                 0 if machine.incarnation == 1 else machine.clock.monotonic_ns())  # fmt: skip
         self.invariants.check_state(self.node, state, applied)
         self.alone_at_start = configuration == Configuration((self.node,))
-        found = recovery.replay(wal, "wal", cast(StateDb, state), engine, cast(Applier, self.evaluated),
-                                cast(Syncer, self), None, alone=self.alone_at_start,
-                                note_term=self.note_term)  # fmt: skip
+        tail = recovery.replay(wal, "wal", cast(StateDb, state), engine, cast(Applier, self.evaluated),
+                               cast(Syncer, self), None, alone=self.alone_at_start,
+                               note_term=self.note_term)  # fmt: skip
         self._decided([entry for entry in entries if applied < entry.index <= engine.revision])
-        self.raft = self._make_raft(configuration, found.tail)
+        self.raft = self._make_raft(configuration, tail)
         self.replica = self.settings.make_replica(
             self.raft, self, machine.clock.monotonic_ns, incarnation=machine.incarnation,
             proposal_timeout_ms=self.settings.proposal_timeout_ms)  # fmt: skip
         self.clocks = ClockExchange(self)
         self.replica.reads.guard_lease(self.clocks.rates.leases_allowed)
-        self._quietly = not found.tail and not configuration.learners
+        self._quietly = not tail and not configuration.learners
 
     def _decided(self, entries: Sequence[Entry]) -> None:
         """A node alone says itself what is committed: all that its log still has."""

@@ -19,7 +19,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import lmdb
 from crc32c import crc32c
@@ -425,7 +425,7 @@ class StateDb:
                 except LookupError:
                     continue  # two more transactions ended since the snapshot began
 
-    def adopt(self, newer: "StateDb") -> None:
+    def adopt(self, newer: Self) -> None:
         """Goes on as `newer`, which is of no use afterwards: a snapshot from another node has taken this
         state's place. The loop's thread; nothing may be applied meanwhile. Walks go on from their key
         in the new state. The files of the old one are closed once no snapshot of it is open.

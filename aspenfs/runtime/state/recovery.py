@@ -7,7 +7,6 @@ and what to do about one that names blobs which are not on this disk. Not here: 
 """
 
 from collections.abc import Callable
-from typing import NamedTuple
 
 from aspenfs.cluster.types import Entry, EntryKind
 from aspenfs.errors import Corrupt, InvalidArgument, NoSpace
@@ -29,18 +28,13 @@ _HELD_BYTES_MAX = 4 * OVERLAY_BYTES_MAX  # more is not kept in memory for want o
 _ADVICE = "restore the state directory from another node or a backup; `aspen check` tells more"
 
 
-class Replayed(NamedTuple):
-    """The entries of the log above the applied index."""
-
-    evaluated: int
-    tail: list[Entry]  # not evaluated: committed or not, the replica will find out
-
-
 def replay(wal: Wal, directory: str, state: StateDb, engine: Engine, applier: Applier, syncer: Syncer,
-           verify: VerifyEntry | None, *, alone: bool, note_term: Callable[[int, int], object]) -> Replayed:
+           verify: VerifyEntry | None, *, alone: bool,
+           note_term: Callable[[int, int], object]) -> list[Entry]:
     """Evaluates the entries that `state` lacks, as far as this node `alone` decides what is committed.
 
-    That ends with a change of the configuration. `note_term` gets index and term of each entry.
+    That ends with a change of the configuration. Returns the remaining entries, for the replica.
+    `note_term` gets index and term of each entry.
     An entry for which `verify` is false lost its blobs with the power: the log ends before it, as if
     the power had failed a moment earlier. That is right only behind what the log, as it was found,
     calls durable; before that, somebody was promised the entry with its blobs, so it is Corrupt.
@@ -82,7 +76,7 @@ def replay(wal: Wal, directory: str, state: StateDb, engine: Engine, applier: Ap
         syncer.run_hooks()
     wal.sync()
     engine.committed_to(engine.revision)
-    return Replayed(engine.revision - applied, tail)
+    return tail
 
 
 def _apply(state: StateDb, engine: Engine, applier: Applier, index: int) -> None:

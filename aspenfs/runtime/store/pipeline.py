@@ -78,13 +78,13 @@ class Pipeline:
         if marker is not None:
             quarantine.check_others(marker, configuration, node)
         alone = configuration == Configuration((node,))
-        found = recovery.replay(
+        tail = recovery.replay(
             self._wal, WAL_DIRECTORY, self._state, self._engine, self.applier, self.syncer, verify_entry,
             alone=alone, note_term=self.consensus.note_term)  # fmt: skip
         if alone:
             with suppress(Corrupt):  # the row of log time is damaged: only leases are unusable
                 self._engine.log_clock.count_downtime()
-        return found.tail
+        return tail
 
     def _start_replica(self, configuration: Configuration, tail: list[Entry], incarnation: int) -> None:
         node, marker = self._storage.identity.node_id, self._storage.quarantine_at_start

@@ -62,7 +62,7 @@ class StateReplacement:
         """
         assert fetched.index >= self._engine.revision, "a state of the past"
         snapshot = Snapshot(fetched.index, fetched.term, stored_configuration(fetched.configuration))
-        consensus, storage = self._pipeline.consensus, self._storage
+        consensus, storage = self._consensus, self._storage
         keeps_log = consensus.prepare_restore(snapshot)
         while keeps_log and consensus.persisted < fetched.index:
             self._pipeline.syncer.request()  # after a loss of power the log must still continue that state
