@@ -20,11 +20,11 @@ from aspenfs.filesystem.layout import (
     XATTR_PREFIX,
     Inode,
     inode_key,
-    number,
     unpack_inode,
     xattr_key,
 )
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
+from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import (
     EQUAL,
@@ -179,7 +179,7 @@ class AttributeOperations:
     def list(self, ino: int) -> Sequence[bytes]:
         if not self._row(ino)[1].flags & HAS_XATTRS:
             return ()
-        prefix = XATTR_PREFIX + number(ino)
+        prefix = XATTR_PREFIX + pack_u64(ino)
         return [key[11:] for key, _ in self.store.range(prefix, prefix_end(prefix), keys_only=True)]
 
     async def set(self, ino: int, name: bytes, value: bytes, *, keeps_group: bool = True) -> None:
@@ -219,7 +219,7 @@ class AttributeOperations:
     def _check_room(self, ino: int, name: bytes, value: bytes) -> None:
         """NoSpace if the attributes would be too much with this one. Each change of one changes the inode,
         so whoever compares that one's revision may rely on the answer."""
-        prefix = XATTR_PREFIX + number(ino)
+        prefix = XATTR_PREFIX + pack_u64(ino)
         sizes = {key[11:]: len(record.value) for key, record in self.store.range(prefix, prefix_end(prefix))}
         sizes[name] = len(value)
         if sum(map(len, sizes)) + len(sizes) > XATTR_LIST_BYTES_MAX or sum(sizes.values()) > XATTR_BYTES_MAX:

@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple, Protocol
 
 from aspenfs.filesystem import layout
-from aspenfs.filesystem.layout import Extent, Inode, dirent_key, inode_key, number, orphan_key
+from aspenfs.filesystem.layout import Extent, Inode, dirent_key, inode_key, orphan_key
+from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import Operation, Record, add, delete, merge, patch, prefix_end, put
 
 LOST_AND_FOUND = b"lost+found"
@@ -152,7 +153,7 @@ class Check:
             return
         recorded = self._inode(child).parent
         if recorded != parent:
-            mend = [merge(inode_key(child), patch(layout.PARENT, number(parent)[::-1]))]
+            mend = [merge(inode_key(child), patch(layout.PARENT, pack_u64(parent)[::-1]))]
             yield Problem(self._entry(key), f"its parent is recorded as {recorded}", mend)
 
     def _reachable(self) -> Iterator[Problem]:
@@ -203,7 +204,7 @@ class Check:
         edits = [add(layout.ENTRIES, 1)]
         if kind == DIRECTORY:
             edits.append(add(layout.NLINK, 1))
-            operations.append(merge(inode_key(identifier), patch(layout.PARENT, number(home)[::-1])))
+            operations.append(merge(inode_key(identifier), patch(layout.PARENT, pack_u64(home)[::-1])))
         else:
             operations.append(merge(inode_key(identifier), patch(layout.NLINK, layout.I64(1))))
         name = b"#%d" % identifier
@@ -354,7 +355,7 @@ class Check:
             if len(self._names) == NAMES_KEPT:
                 del self._names[next(iter(self._names))]
             names = self._names[parent] = {}
-            for key, record in self._rows(layout.DIRENT_PREFIX + number(parent)):
+            for key, record in self._rows(layout.DIRENT_PREFIX + pack_u64(parent)):
                 names[int.from_bytes(record.value[:8], "little")] = key[11:]
         return names
 

@@ -22,7 +22,6 @@ from aspenfs.filesystem.layout import (
     Inode,
     extent_key,
     inode_key,
-    number,
     pack_extent,
     part,
     unpack_extent,
@@ -30,6 +29,7 @@ from aspenfs.filesystem.layout import (
 )
 from aspenfs.filesystem.references import References
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
+from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import (
     EQUAL,
     Operation,
@@ -74,7 +74,7 @@ class Content:
         end = min(offset + size, file_size)
         if offset >= end:
             return b""
-        first = self.store.get(EXTENT_PREFIX + number(ino) + b"\0\0\0\0\0\0\0\0") if offset == 0 else None
+        first = self.store.get(EXTENT_PREFIX + pack_u64(ino) + b"\0\0\0\0\0\0\0\0") if offset == 0 else None
         if first is not None and first.value[0] == EXTENT_INLINE and len(first.value) > end:
             return first.value[1 : end + 1]
         extents = self.overlapping(ino, offset, end)

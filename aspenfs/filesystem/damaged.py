@@ -12,6 +12,7 @@ from aspenfs.errors import Corrupt
 from aspenfs.filesystem import layout
 from aspenfs.filesystem.check import DIRECTORY, Scannable
 from aspenfs.kv import keys
+from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import NO_ATTRIBUTES, Record, prefix_end
 
 _DEPTH_MAX: Final = 4096
@@ -124,7 +125,7 @@ def _directory(rows: Readable, inode: int) -> tuple[int, bytes] | None:
     if record is None:
         return None
     parent = layout.unpack_inode(record.value).parent
-    prefix = layout.DIRENT_PREFIX + layout.number(parent)
+    prefix = layout.DIRENT_PREFIX + pack_u64(parent)
     for key, entry in rows.scan(prefix, prefix_end(prefix)):
         if int.from_bytes(entry.value[:8], "little") == inode:
             return parent, key[11:]
@@ -168,7 +169,7 @@ def replacements(state: Scannable, lost: Collection[bytes], revision: int) -> li
 
 def _new_inode(state: Scannable, inode: int, kind: int, parent: int) -> bytes:
     size, is_directory = 0, kind == DIRECTORY
-    prefix = layout.EXTENT_PREFIX + layout.number(inode)
+    prefix = layout.EXTENT_PREFIX + pack_u64(inode)
     for key, record in state.scan(prefix, prefix_end(prefix)):
         extent = layout.unpack_extent(key, record.value)
         size = extent.offset + extent.length

@@ -98,10 +98,6 @@ class Extent(NamedTuple):
     digest: bytes
 
 
-def number(identifier: int) -> bytes:
-    return identifier.to_bytes(8, "big")
-
-
 def inode_key(ino: int) -> bytes:
     return INODE_PREFIX + ino.to_bytes(8, "big")
 

@@ -34,7 +34,6 @@ from aspenfs.filesystem.layout import (
     dirent_key,
     hold_prefix,
     inode_key,
-    number,
     orphan_key,
     unpack_inode,
     xattr_key,
@@ -42,6 +41,7 @@ from aspenfs.filesystem.layout import (
 from aspenfs.filesystem.references import References
 from aspenfs.filesystem.transaction import Transaction
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
+from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.store import Submission
 from aspenfs.kv.types import (
     EQUAL,
@@ -123,7 +123,7 @@ class Namespace:
 
     def entries(self, parent: int, after: bytes | None, limit: int) -> list[Entry]:
         """Up to `limit` entries in byte order of their names, behind `after` (None: from the start)."""
-        prefix = DIRENT_PREFIX + number(parent)
+        prefix = DIRENT_PREFIX + pack_u64(parent)
         start = prefix if after is None else prefix + after + b"\0"
         found = self.store.range(start, prefix_end(prefix), limit=limit)
         unpack = DIRENT.unpack
@@ -342,7 +342,7 @@ class Namespace:
         if kind == DIRECTORY:
             if inode.entries:
                 raise errors.DirectoryNotEmpty(name)
-            below = DIRENT_PREFIX + number(ino)
+            below = DIRENT_PREFIX + pack_u64(ino)
             change.compares.append(range_empty(below, prefix_end(below)))
             change.destroy(ino, inode, [])
             change.count(-1)

@@ -22,11 +22,11 @@ from aspenfs.filesystem.layout import (
     Inode,
     dirent_key,
     inode_key,
-    number,
 )
 from aspenfs.filesystem.namespace import Namespace, Removed, check_name_length, parent_edits
 from aspenfs.filesystem.transaction import Transaction
 from aspenfs.filesystem.volume import ATTEMPTS, conflict
+from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import (
     EQUAL,
     Edit,
@@ -194,7 +194,7 @@ def _moved(
             change.compares.append(compare_mod_revision(RENAME_LOCK, EQUAL, revision))
             change.then.append(put(RENAME_LOCK, b""))
             change.locked = True
-        edits.append(patch(PARENT, number(new_parent)[::-1]))
+        edits.append(patch(PARENT, pack_u64(new_parent)[::-1]))
     change.compares.append(exists(inode_key(ino)))
     change.then.append(merge(inode_key(ino), *edits))
 

@@ -1,8 +1,9 @@
 """A transaction on names and inodes under construction, and how an inode ends in one."""
 
-from aspenfs.filesystem.layout import HAS_XATTRS, USAGE_KEY, XATTR_PREFIX, Inode, inode_key, number
+from aspenfs.filesystem.layout import HAS_XATTRS, USAGE_KEY, XATTR_PREFIX, Inode, inode_key
 from aspenfs.filesystem.references import References
 from aspenfs.filesystem.volume import Volume
+from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import Compare, Operation, add, delete, delete_range, merge, prefix_end
 
 
@@ -21,7 +22,7 @@ class Transaction:
         self.then.append(delete(inode_key(ino)))
         self.then += released
         if inode.flags & HAS_XATTRS:
-            prefix = XATTR_PREFIX + number(ino)
+            prefix = XATTR_PREFIX + pack_u64(ino)
             self.then.append(delete_range(prefix, prefix_end(prefix)))
 
     def count(self, inodes: int) -> None:

@@ -57,7 +57,7 @@ def remembered(state: State, index: int, client: bytes, sequence: int, result: T
 
 
 def _at(index: int, client: bytes) -> bytes:
-    return keys.CLIENT_AT + keys.number(index) + client
+    return keys.CLIENT_AT + keys.pack_u64(index) + client
 
 
 def _stored(response: Any) -> Any:

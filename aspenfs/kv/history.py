@@ -72,7 +72,7 @@ def compaction(state: State, index: int, revision: int) -> tuple[int, list[Effec
         raise errors.Compacted(mark)
     effects: list[Effect] = []
     if revision > mark:
-        effects.append((keys.COMPACTED, internal(index, keys.number(revision))))
+        effects.append((keys.COMPACTED, internal(index, keys.pack_u64(revision))))
     rows = state.items(keys.CHANGED_AT, keys.changed_key(revision))
     for looked_at, (row_key, row) in enumerate(rows):
         if looked_at == COMPACT_REVISIONS_MAX or len(effects) >= COMPACT_EFFECTS_MAX:
@@ -103,7 +103,7 @@ def get_at(state: State, key: bytes, revision: int) -> Record | None:
     if live is not None and live.mod_revision <= revision:
         return live
     prefix = keys.versions_prefix(key)
-    found = first(state, prefix, prefix + keys.number(revision + 1), reverse=True)
+    found = first(state, prefix, prefix + keys.pack_u64(revision + 1), reverse=True)
     return found[1] if found is not None and found[1].version else None
 
 

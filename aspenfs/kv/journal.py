@@ -79,7 +79,7 @@ class Entry(NamedTuple):
 
 
 def row_key(revision: int, part: int = 0) -> bytes:
-    return ROWS + keys.number(revision) + part.to_bytes(4)
+    return ROWS + keys.pack_u64(revision) + part.to_bytes(4)
 
 
 def row_bytes(row: Record) -> int:

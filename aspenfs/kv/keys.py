@@ -25,7 +25,7 @@ HISTORY_KEYSPACES = frozenset((b"k/", b"c/", b"t/"))  # every version is kept un
 _END_OF_KEY = b"\x00\x00"
 
 
-def number(value: int) -> bytes:
+def pack_u64(value: int) -> bytes:
     """Eight bytes whose byte order is the order of the numbers."""
     return value.to_bytes(8, "big")
 

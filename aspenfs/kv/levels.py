@@ -35,7 +35,7 @@ def raised(state: State, index: int, level: int) -> tuple[Effect, ...]:
     """The effects of LEVEL: none if that level is in force already."""
     if level <= in_force(state):
         return ()
-    return ((keys.LEVEL, internal(index, keys.number(level))),)
+    return ((keys.LEVEL, internal(index, keys.pack_u64(level))),)
 
 
 assert MISSING.keys() == set(range(FIRST + 1, KNOWN + 1))

@@ -12,6 +12,7 @@ from aspenfs.events.stream.envelope import Event, bytes_field, subject_of
 from aspenfs.filesystem import layout
 from aspenfs.filesystem.layout import DIRENT_PREFIX, EXTENT_PREFIX, INODE_PREFIX, XATTR_PREFIX, Inode
 from aspenfs.kv.journal import Entry
+from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.store import Store
 from aspenfs.runtime.events.names import Names
 
@@ -80,7 +81,7 @@ class _Revision:
 
     def _paths(self, number: bytes) -> list[bytes]:
         """Empty for a file without a name."""
-        if number == layout.number(layout.ROOT):
+        if number == pack_u64(layout.ROOT):
             return [b""]
         return [self._path(name, self._revision) for name in self._of(number, self._revision)[:_LINKS_MAX]]
 

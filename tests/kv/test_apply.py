@@ -62,7 +62,7 @@ def test_the_table_of_clients_shrinks_back() -> None:
     for sequence in range(1, 14):
         log.txn(dedup=(CLIENT, sequence))
     assert log.keys(keys.CLIENT) == [keys.CLIENT + CLIENT]
-    assert log.keys(keys.CLIENT_AT) == [keys.CLIENT_AT + keys.number(log.index) + CLIENT]
+    assert log.keys(keys.CLIENT_AT) == [keys.CLIENT_AT + keys.pack_u64(log.index) + CLIENT]
 
 
 def test_a_client_that_comes_back_after_its_expiry_is_remembered_again() -> None:

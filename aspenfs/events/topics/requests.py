@@ -14,7 +14,7 @@ from aspenfs.events.topics import model, retention, rows
 from aspenfs.events.topics.draft import Draft
 from aspenfs.events.topics.group import Group, Lane, Receipt
 from aspenfs.events.topics.model import GroupSettings, Message, Partition, Settings, Topic
-from aspenfs.kv.keys import number
+from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import prefix_end
 
 _BURIED_MAX: Final = 100  # dead letters that one request copies
@@ -47,7 +47,7 @@ def configure(draft: Draft, name: str, settings: Mapping[str, Any]) -> None:
 def delete(draft: Draft, name: str) -> None:
     topic = _topic(draft, name)
     draft.set(rows.topic_key(name), None)
-    draft.set(rows.DELETED + number(topic.id), topic)
+    draft.set(rows.DELETED + pack_u64(topic.id), topic)
     draft.drop(rows.group_key(topic.id), prefix_end(rows.group_key(topic.id)))
 
 
@@ -59,7 +59,9 @@ def publish(
     if not producer:
         return _append(draft, topic, messages), 0
     day = draft.now_ms // rows.DAY_MS
-    today, yesterday = (rows.PRODUCER + number(one) + number(topic.id) + producer for one in (day + 1, day))
+    today, yesterday = (
+        rows.PRODUCER + pack_u64(one) + pack_u64(topic.id) + producer for one in (day + 1, day)
+    )
     row = draft.get(today) or draft.get(yesterday)
     begin, known = rows.unpack(row) if row else (0, ())
     repeated = range(sequence, min(begin + len(known), sequence + len(messages)))

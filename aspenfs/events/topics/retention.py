@@ -11,7 +11,7 @@ from aspenfs.events.topics import rows
 from aspenfs.events.topics.draft import Draft
 from aspenfs.events.topics.group import NEVER
 from aspenfs.events.topics.model import Partition, Settings, Stored, Topic, weight
-from aspenfs.kv.keys import number
+from aspenfs.kv.keys import pack_u64
 from aspenfs.limits import MIB
 
 _REMOVED_MAX: Final = 2_000  # messages or rows, by one request
@@ -68,7 +68,7 @@ def has_old_producers(state: rows.Readable, now_ms: int) -> bool:
 
 
 def _producers_end(now_ms: int) -> bytes:
-    return rows.PRODUCER + number(now_ms // rows.DAY_MS)
+    return rows.PRODUCER + pack_u64(now_ms // rows.DAY_MS)
 
 
 def sweep(draft: Draft) -> bool:

@@ -12,7 +12,7 @@ import msgpack
 from aspenfs import errors
 from aspenfs.events.topics.group import Group, Lane, Member, Pending
 from aspenfs.events.topics.model import GroupSettings, Partition, Settings, Stored, Topic
-from aspenfs.kv.keys import number
+from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import Record, prefix_end
 
 KEYSPACE: Final = b"q/"
@@ -59,11 +59,11 @@ def topic_key(name: str) -> bytes:
 
 
 def group_key(topic_id: int, name: str = "") -> bytes:
-    return GROUP + number(topic_id) + _name(name)
+    return GROUP + pack_u64(topic_id) + _name(name)
 
 
 def segment_key(topic_id: int, partition: int, last: int) -> bytes:
-    return SEGMENT + number(topic_id) + partition.to_bytes(2, "big") + number(last)
+    return SEGMENT + pack_u64(topic_id) + partition.to_bytes(2, "big") + pack_u64(last)
 
 
 def under(state: Readable, prefix: bytes) -> Iterator[tuple[bytes, Record]]:

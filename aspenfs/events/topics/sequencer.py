@@ -13,7 +13,7 @@ from aspenfs.events.topics import requests, rows
 from aspenfs.events.topics.draft import Draft
 from aspenfs.events.topics.ports import Chunks, Host
 from aspenfs.events.topics.waitlist import Waitlist
-from aspenfs.kv.keys import number
+from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Operation
 from aspenfs.kv.watch import Signal
@@ -196,7 +196,7 @@ def _only_refuses(replies: Sequence[Reply], operations: Sequence[Operation]) -> 
 
 
 def _open(draft: Draft, envelope: Envelope, limit: int) -> Reply:
-    key = rows.NODE + number(envelope.node)
+    key = rows.NODE + pack_u64(envelope.node)
     row = draft.get(key)
     serial, last_id, results = rows.unpack(row) if row else (0, b"", ())
     if envelope.serial != serial:
