@@ -16,7 +16,13 @@ from typing import Any, Final
 import trio
 
 from aspenfs.errors import AspenError, PeerFailure, PeerUnreachable, ProtocolError
-from aspenfs.limits import PEER_BATCH_BYTES, PEER_FRAME_BYTES_MAX, PEER_IDLE_MS, PEER_PING_MS
+from aspenfs.limits import (
+    PEER_BATCH_BYTES,
+    PEER_FRAME_BYTES_MAX,
+    PEER_IDLE_MS,
+    PEER_PING_MS,
+    PEER_QUEUE_BYTES_MAX,
+)
 from aspenfs.runtime.peers import frames
 from aspenfs.runtime.peers.frames import Parts
 from aspenfs.runtime.peers.stream import Broken, TlsStream
@@ -80,11 +86,14 @@ class Channel:
         else:
             self._send_now(b"".join(frame))
 
-    def push_message(self, packed: bytes) -> None:
-        """To be followed by `flush`."""
+    def push_message(self, packed: bytes) -> bool:
+        """Queues a message for the next `flush`. False: the queue is full, and the message is dropped."""
+        if self.queued_bytes + len(packed) > PEER_QUEUE_BYTES_MAX:
+            return False
         assert len(packed) + _MESSAGE_OVERHEAD <= PEER_FRAME_BYTES_MAX
         self._messages.append(packed)
         self.queued_bytes += len(packed)
+        return True
 
     def flush(self) -> None:
         """Sends the messages that wait at once, if nothing else is under way: waking the task that writes

@@ -28,7 +28,6 @@ from aspenfs.limits import (
     PEER_IDLE_MS,
     PEER_LINK_BYTES_MAX,
     PEER_LINK_S_MAX,
-    PEER_QUEUE_BYTES_MAX,
     PEER_REQUESTS_BYTES_MAX,
     PEER_REQUESTS_MAX,
 )
@@ -210,14 +209,6 @@ class Link:
         self._hurry = trio.Event()
         self.good: Address | None = None  # the address that worked last
         self.scope = trio.CancelScope()
-
-    def push_message(self, packed: bytes) -> bool:
-        """Whether the message is on its way, as far as this node knows."""
-        channel = self.channel
-        if channel is None or channel.queued_bytes + len(packed) > PEER_QUEUE_BYTES_MAX:
-            return False
-        channel.push_message(packed)
-        return True
 
     def hurry(self) -> None:
         """Something has changed: an attempt is worth while now."""

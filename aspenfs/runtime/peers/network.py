@@ -111,7 +111,7 @@ class PeerNetwork:
         """Raft messages: in order while connected; may be lost, never blocks. With `gathers` they wait for
         `flush`."""
         link = self._links.get((to, LinkKind.MESSAGES))
-        if link is None or link.channel is None or not link.push_message(frames.pack(message)):
+        if link is None or link.channel is None or not link.channel.push_message(frames.pack(message)):
             self._report_lost(to)
         elif self._gathers:
             self._gathered[to] = link.channel
