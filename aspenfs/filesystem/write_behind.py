@@ -8,7 +8,7 @@ A write may return before its commit where something later waits for it and can 
 kernel sends FLUSH at close(2) (`Kernel.sends_flush`, docs/design/writes.md). Otherwise it waits itself.
 Changes of attributes may come in between (`change`). Either way reads here must show what was written: who
 reads a file first calls `wait_committed`. Not here: what a write does to a file (`writing.py`), and who
-asks for errors (`views/files.py`).
+asks for errors (`views/files_open.py`).
 """
 
 from collections import deque

@@ -185,7 +185,7 @@ class Operations(pyfuse3.Operations):
             timeout_s = self.fs.timeouts(parent_inode).negative_timeout_s
             if not timeout_s:
                 raise
-            if parent_inode == ROOT_INODE:  # `FileSystem.names_held` does not reach what has no name
+            if parent_inode == ROOT_INODE:  # `Directories.names_held` does not reach what has no name
                 timeout_s = min(timeout_s, SHARED_TIMEOUT_S)
             return self._absent(timeout_s)
         return self.attributes(inode, timeouts, attr)

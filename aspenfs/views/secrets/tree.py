@@ -157,7 +157,7 @@ class SecretsTree(Tree):
             start = f"{path}/" if path else ""
             names = {name[len(start) :].split("/")[0] for name in self._mounts() if name.startswith(start)}
             return [name.encode() for name in sorted(names | ({SYSTEM} if not path else set()))], None
-        if ino not in self._listings:  # `FileSystem.names_held` prepares none; the kernel keeps no name here
+        if ino not in self._listings:  # `Directories.names_held` prepares none; the kernel keeps no name here
             raise errors.Stale(f"no listing of {path} was begun")
         shown, behind = self._listings[ino](behind or "", limit)
         return [name.encode() for name in shown], behind

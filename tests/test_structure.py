@@ -1,0 +1,26 @@
+"""The shape of the source, and the page that leads through it."""
+
+import ast
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+
+
+def functions_of(path: str) -> set[str]:
+    """`function` and `Class.method` of a module."""
+    module = ast.parse((ROOT / "aspenfs" / path).read_bytes())
+    classes = {f"{node.name}.": node.body for node in module.body if isinstance(node, ast.ClassDef)}
+    return {
+        prefix + node.name
+        for prefix, body in {"": module.body, **classes}.items()
+        for node in body
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    }
+
+
+def test_the_path_of_a_write_names_functions_that_exist() -> None:
+    page = (ROOT / "docs/design/write-path.md").read_text(encoding="utf-8")
+    named = re.findall(r"`([\w.]+)`\s+\(`([\w/]+\.py)`\)", page)
+    assert len(named) == page.count(".py`") > 0
+    assert not [(name, path) for name, path in named if name not in functions_of(path)]
