@@ -4,24 +4,35 @@ What follows from it is decided by the real `ClockRates`. A question that gets l
 again before the next look.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import Any, Protocol
 
 from aspenfs.cluster.clock_rates import ClockRates, Reading
+from aspenfs.cluster.raft import Raft
 from aspenfs.limits import CLOCK_READINGS, CLOCK_SAMPLE_S
+from aspenfs.sim.machine import Machine
 from aspenfs.sim.scheduler import SECOND
+from aspenfs.sim.world import World
 
-if TYPE_CHECKING:
-    from aspenfs.sim.process import Process
+
+class Sampler(Protocol):
+    """The `Process` that samples the clocks."""
+
+    node: int
+    raft: Raft
+    alive: bool
+    paused: bool
+
+    def do(self, action: Callable[..., object], *arguments: Any) -> None: ...
 
 
 class ClockExchange:
-    def __init__(self, process: "Process") -> None:
-        self._process = process
-        self._clock = process.machine.clock
+    def __init__(self, process: Sampler, machine: Machine, world: World) -> None:
+        self._process, self._clock, self._world = process, machine.clock, world
         self.rates = ClockRates(self._clock.monotonic_ns, self._clock.awake_ns)
 
     def begin(self) -> None:
-        self._process.scheduler.after(self._clock.virtual_ns(CLOCK_SAMPLE_S * SECOND), self._due, "clocks")
+        self._world.scheduler.after(self._clock.virtual_ns(CLOCK_SAMPLE_S * SECOND), self._due, "clocks")
 
     def _due(self) -> None:
         if self._process.alive:
@@ -39,21 +50,21 @@ class ClockExchange:
 
     def _ask(self, node: int, life: int, readings: tuple[Reading, ...]) -> None:
         sent_ns = self._clock.monotonic_ns()
-        process = self._process
+        process, world = self._process, self._world
 
         def arrives() -> None:
-            peer = process.cluster.source(node, process.node)
+            peer = world.source(node, process.node)
             if peer is None:
                 return
-            of_life, peer_ns = peer.machine.incarnation, peer.machine.clock.monotonic_ns()
-            after_ns = process.cluster.question_ns()
-            process.scheduler.after(after_ns, lambda: process.do(answered, of_life, peer_ns), "clocks")
+            of_life, peer_ns = peer.incarnation, peer.clock.monotonic_ns()
+            after_ns = world.question_ns()
+            world.scheduler.after(after_ns, lambda: process.do(answered, of_life, peer_ns), "clocks")
 
         def answered(of_life: int, peer_ns: int) -> None:
             reading = Reading(sent_ns, peer_ns, self._clock.monotonic_ns())
             self._answered(node, of_life, (*(readings if of_life == life else ()), reading))
 
-        process.scheduler.after(process.cluster.question_ns(), arrives, "clocks")
+        world.scheduler.after(world.question_ns(), arrives, "clocks")
 
     def _answered(self, node: int, life: int, readings: tuple[Reading, ...]) -> None:
         if len(readings) < CLOCK_READINGS:

@@ -1,44 +1,27 @@
-"""Several simulated machines, the network between them, and the record of all that is true of them.
+"""A simulated cluster: machines, their processes, the network, and the invariants that watch them.
 
-Belongs here: making and finding machines, what they share, the transcript. Not here: what goes wrong and when
-(`faults.py`), who asks for what (`workload.py`), how long it all goes on (`simulation.py`).
+Belongs here: adding machines, starting and ending processes, the transcript. Not here: choosing faults
+(`faults.py`), clients (`workload.py`), the course of a run (`simulation.py`).
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any
 
 from aspenfs.cluster.messages import Message
-from aspenfs.cluster.raft import Raft
-from aspenfs.cluster.replica import Replica
 from aspenfs.cluster.types import Configuration, Entry, Role
+from aspenfs.errors import Corrupt, NoSpace, StorageError
 from aspenfs.kv.types import Event
-from aspenfs.limits import KIB
-from aspenfs.sim.invariants import Invariants
+from aspenfs.sim.disk import SimulatedCrash
+from aspenfs.sim.invariants import Invariants, Violation
 from aspenfs.sim.machine import Machine
-from aspenfs.sim.network import Network, Quality
+from aspenfs.sim.network import Network
 from aspenfs.sim.process import Process
 from aspenfs.sim.revisions import Change
 from aspenfs.sim.scheduler import MS, Scheduler, Streams
+from aspenfs.sim.world import Settings
 
 Sink = Callable[[str], object]
-
-
-@dataclass(frozen=True, slots=True)
-class Settings:
-    """How the machines are, from the seed. Times are means of exponential distributions, in ns."""
-
-    segment_bytes: int = 16 * KIB  # small, so that the log rolls over and is trimmed
-    keep_entries: int = 50  # in memory behind the durable state; a follower that lags more gets a snapshot
-    sync_ns: int = 2 * MS
-    flush_ns: int = 200 * MS
-    transfer_ns: int = 100 * MS  # of a snapshot
-    proposal_timeout_ms: int = 3_000
-    quality: Quality = field(default_factory=Quality)
-    make_raft: Callable[..., Raft] = Raft
-    make_replica: Callable[..., Replica] = Replica
-    ignored_checks: frozenset[str] = frozenset()
 
 
 class Cluster:
@@ -50,6 +33,7 @@ class Cluster:
         self.invariants = Invariants(settings.ignored_checks)
         self.network = Network(self.scheduler, streams, self._deliver, settings.quality)
         self.machines: dict[int, Machine] = {}
+        self.running: dict[int, Process] = {}  # by node, paused ones included
         self.genesis = Configuration(tuple(range(1, voters + 1)))
         self.invariants.configurations[0] = self.genesis
         self.log: dict[int, Change] = {}  # by revision: what was evaluated first
@@ -64,57 +48,104 @@ class Cluster:
             self.add_machine()
 
     def add_machine(self) -> Machine:
-        """A new one, with an id that was never used."""
+        """Adds a machine with an id that was never used."""
         node = len(self.machines) + 1
-        machine = Machine(self, node, self._streams.fork(f"node {node}"), self.genesis)
+        machine = Machine(self.scheduler, node, self._streams.fork(f"node {node}"), self.genesis)
         self.machines[node] = machine
         return machine
 
-    # --- who there is ---
+    # --- starting and ending processes ---
+
+    def start(self, node: int) -> None:
+        """Starts a process, unless one is running or the machine is gone."""
+        machine = self.machines[node]
+        if node in self.running or machine.gone:
+            return
+        machine.boot()
+        try:
+            process = Process(machine, self)
+        except SimulatedCrash:
+            self._cannot_start(machine, machine.power, "it went down again")
+        except Corrupt as error:
+            if not machine.flipped:
+                raise Violation("start", f"node {node} does not start: {error}") from error
+            self.lose(node, f"refuses a damaged disk: {error}")
+        except (StorageError, NoSpace) as error:
+            self._cannot_start(machine, power=False, why=str(error))
+        else:
+            self.running[node] = process
+            self.trace(f"node {node} starts, life {machine.incarnation}, {process.described()}")
+            process.begin()
+
+    def _cannot_start(self, machine: Machine, power: bool, why: str) -> None:
+        self.trace(f"node {machine.node} cannot start: {why}")
+        self.down(machine.node, power)
+        self.went_down(machine)
+
+    def down(self, node: int, power: bool) -> None:
+        """Kills the process of `node`; with `power`, its machine also loses unsynced data."""
+        machine, process = self.machines[node], self.running.pop(node, None)
+        if process is not None:
+            self.trace(f"node {node} goes down, power={power}, {process.described()}")
+        machine.halt(power)
+        if power:
+            self.invariants.state_synced(node, machine.state.durable_index)
+        if process is not None:
+            process.end()
+            self.went_down(machine)
+
+    def lose(self, node: int, why: str) -> None:
+        """Destroys a machine with its disk."""
+        if node in self.running:
+            self.down(node, power=True)
+        self.machines[node].gone = why
+        self.trace(f"node {node} is gone: {why}")
+
+    # --- finding processes ---
 
     def processes(self) -> list[Process]:
-        """Those that run, the stopped ones among them."""
-        return [machine.process for machine in self.machines.values() if machine.process is not None]
+        """All of `running`, ordered by node."""
+        return [self.running[node] for node in sorted(self.running)]
 
     def newest_configuration(self) -> Configuration:
-        """The newest one that anybody has applied."""
+        """The newest configuration that any node has applied."""
         configurations = self.invariants.configurations
         return configurations[max(configurations)]
 
     def members(self) -> list[Process]:
-        """The processes of its members, as far as they run."""
+        """The running processes of the members of the newest configuration."""
         members = self.newest_configuration().members
         return [one for one in self.processes() if one.node in members]
 
     def leader(self) -> Process | None:
-        """Who leads in the highest term, as far as anybody does."""
+        """The leader with the highest term among the processes that are not paused."""
         leading = [one for one in self.processes() if one.raft.role is Role.LEADER and not one.paused]
         return max(leading, key=lambda one: one.raft.term, default=None)
 
-    def source(self, node: int, to: int) -> Process | None:
-        """The process at `node`, if `to` could exchange requests with it now."""
-        machine = self.machines.get(node)
-        process = machine.process if machine is not None else None
+    def source(self, node: int, to: int) -> Machine | None:
+        """The machine of `node`, if `to` could exchange requests with its process now."""
+        process = self.running.get(node)
         if process is None or process.paused:
             return None
-        return process if self.network.reachable(node, to) and self.network.reachable(to, node) else None
+        linked = self.network.reachable(node, to) and self.network.reachable(to, node)
+        return process.machine if linked else None
 
-    def elected(self, leader: Process) -> None:
+    def elected(self, node: int, term: int) -> None:
         """No lease of another leader may outlive an election (Raft §6.4.1)."""
         for other in self.processes():
-            if other.raft.term < leader.raft.term and other.replica.reads.has_lease():
-                self.invariants.conflict(other.node, other.raft.term, leader.node, leader.raft.term)
-        self.trace(f"node {leader.node} leads in term {leader.raft.term}")
+            if other.raft.term < term and other.replica.reads.has_lease():
+                self.invariants.conflict(other.node, other.raft.term, node, term)
+        self.trace(f"node {node} leads in term {term}")
 
     def _deliver(self, to: int, sender: int, message: Message) -> None:
-        machine = self.machines.get(to)
-        if machine is not None and machine.process is not None:
+        process = self.running.get(to)
+        if process is not None:
             if self._sink is not None:
                 self._sink(self._stamped(f"{sender} -> {to} {shown(message)}"))
-            machine.process.deliver(sender, message)
+            process.deliver(sender, message)
 
     def first_applied(self, entry: Entry, events: Sequence[Event]) -> None:
-        """What an entry did, seen for the first time."""
+        """Records the changes of an entry when the first node applies it."""
         write = None
         if events:
             data = entry.data[16:] if entry.kind == 3 else entry.data
@@ -161,11 +192,13 @@ class Cluster:
 
     def close(self) -> None:
         for machine in self.machines.values():
-            machine.close()
+            if machine.node in self.running:
+                self.down(machine.node, power=False)
+            machine.thread.close()
 
 
 def shown(message: Message) -> str:
-    """One line for people: what is not zero."""
+    """A message as one line, without its zero fields."""
     fields: dict[str, Any] = message._asdict()
     parts = [f"{message.type.name} term={message.term}"]
     numbers = ("log_term", "index", "commit", "reject", "reject_hint")

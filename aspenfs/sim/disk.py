@@ -48,100 +48,32 @@ class _Fault:
 class SimFile:
     """An open file of a `SimDisk`; see `seams.DiskFile`."""
 
-    __slots__ = ("_closed", "_disk", "_epoch", "_inode")
+    __slots__ = ("_disk", "closed", "epoch", "inode")
 
     def __init__(self, disk: "SimDisk", inode: Inode, epoch: int) -> None:
-        self._disk, self._inode, self._epoch = disk, inode, epoch
-        self._closed = False
-
-    def _check(self) -> None:
-        self._disk._check_up(self._epoch)
-        if self._closed:
-            raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+        self._disk, self.inode, self.epoch = disk, inode, epoch
+        self.closed = False
 
     def pread(self, size: int, offset: int) -> bytes:
-        with self._disk._lock:
-            self._check()
-            self._disk._raise_planned("pread")
-            return bytes(self._inode.data[offset : offset + size])
+        return self._disk.pread(self, size, offset)
 
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> None:
-        disk, inode = self._disk, self._inode
-        content = bytes(data)
-        with disk._lock:
-            self._check()
-            if disk._down_now():
-                # The machine died inside the call: some prefix had reached the page cache.
-                disk._write(inode, content[: disk._rng.randint(0, len(content))], offset)
-                disk._go_down()
-            fault = disk._planned("pwrite")
-            room = disk._room(inode, offset + len(content))
-            if fault or room < len(content) + offset:
-                part = disk._rng.randint(0, len(content)) if fault else max(0, room - offset)
-                disk._write(inode, content[:part], offset)
-                disk._fail(fault or errno.ENOSPC)
-            disk._write(inode, content, offset)
+        self._disk.pwrite(self, data, offset)
 
     def allocate(self, size: int) -> None:
-        disk, inode = self._disk, self._inode
-        with disk._lock:
-            self._check()
-            end = len(inode.data)
-            if disk._down_now():
-                if size > end:
-                    disk._write(inode, bytes(disk._rng.randint(0, size - end)), end)
-                disk._go_down()
-            fault = disk._planned("allocate")
-            if size <= end:
-                if fault:
-                    disk._fail(fault)
-                return
-            room = disk._room(inode, size)
-            target = disk._rng.randint(end, size) if fault else min(size, room)
-            disk._write(inode, bytes(target - end), end)
-            if fault or target < size:
-                disk._fail(fault or errno.ENOSPC)
+        self._disk.allocate(self, size)
 
     def truncate(self, size: int) -> None:
-        disk, inode = self._disk, self._inode
-        with disk._lock:
-            self._check()
-            if disk._down_now():
-                if disk._rng.random() < 0.5:
-                    disk._resize(inode, size)
-                disk._go_down()
-            disk._raise_planned("truncate")
-            if size > disk._room(inode, size):
-                disk._fail(errno.ENOSPC)
-            disk._resize(inode, size)
+        self._disk.truncate(self, size)
 
     def datasync(self) -> None:
-        disk, inode = self._disk, self._inode
-        with disk._lock:
-            self._check()
-            if disk._down_now():
-                disk._go_down()
-            fault = disk._planned("datasync")
-            covered = len(inode.pending)
-        if disk.gate is not None:
-            disk.gate(inode.name)  # others may write meanwhile, which this sync does not cover
-        with disk._lock:
-            self._check()
-            if fault:
-                # As Linux does: what was not written back stays readable, counts as clean, and no
-                # later sync will write it.
-                inode.keep_some(disk._rng)
-                disk._lose_size(inode)
-                disk._fail(fault)
-            inode.sync(covered)
+        self._disk.datasync(self)
 
     def size(self) -> int:
-        with self._disk._lock:
-            self._check()
-            return len(self._inode.data)
+        return self._disk.size(self)
 
     def close(self) -> None:
-        self._closed = True
+        self.closed = True
 
 
 class SimDisk:
@@ -328,7 +260,95 @@ class SimDisk:
             self._check_up(self._epoch)
             return max(0, self.capacity_bytes - self._used)
 
+    # --- calls on open files ---
+
+    def pread(self, file: SimFile, size: int, offset: int) -> bytes:
+        with self._lock:
+            self._check_open(file)
+            self._raise_planned("pread")
+            return bytes(file.inode.data[offset : offset + size])
+
+    def pwrite(self, file: SimFile, data: bytes | bytearray | memoryview, offset: int) -> None:
+        inode = file.inode
+        content = bytes(data)
+        with self._lock:
+            self._check_open(file)
+            if self._down_now():
+                # The machine died inside the call: some prefix had reached the page cache.
+                self._write(inode, content[: self._rng.randint(0, len(content))], offset)
+                self._go_down()
+            fault = self._planned("pwrite")
+            room = self._room(inode, offset + len(content))
+            if fault or room < len(content) + offset:
+                part = self._rng.randint(0, len(content)) if fault else max(0, room - offset)
+                self._write(inode, content[:part], offset)
+                self._fail(fault or errno.ENOSPC)
+            self._write(inode, content, offset)
+
+    def allocate(self, file: SimFile, size: int) -> None:
+        inode = file.inode
+        with self._lock:
+            self._check_open(file)
+            end = len(inode.data)
+            if self._down_now():
+                if size > end:
+                    self._write(inode, bytes(self._rng.randint(0, size - end)), end)
+                self._go_down()
+            fault = self._planned("allocate")
+            if size <= end:
+                if fault:
+                    self._fail(fault)
+                return
+            room = self._room(inode, size)
+            target = self._rng.randint(end, size) if fault else min(size, room)
+            self._write(inode, bytes(target - end), end)
+            if fault or target < size:
+                self._fail(fault or errno.ENOSPC)
+
+    def truncate(self, file: SimFile, size: int) -> None:
+        inode = file.inode
+        with self._lock:
+            self._check_open(file)
+            if self._down_now():
+                if self._rng.random() < 0.5:
+                    self._resize(inode, size)
+                self._go_down()
+            self._raise_planned("truncate")
+            if size > self._room(inode, size):
+                self._fail(errno.ENOSPC)
+            self._resize(inode, size)
+
+    def datasync(self, file: SimFile) -> None:
+        inode = file.inode
+        with self._lock:
+            self._check_open(file)
+            if self._down_now():
+                self._go_down()
+            fault = self._planned("datasync")
+            covered = len(inode.pending)
+        if self.gate is not None:
+            self.gate(inode.name)  # others may write meanwhile, which this sync does not cover
+        with self._lock:
+            self._check_open(file)
+            if fault:
+                # As Linux does: what was not written back stays readable, counts as clean, and no
+                # later sync will write it.
+                inode.keep_some(self._rng)
+                self._lose_size(inode)
+                self._fail(fault)
+            inode.sync(covered)
+
+    def size(self, file: SimFile) -> int:
+        with self._lock:
+            self._check_open(file)
+            return len(file.inode.data)
+
     # --- inside; the lock is held ---
+
+    def _check_open(self, file: SimFile) -> None:
+        self._check_up(file.epoch)
+        if file.closed:
+            self._fail(errno.EBADF)
 
     def _check_up(self, epoch: int) -> None:
         if self._down or epoch != self._epoch:

@@ -70,7 +70,7 @@ class Faults:
         if UPGRADE in self.swarm.kinds:
             self._releases = Releases(self.cluster, self._streams.stream("releases"))
         for machine in list(self.cluster.machines.values()):
-            machine.start()
+            self.cluster.start(machine.node)
         if self.swarm.kinds:
             self._plan()
 
@@ -107,10 +107,10 @@ class Faults:
             machine.crash_in = None
             if machine.knows_level < levels.KNOWN and self._releases is not None:
                 self._releases.upgrade(machine)
-            if machine.process is not None:
-                machine.process.end_stall()
-                machine.process.resume()
-            machine.start()
+            if (process := self.cluster.running.get(machine.node)) is not None:
+                process.end_stall()
+                process.resume()
+            self.cluster.start(machine.node)
 
     # --- whom ---
 
@@ -119,7 +119,7 @@ class Faults:
         if machine.gone:
             return
         delay = 10 * MS if self._healed else int(log_uniform(self._restarts, 20 * MS, 5 * SECOND))
-        self.cluster.scheduler.after(delay, machine.start, "restart")
+        self.cluster.scheduler.after(delay, lambda: self.cluster.start(machine.node), "restart")
 
     def _some_process(self, rng: random.Random) -> Process | None:
         """Any that runs, the leader more often than others."""
@@ -162,7 +162,7 @@ class Faults:
         process, power = self._some_process(rng), rng.random() < 0.5
         if process is None:
             return ""
-        process.machine.down(power)
+        self.cluster.down(process.node, power)
         return f"node {process.node} power={power}"
 
     def _crash_in_effect(self, rng: random.Random) -> str:
@@ -183,7 +183,7 @@ class Faults:
 
     def _blackout(self, rng: random.Random) -> str:
         for process in self.cluster.processes():
-            process.machine.down(power=True)
+            self.cluster.down(process.node, power=True)
         return "the power fails everywhere"
 
     def _pause(self, rng: random.Random) -> str:
@@ -245,7 +245,7 @@ class Faults:
         one, other = rng.sample(nodes, 2)
         self.cluster.network.reset(one, other)
         for node, peer in ((one, other), (other, one)):
-            process = self.cluster.machines[node].process
+            process = self.cluster.running.get(node)
             if process is not None:
                 process.do(process.raft.report_unreachable, peer)
         return f"the connection of {one} and {other} breaks"
@@ -312,7 +312,7 @@ class Faults:
         if process is None or not self._may_lose(process.node):
             return ""
         machine = process.machine
-        machine.down(power=False)
+        self.cluster.down(machine.node, power=False)
         machine.disk.restart()
         # Behind the last place that the log itself calls durable, damage looks like a torn tail (wal.md).
         found = recover(machine.disk, "wal", CLUSTER_ID)
@@ -336,7 +336,7 @@ class Faults:
         process = self._some_process(rng)
         if process is None or not self._may_lose(process.node):
             return ""
-        process.machine.lose("its disk is lost")
+        self.cluster.lose(process.node, "its disk is lost")
         return f"node {process.node}"
 
     # --- membership ---
@@ -393,7 +393,7 @@ class Faults:
         machine = self.cluster.add_machine()
         if self._releases is not None:
             self._releases.install(machine, rng)
-        machine.start()
+        self.cluster.start(machine.node)
         return self._change(leader, Change(ChangeKind.ADD_LEARNER, machine.node))
 
     def _upgrade(self, rng: random.Random) -> str:
@@ -409,7 +409,7 @@ class Faults:
         progress, last = leader.raft.progress(), leader.raft.last_index
         return [
             node for node in leader.raft.configuration.learners
-            if last - progress[node].match < 50 and self.cluster.machines[node].up
+            if last - progress[node].match < 50 and node in self.cluster.running
         ]  # fmt: skip
 
     def _promote(self, rng: random.Random) -> str:
@@ -443,7 +443,7 @@ class Faults:
             if node in self.cluster.newest_configuration().members:
                 return
             if self._settled():
-                self.cluster.machines[node].lose("it was removed")
+                self.cluster.lose(node, "it was removed")
             else:
                 self.cluster.scheduler.after(SECOND, off, "fault ends")
 

@@ -21,6 +21,7 @@ from aspenfs.kv import records
 from aspenfs.kv.state import Effect, State
 from aspenfs.kv.types import Record
 from aspenfs.limits import ELECTION_TICKS, TICK_MS
+from aspenfs.sim.node_record import NodeRecord
 from aspenfs.sim.scheduler import MS
 
 # A node that heard from its leader grants no vote for so long, by its own clock; a tick may be cut short.
@@ -52,32 +53,6 @@ class _Begun:
     def __init__(self, node: int, term: int, succeeds: bool | None) -> None:
         self.node, self.term, self.succeeds = node, term, succeeds
         self.seen_as_of = 1 << 63
-
-
-class NodeRecord:
-    """One node's log and promises, as they must be, across all its lives."""
-
-    def __init__(self) -> None:
-        self.terms: dict[int, int] = {}  # of the log's entries, by index; those before `base` may lack
-        self.base = 0  # the log begins after it
-        self.last = 0
-        self.durable = 0  # entries up to this one are on the platters
-        self.covered = 0  # those that the sync under way will make durable
-        self.state_durable = 0  # and all up to this one are in the durable state
-        self.hard = self.hard_durable = self.hard_covered = HardState(0, 0)
-        self.commit = 0
-        self.applied = 0
-        self.role = Role.FOLLOWER
-        self.voters = Configuration(())  # as it was when the commit index was last looked at
-        # Of this life:
-        self.started_ns = self.heard_ns = 0  # by its own clock; heard: from a leader of its term
-        self.heard_term = 0
-        self.committed_own_term = 0  # the last term in which it saw an entry of that term committed
-
-    def holds_durably(self, index: int, term: int) -> bool:
-        if index <= self.state_durable:
-            return True
-        return index <= self.durable and self.terms.get(index) == term
 
 
 class Invariants:

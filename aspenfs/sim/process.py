@@ -1,17 +1,17 @@
 """One life of a simulated node: the real replica, Raft core, state machine and log, and a loop around them.
 
-Belongs here: starting from what the disk has, the loop, what the replica asks of its owner, applying, taking
-over snapshots. What a process does is told to the cluster's `Invariants` as it becomes true. Not here: what
-outlives it (`machine.py`), who sends what where (`network.py`), what clients are given (`serving.py`).
+Belongs here: recovery from the disk, the loop, the replica's `Owner`, installing snapshots. The process
+reports each effect to the `Invariants`. Not here: state that outlives it (`machine.py`), delivering messages
+(`network.py`), serving clients (`serving.py`).
 
-Every call into a process goes through `Process.do`, which stands for the loop of the real host: a process
-that is stopped does it later, one that is dead never. An exception that the real host would end the process
-for ends it here; one that nobody foresaw ends the simulation.
+Every call into a process goes through `Process.do`, which stands for the daemon's loop: a paused process runs
+it later, a dead one never. An exception that would stop the daemon ends the process; any other ends the
+simulation.
 """
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from aspenfs.cluster.messages import CAMPAIGN_TRANSFER, Message, MessageType
 from aspenfs.cluster.raft import Raft
@@ -32,20 +32,19 @@ from aspenfs.runtime.state.readers import TERM
 from aspenfs.sim.clock_exchange import ClockExchange
 from aspenfs.sim.disk import SimulatedCrash
 from aspenfs.sim.invariants import Violation
+from aspenfs.sim.machine import Machine
 from aspenfs.sim.scheduler import MS
 from aspenfs.sim.scheduler import Event as Planned
 from aspenfs.sim.state import Image, configuration_of, term_of
 from aspenfs.sim.threads import Signal, Task
-
-if TYPE_CHECKING:
-    from aspenfs.sim.machine import Machine
+from aspenfs.sim.world import World
 
 CLUSTER_ID: Final = bytes(range(16))
 _IDLE_TICK_NS: Final = 250 * MS  # of a node alone, as `runtime/consensus/driver.py`
 
 
 class _Evaluated:
-    """Stands for the applier of the host, and notes what each entry did until that was reported."""
+    """Stands for the daemon's applier: keeps each entry's effects until they are reported."""
 
     def __init__(self) -> None:
         self.effects: dict[int, Sequence[Effect]] = {}
@@ -66,13 +65,13 @@ class _Evaluated:
 class Process(Consensus):
     """One life of a node: `runtime.consensus.driver.Consensus` over simulated disk, network and time."""
 
-    def __init__(self, machine: "Machine") -> None:
-        self.machine, self.cluster, self.node = machine, machine.cluster, machine.node
-        self.invariants, self.scheduler = self.cluster.invariants, self.cluster.scheduler
-        self.settings = self.cluster.settings
+    def __init__(self, machine: Machine, world: World) -> None:
+        self.machine, self.world, self.node = machine, world, machine.node
+        self.invariants, self.scheduler = self.world.invariants, self.world.scheduler
+        self.settings = self.world.settings
         self.alive, self.paused = True, False
         self._deferred: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
-        self._sync_number = 0  # of the sync under way: what comes late from an earlier one is ignored
+        self._sync_number = 0  # of the sync under way: late events of earlier syncs are ignored
         self._sync_again = False
         self._platters: Planned | None = None  # when it is done
         self._when_committed: list[tuple[int, Callable[[], object]]] = []
@@ -110,12 +109,12 @@ class Process(Consensus):
         self.replica = self.settings.make_replica(
             self.raft, self, machine.clock.monotonic_ns, incarnation=machine.incarnation,
             proposal_timeout_ms=self.settings.proposal_timeout_ms)  # fmt: skip
-        self.clocks = ClockExchange(self)
+        self.clocks = ClockExchange(self, machine, world)
         self.replica.reads.guard_lease(self.clocks.rates.leases_allowed)
         self._quietly = not tail and not configuration.learners
 
     def _decided(self, entries: Sequence[Entry]) -> None:
-        """A node alone says itself what is committed: all that its log still has."""
+        """Reports the entries of a node alone as committed: all that survived in its log."""
         if entries:
             self.invariants.decides(self.node, entries[-1].index)
         for entry in entries:
@@ -158,7 +157,7 @@ class Process(Consensus):
     # --- the loop ---
 
     def do(self, action: Callable[..., object], *arguments: Any) -> None:
-        """`action` in this process, now or when it goes on."""
+        """Runs `action` in this process: now, or when it resumes."""
         if not self.alive:
             return
         if self.paused:
@@ -169,7 +168,7 @@ class Process(Consensus):
             if self.alive:
                 self.look()
         except SimulatedCrash:
-            self.machine.down(self.machine.power)
+            self.world.down(self.node, self.machine.power)
         except StorageError as error:
             self._stops(error)
         except (Violation, AssertionError):
@@ -178,14 +177,15 @@ class Process(Consensus):
             raise Violation("refused", f"node {self.node} refuses what was sent or done: {error}") from error
 
     def _stops(self, error: BaseException) -> None:
-        """What the real host ends the process for."""
+        """Ends the process after a StorageError, as the daemon does; raises any other error."""
         if not isinstance(error, StorageError):
             raise error
-        self.cluster.trace(f"node {self.node} stops: {error}")
-        self.machine.down(power=False)
+        self.world.trace(f"node {self.node} stops: {error}")
+        self.world.down(self.node, power=False)
 
-    def over(self) -> None:
-        """The process has ended: whoever waits for it gets no answer any more."""
+    def end(self) -> None:
+        """Marks the process as dead. Its waiting clients get no answer."""
+        self.alive = False
         for task in self.tasks:
             task.cancel()
         deaths, self.deaths = self.deaths, []
@@ -196,7 +196,7 @@ class Process(Consensus):
         self.paused = True
 
     def resume(self) -> None:
-        """Goes on; what came meanwhile is done in order, and one tick in the place of many."""
+        """Runs the deferred calls in order, with one tick for all that were missed."""
         if not self.alive or not self.paused:
             return
         self.paused = False
@@ -205,10 +205,10 @@ class Process(Consensus):
             self.do(action, *arguments)
 
     def look(self) -> None:
-        """Tells what the core is now."""
+        """Reports role, term, commit index and configuration to the invariants."""
         raft = self.raft
         if self.invariants.looked_at(self.node, raft.role, raft.term, raft.commit, raft.configuration):
-            self.cluster.elected(self)
+            self.world.elected(self.node, raft.term)
 
     def _plan_tick(self) -> None:
         own = _IDLE_TICK_NS if self.replica.alone else TICK_MS * MS
@@ -247,7 +247,7 @@ class Process(Consensus):
             voted = (raft.term, raft.vote)
             if voted == (message.term, message.sender) and voted != (term, vote) and not self._only_voter():
                 self.invariants.grants(self.node, message.sender, term, own_ns)
-        if raft.role is Role.LEADER:  # a follower has not yet written what it was just told is committed
+        if raft.role is Role.LEADER:  # a follower has not written its newly committed entries yet
             self.look()
         self.replica.pump()
 
@@ -303,7 +303,7 @@ class Process(Consensus):
     def _sync_goes_on(self, number: int, ticket: int) -> None:
         machine = self.machine
         if machine.thread.busy:
-            due = max(self.scheduler.now_ns + self.cluster.sync_ns(), machine.stall_until_ns)
+            due = max(self.scheduler.now_ns + self.world.sync_ns(), machine.stall_until_ns)
             self._platters = self.scheduler.at(due, lambda: self._platters_done(number, ticket), "disk")
         else:
             self.scheduler.after(0, lambda: self.do(self._sync_ended, number, ticket), "synced")
@@ -335,11 +335,11 @@ class Process(Consensus):
         if message.commit > self.invariants.node(self.node).commit:
             self.look()
         if message.type == MessageType.PRE_VOTE_RESP and not message.reject:
-            given = (self.raft.term, self.raft.vote) == (message.term, to)  # what it promised, it may repeat
+            given = (self.raft.term, self.raft.vote) == (message.term, to)  # a vote may be repeated
             if not given and not self._only_voter():
                 self.invariants.grants(self.node, to, self.raft.term, own_ns)
         self.invariants.sent(self.node, message)
-        self.cluster.network.send(self.node, to, message)
+        self.world.network.send(self.node, to, message)
 
     def apply(self, entry: Entry, context: object) -> object:
         self._effect()
@@ -353,7 +353,7 @@ class Process(Consensus):
         effects = self.evaluated.effects.pop(entry.index, ())
         events = self.evaluated.events.pop(entry.index, ())
         if self.invariants.applies(self.node, entry, effects, accepted=accepted):
-            self.cluster.first_applied(entry, events)
+            self.world.first_applied(entry, events)
 
     def apply_configuration(self, entry: Entry, configuration: Configuration) -> None:
         self._effect()
@@ -385,7 +385,7 @@ class Process(Consensus):
     # --- the state behind the log ---
 
     def _plan_flush(self) -> None:
-        self.scheduler.after(self.cluster.flush_ns(), lambda: self._flush_due(), "flush")
+        self.scheduler.after(self.world.flush_ns(), lambda: self._flush_due(), "flush")
 
     def _flush_due(self) -> None:
         if self.alive:
@@ -416,20 +416,20 @@ class Process(Consensus):
     # --- snapshots ---
 
     def _fetch(self, snapshot: Snapshot, leader: int) -> None:
-        delay = self.cluster.transfer_ns() // 4
+        delay = self.world.transfer_ns() // 4
         self.scheduler.after(delay, lambda: self.do(self._fetch_open, snapshot, leader), "snapshot")
 
     def _fetch_open(self, snapshot: Snapshot, leader: int) -> None:
-        source = self.cluster.source(leader, self.node)
-        if source is None or source.machine.state.applied_index < snapshot.index:
+        source = self.world.source(leader, self.node)
+        if source is None or source.state.applied_index < snapshot.index:
             self._fetch_failed()
             return
-        image = source.machine.state.image()
-        self.scheduler.after(self.cluster.transfer_ns(),
-                             lambda: self.do(self._fetched, image, source), "snapshot")  # fmt: skip
+        image, incarnation = source.state.image(), source.incarnation
+        delay = self.world.transfer_ns()
+        self.scheduler.after(delay, lambda: self.do(self._fetched, image, source, incarnation), "snapshot")
 
-    def _fetched(self, image: Image, source: "Process") -> None:
-        if self.cluster.source(source.node, self.node) is source:
+    def _fetched(self, image: Image, source: Machine, incarnation: int) -> None:
+        if self.world.source(source.node, self.node) is source and source.incarnation == incarnation:
             self._install(image)
         else:
             self._fetch_failed()
@@ -462,10 +462,10 @@ class Process(Consensus):
             self.invariants.level_met(self.node, index)
         snapshot = Snapshot(index, term, configuration_of(machine.state))
         self.rebase(snapshot, keeps_log=False)
-        self.cluster.trace(f"node {self.node} installs a snapshot of {index}")
+        self.world.trace(f"node {self.node} installs a snapshot of {index}")
         self.replica.snapshot_installed(snapshot)
         self._tell_committed()
-        self.request()  # what waited for the sync under way waits for this one
+        self.request()  # replaces the sync that was cut short
 
     def reset_log(self, wal: Wal, index: int) -> None:
         if (wal.first_index, wal.last_index) != (index + 1, index):
@@ -477,7 +477,7 @@ class Process(Consensus):
 
 
 class _Entropy:
-    def __init__(self, machine: "Machine") -> None:
+    def __init__(self, machine: Machine) -> None:
         self._rng = machine.rng
 
     def random_bytes(self, size: int) -> bytes:

@@ -40,7 +40,7 @@ class Releases:
     def upgrade(self, machine: Machine) -> None:
         """Its process ends, and the next one is of the newest release."""
         machine.knows_level = levels.KNOWN
-        machine.down(power=False)
+        self._cluster.down(machine.node, power=False)
 
     def check_change(self, leader: Process, changes: Sequence[Change]) -> None:
         """As `Members` does it, right before the configuration is changed. PeerRefused."""

@@ -17,7 +17,7 @@ from aspenfs.cluster.types import Limits
 from aspenfs.kv import levels, types
 from aspenfs.limits import ELECTION_TICKS, KIB, TICK_MS
 from aspenfs.sim import serving
-from aspenfs.sim.cluster import Cluster, Settings, Sink
+from aspenfs.sim.cluster import Cluster, Sink
 from aspenfs.sim.disk import SimulatedCrash
 from aspenfs.sim.faults import KINDS, UPGRADE, Faults, Swarm
 from aspenfs.sim.invariants import Violation
@@ -26,6 +26,7 @@ from aspenfs.sim.process import Process
 from aspenfs.sim.scheduler import MS, SECOND, Streams, log_uniform
 from aspenfs.sim.topics import TopicWorkload
 from aspenfs.sim.workload import Mix, Workload
+from aspenfs.sim.world import Settings
 
 LEADER_WITHIN_NS: Final = 10 * ELECTION_TICKS * TICK_MS * MS
 ANSWERED_WITHIN_NS: Final = 90 * SECOND  # all that clients have begun, retries included

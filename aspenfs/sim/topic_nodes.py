@@ -76,7 +76,7 @@ class Node(ProcessStore):
                 nodes.carry(node, self.node_id, lambda: done(outcome))
 
             def arrive() -> None:
-                if (process := nodes.cluster.machines[node].process) is not None:
+                if (process := nodes.cluster.running.get(node)) is not None:
                     nodes.call(process, act, reply)
 
             nodes.carry(self.node_id, node, arrive)

@@ -12,9 +12,10 @@ from aspenfs.kv.engine import Engine
 from aspenfs.kv.types import Compare, Operation, TxnResult
 from aspenfs.limits import MIB
 from aspenfs.sim import network, serving
-from aspenfs.sim.cluster import Cluster, Settings
+from aspenfs.sim.cluster import Cluster
 from aspenfs.sim.process import Process
 from aspenfs.sim.scheduler import MS, Streams
+from aspenfs.sim.world import Settings
 
 WITHIN_MS = 20_000
 
@@ -60,16 +61,16 @@ class Scenario:
     # --- nodes ---
 
     def start(self, node: int) -> Process:
-        self.cluster.machines[node].start()
+        self.cluster.start(node)
         return self[node]
 
     def __getitem__(self, node: int) -> Process:
-        process = self.cluster.machines[node].process
+        process = self.cluster.running.get(node)
         assert process is not None, f"node {node} is down"
         return process
 
     def down(self, node: int, *, power: bool = False) -> None:
-        self.cluster.machines[node].down(power)
+        self.cluster.down(node, power)
 
     def leader(self, *, of: Callable[[Process], bool] = lambda process: True) -> int:
         """Waits for one that has committed in its term."""
@@ -99,7 +100,7 @@ class Scenario:
 
         def settled() -> bool:
             found = {(one.engine.revision, one.raft.commit) for one in self.cluster.processes()}
-            states = [machine.state.durable_index for machine in self.cluster.machines.values() if machine.up]
+            states = [process.machine.state.durable_index for process in self.cluster.processes()]
             return len(found) == 1 and {*states} == {revision for revision, _ in found}
 
         self.until(settled)

@@ -89,7 +89,7 @@ def test_etcd_13766_state_and_applied_index_are_never_apart(power: bool) -> None
             machine.crash_in, machine.power = effect, power
             for answer in answers:
                 answer.result()
-            scenario.until(lambda machine=machine: not machine.up)  # type: ignore[misc]
+            scenario.until(lambda machine=machine: machine.node not in scenario.cluster.running)  # type: ignore[misc]
             # Process.__init__ compares the whole state with what the log says up to its applied index.
             scenario.start(machine.node)
             scenario.settle()
@@ -160,8 +160,12 @@ def test_etcd_14685_crash_in_each_step_of_taking_over_a_snapshot(power: bool) ->
             machine = scenario.cluster.machines[lagging]
             scenario.until(lambda process=scenario[lagging]: process.replica.installing is not None)  # type: ignore[misc]
             machine.crash_in, machine.power = effect, power
-            scenario.until(lambda machine=machine: not machine.up or machine.state.applied_index >= 30)  # type: ignore[misc]
-            installed += not machine.up
+            scenario.until(
+                lambda machine=machine: (  # type: ignore[misc]
+                    machine.node not in scenario.cluster.running or machine.state.applied_index >= 30
+                )
+            )
+            installed += machine.node not in scenario.cluster.running
             machine.crash_in = None
             scenario.start(lagging)
             scenario.settle()
@@ -180,16 +184,16 @@ def test_etcd_14098_14143_16596_node_starts_after_a_crash_anywhere_in_its_first_
             # `start` forgets planned faults, as it heals the disk: so the first process is made by hand.
             machine.incarnation = 1
             try:
-                machine.process = Process(machine)
-                machine.process.begin()
+                process = scenario.cluster.running[2] = Process(machine, scenario.cluster)
+                process.begin()
             except BaseException:
-                machine.down(power)
+                scenario.cluster.down(2, power)
             for node in (1, 3):
                 scenario.start(node)
             scenario.leader()
             for n in range(40):
                 scenario.put(1 + 2 * (n % 2), b"k/%d" % n, bytes(600))
-            if not machine.up:
+            if machine.node not in scenario.cluster.running:
                 scenario.start(2)
             scenario.settle()
 
