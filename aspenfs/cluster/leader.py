@@ -17,7 +17,7 @@ from aspenfs.cluster.log import ENTRY_OVERHEAD_BYTES, LOST_ELSEWHERE, RaftLog
 from aspenfs.cluster.membership import Changer, ConfigurationChange
 from aspenfs.cluster.messages import Message, MessageType, Outbox
 from aspenfs.cluster.progress import Progress, ProgressState, ProgressTracker
-from aspenfs.cluster.readonly import Question, ReadRounds
+from aspenfs.cluster.readonly import ReadRequest, ReadRounds
 from aspenfs.cluster.types import NOBODY, Configuration, Entry, EntryKind, Limits, ReadState, Snapshot
 from aspenfs.limits import ELECTION_TICKS, HEARTBEAT_TICKS, MEMBERS_MAX
 
@@ -311,7 +311,7 @@ class Leader:
     def read_index(self, node: int, context: bytes) -> bool:
         """Adds a read of `node` to the next round. Returns False if this leader is leaving."""
         if not self._leaving:
-            self._reads.ask(node, context)
+            self._reads.add(node, context)
         return not self._leaving
 
     def _start_round(self) -> None:
@@ -326,7 +326,7 @@ class Leader:
         for index, requests in self._reads.confirm(self._members.quorum_of(_read_round)):
             self._answer_reads(index, requests)
 
-    def _answer_reads(self, index: int, requests: Sequence[Question]) -> None:
+    def _answer_reads(self, index: int, requests: Sequence[ReadRequest]) -> None:
         for node, context in requests:
             if node == self._node_id:
                 self._outbox.reads.append(ReadState(context, index))

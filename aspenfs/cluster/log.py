@@ -67,7 +67,7 @@ class RaftLog:
         return self._entries[-1].term if self._entries else self.compacted_term
 
     def term_at(self, index: int) -> int | None:
-        """None for what is compacted, or not there yet."""
+        """None for an entry that is compacted or beyond the end."""
         position = index - self.compacted - 1
         if 0 <= position < len(self._entries):
             return self._entries[position].term
@@ -77,7 +77,7 @@ class RaftLog:
         return self.term_at(index) == term
 
     def is_up_to_date(self, index: int, term: int) -> bool:
-        """Whether a log that ends so has at least what this one has (Raft §5.4.1)."""
+        """Whether a log that ends with (index, term) is at least as up to date as this one (Raft §5.4.1)."""
         own = self.last_term
         return term > own or (term == own and index >= self.last_index)
 
@@ -103,16 +103,16 @@ class RaftLog:
 
     @property
     def bytes(self) -> int:
-        """All that is in memory."""
+        """The size of all entries in memory."""
         return self._ends[-1] - self._start if self._ends else 0
 
     @property
     def unapplied_bytes(self) -> int:
-        """Of what is committed and durable here: it waits for nobody but the owner."""
+        """The size of the committed, durable entries that the owner has not applied."""
         return self.bytes_between(self.applied, max(self.applied, min(self.committed, self.persisted)))
 
     def index_of_tail(self, size: int) -> int:
-        """The index behind which the log has at most `size` bytes."""
+        """The index after which the log has at most `size` bytes."""
         if self.bytes <= size:
             return self.compacted
         return self.compacted + 1 + bisect_left(self._ends, self._ends[-1] - size)
@@ -177,7 +177,7 @@ class RaftLog:
         return 0
 
     def find_lost(self, index: int, log_term: int, entries: Sequence[Entry]) -> tuple[int, int] | None:
-        """(index, term) of what another log has where this one has another entry that is committed.
+        """(index, term) of the first entry of another log that contradicts a committed one.
 
         `entries` follow (index, log_term) there. Of what is compacted here, only this is known: along a log,
         terms do not fall.
@@ -210,7 +210,7 @@ class RaftLog:
     def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
         """(index, term) of the last entry up to `index` whose term is not above `term`: logs may agree there.
 
-        Term 0: what lies there is compacted, so nobody knows.
+        Term 0 means unknown: the entry is compacted.
         """
         entries, compacted = self._entries, self.compacted
         if index > self.last_index:
@@ -257,7 +257,7 @@ class RaftLog:
         return index
 
     def take_unwritten(self) -> list[Entry]:
-        """Entries for the owner to write; it has them now."""
+        """Hands out the entries that the owner must write."""
         if self.written == self.last_index:
             return []
         entries = self._entries[self.written - self.compacted :]
@@ -265,12 +265,12 @@ class RaftLog:
         return entries
 
     def persisted_to(self, index: int, term: int) -> bool:
-        """The owner's disk has everything up to the entry (index, term). False: that is old news.
+        """The owner's disk has everything up to the entry (index, term). False: the report is outdated.
 
-        A sync that began before entries were made void may speak of those. Mostly their terms tell them
-        from what took their place. Where an entry came back under its old term, nothing does; but
-        whatever was there before the truncation is of a term before that of the node then. So what an
-        entry of an older term says is not believed: the entries of the leader's own term follow.
+        A sync that began before a truncation may report the dropped entries. Their terms usually differ from
+        those of their replacements, but an entry can come back under its old term. All dropped entries are
+        older than the term of the truncation, so reports of older terms are ignored; entries of the leader's
+        own term follow soon.
         """
         if index <= self.persisted or index > self.written or term < self._truncated_in:
             return False
@@ -280,7 +280,7 @@ class RaftLog:
         return True
 
     def commit_to(self, index: int) -> bool:
-        """Entries up to `index` are committed. False: that is old news."""
+        """Entries up to `index` are committed. False: the report is outdated."""
         if index <= self.committed:
             return False
         assert index <= self.last_index, (
@@ -294,7 +294,7 @@ class RaftLog:
         return self.applying < self.committed and self.applying < self.persisted
 
     def take_committed(self, bytes_max: int) -> list[Entry]:
-        """Entries for the owner to apply, a bounded part; it has them now."""
+        """Hands out the next entries to apply, up to `bytes_max`."""
         high = min(self.committed, self.persisted)
         if self.applying >= high:
             return []
@@ -303,8 +303,7 @@ class RaftLog:
         return entries
 
     def take_back(self, index: int) -> None:
-        """Of what `take_committed` gave, the owner has applied the entries up to `index` only: the others are
-        to be had again."""
+        """Marks the entries up to `index` as applied; `take_committed` hands out later ones again."""
         self.applied_to(index)
         self.applying = index
 

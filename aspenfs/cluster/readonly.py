@@ -1,11 +1,10 @@
-"""ReadRounds: who waits at a leader for an index to read at, and which rounds of heartbeats they wait for.
+"""ReadRounds: the ReadIndex requests at a leader, grouped by the round of heartbeats that confirms them.
 
-etcd's `readOnly`, with rounds in place of its contexts: everybody who asks between two turns of the core
-shares one round, and contexts of different nodes cannot meet. Not here: who is a quorum, sending.
+etcd's `readOnly`, with numbered rounds in place of its contexts: all requests of a turn share one round, and
+contexts of different nodes cannot collide. Not here: quorums (`progress.py`), sending (`leader.py`).
 
-An index is good for a reader if it was the commit index of somebody who still led after the reader asked
-(Raft §6.4). So: note the commit index, send a round, and answer when a quorum has answered that round
-or a later one.
+A read may use the commit index of a node that still led after the request (Raft §6.4). So the leader records
+its commit index, sends a round, and answers when a quorum has answered that round or a later one.
 """
 
 from collections import deque
@@ -16,7 +15,7 @@ from aspenfs.limits import RAFT_READS_MAX
 _CONTEXT_BYTES: Final = 8
 
 
-class Question(NamedTuple):
+class ReadRequest(NamedTuple):
     node: int
     context: bytes
 
@@ -25,25 +24,25 @@ class ReadRounds:
     __slots__ = ("_count", "_open", "last", "waiting")
 
     def __init__(self) -> None:
-        self.waiting: list[Question] = []  # for the next round
+        self.waiting: list[ReadRequest] = []  # for the next round
         self.last = 0  # number of the last round of this term
-        self._open: deque[tuple[int, int, list[Question]]] = deque()  # round, index, who
-        self._count = 0  # of all that wait
+        self._open: deque[tuple[int, int, list[ReadRequest]]] = deque()  # round, index, requests
+        self._count = 0  # of all unanswered requests
 
-    def ask(self, node: int, context: bytes) -> None:
-        """Beyond RAFT_READS_MAX nobody is taken: they ask again."""
+    def add(self, node: int, context: bytes) -> None:
+        """Queues a request. Beyond RAFT_READS_MAX it is dropped, and its sender repeats it."""
         if self._count < RAFT_READS_MAX:
             self._count += 1
-            self.waiting.append(Question(node, context))
+            self.waiting.append(ReadRequest(node, context))
 
-    def take_waiting(self) -> list[Question]:
-        """Who waits for the next round, and gets an answer without one."""
+    def take_waiting(self) -> list[ReadRequest]:
+        """Removes the queued requests, for a leader that needs no round."""
         asked, self.waiting = self.waiting, []
         self._count -= len(asked)
         return asked
 
     def start(self, index: int) -> bytes:
-        """A round for all who wait, at commit index `index`: the context of its heartbeats."""
+        """Starts a round for the queued requests at commit index `index`; returns its context."""
         self.last += 1
         self._open.append((self.last, index, self.waiting))
         self.waiting = []
@@ -59,12 +58,12 @@ class ReadRounds:
         return bool(self._open)
 
     def round_of(self, context: bytes) -> int:
-        """The round that an answer is to; 0 if it is to none of ours."""
+        """The number of the round with this context, or 0 if there is none."""
         number = int.from_bytes(context, "big")
         return number if len(context) == _CONTEXT_BYTES and number <= self.last else 0
 
-    def confirm(self, number: int) -> list[tuple[int, list[Question]]]:
-        """A quorum has answered round `number` or later ones: (index, who may read at it)."""
+    def confirm(self, number: int) -> list[tuple[int, list[ReadRequest]]]:
+        """Ends the rounds up to `number`, which a quorum has answered; returns (index, requests) pairs."""
         answers = []
         rounds = self._open
         while rounds and rounds[0][0] <= number:

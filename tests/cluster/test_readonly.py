@@ -7,7 +7,7 @@ while a lease runs, `invariants.py` checks in every test.
 import pytest
 
 from aspenfs.cluster.messages import Message, MessageType
-from aspenfs.cluster.readonly import Question, ReadRounds
+from aspenfs.cluster.readonly import ReadRequest, ReadRounds
 from aspenfs.limits import RAFT_READS_MAX
 from tests.cluster.network import Cluster, remove
 
@@ -231,16 +231,16 @@ def test_a_leader_that_began_a_transfer_says_so_for_the_rest_of_its_term() -> No
 
 def test_rounds_are_answered_in_order_and_once() -> None:
     rounds = ReadRounds()
-    rounds.ask(1, b"a")
+    rounds.add(1, b"a")
     first = rounds.start(5)
-    rounds.ask(2, b"b")
-    rounds.ask(1, b"c")
+    rounds.add(2, b"b")
+    rounds.add(1, b"c")
     second = rounds.start(7)
     assert (rounds.round_of(first), rounds.round_of(second)) == (1, 2)
     assert rounds.confirm(0) == []
-    assert rounds.confirm(1) == [(5, [Question(1, b"a")])]
+    assert rounds.confirm(1) == [(5, [ReadRequest(1, b"a")])]
     assert rounds.pending
-    assert rounds.confirm(2) == [(7, [Question(2, b"b"), Question(1, b"c")])]
+    assert rounds.confirm(2) == [(7, [ReadRequest(2, b"b"), ReadRequest(1, b"c")])]
     assert rounds.confirm(2) == []
     assert not rounds.pending
 
@@ -248,12 +248,12 @@ def test_rounds_are_answered_in_order_and_once() -> None:
 def test_who_waits_is_bounded() -> None:
     rounds = ReadRounds()
     for number in range(RAFT_READS_MAX + 5):
-        rounds.ask(1, b"%d" % number)
+        rounds.add(1, b"%d" % number)
     assert len(rounds.waiting) == RAFT_READS_MAX
     rounds.start(1)
-    rounds.ask(1, b"one more")
+    rounds.add(1, b"one more")
     assert rounds.waiting == []
     rounds.confirm(1)
-    rounds.ask(1, b"room again")
+    rounds.add(1, b"room again")
     assert len(rounds.take_waiting()) == 1
     assert rounds.waiting == []
