@@ -110,8 +110,8 @@ def test_no_lease_outlives_an_election_on_clocks_that_were_looked_at(three: Scen
     elect_behind_a_slow_leader(three)
 
 
-def test_but_for_the_looking_one_does(three: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_but_for_the_looking_one_does(three: Scenario) -> None:
     for node in three.nodes:
-        monkeypatch.setattr(three[node].replica, "leases_allowed", lambda: True)
+        three[node].replica.reads.guard_lease(lambda: True)
     with pytest.raises(Violation, match="has a lease in term"):
         elect_behind_a_slow_leader(three)
