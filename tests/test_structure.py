@@ -2,7 +2,10 @@
 
 import ast
 import re
+from graphlib import TopologicalSorter
 from pathlib import Path
+
+import grimp
 
 ROOT = Path(__file__).parents[1]
 
@@ -24,3 +27,11 @@ def test_the_path_of_a_write_names_functions_that_exist() -> None:
     named = re.findall(r"`([\w.]+)`\s+\(`([\w/]+\.py)`\)", page)
     assert len(named) == page.count(".py`") > 0
     assert not [(name, path) for name, path in named if name not in functions_of(path)]
+
+
+def test_no_modules_import_each_other_in_a_circle() -> None:
+    """Imports inside functions and under TYPE_CHECKING count too. CycleError lists the modules."""
+    graph = grimp.build_graph("aspenfs", cache_dir=None)
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+    assert any(imports.values())
+    TopologicalSorter(imports).prepare()
