@@ -218,10 +218,12 @@ def test_a_lock_has_one_owner_though_the_leader_is_deposed_right_after_open() ->
     async def test(hosts: Hosts, a: Host, b: Host) -> None:
         b.store.paused = True
         ino, file = await create(a, flags=CREATE | os.O_EXCL)
+        a.store.paused = True  # so that it cannot repeat a lost proposal before its rival's
         a.store.depose()
         b.store.go_on()
         with pytest.raises(errors.AlreadyExists):
             await create(b, flags=CREATE | os.O_EXCL)
+        a.store.go_on()
         await close(file)
         assert (await b.tree.lookup(1, b"f")).ino == ino
 
