@@ -27,7 +27,7 @@ from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.runtime.snapshots.client import SnapshotClient
 from aspenfs.runtime.snapshots.server import SnapshotServer, digest_of_state
 from aspenfs.runtime.state.database import StateDb
-from tests.runtime.snapshot_wire import Wire
+from tests.runtime.snapshots.snapshot_wire import Wire
 
 BATCH = 16_384
 SWITCH_INTERVAL_SECONDS = 0.0005  # as `store/pipeline.py` has it while a store runs

@@ -23,9 +23,9 @@ from aspenfs.runtime.control.command import Call
 from aspenfs.runtime.machine import identity, swap
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.runtime.state.database import StateDb
-from tests.runtime.backed_up import a_backup
+from tests.runtime.backup.backed_up import a_backup
+from tests.runtime.backup.test_recovering import a_survivor
 from tests.runtime.controlled import Daemon, short_directory
-from tests.runtime.test_backup_recovering import a_survivor
 
 REFUSED, USAGE, UNREACHABLE = 1, 2, 4
 

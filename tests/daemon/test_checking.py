@@ -16,7 +16,7 @@ from aspenfs.filesystem.volume import NoReplicas
 from aspenfs.kv.types import add, delete, merge
 from aspenfs.runtime.control.command import Call
 from tests.filesystem.volumes import CALLER
-from tests.runtime.test_blob_garbage import Node
+from tests.runtime.store.test_replay_floor import Node
 
 
 class Asked(BlobStore):

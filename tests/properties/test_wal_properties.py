@@ -22,7 +22,7 @@ from aspenfs.runtime.log.format import (
 )
 from aspenfs.runtime.log.wal import Kind, Wal
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
-from tests.runtime.wal_driver import Driver, open_wal
+from tests.runtime.log.wal_driver import Driver, open_wal
 
 u16 = st.integers(0, (1 << 16) - 1)
 u32 = st.integers(0, (1 << 32) - 1)

@@ -7,7 +7,7 @@ import pytest
 
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import wait_for
-from tests.runtime.old_state import compact
+from tests.runtime.state.old_state import compact
 
 pytestmark = pytest.mark.mount
 WELL_S = 60.0
