@@ -15,7 +15,7 @@ from aspenfs.limits import SYNC_INTERVAL_MS
 from aspenfs.runtime.store.disk_space import DiskSpace
 from aspenfs.runtime.store.health import Health
 from aspenfs.runtime.store.pipeline import Pipeline
-from aspenfs.runtime.store.writer import Writer
+from aspenfs.runtime.store.writer import CommandWriter
 
 logger = logging.getLogger(__name__)
 
@@ -25,7 +25,7 @@ _TOLERATED_ALONE: Final = (errors.NoSpace, errors.Compacted, errors.Corrupt, err
 
 class Chores:
     def __init__(
-        self, engine: Engine, pipeline: Pipeline, writer: Writer, health: Health, space: DiskSpace
+        self, engine: Engine, pipeline: Pipeline, writer: CommandWriter, health: Health, space: DiskSpace
     ) -> None:
         self._engine, self._pipeline, self._writer = engine, pipeline, writer
         self._consensus, self._health, self._space = pipeline.consensus, health, space

@@ -39,7 +39,7 @@ from aspenfs.runtime.store.pipeline import Pipeline
 from aspenfs.runtime.store.replacement import StateReplacement
 from aspenfs.runtime.store.status import figures
 from aspenfs.runtime.store.storage import Storage, open_storage
-from aspenfs.runtime.store.writer import BeforePropose, Writer
+from aspenfs.runtime.store.writer import BeforePropose, CommandWriter
 from aspenfs.seams import Clock, Disk, Entropy
 
 logger = logging.getLogger(__name__)
@@ -69,7 +69,7 @@ class NodeStore:
         self.consensus, self._replica = pipeline.consensus, pipeline.consensus.replica
         self.replacement = StateReplacement(storage, engine, pipeline, health, self.damage)
         self.suspended, self.replaced = self.replacement.suspended, self.replacement.replaced
-        self._writer = writer = Writer(storage.wal, engine, pipeline, health, space, before_propose)
+        self._writer = writer = CommandWriter(storage.wal, engine, pipeline, health, space, before_propose)
         # Bound once: a wrapper would cost every write a second coroutine.
         self.txn, self.begin, self.compact = writer.txn, writer.begin, writer.compact
         self.chores = Chores(engine, pipeline, writer, health, space)

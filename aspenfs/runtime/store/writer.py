@@ -30,7 +30,7 @@ _ENTRY: Final = int(Kind.ENTRY)
 _POLL_S: Final = 0.005  # while too many bytes are in flight
 
 
-class Writer:
+class CommandWriter:
     """The writing half of the Store port. All methods belong to the loop's thread."""
 
     def __init__(self, wal: Wal, engine: Engine, pipeline: Pipeline, health: Health, space: DiskSpace,
