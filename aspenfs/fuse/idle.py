@@ -55,7 +55,7 @@ class Waiter:
         self._fd = fd
         self._epoll = select.epoll()
         self._epoll.register(fd, select.EPOLLIN)
-        self._epoll.register(runner.io_manager._epoll.fileno(), select.EPOLLIN)
+        self._epoll.register(runner.io_manager._epoll.fileno(), select.EPOLLIN)  # noqa: SLF001 – of trio
         self._poll = self._epoll.poll
         self.visited_s = monotonic()
 
@@ -78,7 +78,7 @@ class Waiter:
         if sleep_s <= 0.0 or now_s - self.visited_s > _VISIT_S:
             return False
         # A handler of the caller's may just have cancelled it: then nothing would end the wait.
-        if task._cancel_status.effectively_cancelled:
+        if task._cancel_status.effectively_cancelled:  # noqa: SLF001 – of trio
             return False
         ready = self._spin(now_s) if self._spin_s and not self._no_spin() else []
         if not ready:

@@ -33,7 +33,7 @@ NODE_ID_BYTES = 8
 
 LAST_NODE = b"last-node"  # in the meta database: the newest node id given out; ids are never reused
 
-Database: TypeAlias = "lmdb._Database"
+Database: TypeAlias = "lmdb._Database"  # noqa: SLF001 – its only name
 Transaction: TypeAlias = "lmdb.Transaction[bytes]"
 Item = tuple[bytes, bytes]
 

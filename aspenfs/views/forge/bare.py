@@ -103,7 +103,7 @@ class Directory(Bare):
 
     def __init__(self, area: Area, path: bytes, version: int = 0) -> None:
         self.area, self.path, self.key = area, path, directory_key(area.id, path, version)
-        self._below = path + b"/" if path else b""
+        self.below = path + b"/" if path else b""
         if path in LASTING_DIRECTORIES:
             self.kept = LASTING
 
@@ -117,7 +117,7 @@ class Directory(Bare):
     # --- looking ---
 
     async def find(self, name: bytes, caller: Caller | None) -> Node:
-        area, path = self.area, self._below + name
+        area, path = self.area, self.below + name
         local = area.local.get(path)
         if isinstance(local, LocalDirectory):
             return OwnDirectory(area, path, local)
@@ -183,7 +183,7 @@ class Directory(Bare):
         raise errors.NotFound(path)
 
     async def names(self) -> Sequence[bytes]:
-        path, below, repository = self.path, self._below, self.area.repository
+        path, below, repository = self.path, self.below, self.area.repository
         if path == b"objects":
             self.area.drop_abandoned()
         found = set(self.area.local.names(path))
@@ -220,31 +220,31 @@ class Directory(Bare):
     # --- changing ---
 
     async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[Node, OpenFile]:
-        file = await Arrivals(self.area, caller).create(self._below + name, mode, flags)
+        file = await Arrivals(self.area, caller).create(self.below + name, mode, flags)
         # Past the page cache, a write takes one request instead of three. Git opens a pack again to read it.
         return OwnFile(self.area, file), LocalOpen(file, direct_io=True)
 
     async def mkdir(self, name: bytes, caller: Caller) -> Node:
-        Arrivals(self.area, caller).make_directory(self._below + name)
+        Arrivals(self.area, caller).make_directory(self.below + name)
         return await self.find(name, caller)
 
     async def unlink(self, name: bytes, caller: Caller) -> None:
-        await Arrivals(self.area, caller).remove(self._below + name)
+        await Arrivals(self.area, caller).remove(self.below + name)
 
     async def rmdir(self, name: bytes, caller: Caller) -> None:
-        Arrivals(self.area, caller).remove_directory(self._below + name)
+        Arrivals(self.area, caller).remove_directory(self.below + name)
 
     async def rename(self, name: bytes, target: Node, new_name: bytes, flags: int, caller: Caller) -> None:
         if not isinstance(target, Directory) or target.area is not self.area:
             raise errors.CrossTree("a rename cannot cross repositories")
         if flags & ~_RENAME_NOREPLACE:
             raise errors.InvalidArgument("flags of renameat2(2)")
-        await Arrivals(self.area, caller).rename(self._below + name, target._below + new_name)
+        await Arrivals(self.area, caller).rename(self.below + name, target.below + new_name)
 
     async def link(self, node: Node, name: bytes, caller: Caller) -> Node:
         if not isinstance(node, OwnFile) or node.area is not self.area:
             raise errors.NotPermitted("what is stored has one name")
-        await Arrivals(self.area, caller).link(node.local, self._below + name)
+        await Arrivals(self.area, caller).link(node.local, self.below + name)
         return node
 
 
@@ -261,7 +261,7 @@ class OwnDirectory(Directory):
         return directory_attr(ino, 0o755, local.uid, local.gid, local.time_ns)
 
     async def find(self, name: bytes, caller: Caller | None) -> Node:
-        if self.area.local.get(self._below + name) is None:
+        if self.area.local.get(self.below + name) is None:
             raise NeverThere(name)  # unless this kernel makes it
         return await super().find(name, caller)
 

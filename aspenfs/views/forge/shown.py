@@ -202,11 +202,11 @@ class Computed(Shown):
 
     @property
     def size(self) -> int:
-        return self.view.workspace.shared(self)._size
+        return self.view.workspace.shared(self)._size  # noqa: SLF001 – of this class
 
     async def reader(self, caller: Caller) -> OpenFile:
         content = await self._make()
-        self.view.workspace.shared(self)._size = len(content)
+        self.view.workspace.shared(self)._size = len(content)  # noqa: SLF001 – of this class
         return _Held(content, self.view.workspace, caller.uid)
 
 
