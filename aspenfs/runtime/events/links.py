@@ -12,10 +12,9 @@ from typing import Final
 
 _CACHE_KIB: Final = 2_048
 _NEVER: Final = 2**63 - 1
-# The one transaction never ends, so pages are written only when the cache is full.
 _SCHEMA: Final = f"""
     PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA temp_store = MEMORY;
-    PRAGMA cache_size = -{_CACHE_KIB};
+    PRAGMA cache_size = -{_CACHE_KIB}; PRAGMA locking_mode = EXCLUSIVE;
     BEGIN EXCLUSIVE;
     CREATE TABLE links (id, until, since, name, PRIMARY KEY (id, until, since, name)) WITHOUT ROWID;
     CREATE INDEX ended ON links (until) WHERE until < {_NEVER};
@@ -51,6 +50,11 @@ class Links:
         row = identity[::-1], _NEVER, since, name
         self._database.execute("DELETE FROM links WHERE (id, until, since, name) = (?, ?, ?, ?)", row)
         self.add(identity, name, since, until)
+
+    def flush(self) -> None:
+        """Writes the changed pages. Otherwise `at` may have to write one, and would fail on a full disk."""
+        self._database.execute("COMMIT")
+        self._database.execute("BEGIN")
 
     def trim(self, revision: int, limit: int) -> None:
         """Deletes up to `limit` links that ended before `revision`."""

@@ -5,10 +5,10 @@ name holds from the mod revision of its row until the revision that the journal 
 answer does not depend on when, or on which node, the map was built.
 """
 
-import errno
+import logging
 import sqlite3
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +19,8 @@ from aspenfs.kv.store import Store
 from aspenfs.kv.types import prefix_end
 from aspenfs.runtime.events.links import Links
 
+log = logging.getLogger(__name__)
+
 ID_BYTES: Final = 8
 _STEP: Final = 500  # rows between two breaths
 
@@ -26,8 +28,8 @@ _STEP: Final = 500  # rows between two breaths
 class Names:
     """Of the rows whose key is `prefix` and a name, and whose value begins with an id.
 
-    The map is in a file in `directory`, or without one in memory. NoSpace, Unavailable: that file has failed,
-    and the next `reach` builds another."""
+    The map is in a file in `directory`. Without one it is in memory, and so it is from a failure of that file
+    until `forget`: a full disk must not stop watchers and hooks."""
 
     def __init__(
         self,
@@ -43,14 +45,21 @@ class Names:
 
     def forget(self) -> None:
         """Not while `reach` runs."""
+        self._reset(self._directory)
+
+    def _reset(self, directory: Path | None) -> None:
+        self._directory_in_use = directory
         self._links: Links | None = None
         self._scanned = range(0)  # the revisions that passed during the scan
         self._next = 0  # the first revision that was not replayed
 
     def at(self, identity: bytes, revision: int) -> list[bytes]:
-        """The names after `revision`, sorted. Call `reach` first."""
-        with self._guarded():
+        """The names after `revision`, sorted. Call `reach` first. Unavailable: the file cannot be read."""
+        try:
             return self._links.at(identity, revision) if self._links else []
+        except sqlite3.Error as error:
+            self._give_up_file(error)
+            raise errors.Unavailable(f"cannot read the index of names for events: {error}") from error
 
     async def reach(self, revision: int) -> None:
         """Makes `at` right from just before the journal's oldest revision up to this committed one."""
@@ -62,34 +71,30 @@ class Names:
                 oldest = entries.oldest(self._store)
                 if oldest > revision:
                     return  # trimmed meanwhile: the stream notices that too
-                with self._guarded():
+                try:
                     if self._links is None or oldest > max(self._next, self._scanned.start):
                         await self._scan()
                     else:
                         self._replay(self._links, oldest, committed)
                         await self._breathe()
+                except (sqlite3.Error, OSError) as error:
+                    self._give_up_file(error)
 
-    @contextmanager
-    def _guarded(self) -> Iterator[None]:
-        try:
-            yield
-        except (sqlite3.Error, OSError) as error:
-            self.forget()
-            is_full = (
-                error.errno in (errno.ENOSPC, errno.EDQUOT)
-                if isinstance(error, OSError)
-                else error.sqlite_errorcode == sqlite3.SQLITE_FULL
-            )
-            kind = errors.NoSpace if is_full else errors.Unavailable
-            raise kind(f"cannot keep the index of names for events in {self._directory}: {error}") from error
+    def _give_up_file(self, error: Exception) -> None:
+        directory = self._directory_in_use
+        self._reset(None)
+        if directory is None:
+            raise error
+        # As text: a handler that keeps the record would keep the file open through the traceback.
+        log.warning("events: directory=%s the index of names moves to memory: %s", directory, str(error))
 
     def _has(self, revision: int) -> bool:
         return self._next > revision and self._next >= self._scanned.stop
 
     async def _scan(self) -> None:
         """Rows may change meanwhile: the replay corrects that."""
-        self.forget()
-        links, began, start = Links(self._directory), self._store.revision, self._prefix
+        self._reset(self._directory_in_use)
+        links, began, start = Links(self._directory_in_use), self._store.revision, self._prefix
         while rows := self._store.range(start, prefix_end(self._prefix), limit=_STEP):
             for key, record in rows:
                 links.add(record.value[:ID_BYTES], key.removeprefix(self._prefix), record.mod_revision)
@@ -105,6 +110,7 @@ class Names:
                     self._apply(links, entry.revision, change)
         self._next = (page[-1].revision if page else committed) + 1
         links.trim(oldest, _STEP)
+        links.flush()
 
     def _apply(self, links: Links, revision: int, change: Change) -> None:
         name = change.key.removeprefix(self._prefix)

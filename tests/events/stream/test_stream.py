@@ -283,34 +283,58 @@ async def test_names_are_those_of_the_revision_whenever_the_map_is_built(world: 
                 ]
 
 
-def test_names_are_in_a_nameless_file_which_is_made_again_after_a_failure(tmp_path: Path) -> None:
+def test_names_are_in_a_nameless_file_and_in_memory_after_it_fails(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    world, directory = World(), tmp_path / "state"
+    rows = {number.to_bytes(8): b"%05d" % number * 50 for number in range(10_000)}  # more than the cache
+    names = Names(world.store, b"f/d", trio.lowlevel.checkpoint, trio.Lock(), directory)
+
+    def open_files() -> list[int]:
+        found = []
+        for link in Path("/proc/self/fd").iterdir():
+            with suppress(FileNotFoundError):
+                found += [int(link.name)] if link.readlink().parent == directory else []
+        return found
+
+    def reopen(mode: str) -> None:
+        [file] = open_files()
+        with open(f"/proc/self/fd/{file}", mode) as other:
+            os.dup2(other.fileno(), file, inheritable=False)
+
+    async def check(revision: int) -> None:
+        await names.reach(revision)
+        assert all(names.at(identity, revision) == [name] for identity, name in rows.items())
+
     async def run() -> None:
-        world, directory = World(), tmp_path / "state"
-        rows = {number.to_bytes(8): b"%05d" % number * 50 for number in range(10_000)}
         puts = [put(b"f/d" + name, identity) for identity, name in rows.items()]
         for first in range(0, len(puts), 100):
             await world.do(*puts[first : first + 100])
         await world.stream.register("f")
         revision = await world.do(put(b"k/a", b""))
-        names = Names(world.store, b"f/d", trio.lowlevel.checkpoint, trio.Lock(), directory)
-        with pytest.raises(errors.Unavailable, match="index of names"):
-            await names.reach(revision)
-        directory.mkdir()
-        await names.reach(revision)
-        assert all(names.at(identity, revision) == [name] for identity, name in rows.items())
-        [file] = open_files(directory)
-        assert (file.st_nlink, file.st_mode & 0o777, file.st_size > 0) == (0, 0o600, True)
-        names.forget()
-        assert not open_files(directory)
+        await check(revision)  # without the directory
 
-    def open_files(directory: Path) -> list[os.stat_result]:
-        found = []
-        for link in Path("/proc/self/fd").iterdir():
-            with suppress(FileNotFoundError):
-                found += [link.stat()] if link.readlink().parent == directory else []
-        return found
+        directory.mkdir()
+        names.forget()
+        await names.reach(revision)
+        [file] = map(os.stat, open_files())
+        assert (file.st_nlink, file.st_mode & 0o777, file.st_size > 0) == (0, 0o600, True)
+        reopen("rb")  # writes fail
+        await check(revision)
+        rows[b"new name"] = b"new"
+        revision = await world.do(put(b"f/dnew", b"new name"))
+        await check(revision)
+        assert not open_files()
+
+        names.forget()
+        await names.reach(revision)
+        reopen("ab")  # reads fail
+        with pytest.raises(errors.Unavailable, match="index of names"):
+            await check(revision)
+        await check(revision)
 
     trio.run(run)
+    assert caplog.text.count("moves to memory") == 3
 
 
 def test_idle_watchers_miss_nothing_and_sleep_through_the_events_of_others() -> None:
