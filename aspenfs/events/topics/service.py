@@ -301,7 +301,9 @@ class Topics(Catalog):
             lane, offset, _ = receipt
             if offset >= spans[lane].first:
                 reader = readers.pop((lane, offset), None) or rows.messages(self.store, spans[lane], offset)
-                found.append(_delivery(receipt, attempt, next(reader)))
+                if (message := next(reader, None)) is None:
+                    raise rows.damaged(f"offset {offset} of partition {spans[lane].partition} is missing")
+                found.append(_delivery(receipt, attempt, message))
                 readers[lane, offset + 1] = reader
         return found
 

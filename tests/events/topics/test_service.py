@@ -214,6 +214,17 @@ async def test_waiter_of_a_failed_node_never_takes_a_last_delivery(node: Node, t
 
 
 @alone
+async def test_lease_of_a_message_whose_row_is_lost_reports_the_damage(node: Node, topics: Topics) -> None:
+    await topics.create("t")
+    await topics.create_group("t", "g")
+    await topics.publish("t", [Message(b"")])
+    await topics.nack("t", "g", [one.id for one in await topics.receive("t", "g")])
+    await node.store.txn([], [delete(next(rows.under(node.store, rows.SEGMENT))[0])])
+    with pytest.raises(errors.Corrupt, match="offset 0 of partition 0 is missing"):
+        await topics.receive("t", "g")
+
+
+@alone
 async def test_busy_nodes_that_begin_out_of_step_come_to_share_commits(node: Node, topics: Topics) -> None:
     await topics.create("t")
     commit = node.chunks.txn
