@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -66,12 +67,10 @@ def test_fault_that_is_left_out_does_not_happen_and_moves_no_other() -> None:
 def test_failure_shrinks_to_few_faults() -> None:
     sabotage = SABOTAGES["lease-through-transfer"]
     with sabotage.applied():
-        failing = next(
-            chosen
-            for seed in range(1, sabotage.seeds)
-            if run(chosen := adjusted(plan(seed, sabotage.steps, 3), sabotage)).failed
-        )
-        before = run(failing)
+        plans = (adjusted(plan(seed, sabotage.steps, 3), sabotage) for seed in range(1, sabotage.seeds))
+        failures = ((chosen, result) for chosen in plans if (result := run(chosen)).failed)
+        # Shrinking takes a few runs for each fault, so the shorter of two failures is taken.
+        failing, before = min(islice(failures, 2), key=lambda failure: len(failure[1].faults))
         seen: list[int] = []
         small, after = shrink(failing, lambda left, runs: seen.append(left))
         assert run(small) == after
