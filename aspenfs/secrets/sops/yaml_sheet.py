@@ -302,6 +302,8 @@ class _Reader:
         list may stand at the column of its key: `goes_on` says whether its next item follows."""
         for depth in range(len(chain), 1, -1):
             inner, outer = chain[depth - 1], chain[depth - 2]
+            if inner.column < 0 and inner not in self.stack:
+                continue  # its closing brace stands before the comment
             if inner.column <= column and (goes_on or not inner.is_list or inner.column != outer.column):
                 return depth
         return min(len(chain), 1)

@@ -84,6 +84,15 @@ def test_we_read_yaml_that_the_original_encrypts(plain: str) -> None:
     assert read_yaml(ours) == read_yaml(original(encrypted, "decrypt"))
 
 
+@pytest.mark.parametrize("value", ["{k: 1}", "[1, [2]]  # behind", "[]"])
+def test_a_comment_below_a_value_in_braces_belongs_to_the_next_key(value: str) -> None:
+    plain = f"a: {value}\n# sops:enc\nb: hunter2\n"
+    selected = sealed(plain, encrypted_comment_regex="sops:enc")
+    assert b"hunter2" not in selected
+    for encrypted in (selected, sealed(plain)):
+        assert original(encrypted, "decrypt").endswith(b"# sops:enc\nb: hunter2\n")
+
+
 TEXTS = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), max_size=8)
 JSON = st.recursive(
     st.none()
