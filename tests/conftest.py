@@ -2,6 +2,7 @@
 
 import ctypes
 import gc
+import signal
 import subprocess
 from itertools import groupby
 from pathlib import Path
@@ -33,6 +34,8 @@ def _is_worker(config: pytest.Config) -> bool:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.option.loadscopereorder = False  # or xdist sorts the files by their number of tests
+    # A shell starts a background job with SIGINT ignored, and the commands under test would inherit that.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     # Some tests make a mount namespace. It would hold a copy of every mount of the other workers, and keep
     # their daemons from ending at umount. Without the privilege for this call, no such test runs either.
     if _is_worker(config) and ctypes.CDLL(None).unshare(_CLONE_NEWNS) == 0:
