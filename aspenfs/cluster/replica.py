@@ -406,7 +406,7 @@ class Replica:
             try:
                 self._written = self._owner.write(ready.truncate_after, ready.entries, ready.hard_state)
             except errors.NoSpace:
-                self._stalled = ready
+                self._stalled, self.alone = ready, False  # the retries need ticks
                 return False
             self._stalled = None
             if ready.truncate_after is not None:
@@ -454,6 +454,9 @@ class Replica:
     # --- applying ---
 
     def _apply(self, committed: Sequence[Entry]) -> None:
+        if self.raft.suspended:  # since the Ready was taken: it has waited for disk space
+            self.raft.suspend(applied=committed[0].index - 1)
+            return
         owner = self._owner
         evaluated = owner.revision
         for entry in committed:

@@ -7,6 +7,7 @@ from aspenfs.cluster.messages import Message, MessageType
 from aspenfs.cluster.raft import Raft
 from aspenfs.cluster.replica import Replica
 from aspenfs.cluster.types import Configuration, Entry, HardState, Role, Snapshot
+from aspenfs.errors import NoSpace
 from aspenfs.limits import ELECTION_TICKS, TICK_MS
 
 
@@ -19,6 +20,7 @@ class Node:
         self.applied: list[bytes] = []
         self.sync_due = self.remind_due = False
         self.syncs = True
+        self.disk_full = False
         self.appends: Counter[int] = Counter()  # sent, by receiver
         raft = Raft(node_id, cluster.configuration, hard_state=HardState(0, 0), entries=(), base_index=0,
                     base_term=0, applied=0, random=lambda bound: node_id % bound, fresh=True)  # fmt: skip
@@ -33,6 +35,8 @@ class Node:
     def write(
         self, truncate_after: int | None, entries: Sequence[Entry], hard_state: HardState | None
     ) -> int:
+        if self.disk_full:
+            raise NoSpace("the disk is full")
         self.ticket += 1
         return self.ticket
 
