@@ -195,7 +195,7 @@ class Pipeline:
         if self._health.failure is None:
             self.consensus.synced(ticket, index)
             if self._overlay.bytes > FLUSH_BYTES:
-                self.applier.request(index)
+                self.applier.request(self._engine.committed_revision)  # in a cluster, `index` may be higher
 
     def _applied(self, steps: list[int]) -> None:
         if self._health.failure is not None:
