@@ -368,7 +368,10 @@ class Divergence:
                 self._compare_own_digest()
 
     def _read_row(self) -> None:
-        record = self._store.get(ROW_KEY)
+        try:
+            record = self._store.get(ROW_KEY)
+        except Corrupt:
+            return  # the read has reported the damage, and the node must start in order to repair it
         if record is not None:
             try:
                 self.latest = unpack(record.value)

@@ -9,6 +9,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.kv.types import append, merge, put
+from aspenfs.runtime.store.divergence import ROW_KEY
 from aspenfs.runtime.store.node_store import NodeStore
 from tests.runtime.store.compared import ComparedCluster, compared_cluster
 from tests.runtime.store.driver import hash_of
@@ -68,5 +69,20 @@ def test_a_damaged_row_comes_from_another_node(
             await cluster.settled()
             assert len({hash_of(one) for one in cluster.stores.values()}) == 1
             await store.txn([], [put(b"k/7", b"new")])
+
+    trio.run(main)
+
+
+def test_a_node_whose_last_verdict_is_damaged_starts_and_recovers(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with compared_cluster(tmp_path, 2) as cluster:
+            await cluster.seal()
+            await cluster.compare()
+            await cluster.settled()
+            cluster.damage(2, ROW_KEY)
+            await cluster.stop(2)
+            store = await cluster.start(2)
+            await until(lambda: not store.damage.rows, 60)
+            assert store.get(ROW_KEY) is not None
 
     trio.run(main)
