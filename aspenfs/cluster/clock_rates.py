@@ -1,18 +1,18 @@
 """ClockRates: whether the clocks of the voters run alike, which a leader's lease rests upon.
 
 Belongs here: bounds on the rate of a peer's clock, leaps of the own one, and what follows for leases on
-this node. Not here: asking the peers (`runtime/consensus/clock_watch.py`), the lease itself (`replica.py`).
+this node. Not here: asking the peers (`runtime/consensus/clock_watch.py`), the lease itself (`reads.py`).
 Pure: clocks come in as callables.
 
 *Which pairs.* A lease lasts LEASE by the leader's clock; a follower keeps its promise for an election
 timeout by its own. With rates l and f nobody else is elected while the lease runs if f / l does not exceed
 their quotient. So nothing counts but how much of a voter's time goes by in the leader's: that one figure is
 too high if the follower runs fast, and likewise if the leader runs slow, and it is the leader itself that
-measures it. The rates of two followers to each other are of no consequence, and whoever does not lead reads
-by the leader's word. So each node judges the pairs (itself, a voter), and if one is out of bounds it uses no
-lease when it leads: that suffices, because a lease is nothing but the leader's decision not to ask. One
+measures it. The rates of two followers to each other are of no consequence, since a follower reads at
+the leader's index. So each node judges the pairs (itself, a voter), and if one is out of bounds it uses no
+lease when it leads: that suffices, because a lease only lets the leader skip a round of heartbeats. One
 such voter is enough: it may be the one that a majority needs for another leader. A voter that runs slow does
-no harm now; but then one of two clocks is not what is supposed here, nobody knows which, and it need not
+no harm now; but then one of two clocks is out of bounds, it is unknown which, and it need not
 stay slow.
 
 *What is certain.* Between `sent_ns` and `received_ns` of the own clock the peer's showed `peer_ns`, at what
@@ -51,8 +51,8 @@ class Reading(NamedTuple):
 
 
 class Rate(NamedTuple):
-    """What a peer's clock gains on the own one, in ppm (ns in a ms; negative: it loses), lies between the
-    bounds, on the mean over at least `over_ns`."""
+    """Bounds on the gain of a peer's clock on the local one, in ppm (ns in a ms; negative: it loses), as
+    a mean over at least `over_ns`."""
 
     low_ppm: int
     high_ppm: int
@@ -85,7 +85,7 @@ def rate_between(first: Reading, second: Reading) -> Rate | None:
 
 
 class _Peer:
-    """What is known of one clock."""
+    """The readings and rate of one peer's clock."""
 
     __slots__ = ("doubt", "life", "minutes", "rate", "recent")
 
@@ -97,7 +97,7 @@ class _Peer:
         self.doubt: Rate | None = None  # the bounds that gave rise to it; None: there is none
 
     def forget(self) -> None:
-        """What was read before is not to be compared with what comes."""
+        """Drops all readings, so that later ones are not compared with them."""
         self.recent.clear()
         self.minutes.clear()
         self.rate = None
@@ -107,7 +107,7 @@ class _Peer:
         rate = min(found, key=_width, default=None)
         bad = min((one for one in found if one.is_bad), key=_width, default=None)
         if bad is not None:
-            # From here anew: what it will have done meanwhile must be clean by itself.
+            # Start anew: only later readings can end the doubt.
             self.forget()
             self.doubt, rate = bad, bad
         elif any(one.is_good for one in found) or len(self.minutes) == CLOCK_MINUTES_MAX:
@@ -136,9 +136,8 @@ class ClockRates:
     def leases_allowed(self) -> bool:
         """Whether a leader here may count on its lease at this moment.
 
-        Asked at each use of the lease, for a machine that wakes up: how long it slept the kernel may know in
-        seconds only, so that the boot time may be behind. Both are right again before long, but the lease
-        would have been used.
+        Called at each use of the lease. After a suspend the kernel may count the sleep in whole seconds, so
+        the boot time may lag; the next periodic check would come after the lease was used.
         """
         return not self._doubted and self._boot_ns() - self._awake_ns() - self._asleep_ns <= _LEAP_NS
 
@@ -197,7 +196,7 @@ class ClockRates:
 
     @property
     def rates(self) -> Mapping[int, Rate]:
-        """What is known of each voter's clock at the last look."""
+        """The rate of each voter's clock, as of its last sample."""
         return {node: peer.rate for node, peer in self._peers.items() if peer.rate is not None}
 
 

@@ -1,12 +1,12 @@
 """RaftLog: the entries that a node has in memory, and how far they are written, durable, committed, applied.
 
 Belongs here: matching and truncating (Raft §5.3), the marks, counting bytes. Not here: files (the owner
-writes what `Ready` hands it), terms and votes, who may commit.
+writes what `Ready` hands it), terms and votes, the commit rule.
 
     compacted <= applied <= applying <= committed <= last        persisted <= written <= last
 
-Entries up to `compacted` are gone from memory, and of these only the last one's term is known. What is
-committed but not yet durable here is not handed out for applying.
+Entries up to `compacted` are gone from memory, and of these only the last one's term is known. An entry is
+handed out for applying only when it is both committed and durable on this node.
 """
 
 from bisect import bisect_left, bisect_right
@@ -57,8 +57,8 @@ class RaftLog:
         self.compacted, self.compacted_term = compacted, compacted_term
         self.last_index = self.written = self.persisted = last
         self.committed = self.applying = self.applied = applied
-        self._truncated_to: int | None = None  # entries above it that were handed to the owner are void
-        self._truncated_in = 0  # the node's term when entries were last made void
+        self._truncated_to: int | None = None  # the owner must drop its entries above this index
+        self._truncated_in = 0  # the node's term at the last truncation
 
     # --- looking at it ---
 
@@ -94,7 +94,7 @@ class RaftLog:
         return self._entries[first:stop]
 
     def bytes_between(self, after: int, last: int) -> int:
-        """Bytes of the entries after..last, without the first; what is compacted counts nothing."""
+        """Bytes of the entries after..last, without the first; compacted ones do not count."""
         ends, compacted = self._ends, self.compacted
         if last <= compacted:
             return 0
@@ -179,8 +179,8 @@ class RaftLog:
     def find_lost(self, index: int, log_term: int, entries: Sequence[Entry]) -> tuple[int, int] | None:
         """(index, term) of the first entry of another log that contradicts a committed one.
 
-        `entries` follow (index, log_term) there. Of what is compacted here, only this is known: along a log,
-        terms do not fall.
+        `entries` follow (index, log_term) there. For compacted entries, the only test is that terms never
+        fall along a log.
         """
         ended, compacted = self.committed, self.compacted
         for position, term in ((index, log_term), *((entry.index, entry.term) for entry in entries)):
@@ -238,7 +238,7 @@ class RaftLog:
     def reset(self, index: int, term: int) -> None:
         """Nothing is left but a state of everything up to `index`, which is durable.
 
-        Late news of syncs do no harm: entries that were above `index` did not match there, so none
+        Late reports of syncs do no harm: entries that were above `index` did not match there, so none
         of them comes back.
         """
         self._entries, self._ends = [], []
@@ -251,7 +251,7 @@ class RaftLog:
     # --- marks ---
 
     def take_truncation(self) -> int | None:
-        """Entries above it, which the owner has written, are void; None if there are none such."""
+        """Hands out the index above which the owner must drop written entries, or None."""
         index = self._truncated_to
         self._truncated_to = None
         return index

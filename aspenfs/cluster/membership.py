@@ -1,7 +1,7 @@
-"""Changes of who is a member: what a CONFIGURATION entry says, and what it makes of a configuration.
+"""Changes of membership: the payload of a CONFIGURATION entry, and its effect on a configuration.
 
 Belongs here: etcd's `confchange` (Changer) and ConfChangeV2, and their bytes. Not here: when a change
-may be proposed (`raft.py`), rows about members (`c/member/` in the store), quorums (`quorum.py`).
+may be proposed (`leader.py`), rows about members (`c/member/` in the store), quorums (`quorum.py`).
 
 A change of one voter is *simple*: old and new majorities overlap. Anything more goes through a *joint*
 configuration, in which both halves must agree (Raft §4.3): entering is one entry, leaving another.
@@ -41,7 +41,7 @@ class Change(NamedTuple):
 
 
 class ConfigurationChange(NamedTuple):
-    """What a CONFIGURATION entry says; without changes: leave the joint configuration."""
+    """The payload of a CONFIGURATION entry; without changes: leave the joint configuration."""
 
     changes: tuple[Change, ...] = ()
     transition: int = Transition.AUTO
@@ -121,7 +121,7 @@ def read_configuration(value: Any) -> Configuration:
 
 
 def contradiction(configuration: Configuration) -> str:
-    """What is wrong with it in itself; empty if nothing is. A node that joins may know nobody yet."""
+    """Describes an inconsistency; empty if there is none. A joining node may have no members yet."""
     voters, outgoing, learners, learners_next = map(frozenset, configuration[:4])
     if learners & (voters | outgoing):
         return "a member is voter and learner"
@@ -156,7 +156,7 @@ class Changer:
         return cls(members.configuration, members.progress, members.new_progress)
 
     def apply(self, change: ConfigurationChange) -> Members:
-        """Whichever of the three below `change` asks for."""
+        """Makes a simple change, or enters or leaves a joint configuration, as `change` requires."""
         if change.leaves_joint:
             return self.leave_joint()
         if change.enters_joint:

@@ -1,4 +1,4 @@
-"""Majorities: what a set of voters, or two that must both agree, has committed and voted.
+"""Majorities: the commit index and vote result of a set of voters, or of two that must both agree.
 
 etcd's `quorum`. Pure arithmetic; an empty half agrees to everything, so a plain configuration is a
 joint one with an empty second half.
@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import Final
 
-INFINITY: Final = (1 << 64) - 1  # what nobody has committed
+INFINITY: Final = (1 << 64) - 1  # the commit index of an empty set of voters
 
 
 class VoteResult(IntEnum):
@@ -29,7 +29,7 @@ def joint_committed(incoming: Iterable[int], outgoing: Iterable[int]) -> int:
 
 
 def majority_vote(votes: Iterable[bool | None]) -> VoteResult:
-    """What each voter's yes, no or silence (None) comes to."""
+    """The result of each voter's yes, no or silence (None)."""
     count = yes = silent = 0
     for vote in votes:
         count += 1

@@ -21,7 +21,7 @@ _NS_PER_MS = 1_000_000
 
 
 def evaluate(state: State, index: int, command: Command) -> Outcome:
-    """What `command` does as log entry `index` on `state`, which holds all entries before it.
+    """The outcome of `command` as log entry `index` on `state`, which holds all entries before it.
 
     The command must have been checked (`commands.check_size` or `decode`). An error of the store is the
     outcome's result; StorageError from the state itself is raised, for it is not the command's doing.
@@ -53,7 +53,7 @@ def evaluate(state: State, index: int, command: Command) -> Outcome:
     except errors.AspenError as error:
         return nothing_changed(error)
     if kind == commands.CHECKPOINT:
-        return nothing_changed(index)  # what is to be compared is the state behind this entry
+        return nothing_changed(index)  # the state after this entry is compared
     assert kind == commands.NOOP, f"unchecked command of kind {kind}"
     return nothing_changed(None)
 

@@ -16,7 +16,7 @@ from sortedcontainers import SortedList
 from aspenfs.kv.state import Effect, State
 from aspenfs.kv.types import Record
 
-_ENTRY_BYTES = 200  # what the objects around a key and a value take, about
+_ENTRY_BYTES = 200  # the approximate overhead of the objects around a key and a value
 _CHUNK = 64  # staged keys that a walk fetches at a time
 _STALE_KEYS_MAX = 1_024
 
@@ -46,7 +46,7 @@ class Overlay:
         return None if type(staged) is int else staged  # type: ignore[return-value]
 
     def items(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
-        """As State.items. What is there throughout the walk is given once, whatever happens meanwhile."""
+        """As State.items. A key that exists throughout the walk is given once, whatever happens meanwhile."""
         if not self._staged or not self._staged_keys(start, end, reverse, 1):
             return self._base.items(start, end, reverse=reverse)
         return self._merged(start, end, reverse)

@@ -52,7 +52,7 @@ class Store(Protocol):
 
     @property
     def level(self) -> int:
-        """The feature level in force (`kv/levels.py`): what is above it must not be used yet."""
+        """The feature level in force (`kv/levels.py`): features of higher levels must not be used yet."""
 
     @property
     def level_changed(self) -> list[Callable[[], object]]:

@@ -1,11 +1,11 @@
-"""Looks at the clocks of the other voters, so that a leader here knows whether it may count on its lease.
+"""Samples the clocks of the other voters, to decide whether this node may use a lease when it leads.
 
-Belongs here: asking, answering, the log. Not here: what follows from readings (`cluster/clock_rates.py`).
+Belongs here: the request, its answer, logging. Not here: judging the readings (`cluster/clock_rates.py`).
 
     clock.read   nil   ->   array of (number of the start, boot time in ns)
 
-A node that does not know the kind (of an older release), or is not reached, tells nothing of its clock: then
-leases rest on what is supposed of it, as long as nothing else is known.
+A node that is unreachable, or whose release lacks the request, yields no reading. Its clock is then assumed
+to be within bounds, unless earlier readings showed otherwise.
 """
 
 import logging
@@ -24,9 +24,9 @@ from aspenfs.seams import PeerRequests
 logger = logging.getLogger(__name__)
 
 KIND: Final = "clock.read"
-_ANSWER_S: Final = 2.0  # what takes longer says nothing within the hour
+_ANSWER_S: Final = 2.0  # a longer round trip gives no useful bound within an hour
 _NS_PER_S: Final = 1_000_000_000
-_OWN: Final = 0  # nobody's id: stands for the own clock
+_OWN: Final = 0  # no node's id: stands for the local clock
 
 
 class Clocks(Protocol):
@@ -48,7 +48,7 @@ class ClockWatch:
         self._consensus, self._requests, self._incarnation = consensus, requests, incarnation
         self._boot_ns, self._period_s = clocks.monotonic_ns, period_s
         self.rates = ClockRates(clocks.monotonic_ns, clocks.awake_ns)
-        self._told: Set[int] = frozenset()  # whose clocks the log says are doubted
+        self._logged: Set[int] = frozenset()  # nodes whose clocks were last logged as doubted
         consensus.replica.reads.guard_lease(self.rates.leases_allowed)
         requests.handle(KIND, self._answer)
 
@@ -62,7 +62,7 @@ class ClockWatch:
             await trio.sleep(self._period_s)
 
     async def look(self) -> None:
-        """Once at all clocks."""
+        """Samples all clocks once."""
         consensus = self._consensus
         configuration = consensus.configuration
         voters = {*configuration.voters, *configuration.outgoing} - {consensus.node_id}
@@ -71,7 +71,7 @@ class ClockWatch:
         async with trio.open_nursery() as nursery:
             for node in sorted(voters & self._requests.connected()):
                 nursery.start_soon(self._sample, NodeId(node))
-        self._tell()
+        self._log_changes()
 
     async def _sample(self, node: NodeId) -> None:
         readings: list[Reading] = []
@@ -79,9 +79,9 @@ class ClockWatch:
         try:
             for _ in range(CLOCK_READINGS):
                 sent_ns = self._boot_ns()
-                told = await self._requests.request(node, KIND, None, timeout_s=_ANSWER_S)
+                answer = await self._requests.request(node, KIND, None, timeout_s=_ANSWER_S)
                 received_ns = self._boot_ns()
-                of_life, peer_ns = _checked(told)
+                of_life, peer_ns = _checked(answer)
                 if of_life != life:
                     readings, life = [], of_life
                 readings.append(Reading(sent_ns, peer_ns, received_ns))
@@ -90,29 +90,29 @@ class ClockWatch:
         if readings:
             self.rates.sampled(node, life, readings)
 
-    def _tell(self) -> None:
-        """The log what has changed."""
+    def _log_changes(self) -> None:
+        """Logs each doubt that has begun or ended."""
         rates = self.rates
         doubts = rates.doubts
-        for node in doubts.keys() - self._told:
+        for node in doubts.keys() - self._logged:
             rate = doubts[node]
             logger.warning(
                 "node=%d clock: it gains %+d to %+d ppm on this node's (over %d s; more than %d is doubted): "
                 "no reads under a lease here until it has run well for %d s; aspen status tells more",
                 node, rate.low_ppm, rate.high_ppm, rate.over_ns // _NS_PER_S, CLOCK_DOUBT_PPM, CLOCK_CLEAN_S,
             )  # fmt: skip
-        if rates.leap_ns and _OWN not in self._told:
+        if rates.leap_ns and _OWN not in self._logged:
             logger.warning("clock: this machine has slept for %.3f s: no reads under a lease here for %d s",
                            rates.leap_ns / _NS_PER_S, CLOCK_CLEAN_S)  # fmt: skip
         now = {*doubts, _OWN} if rates.leap_ns else set(doubts)
-        for node in self._told - now:
+        for node in self._logged - now:
             logger.info("node=%d clock: doubted no more", node or self._consensus.node_id)
-        self._told = now
+        self._logged = now
 
 
-def _checked(told: Any) -> tuple[int, int]:
-    """Life and boot time, of whoever it comes from. ProtocolError."""
-    match told:
+def _checked(answer: Any) -> tuple[int, int]:
+    """The incarnation and boot time in an untrusted answer. ProtocolError."""
+    match answer:
         case (int(life), int(boot_ns), *_) if 0 <= life < 1 << 63 and 0 <= boot_ns < 1 << 63:
             return life, boot_ns
-    raise errors.ProtocolError(f"not the reading of a clock: {str(told)[:80]}")
+    raise errors.ProtocolError(f"not the reading of a clock: {str(answer)[:80]}")

@@ -1,7 +1,7 @@
 """How far each member is behind the leader's log, in entries, as any node can show it.
 
-Only a leader knows. The others ask it now and then, so that `aspen status` and `cluster/members` say the
-same everywhere without waiting for anybody: what they show is at most two intervals old.
+Only the leader has these figures. The other nodes poll it, so that `aspen status` and `cluster/members` show
+them on every node without waiting. They are normally at most two intervals old.
 
     member.lags   nil   ->   array of (node id, entries behind)     of a leader; NotLeader elsewhere
 """
@@ -54,7 +54,7 @@ class ReplicationLag:
         return list(self._own().items())
 
     async def run(self, requests: PeerRequests) -> None:
-        """Asks the leader until cancelled."""
+        """Polls the leader until cancelled."""
         while True:
             await trio.sleep(_INTERVAL_S)
             consensus = self._consensus

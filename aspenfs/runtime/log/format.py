@@ -70,7 +70,7 @@ class Header(NamedTuple):
 
 
 class Begin(NamedTuple):
-    """What the BEGIN frame of a segment says; `index` is that of the last entry before it."""
+    """The contents of a segment's BEGIN frame; `index` is that of the last entry before it."""
 
     previous_segment: int  # 0: the first one of this log
     previous_end: int
@@ -233,7 +233,7 @@ def walk_frames(file: DiskFile, tag: int, offset: int, previous: int, limit: int
 def find_frames(file: DiskFile, tag: int, offset: int, limit: int) -> Iterator[RawFrame]:
     """Every intact frame of this segment's life at or after `offset`, chained or not.
 
-    This is how damage is told from a torn tail: it finds what lies behind a hole. The tag makes
+    This distinguishes damage from a torn tail: it finds the frames after a hole. The tag makes
     the search a plain substring search; blank or recycled space yields nothing.
     """
     needle = tag.to_bytes(4, "little")

@@ -1,7 +1,7 @@
-"""fdatasync by the kernel's own workers, told of by an eventfd: no thread of ours, no interpreter lock.
+"""fdatasync by the kernel's own workers, signalled by an eventfd: no thread of ours, no interpreter lock.
 
-Belongs here: asking for it and hearing of it. Not here: what is synced and when (`syncer.py`), what that
-means (`wal.py`).
+Belongs here: submitting it and collecting its result. Not here: scheduling syncs (`syncer.py`), their effect
+on the log (`wal.py`).
 
 A thread that waits for fdatasync(2) must be woken, and then wants the interpreter's lock from the loop,
 which has to be woken in its turn: 68 µs of CPU a sync, against 20 µs for this way, and that much later
@@ -22,8 +22,8 @@ from aspenfs.runtime.machine.disk import RealFile
 
 logger = logging.getLogger(__name__)
 
-_FILES_MAX: Final = 64  # asked for at once
-_WAIT_SECONDS: Final = 10  # for one answer; `open` gives up then, `wait` asks again
+_FILES_MAX: Final = 64  # in one submission
+_WAIT_SECONDS: Final = 10  # for one answer; `open` gives up then, `wait` waits again
 
 Done = Callable[[OSError | None], object]
 
@@ -67,7 +67,7 @@ class KernelSync:
         return self._left > 0
 
     def start(self, files: Sequence[Descriptor], done: Done) -> None:
-        """What was written to `files` shall be durable; then `done` is called, in `run`: with None, or
+        """Starts syncing `files`; then `done` is called, in `run`: with None, or
         the first error. They must stay open until then.
 
         OverflowError, SystemError, ValueError: nothing was begun, `done` is not called."""
@@ -83,7 +83,7 @@ class KernelSync:
             self._error = OSError(errno.EAGAIN, "the kernel took only some of the files")
 
     def _ended(self, result: int) -> None:
-        # Must not raise: nobody would hear of it. caio 0.12.10 gives a negative errno as an unsigned number.
+        # Must not raise: the error would be lost. caio 0.12.10 gives a negative errno as an unsigned number.
         self._left -= 1
         if result >> 63 and self._error is None:
             number = -result % (1 << 64)
@@ -99,7 +99,7 @@ class KernelSync:
             self._done(self._error)
 
     async def run(self) -> None:
-        """Calls what `start` was given, until cancelled."""
+        """Calls the `done` of each `start`, until cancelled."""
         context = self._context
         while True:
             await trio.lowlevel.wait_readable(context.fileno)
@@ -110,7 +110,7 @@ class KernelSync:
             self._hear()
 
     def wait(self) -> None:
-        """Blocks until what is under way has ended and its `done` was called. When `run` has ended."""
+        """Blocks until the sync in flight has ended and its `done` was called. When `run` has ended."""
         while self._left:
             self._hear(blocking=True)
 

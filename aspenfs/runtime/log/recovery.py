@@ -5,7 +5,7 @@ Here belongs everything that only reads: `recover` (what `Wal.open` and `aspen c
 
 The one hard question is whether a frame that does not hold was lost in a power failure before
 anyone was promised anything (cut the log there), or had been durable and is damaged now (refuse).
-Each frame tells up to where the log was durable when the frame was written. So: if any intact
+Each frame records up to where the log was durable when the frame was written. So: if any intact
 frame anywhere claims durability beyond the first bad frame, that frame had been durable.
 `docs/design/wal.md` has the steps.
 """
@@ -71,11 +71,11 @@ class Segment:
 
 
 class Recovered:
-    """What is in a log directory. Positions are (segment number, offset)."""
+    """The contents of a log directory. Positions are (segment number, offset)."""
 
     def __init__(self) -> None:
         self.segments: list[Segment] = []  # the chain, oldest first; files are open
-        self.dropped: list[Segment] = []  # prepared but never begun, or behind a torn tail; files are open
+        self.dropped: list[Segment] = []  # prepared but never begun, or after a torn tail; files are open
         self.has_spare = False  # a spare file of which is known under which number it last lived
         self.first_index = 1
         self.last_index = 0
@@ -83,7 +83,7 @@ class Recovered:
         self.writer_id = 0
         self.synced: tuple[int, int] = (0, 0)  # the furthest durability that any frame claims
         self.truncations: list[tuple[tuple[int, int], int]] = []  # see `replay.Truncation`
-        self.torn_bytes = 0  # intact or torn frames behind the end, not part of the log
+        self.torn_bytes = 0  # intact or torn frames after the end, not part of the log
         self.next_number = 1
 
     def close(self) -> None:
@@ -207,7 +207,7 @@ def _spare_number(disk: Disk, path: str) -> int | None:
     try:
         return decode_header(file, path).number
     except StorageError:
-        return None  # half made, or by another release: what is in it must be wiped
+        return None  # half made, or by another release: its contents must be wiped
     finally:
         file.close()
 
@@ -248,7 +248,7 @@ def _follow_chain(candidates: list[Segment], found: Recovered) -> None:
 
 
 def _tail(found: Recovered, candidates: list[Segment], bad: tuple[int, int]) -> None:
-    """The chain ends at `bad`. Corrupt if anything says that the log had been durable beyond it."""
+    """The chain ends at `bad`. Corrupt if any frame shows that the log had been durable beyond it."""
     number, offset = bad
     for segment in candidates:
         if segment.number < number:
@@ -283,7 +283,7 @@ def _synced_hints(segment: Segment, frame: RawFrame) -> Iterator[tuple[int, int]
     if frame.synced > FIRST_FRAME:
         yield segment.number, frame.synced
     elif frame.synced and segment.begin is not None:
-        # All segments before were durable. Where they ended only an intact BEGIN frame tells.
+        # All segments before were durable. Only an intact BEGIN frame records where they ended.
         yield segment.begin.previous_segment, segment.begin.previous_end
     begin = decode_begin(frame)
     if begin is not None and begin.previous_synced:
@@ -300,14 +300,14 @@ class SegmentReport(NamedTuple):
 
 
 class Report(NamedTuple):
-    """What `aspen check` says of a log. `problem` is None when the log can be opened."""
+    """The findings of `aspen check` on a log. `problem` is None when the log can be opened."""
 
     segments: list[SegmentReport]
     first_index: int
     last_index: int
     hard_state: tuple[int, bytes] | None
-    unsynced_bytes: int  # frames behind the last durable point that a frame claims
-    torn_bytes: int  # written but behind the end: will be dropped when the log is opened
+    unsynced_bytes: int  # frames after the last durable point that a frame claims
+    torn_bytes: int  # written but after the end: will be dropped when the log is opened
     problem: str | None
 
 

@@ -1,6 +1,6 @@
 """Handing out the entries of a log in order, leaving out those that a later truncation discarded.
 
-Here belongs reading alone; which segments there are and where they end is told by the caller.
+Here belongs reading alone; the caller passes the segments and their ends.
 """
 
 from collections.abc import Iterator, Sequence
@@ -47,7 +47,7 @@ def replay(
     # A live entry above the base of a segment is in that segment or a later one, as truncations
     # lower the base: so the last segment with a base below `from_index` is where to start.
     start = max((at for at, piece in enumerate(pieces) if piece.base < from_index), default=0)
-    # An entry is discarded if a truncation behind it has a lower index: what counts at any place is the
+    # An entry is discarded if a later truncation has a lower index: what counts at any place is the
     # lowest truncation still to come. The next one in reading order is last in `floors`.
     floors: list[Truncation] = []
     lowest = last_index

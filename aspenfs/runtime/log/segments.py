@@ -138,7 +138,7 @@ class SegmentPool:
                 if self._ready is None:
                     self._prepare()
             except (NoSpace, StorageError):
-                pass  # kept in `failure`; whoever needs a segment is told
+                pass  # kept in `failure`; `take` tries again, and raises
 
     def _fail(self, error: NoSpace | StorageError) -> NoSpace | StorageError:
         if not isinstance(self._failure, SyncFailed):

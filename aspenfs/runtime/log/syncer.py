@@ -1,12 +1,10 @@
-"""What makes the log durable: one fdatasync for all who wait (group commit).
+"""Group commit: one fdatasync makes the log durable for all waiting callers.
 
-Belongs here: when a sync starts, what runs before it, who makes it, how the loop hears of it. Not here:
-what is committed then (`consensus/driver.py`), how a log is synced (`wal.py`), how the kernel is asked to do
-it without a thread (`kernel_sync.py`).
+Belongs here: scheduling syncs, their hooks, reporting their results to the loop. Not here: committing
+(`consensus/driver.py`), the sync itself (`wal.py`), syncing without a thread (`kernel_sync.py`).
 
-A sync covers what was accepted before it started; what those entries name (chunks of files) is made
-durable before them, by hooks. Whoever asks while one is under way gets the next one, together with
-everybody else who asked meanwhile. Nobody asks twice for the same sync, so at most one request waits.
+A sync covers the entries accepted before its start; hooks first make their chunks durable. All requests
+during a sync share the next one, so at most one sync is queued.
 
 Two ways: the kernel makes it while the loop goes on; or a thread does, where the kernel can not, and
 whenever the hooks have something to do, because they block.
@@ -28,19 +26,19 @@ Hook = Callable[[], object]
 
 
 class Loop(Protocol):
-    """What a thread needs of the loop; `trio.lowlevel.TrioToken` fits."""
+    """A thread's way to call into the loop; `trio.lowlevel.TrioToken` fits."""
 
     def run_sync_soon(self, sync_fn: Callable[..., object], *args: object) -> None: ...
 
 
 class Syncer:
-    """Group commit. What has no other remark belongs to the loop's thread."""
+    """Group commit. Methods belong to the loop's thread unless marked otherwise."""
 
     def __init__(self, wal: Wal, before: Sequence[Hook], synced: Callable[[int, int], object],
                  failed: Callable[[BaseException], object], clock: Callable[[], int],
                  ticket: Callable[[], int]) -> None:  # fmt: skip
         """`before` are run ahead of each sync, in order. In the loop's thread, `failed` gets an error, and
-        `synced` what `ticket` said when a sync began, and the index up to which the log is durable."""
+        `synced` the value of `ticket` when a sync began, and the index up to which the log is durable."""
         self._wal, self._before, self._synced, self._failed = wal, before, synced, failed
         self._clock, self._ticket = clock, ticket
         self._kernel: KernelSync | None = None
@@ -70,7 +68,7 @@ class Syncer:
             self._begin()
 
     async def run(self) -> None:
-        """Between `start` and `stop`: hears what the kernel says."""
+        """Between `start` and `stop`: collects the results of the kernel's syncs."""
         if self._kernel is not None:
             await self._kernel.run()
 
@@ -92,7 +90,7 @@ class Syncer:
         self._requested = False
         loop = self._loop
         assert loop is not None
-        # Who asks is told later in either case, not while he is at it.
+        # Callbacks run in a later turn of the loop, never inside `request`.
         try:
             ticket, pending = self._ticket(), self._wal.begin_sync()
         except SyncFailed as error:
@@ -157,8 +155,8 @@ class Syncer:
     # --- in any thread ---
 
     def sync_now(self) -> tuple[int, int]:
-        """One sync in the calling thread, while the kernel makes none: what `synced` gets."""
-        self._requested = False  # before anything is read: who asks from here on gets another sync
+        """One sync in the calling thread, while the kernel makes none; the arguments for `synced`."""
+        self._requested = False  # before anything is read: a later request gets another sync
         began = self._clock()
         ticket = self._ticket()  # before the sync begins: all writes up to it are covered
         index = self._wal.sync(self.run_hooks if self._before else None)
@@ -167,7 +165,7 @@ class Syncer:
         return ticket, index
 
     def run_hooks(self) -> None:
-        """Makes durable what log entries name."""
+        """Makes the chunks of the log's entries durable."""
         for hook in self._before:
             hook()
 

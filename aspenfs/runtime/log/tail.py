@@ -1,6 +1,6 @@
-"""The end of the log: the segment being written, and what the next frame has to say.
+"""The end of the log: the segment being written, and the header fields of the next frame.
 
-Here belongs putting frames behind the last one with a single pwrite, and leaving no trace when that
+Here belongs putting frames after the last one with a single pwrite, and leaving no trace when that
 fails. What the frames mean, when to go on in another segment, and durability are `wal.py`'s, whose
 lock is held in every call.
 """
@@ -37,13 +37,13 @@ class Tail:
         self.cached = 0
 
     def start(self, segment: Segment) -> None:
-        """Go on in a fresh segment; `synced_hint` says nothing until it is set."""
+        """Go on in a fresh segment; `synced_hint` is 0 until it is set."""
         self.segment, self.tag = segment, segment.tag
         self.end, self.crc, self.synced_hint = FIRST_FRAME, 0, 0
         self.entry_limit = self.cached = 0
 
     def resume(self, segment: Segment) -> None:
-        """Go on behind the frames that were found in a segment and made durable."""
+        """Go on after the frames that were found in a segment and made durable."""
         self.start(segment)
         self.end = self.synced_hint = segment.end
         self.crc = segment.crc
@@ -63,7 +63,7 @@ class Tail:
     def write(
         self, frames: Sequence[tuple[int, int, int, bytes]], last_index: int, begin: Begin | None = None
     ) -> None:
-        """Frames (kind, term, index, payload), behind a BEGIN frame if there is one, with one pwrite.
+        """Frames (kind, term, index, payload), after a BEGIN frame if there is one, with one pwrite.
 
         Raises NoSpace or StorageError, and then none of them counts.
         """
@@ -97,7 +97,7 @@ class Tail:
     def whole_pages(self, data: bytes, end: int) -> bytes:
         """`data`, which ends at `end`, with zeros up to the end of its last page, if that page is new.
 
-        Behind the log's end is nothing that counts: zeros, or the frames of a recycled segment's past.
+        After the log's end is nothing that counts: zeros, or the frames of a recycled segment's past.
         """
         if end <= self.cached:
             return data
@@ -109,7 +109,7 @@ class Tail:
         """After a failed write of `size` bytes at the end: take care that none of it ever counts."""
         # Whatever prefix was written: the next frames carry another writer id, so that no leftover can
         # chain to them even if they repeat these byte for byte. Blanking it keeps a kill of this
-        # process from bringing back what its caller is now told has failed.
+        # process from bringing back frames whose append has raised an error.
         self.writer_id = self.writer_id + 1 & 0xFFFF
         segment = self.segment
         assert segment is not None

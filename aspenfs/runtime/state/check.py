@@ -1,11 +1,10 @@
 """Verifying a state database, row by row and page by page, without LMDB: what is damaged, and how far.
 
-Two kinds of damage. A row whose value is not what was written is one row: whoever reads it gets EIO, all else
-is as it was. Anything that may hide a row, or lead a write astray, is damage of the whole: a key that
-changed, a link, a page (`pages.py`), what the database keeps about itself. Upon that nothing can be
-built.
+Two kinds of damage. A changed value affects one row: reading it gives EIO, and all other rows remain
+usable. Anything that may hide a row, or lead a write astray, is damage of the whole: a key that
+changed, a link, a page (`pages.py`), a meta value. Such a database must not be used.
 
-Belongs here: telling these apart. Not here: reading rows in daily life (`database.py`, `longkeys.py`).
+Belongs here: telling these apart. Not here: ordinary reads (`database.py`, `longkeys.py`).
 """
 
 import os
@@ -68,7 +67,7 @@ class _Verifier:
         self._path, self._seals = path, Seals(path, known.seals, known.complete)
         self._keys = self._value_bytes = self._unsealed = 0
         self._damaged: list[bytes] = []
-        self._above: dict[bytes, bytes] = {}  # what stands before the local keys of each node that is linked
+        self._above: dict[bytes, bytes] = {}  # the key prefix of each linked node of the trie
         self._entered: set[bytes] = set()  # nodes with entries
         self._last_node = self._applied_index = 0
 
@@ -124,8 +123,7 @@ class _Verifier:
         try:
             value = self._seals.opened(key, stored)
         except Corrupt:
-            # An old value has nothing that could tell whether its key is right; and one that lost its mark
-            # has.
+            # An unsealed value has no checksum of its key; a sealed one that lost its mark still has.
             if (is_sealed(stored) or self._seals.complete) and not has_its_key(key, stored):
                 raise self._corrupt(key, "a row under a key that is not its own") from None
             return None

@@ -3,8 +3,8 @@
     0xFE, CRC-32C of the LMDB key, the value, CRC-32C of (LMDB key, all that stands before)
 
 Both checksums are u32, little-endian. The last one finds a changed byte, and a row under another key,
-whenever the row is read. The first one tells, of a damaged row, whether its key is right: then the damage is
-that row's alone. With a wrong key a row is missing somewhere, and nobody who looks for it would notice.
+whenever the row is read. The first one shows whether the key of a damaged row is right: then the damage is
+that row's alone. With a wrong key a row is missing somewhere, and a lookup of it would not notice.
 
 Releases up to 0.1.0 stored values without a seal. None of those begins with 0xFE: records begin with 1,
 numbers with 0, msgpack arrays with 0x90 to 0x9F.
@@ -31,7 +31,7 @@ _tail: Final = Struct("<I").pack
 
 
 def sealed(key: bytes, value: bytes) -> bytes:
-    """What is stored for `value` under the LMDB key `key`."""
+    """The sealed form of `value` under the LMDB key `key`."""
     check = crc32c(key)
     marked = _head(SEAL, check) + value
     return marked + _tail(crc32c(marked, check))
@@ -56,7 +56,7 @@ class Seals:
     """Opens the values of one environment, and closes them. For any thread."""
 
     def __init__(self, path: str, used: bool, complete: bool) -> None:
-        """`used`: what is written gets a seal. `complete`: every value has one, else it is damaged."""
+        """`used`: new values get a seal. `complete`: every value has one, else it is damaged."""
         self._path, self.used, self.complete = path, used, complete
         self.found: Callable[[Corrupt], object] = _nobody  # gets each damaged row that was read
 
@@ -67,7 +67,7 @@ class Seals:
         return seals
 
     def stored(self, key: bytes, value: bytes) -> bytes:
-        """What is to be stored for `value`."""
+        """The bytes to store for `value`."""
         return sealed(key, value) if self.used else value
 
     def opened(self, key: bytes, stored: bytes, name: bytes = b"") -> bytes:

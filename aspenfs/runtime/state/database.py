@@ -1,4 +1,4 @@
-"""The applied state of this node in LMDB: what the log says up to the applied index, in key order.
+"""The applied state of this node in LMDB: the result of the log up to the applied index, in key order.
 
 Belongs here: the environment, the snapshot that readers see, the one transaction that writes a
 batch with its applied index, the sealing of what older releases wrote. Not here: how keys become LMDB keys
@@ -11,7 +11,7 @@ Power loss may therefore undo the newest transaction, never more and never half;
 durable. `durable_index` is what survives in any case, and the only index below which the log may go.
 
 Threads: reads and `refresh` belong to one thread (the loop's), `apply` and `sync` to another (LMDB
-write transactions are bound to the thread that began them), a snapshot to whoever asked for it.
+write transactions are bound to the thread that began them), a snapshot to its caller's thread.
 One process, one environment a file.
 """
 
@@ -54,7 +54,7 @@ Items = Sequence[tuple[bytes, Record | None]]
 
 
 class _Place(NamedTuple):
-    """Where the sealing of old values goes on: behind `key` in the database of that number."""
+    """Where the sealing of old values continues: after `key` in the database of that number."""
 
     database: int = 0
     key: bytes = b""
@@ -115,7 +115,7 @@ class StateDb:
         self._in_doubt = False
         self._last_loaded = b""
         self._begin()
-        # What was read may come from the page cache of a process that died before its sync.
+        # The pages just read may come from the page cache of a process that died before its sync.
         self._written_index = self.applied_index
         self.durable_index = 0
         if not readonly:
@@ -163,7 +163,7 @@ class StateDb:
     def items(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
         """Keys in [start, end) in byte order, `end` b'' = no end.
 
-        Lazily; no snapshot is pinned: after a `refresh` the walk goes on behind the key it gave
+        Lazily; no snapshot is pinned: after a `refresh` the walk continues after the key it gave
         last, in the new state.
         """
         low, high = start, end or None
@@ -338,7 +338,7 @@ class StateDb:
         return size
 
     def load(self, rows: Iterable[Row]) -> int:
-        """Adds rows in one transaction, all of them behind those that are there, and their number.
+        """Adds rows in one transaction, all with keys above the existing ones, and returns their number.
 
         For a state that is being made: the applied index stays, for `apply` to set in the end. The file
         gets as small as it can be. InvalidArgument: a row out of order. NoSpace, StorageError.
@@ -453,6 +453,6 @@ class StateDb:
 
 
 def _behind(txn: longkeys.Transaction, database: longkeys.Database, key: bytes) -> list[longkeys.Item]:
-    """The next _SLICE_KEYS entries behind `key`, as they are stored."""
+    """The next _SLICE_KEYS entries after `key`, as they are stored."""
     with txn.cursor(database) as cursor:
         return list(islice(cursor.iternext(), _SLICE_KEYS)) if cursor.set_range(key + b"\0") else []

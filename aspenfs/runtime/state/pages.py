@@ -1,6 +1,6 @@
 """The file of the state database, page by page: is it the set of trees that LMDB wrote?
 
-LMDB 0.9 believes its file. A changed byte in a page can hide rows, bring old ones back, or make it write over
+LMDB 0.9 trusts its file. A changed byte in a page can hide rows, bring old ones back, or make it write over
 rows that are in use; a checksum of a row shows none of that. This walk reads the file by itself and finds it:
 
 - each page is used once, no page in use is called free, and none lies beyond the end of the file;
@@ -71,7 +71,7 @@ class _Head(NamedTuple):
 
 
 class _Walk:
-    """Over one tree: what is the same for all its pages, and what was counted."""
+    """The settings and counters of a walk over one tree."""
 
     def __init__(self, tree: _Tree, look: Look, *, numbers: bool) -> None:
         self.tree, self.look, self.numbers = tree, look, numbers  # numbers: keys are little-endian u64
@@ -95,7 +95,7 @@ class Pages:
         self._trees: dict[bytes, _Tree] = {}
 
     def check_free(self) -> None:
-        """Looks at the list of free pages. Once."""
+        """Verifies the list of free pages. Call it once."""
         self._walk(_Walk(self._head.free, self._note_free, numbers=True))
 
     def entries(self, tree: str, look: Look) -> None:

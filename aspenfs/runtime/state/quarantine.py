@@ -1,4 +1,4 @@
-"""Quarantine: this node's state is known to differ from what the log made of it elsewhere.
+"""Quarantine: this node's state is damaged, or differs from the majority's.
 
     quarantine.json   {"format": 1, "index": entry at which states were compared, "digest": what the majority
                        has there, "found": what this node has, "sources": [ids of nodes of the majority]}
@@ -23,8 +23,8 @@ from aspenfs.runtime.machine import identity
 FILE_NAME: Final = "quarantine.json"
 FORMAT: Final = 1
 
-# The node's own rows, who its members are and which CA signs, are read on: they lead to the others, and
-# certificates decide whom it believes.
+# The rows of members and of the CA stay readable in quarantine: the node needs them to reach its peers, which
+# certificates authenticate.
 OWN_ROWS: Final = b"c/"
 
 
@@ -71,7 +71,7 @@ def write(directory: Path, quarantine: Quarantine) -> None:
 
 
 def check_others(marker: Quarantine, configuration: Configuration, node: int) -> None:
-    """At a start. Corrupt for a node that is alone: there is nobody whose state it could fetch."""
+    """At a start. Corrupt for a node that is alone: it has no peer to fetch a state from."""
     if configuration == Configuration((node,)):
         cause = f"the state was found to be bad at entry {marker.index}, and no other member is left"
         raise Corrupt(FILE_NAME, 0, cause, "restore a backup")

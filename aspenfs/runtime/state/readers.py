@@ -21,7 +21,7 @@ from aspenfs.runtime.state import longkeys
 from aspenfs.runtime.state.check import APPLIED_KEY, Summary
 from aspenfs.runtime.state.longkeys import Databases
 
-# What `StateDb.apply` is handed as meta beside the applied index (docs/design/state-store.md).
+# The meta values that `StateDb.apply` stores beside the applied index (docs/design/state-store.md).
 TERM: Final = "term"  # of the entry at the applied index, 8 bytes, big-endian
 CONFIGURATION: Final = "configuration"  # as of the applied index
 SEALS_FROM: Final = "seals-from"  # wall clock in ns from which a node alone writes checksums
@@ -105,7 +105,7 @@ class Snapshot:
         """Every row read by LMDB, where its pages can not be read without it: `StateDb.verify`."""
         keys = value_bytes = 0
         damaged: list[bytes] = []
-        after, end = b"", False  # a damaged row ends the walk, which goes on behind it
+        after, end = b"", False  # a damaged row ends the walk, which resumes after it
         while not end:
             try:
                 for _, raw in self.rows(after):

@@ -2,7 +2,7 @@
 
 Evaluation is deterministic, so the effects are those of the first time. A member of a cluster does
 not know which of them are committed: they are handed to its replica. Belongs here: which entries,
-and what to do about one that names blobs which are not on this disk. Not here: damage inside the log
+and what to do about one that names chunks which are not on this disk. Not here: damage inside the log
 (`log/recovery.py`) or inside the state (`database.py`).
 """
 
@@ -35,9 +35,9 @@ def replay(wal: Wal, directory: str, state: StateDb, engine: Engine, applier: Ap
 
     That ends with a change of the configuration. Returns the remaining entries, for the replica.
     `note_term` gets index and term of each entry.
-    An entry for which `verify` is false lost its blobs with the power: the log ends before it, as if
-    the power had failed a moment earlier. That is right only behind what the log, as it was found,
-    calls durable; before that, somebody was promised the entry with its blobs, so it is Corrupt.
+    An entry for which `verify` is false lost its chunks with the power: the log ends before it, as if
+    the power had failed a moment earlier. That is right only after `wal.synced_at_open`. An earlier entry
+    may have been acknowledged with its chunks, so it is Corrupt.
     The log must have been opened with mark_synced=False.
     """
     applied = state.applied_index
@@ -71,7 +71,7 @@ def replay(wal: Wal, directory: str, state: StateDb, engine: Engine, applier: Ap
             apply_at = engine.overlay.bytes + _APPLY_AT_BYTES
     if not tail and engine.revision < wal.last_index:
         wal.truncate_after(engine.revision)
-    # After the death of a process, what entries name may be in the page cache only, as they were.
+    # After the death of a process, the entries' chunks may be in the page cache only.
     if engine.revision > applied:
         syncer.run_hooks()
     wal.sync()

@@ -1,10 +1,10 @@
 """Scrubbing: the whole state database is verified, before the node serves and now and then while it does.
 
 Before the start it may take START_CHECK_S; a larger state is verified right after it. In the background a
-thread takes DIGEST_PERCENT of a core. What it finds is treated as if a reader had met it.
+thread takes DIGEST_PERCENT of a core. Damage that it finds is treated like damage that a read meets.
 
-Belongs here: when, and how fast. Not here: what is damage (`check.py`), what becomes of it
-(`damage.py`). """
+Belongs here: when, and how fast. Not here: detecting damage (`check.py`), reporting it (`damage.py`).
+"""
 
 import logging
 import time
@@ -26,7 +26,7 @@ _PAGES_A_PAUSE: Final = 16  # some 0.5 ms of work
 
 
 class _GivenUp(Exception):
-    """Of a walk that is not to go on."""
+    """Aborts a walk."""
 
 
 def before_start(path: Path, budget_s: float = START_CHECK_S) -> Summary | None:

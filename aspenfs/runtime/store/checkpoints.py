@@ -1,8 +1,8 @@
 """Digests of this node's state at checkpoints, computed beside everything else.
 
-At a checkpoint the applier ends a batch, and what it has written is pinned. A thread walks over that, slowly.
-So the digest is exactly that of one entry, alike on every node, and of what the database gives: it shows what
-a disk, a bug of the database or an apply that is not deterministic has made of the state.
+At a checkpoint the applier ends a batch, and a snapshot pins that state. A thread walks it slowly. So every
+node digests the state of exactly the same entry, as read from its database. That reveals faults of the disk,
+bugs of the database, and evaluation that is not deterministic.
 
 A pin keeps pages from being used again, and the file never shrinks. So a walk hurries when the file
 grows, and is given up before that goes too far.
@@ -109,7 +109,7 @@ class Checkpoints:
     # --- pinning ---
 
     def _reached(self, index: int) -> None:
-        """In the applier's thread, right behind the batch that ends with the checkpoint."""
+        """In the applier's thread, right after the batch that ends with the checkpoint."""
         assert self._token is not None
         try:
             pin = _Pin(self._state, index, self._percent)
@@ -184,7 +184,7 @@ class Checkpoints:
 
 
 class _GivenUp(Exception):
-    """Of a walk that is not to go on."""
+    """Aborts a walk."""
 
 
 class _Pin:
@@ -222,7 +222,7 @@ class _Pin:
             logger.error("index=%d the state can not be read: %s", self.index, error)
             found = StateDigest(self.index, UNREADABLE, 0)
         except Exception:
-            # Whatever stands in the way of reading it: this is not the state that the others have.
+            # An unreadable state differs from the other members', whatever the cause.
             logger.exception("index=%d the state can not be read", self.index)
             found = StateDigest(self.index, UNREADABLE, 0)
         return Digest(self.index, found.digest, found.rows, time.thread_time() - began_s)

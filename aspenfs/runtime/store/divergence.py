@@ -2,14 +2,14 @@
 
 The leader puts a checkpoint into the log, every member computes the digest of its state there
 (`checkpoints.py`), the leader collects the digests and writes them into a row. Each node that applies
-that row compares its own digest with it: so one that was slow, or away, finds out as well. Where there is
-no digest that a majority of the voters has, nobody knows who is right: all say so, and nothing is touched.
+that row compares its own digest with it: so one that was slow, or away, finds out as well. If no majority
+of the voters shares a digest, the right state is unknown: every node reports that, and keeps its state.
 
     state.checkpoint  {index, hurry}  ->  {digest, rows, cpu_ms}, {why} if there is none, {} if not yet
     state.compare     {index}         ->  {index, verdict: packed, or nil: not yet}; of the leader. Index 0:
                                           begins one, unless one is under way
 
-Belongs here: these requests, when it is done, judging, noticing that it is this node. Not here: digests, what
+Belongs here: these requests, their schedule, the verdict, quarantining this node. Not here: digests, what
 quarantine means (`quarantine.py`), recovery (`catching_up.py`). Steps: docs/design/same-state.md.
 """
 
@@ -46,9 +46,9 @@ IN_QUARANTINE: Final = "in quarantine: it is fetching another state"  # why a me
 
 _POLL_S: Final = 1.0
 _ASK_S: Final = 5.0  # for one answer of a member
-_ASK_PAUSE_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0)  # before it is asked again, the last one for ever
+_ASK_PAUSE_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0)  # between polls; the last one repeats
 _FAILURES_MAX: Final = 3  # answers that did not come, in a row
-_ANSWER_S: Final = 5.0  # what `state.compare` waits for the end
+_ANSWER_S: Final = 5.0  # how long `state.compare` waits for the verdict
 _COMPARE_S: Final = _ANSWER_S + PROPOSAL_TIMEOUT_MS / 1000
 _ATTEMPTS: Final = 3  # of `compare`, where leadership moves about
 
@@ -136,9 +136,9 @@ class Divergence:
         self._beginning = trio.Lock()
         self._nursery: trio.Nursery | None = None
         self._next_at = 0.0  # trio's time
-        self._bad: Quarantine | None = None  # what this node has found out about itself
+        self._bad: Quarantine | None = None  # the quarantine that is about to begin
         self._found = trio.Event()
-        self._damaged = trio.Event()  # a row of this node's state is
+        self._damaged = trio.Event()  # set when `store.damage.rows` changes
         store.consensus.unreadable = self._unreadable
         store.damage.noticed.append(lambda: self._damaged.set())
         if store.damage.rows:  # found before the start
@@ -153,7 +153,7 @@ class Divergence:
     # --- tasks ---
 
     async def run(self) -> None:
-        """Compares as the leader, and notices what concerns this node, until cancelled."""
+        """Compares as the leader, and quarantines this node when needed, until cancelled."""
         self._next_at = trio.current_time() + self._period_s
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -187,8 +187,8 @@ class Divergence:
                              bad.index, error)  # fmt: skip
 
     async def _compare_when_damaged(self) -> None:
-        """A damaged row is this node's alone as a rule. Comparing shows who has the state without damage, and
-        then this node fetches it. Until then the row can not be read here, and all others can."""
+        """Requests comparisons while a row is damaged. They find the members with a sound state, which this
+        node then fetches. Until then only that row is unreadable."""
         store = self._store
         while True:
             await self._damaged.wait()
@@ -257,7 +257,7 @@ class Divergence:
             found.over.set()
 
     def _plan(self, found: _Round) -> None:
-        """When to do it again: so that walking over states costs each member no more than it may."""
+        """Schedules the next comparison, so that digests take at most DIGEST_MEAN_PERCENT of a core."""
         verdict = found.verdict
         well = verdict is not None and not verdict.differing and not verdict.quarantined
         cpu_s = max((digest.cpu_s for digest in found.told.values()), default=0.0)
@@ -358,7 +358,7 @@ class Divergence:
                 case _:
                     raise errors.ProtocolError(f"node {leader} answers what is no comparison")
 
-    # --- what the log says ---
+    # --- verdicts in the log ---
 
     def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
         for event in events:
@@ -391,8 +391,7 @@ class Divergence:
             return
         right = verdict.digest
         if not right and own.digest == UNREADABLE:
-            # No majority, but checksums say that it is this node. All who can read their state must have the
-            # same.
+            # No majority, but checksums prove this node's state bad. All readable states must agree.
             readable = set(verdict.told.values()) - {UNREADABLE}
             right = readable.pop() if len(readable) == 1 else b""
         if right and own.digest != right:
@@ -402,4 +401,4 @@ class Divergence:
 
 
 async def _waits(_: int) -> None:
-    """For `compare`, where nobody looks on."""
+    """Ignores the progress of `compare`."""

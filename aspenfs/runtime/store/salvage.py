@@ -1,13 +1,13 @@
 """Salvage: a new state database of the rows that are left of a damaged one.
 
-Every value has a checksum over its key. So rows are known again on whatever page they are found, also where
-the tree that led to them is torn. What is lost is told, as far as its key is left.
+Every value has a checksum over its key. So rows are recognised on whatever page they are found, also where
+the tree that led to them is torn. A lost row is reported if its key is intact.
 
-For a node that is alone that is all there is. A member of a cluster starts with it in quarantine, finds the
-others by it, and fetches one of theirs.
+A node alone continues with the salvaged state. A member of a cluster starts with it in quarantine, reads the
+other members' addresses from it, and fetches a sound state.
 
 Belongs here: collecting rows, making the new database and putting it in place. Not here: what files do
-without a lost row (`filesystem/damaged.py`), asking for it (`aspen check --offline --repair`). Blocks. """
+without a lost row (`filesystem/damaged.py`), the command (`aspen check --offline --repair`). Blocks. """
 
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -39,7 +39,7 @@ Replace = Callable[[StateDb, Sequence[bytes]], Sequence[tuple[bytes, Record]]]
 
 
 class Salvaged(NamedTuple):
-    """What is left. `lost`: keys of the store whose values are damaged; others may be lost without a
+    """The intact rows. `lost`: keys of the store whose values are damaged; others may be lost without a
     trace."""
 
     rows: dict[bytes, bytes]
@@ -48,7 +48,7 @@ class Salvaged(NamedTuple):
 
 
 def collect(path: Path) -> Salvaged:
-    """What is left in the file `path`. Corrupt: too little, or of a release without checksums."""
+    """The intact rows in the file `path`. Corrupt: too little, or of a release without checksums."""
     found = _Collected()
     with path.open("rb") as file:
         try:
@@ -122,8 +122,9 @@ def is_alone(found: Salvaged, node: int) -> bool:
 
 
 def quarantined(directory: Path, node: int, damage: Corrupt) -> Quarantine:
-    """Makes the state directory one with which a member can start: in quarantine, as the file there says
-    then. `damage`, if that can not be, or if the node is alone."""
+    """Salvages the state and marks it as quarantined, so that a member can start.
+
+    Raises `damage` if too little is left, or if the node is alone."""
     try:
         found = collect(directory / STATE_DIRECTORY / "data.mdb")
     except Corrupt:
