@@ -1,6 +1,8 @@
 """The state in LMDB: what readers see and when, what is durable, what a full disk and rot do."""
 
 import resource
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -51,18 +53,20 @@ def db(tmp_path: Path) -> Iterator[StateDb]:
     db.close()
 
 
+def use_two_states_within_39_bits(directory: str) -> None:
+    """Two at once, as while a snapshot is taken in."""
+    resource.setrlimit(resource.RLIMIT_AS, (1 << 39, 1 << 39))
+    for db in [StateDb(Path(directory, name)) for name in ("state", "newer")]:
+        in_thread(partial(db.apply, [(b"k/a", record(b"a"))], 1))
+        db.refresh()
+        assert db.get(b"k/a") == record(b"a")
+        db.close()
+
+
 def test_states_open_where_a_process_has_addresses_of_39_bits(tmp_path: Path) -> None:
-    before = resource.getrlimit(resource.RLIMIT_AS)
-    resource.setrlimit(resource.RLIMIT_AS, (1 << 39, before[1]))
-    try:
-        # Two at once, as while a snapshot is taken in.
-        for db in [StateDb(tmp_path / name) for name in ("state", "newer")]:
-            in_thread(partial(db.apply, [(b"k/a", record(b"a"))], 1))
-            db.refresh()
-            assert db.get(b"k/a") == record(b"a")
-            db.close()
-    finally:
-        resource.setrlimit(resource.RLIMIT_AS, before)
+    """In a new process: one state that an earlier test has left mapped would exceed the limit by itself."""
+    script = f"import {__name__} as tests; tests.use_two_states_within_39_bits({str(tmp_path)!r})"
+    subprocess.run([sys.executable, "-c", script], cwd=Path(__file__).parents[3], check=True)
 
 
 LONG = [b"k/" + bytes([65 + n]) * (CHUNK - 2 + n) for n in range(3)] + [b"k/" + b"z" * 4000]
