@@ -59,7 +59,7 @@ class CatchingUp:
         """An error of the local disk ends the attempt. The leader offers again; a quarantine retries."""
         try:
             await fetch()
-        except (NoSpace, StorageError) as error:
+        except (NoSpace, StorageError, OSError) as error:
             logger.warning("the state could not be fetched: %s", error)
             if self._store.consensus.replica.installing is not None:
                 self._store.consensus.replica.snapshot_failed()

@@ -1,20 +1,34 @@
 """One real store as node 2. The test plays its leader, message by message."""
 
+import errno
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
+from aspenfs import errors
 from aspenfs.cluster.messages import Message, MessageType
-from aspenfs.cluster.types import Entry, EntryKind
+from aspenfs.cluster.types import Entry, EntryKind, Snapshot
 from aspenfs.kv import commands
 from aspenfs.kv.types import put
-from aspenfs.runtime.machine import identity
-from aspenfs.runtime.store import pipeline
+from aspenfs.runtime.machine import identity, swap
+from aspenfs.runtime.snapshots import client
+from aspenfs.runtime.snapshots.server import SnapshotServer
+from aspenfs.runtime.state.quarantine import Quarantine
+from aspenfs.runtime.store import catching_up, pipeline, writer
+from aspenfs.runtime.store.checkpoints import Checkpoints
+from aspenfs.runtime.store.divergence import CHECKPOINT, COMPARE, ROW_KEY, Divergence, Verdict, pack
 from aspenfs.runtime.store.node_store import NodeStore
+from tests.kv.subject import FakeClock, FakeEntropy
+from tests.runtime.snapshots.snapshot_wire import Wire
+from tests.runtime.store.compared import PLENTY
 from tests.runtime.store.driver import open_store, running, until
+
+MARKER = Quarantine(0, b"", b"", (1,))
 
 
 @pytest.fixture
@@ -48,3 +62,189 @@ def test_an_entry_that_commits_after_an_early_flush_is_applied(
             await until(lambda: store.state.get(b"k/b"))
 
     trio.run(main)
+
+
+def test_an_entry_that_is_no_command_changes_nothing(store: NodeStore) -> None:
+    append(store, b"\xc1", encoded_put(store, b"k/a"), commit=2)
+    store.pipeline.sync_now()
+    assert (store.condition, store.revision) == ("ok", 2)
+
+
+def test_a_second_leader_of_one_term_stops_the_store(store: NodeStore) -> None:
+    append(store, commit=0)
+    store.consensus.receive(3, [Message(MessageType.HEARTBEAT, 2, 3, 1)])
+    with pytest.raises(errors.StorageError, match="both lead"):
+        store.get(b"k/a")
+
+
+def test_a_member_that_does_not_run_refuses_writes(store: NodeStore) -> None:
+    assert store.begin([], [put(b"k/a", b"")]) is None
+    with pytest.raises(errors.NoQuorum, match="does not run"):
+        trio.run(store.txn, [], [put(b"k/a", b"")])
+
+
+def test_a_congested_writer_gives_up_with_the_cause(
+    store: NodeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writer, "OVERLAY_BYTES_MAX", -1)
+
+    async def main() -> None:
+        with pytest.raises(errors.NoQuorum, match="still under way"):
+            await store.txn([], [put(b"k/a", b"")])
+        store.space.note_stall(errors.NoSpace("the state is full"))
+        with pytest.raises(errors.NoSpace, match="the state is full"):
+            await store.txn([], [put(b"k/a", b"")])
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+# --- fetching a state ---
+
+
+@pytest.fixture
+def wire(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wire]:
+    """Node 1 serves the state of entry 1, which has put k/a."""
+    with closing(open_store(tmp_path_factory.mktemp("source"))) as source:
+        trio.run(source.txn, [], [put(b"k/a", b"")])
+        source.pipeline.sync_now()
+        source.pipeline.apply_now()
+        wire = Wire()
+        SnapshotServer(source.state, FakeEntropy(), lambda: PLENTY, lambda: None).register(wire.end(1))
+        yield wire
+
+
+async def fetch(store: NodeStore, wire: Wire) -> client.Fetched:
+    return await client.SnapshotClient(wire.end(2), store.directory).fetch(lambda: 1, 1)
+
+
+@pytest.mark.parametrize("error", [errors.NoSpace("full"), OSError(errno.ENOSPC, "full")])
+@pytest.mark.parametrize("quarantined", [False, True])
+def test_a_fetch_that_the_disk_refuses_is_repeated(
+    store: NodeStore, wire: Wire, monkeypatch: pytest.MonkeyPatch, quarantined: bool, error: Exception
+) -> None:
+    remove_tree, failures = swap.remove_tree, [error]
+
+    def fail_once(*arguments: Any) -> None:
+        if failures:
+            raise failures.pop()
+        remove_tree(*arguments)
+
+    monkeypatch.setattr(swap, "remove_tree", fail_once)
+    monkeypatch.setattr(catching_up, "_AGAIN_S", 0)
+    offer = Message(MessageType.SNAP, 2, 1, 1, snapshot=Snapshot(1, 1, store.consensus.configuration))
+
+    async def main() -> None:
+        async with running(store), trio.open_nursery() as nursery:
+            nursery.start_soon(catching_up.CatchingUp(store, wire.end(2), store.directory).run)
+            if quarantined:
+                store.replacement.suspend(MARKER)
+            else:
+                store.consensus.receive(1, [offer])
+                await until(lambda: store.consensus.replica.installing is None)
+                store.consensus.receive(1, [offer])
+            await until(lambda: store.revision == 1)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main)
+    assert not failures
+    assert store.get(b"k/a") is not None
+
+
+def test_a_log_that_is_kept_is_durable_before_the_state_is_replaced(
+    store: NodeStore, wire: Wire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store.consensus, "request_sync", lambda: None)
+
+    async def main() -> None:
+        store.replacement.suspend(MARKER)
+        async with running(store):
+            fetched = await fetch(store, wire)
+            append(store, encoded_put(store, b"k/a"), commit=0)
+            await store.replacement.replace(fetched)
+            assert store.status()["durable"] == store.revision == 1
+
+    trio.run(main)
+
+
+def test_a_replacement_that_fails_halfway_stops_the_store_and_the_next_start_completes_it(
+    store: NodeStore, wire: Wire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise errors.SyncFailed("halfway")
+
+    monkeypatch.setattr(client, "reset_log", fail)
+
+    async def main() -> None:
+        store.replacement.suspend(MARKER)
+        async with running(store):
+            with pytest.raises(errors.SyncFailed):
+                await store.replacement.replace(await fetch(store, wire))
+
+    with pytest.raises(errors.SyncFailed, match="halfway"):
+        trio.run(main)
+    store.close()
+    with closing(open_store(store.directory)) as again:
+        assert again.get(b"k/a") is not None
+
+
+# --- comparing states ---
+
+
+def divergence_of(store: NodeStore, wire: Wire) -> Divergence:
+    checkpoints = Checkpoints(store.state, store.pipeline.applier, lambda: PLENTY)
+    return Divergence(store, checkpoints, wire.end(2), FakeClock(), trio.lowlevel.checkpoint)
+
+
+def test_a_comparison_reports_progress_and_the_faults_of_the_leader(store: NodeStore) -> None:
+    wire, verdict, progress = Wire(), Verdict(7, 0, b"d", {1: b"d"}, {}), []
+    answers = [{"index": 7, "verdict": None}, {"index": 7, "verdict": pack(verdict)}, "nonsense"]
+
+    async def answer(*_: object) -> object:
+        return answers.pop(0)
+
+    async def waits(index: int) -> None:
+        progress.append(index)
+
+    async def main() -> None:
+        divergence = divergence_of(store, wire)
+        append(store, commit=0)
+        with trio.fail_after(60), pytest.raises(errors.PeerUnreachable):
+            await divergence.compare(waits)
+        wire.end(1).handle(COMPARE, answer)
+        assert (await divergence.compare(waits), progress) == (verdict, [7])
+        with pytest.raises(errors.ProtocolError):
+            await divergence.compare(waits)
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize(
+    ("kind", "error"), [(CHECKPOINT, errors.InvalidArgument), (COMPARE, errors.NotLeader)]
+)
+def test_a_wrong_request_is_refused(store: NodeStore, kind: str, error: type[Exception]) -> None:
+    divergence_of(store, wire := Wire())
+    with pytest.raises(error):
+        trio.run(wire.handlers[2, kind], 1, {"index": 0})
+
+
+def test_a_verdict_in_an_unknown_form_is_ignored(store: NodeStore) -> None:
+    append(store, encoded_put(store, ROW_KEY, b"\x80"), commit=1)
+    store.pipeline.sync_now()
+    assert divergence_of(store, Wire()).latest is None
+
+
+def test_damage_beyond_one_row_begins_a_quarantine_even_if_its_file_cannot_be_written(
+    store: NodeStore, caplog: pytest.LogCaptureFixture
+) -> None:
+    (store.directory / "quarantine.json.new").mkdir()
+
+    async def main() -> None:
+        async with running(store), trio.open_nursery() as nursery:
+            nursery.start_soon(divergence_of(store, Wire()).run)
+            store.damage.note(errors.Corrupt("data.mdb", 0, "a torn page", ""))
+            await until(lambda: "not written down" in caplog.text)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main)
+    store.replacement.suspend(MARKER._replace(index=9))  # the first cause stays
+    assert store.quarantine == MARKER
