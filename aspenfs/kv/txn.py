@@ -194,13 +194,12 @@ def _visible(state: State, after: Known, start: bytes, end: bytes) -> Iterator[t
 
 
 def _holds(state: State, compare: Compare) -> bool:
+    """For every target but EXISTS, which the caller tests itself."""
     target, operator, key, operand = compare
     if target == types.RANGE_EMPTY:
         start = max(key, USER_START)
         return bool(operand and start >= operand) or next(state.items(start, operand), None) is None
     record = state.get(key)
-    if target == EXISTS:
-        return (record is not None) is operand
     found: Any
     if target == types.CREATE_REVISION:
         found = record.create_revision if record is not None else 0
