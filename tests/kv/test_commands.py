@@ -168,3 +168,10 @@ def test_a_transaction_of_the_largest_value_fits_and_one_byte_more_than_the_boun
     commands.check_size((), [], (), TXN_BYTES_MAX)
     with pytest.raises(errors.TxnTooLarge):
         commands.check_size((), [], (), TXN_BYTES_MAX + 1)
+
+
+@pytest.mark.parametrize(("bound", "cause"), [("text", "bounds of a range"), (bytes(1 << 16), "bound of a")],
+                         ids=["text", "long"])  # fmt: skip
+def test_a_bad_bound_of_a_range_is_refused(bound: Any, cause: str) -> None:
+    with pytest.raises(errors.AspenError, match=cause):
+        decode(encode(Command(commands.TXN, 1, None, ((), (delete_range(b"k/", bound),), ()))))

@@ -376,3 +376,7 @@ def test_a_sync_that_somebody_else_makes_is_waited_for_by_the_thread(tmp_path: P
         store.close()
 
     trio.run(main)
+
+
+def test_a_probe_that_fails_leaves_syncs_to_the_thread(tmp_path: Path) -> None:
+    assert KernelSync.open(tmp_path / "missing") is None

@@ -333,3 +333,40 @@ def test_nothing_happens_to_a_log_of_which_the_disk_can_not_be_read() -> None:
     with pytest.raises((OSError, StorageError)):
         Wal.open(disk, "wal", CLUSTER, segment_bytes=SMALL, background=False)
     assert _images(disk) == before
+
+
+@pytest.mark.parametrize(
+    ("kind", "cause"), [(Kind.ENTRY, "entry 99 follows entry 21"), (77, "frame type 77")]
+)
+def test_an_intact_frame_that_makes_no_sense_is_refused(kind: int, cause: str) -> None:
+    disk = _synced_log()
+    wal = open_wal(disk, segment_bytes=SMALL)
+    wal._tail.write([(kind, 2, 99, b"")], 21)
+    wal.close()
+    with pytest.raises(Corrupt, match=cause):
+        open_wal(disk, segment_bytes=SMALL)
+
+
+def test_a_segment_that_skips_entries_is_refused() -> None:
+    disk = _synced_log()
+    wal = open_wal(disk, segment_bytes=SMALL)
+    wal._last_index = 30
+    wal.append(Kind.ENTRY, 2, 31, bytes(2100))
+    wal.close()
+    with pytest.raises(Corrupt, match="goes on after entry 30"):
+        open_wal(disk, segment_bytes=SMALL)
+
+
+def test_a_segment_that_is_cut_after_opening_fails_the_replay() -> None:
+    disk = _synced_log()
+    wal = open_wal(disk, segment_bytes=SMALL)
+    disk.open(f"wal/{min(_used(disk))}").truncate(SMALL // 2)
+    with pytest.raises(Corrupt, match="does not read back"):
+        list(wal.replay(1))
+
+
+def test_a_file_that_only_resembles_a_segment_is_left_alone() -> None:
+    disk, name = _synced_log(), "copy-of-segment1.wal"
+    disk.open(f"wal/{name}", create=True)
+    assert open_wal(disk, segment_bytes=SMALL).last_index == 21
+    assert name in disk.list("wal")

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 import trio.lowlevel
 import trio.testing
@@ -14,6 +15,7 @@ from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.runtime.state.applier import Applier
 from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.store import checkpoints
 from aspenfs.runtime.store.checkpoints import Checkpoints, Digest
 from tests.runtime.store_cluster import until
 
@@ -199,3 +201,25 @@ def test_what_was_not_looked_at_is_told(tmp_path: Path) -> None:
         looked.applier.at_checkpoint.append(listener)
 
     on(tmp_path, test)
+
+
+@pytest.mark.parametrize(
+    ("bound", "why"), [("DIGEST_GROWTH_BYTES_MAX", "grew"), ("DIGEST_AGE_MAX_S", "took")]
+)
+def test_a_walk_beyond_a_bound_is_given_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bound: str, why: str
+) -> None:
+    def endless(snapshot: object, pause: Callable[[], object]) -> None:
+        while True:
+            pause()
+
+    monkeypatch.setattr(checkpoints, bound, -1)
+    monkeypatch.setattr(checkpoints, "digest_of", endless)
+
+    async def test(looked: Looked) -> None:
+        for _ in range(6):  # more than are remembered
+            looked.applier.request(index := looked.checkpoint())
+            assert why in await looked.found(index)
+        assert why not in await looked.found(1)
+
+    on(tmp_path, test, percent=SLOW, poll_s=0.001)

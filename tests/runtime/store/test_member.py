@@ -199,7 +199,7 @@ def test_a_comparison_reports_progress_and_the_faults_of_the_leader(store: NodeS
     wire, verdict, progress = Wire(), Verdict(7, 0, b"d", {1: b"d"}, {}), []
     answers = [{"index": 7, "verdict": None}, {"index": 7, "verdict": pack(verdict)}, "nonsense"]
 
-    async def answer(*_: object) -> object:
+    async def answer(*_: object) -> Any:
         return answers.pop(0)
 
     async def waits(index: int) -> None:

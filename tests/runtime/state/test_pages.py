@@ -1,0 +1,129 @@
+"""Each field of LMDB's own structures, damaged in turn: the check at a start, salvage, reads, scrubbing."""
+
+import logging
+import mmap
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import trio
+
+from aspenfs.errors import Corrupt
+from aspenfs.runtime.state import scrubbing
+from aspenfs.runtime.state.check import verify_file
+from aspenfs.runtime.state.damage import Damage
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.store import salvage
+from tests.runtime.snapshots.snapshot_wire import META, record
+from tests.runtime.store.driver import until
+
+PAGE = min(mmap.PAGESIZE, 32_768)
+FREE_TREE, MAIN_TREE, TRANSACTION = 40, 88, 144  # offsets in a head
+ENTRIES, ROOT = 32, 40  # offsets in a tree
+ROWS = [(b"k/large", record(b"LARGE" * PAGE)), (b"k/small", record(b"SMALL"))]
+
+
+@pytest.fixture
+def state(tmp_path: Path) -> Iterator[StateDb]:
+    with closing(StateDb(tmp_path / "state", syncing=False)) as state:
+        state.apply(ROWS, 1, META)
+        state.refresh()
+        yield state
+
+
+@pytest.fixture
+def file(tmp_path: Path, state: StateDb) -> Path:
+    return tmp_path / "state" / "data.mdb"
+
+
+def overwrite(file: Path, structure: str, offset: int, new: bytes) -> None:
+    data = file.read_bytes()
+
+    def number(at: int, size: int = 8) -> int:
+        return int.from_bytes(data[at : at + size], "little")
+
+    head = max((0, PAGE), key=lambda at: number(at + TRANSACTION))
+    free, main = (number(head + tree + ROOT) * PAGE for tree in (FREE_TREE, MAIN_TREE))
+    places = {
+        "file": 0,
+        "head": head,
+        "free list": free + number(free + 16, 2) + 16,
+        "root tree": data.index(b"root", main) + 4,
+        "leaf": data.index(b"SMALL") // PAGE * PAGE,
+        "overflow": data.index(b"LARGE") // PAGE * PAGE,
+        "configuration": data.index(META["configuration"]),
+    }
+    with file.open("r+b") as opened:
+        opened.seek(places[structure] + offset)
+        opened.write(new)
+
+
+@pytest.mark.parametrize(("structure", "offset", "new", "cause", "kept"), [
+    ("file", FREE_TREE, b"\x01", r"pages of \d+ bytes", None),
+    ("head", 16, b"\x00", "no head of a file", None),
+    ("head", MAIN_TREE + 4, b"\x01", "its first trees", None),
+    ("configuration", 0, b"?", "keeps about itself", None),
+    ("free list", 0, b"\xff", "list of free pages", 2),
+    ("root tree", -1, b"z", "'root' is missing", 2),
+    ("root tree", 4, b"\x01", "no tree of ours", 2),
+    ("root tree", ENTRIES, b"\x09", "it should have", 2),
+    ("root tree", ROOT, b"\xff", "beyond the end", 2),
+    ("root tree", ROOT, b"\x01", "which is in use", 2),
+    ("leaf", 0, b"\xff", "another page", 0),
+    ("leaf", 14, b"\xff\xff", "its head makes no sense", 2),
+    ("overflow", 12, b"\xff", "not the pages of a large value", 1),
+])  # fmt: skip
+def test_damage_is_named_and_salvage_keeps_the_intact_rows(
+    tmp_path: Path, file: Path, structure: str, offset: int, new: bytes, cause: str, kept: int | None
+) -> None:
+    overwrite(file, structure, offset, new)
+    with pytest.raises(Corrupt, match=cause) as caught:
+        verify_file(str(file))
+    if kept is None:
+        with pytest.raises(Corrupt, match=cause):
+            salvage.quarantined(tmp_path, 1, caught.value)
+    else:
+        assert len(salvage.collect(file).rows) == kept
+
+
+def test_a_file_that_is_empty_or_unreadable_is_damage(tmp_path: Path) -> None:
+    (tmp_path / "empty").touch()
+    for path, cause in ((tmp_path / "empty", "the file ends"), (tmp_path, "can not be read")):
+        with pytest.raises(Corrupt, match=cause):
+            verify_file(str(path))
+
+
+def test_a_read_that_meets_a_damaged_page_reports_damage_of_the_whole(state: StateDb, file: Path) -> None:
+    reports: list[Corrupt] = []
+    state.report_damage_to(reports.append)
+    overwrite(file, "leaf", 10, b"\0")  # its flags
+    with pytest.raises(Corrupt):
+        state.get(b"k/small")
+    state.refresh()
+    with pytest.raises(Corrupt):
+        list(state.items(b"k/", b""))
+    assert [report.key for report in reports] == [b"", b""]
+
+
+@pytest.mark.parametrize("grown", [False, True])
+def test_the_scrubber_reports_a_damaged_page_unless_the_file_grows_too_much(
+    state: StateDb, file: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, grown: bool
+) -> None:
+    caplog.set_level(logging.INFO)
+    monkeypatch.setattr(scrubbing, "_PAGES_A_PAUSE", 1)
+    monkeypatch.setattr(scrubbing, "DIGEST_PERCENT", 100)
+    monkeypatch.setattr(scrubbing, "DIGEST_GROWTH_BYTES_MAX", -1 if grown else 0)
+    overwrite(file, "leaf", 0, b"\xff")
+    reports: list[Corrupt] = []
+
+    async def main() -> None:
+        damage = Damage(reports.append)
+        with damage.notifying():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(scrubbing.Scrubber(state, damage, due=True).run)
+                await until(lambda: reports or "grew too much" in caplog.text)
+                nursery.cancel_scope.cancel()
+
+    trio.run(main)
+    assert len(reports) == (0 if grown else 1)
