@@ -102,7 +102,7 @@ class Catalog:
                 "committed": committed,
                 "end": span.end,
                 "lag": span.end - max(lane.next, span.first) + pending[index],
-                "owner": state.members[lane.owner].name if lane.owner else "",
+                "owner": state.members[lane.owner].name if lane.owner in state.members else "",
             }
             for index, (lane, span, committed) in enumerate(
                 zip(state.lanes, spans, state.committed(), strict=True)

@@ -4,9 +4,12 @@ Each request removes a bounded part and returns whether it stopped at that bound
 requests (`upkeep.py`).
 """
 
+from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Final
 
+from aspenfs import errors
 from aspenfs.events.topics import rows
 from aspenfs.events.topics.draft import Draft
 from aspenfs.events.topics.group import NEVER
@@ -42,20 +45,31 @@ def trim(draft: Draft, key: bytes) -> bool:
         return False
     count = size = 0
     for partition, span in zip(topic.partitions, rows.spans(topic), strict=True):
-        for message in rows.messages(draft.state, span):
+        for message in (_surviving if deleted else rows.messages)(draft.state, span):
             is_kept = not deleted and _expiry_ms(topic.settings, partition, message) > draft.now_ms
             if is_kept or count >= _REMOVED_MAX or size >= _REMOVED_BYTES_MAX:
                 break
             count, size = count + 1, size + weight(message)
-            partition.first += 1
+            partition.first = message.offset + 1
             partition.size -= message.size
             if message.upload:
                 draft.name_upload(message.upload, -1)
+        else:
+            if deleted:
+                partition.first = partition.end  # also past lost rows
         if partition.first > span.first:
             draft.drop(rows.segment_key(*span[:3]), rows.segment_key(*span[:2], partition.first))
     if deleted and all(one.first == one.end for one in topic.partitions):
         draft.set(key, None)
     return count >= _REMOVED_MAX or size >= _REMOVED_BYTES_MAX
+
+
+def _surviving(state: rows.Readable, span: rows.Span) -> Iterator[Stored]:
+    """`rows.messages` without the lost and unreadable rows: a damaged topic can be deleted too."""
+    for key, row in state.scan(rows.segment_key(*span[:3]), rows.segment_key(*span[:2], span.end)):
+        end = int.from_bytes(key[-8:], "big") + 1
+        with suppress(errors.Corrupt):
+            yield from rows.messages(state, span._replace(end=end), end - len(rows.unpack(row.value)[-1]))
 
 
 def sweep_due_ms(state: rows.Readable) -> int:
