@@ -26,11 +26,12 @@ class Received(NamedTuple):
 
 
 class Receiver(HTTPServer):
-    """Gives `answers` one after the other, then 204."""
+    """Gives `answers` one after the other, then 204, each with `body`."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.answers: list[tuple[int, dict[str, str]]] = []
+        self.body = b""
         self.received: queue.Queue[Received] = queue.Queue()
         self.certificate = directory / "receiver.pem"
         pem, now, day = ca.new_key(), datetime.datetime.now(datetime.UTC), datetime.timedelta(1)
@@ -57,6 +58,8 @@ class _Handler(BaseHTTPRequestHandler):
         for name, value in headers.items():
             self.send_header(name, value)
         self.end_headers()
+        if self.server.body:
+            self.wfile.write(self.server.body)
 
     def log_message(self, format: str, *args: Any) -> None:
         pass

@@ -17,10 +17,12 @@ import trio
 
 from aspenfs import errors
 from aspenfs.cli.client import Client
+from aspenfs.events.hooks.declaration import FILE_BYTES_MAX
 from aspenfs.events.hooks.recording import Delivery
 from aspenfs.events.stream.envelope import Event
 from aspenfs.runtime.hooks import forward
 from aspenfs.runtime.peers import ca, tickets
+from tests.mount.commanding import expect
 from tests.mount.hooking import receiving
 from tests.mount.mounting import Mount, alive, wait_for
 from tests.mount.networks import free_port
@@ -235,3 +237,62 @@ def test_a_killed_daemon_takes_its_program_along_and_repeats_the_event(host: Hos
     host.start()
     host.until(delivered=2)
     assert [one["subject"] for one in host.ask("hook.history", name="h")] == ["kv/first", "kv/second"]
+
+
+def test_commands_manage_a_hook_and_name_mistakes(host: Host, tmp_path: Path) -> None:
+    (tmp_path / "h.toml").write_text('events = ["kv.write"]\nexec.shell = "exit 3"\nretry.attempts = 1')
+    expect(host, (f"hook put h --file {tmp_path}/h.toml", True, "declared h"))
+    revision = host.write(b"a\nb")
+    host.until(dead=1)
+    expect(
+        host,
+        ("hook dead h --json", True, '"specversion"'),
+        ("hook discard h", True, "deleted: 1"),
+        (f"hook dry-run h --from-revision {revision} --limit 1", True, "x0ab\nThese are the first 1"),
+        ("hook pause h", True, ""),
+        ("hook list --json", True, '"paused"'),
+        ("hook resume h", True, ""),
+        ("hook replay h --from-revision 99999999", False, "lies ahead"),
+        ("hook dry-run", False, "either NAME or --file"),
+        ("hook put h", False, "either --file"),
+        ("hook put a/b --on kv.* --topic t", False, "a name has 1 to 63"),
+        ("hook put h --on kv.* --topic \udcff", False, "not UTF-8"),
+        ("hook put h --on kv.* --topic t --where a", False, "FIELD=PATTERN"),
+        (f"hook put h --on kv.* --shell {'a' * (FILE_BYTES_MAX + 1)}", False, "bytes at most"),
+    )
+    host.until(state="active")
+    expect(
+        host,
+        ("hook put h --on kv.* --topic absent", True, "cannot run it: there is no topic"),
+        ("hook remove h", True, ""),
+        ("hook show h", False, "no hook is called"),
+    )
+    with pytest.raises(errors.InvalidArgument, match="paused: a valid bool"):
+        host.ask("hook.pause", name="h", paused="yes")
+
+
+def test_commands_manage_tickets(host: Host) -> None:
+    host.ask("topic.create", topic="letters")
+    create, address = "hook ticket create branch --topic letters", "--address inlet.example:7000"
+    expect(
+        host,
+        (create, False, "set forward.listen"),
+        (f"{create} {address} --ttl 9999d", False, "10 years"),
+        (f"{create} {address} --json", True, '["inlet.example:7000"]'),
+        (f"{create} {address}", False, "there is a ticket called branch"),
+        ("hook ticket list", True, "letters"),
+        ("hook ticket list --json", True, '"expires_ns"'),
+        ("hook ticket revoke branch", True, ""),
+        ("hook ticket revoke branch", False, "no ticket is called"),
+    )
+
+
+def test_editors_can_cut_a_file_and_rename_one_that_is_open(host: Host) -> None:
+    hooks = host.mountpoint / "cluster/hooks"
+    with (hooks / "draft").open("wb", 0) as draft:
+        draft.write(TEXT.encode() + b"rest")
+        draft.truncate(len(TEXT))
+        (hooks / "draft").rename(hooks / "h.toml")
+        assert host.ask("hook.get", name="h") == TEXT
+    with pytest.raises(PermissionError):
+        (hooks / "4913").touch()

@@ -1,9 +1,11 @@
 """`aspen topic` and its control methods, on a node alone."""
 
+import fcntl
 import json
 import os
 import subprocess
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +13,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.cli.client import Client
+from tests.mount.commanding import expect
 from tests.mount.mounting import BIN, Mount, wait_for
 
 pytestmark = pytest.mark.mount
@@ -146,3 +149,59 @@ def test_parameter_of_a_wrong_type_is_no_failure_of_the_daemon(desk: Desk) -> No
             for wrong in (None, -1, 1.5, (1 << 64) - 1, [{"payload": 1}], {"a": 1}):
                 with pytest.raises(errors.InvalidArgument):
                     desk.client.call(f"topic.{method}", **{"topic": "t", **params, name: wrong})
+
+
+def test_commands_report_their_results_and_the_mistakes_in_their_arguments(desk: Desk) -> None:
+    expect(
+        desk.mount,
+        ("topic set t", False, "at least one setting"),
+        ("topic set t --consumer no-such-user", False, "this host knows no"),
+        ("topic set t --consumer '*' --json", True, '["all"]'),
+        ("topic show t --json", True, '["all"]'),
+        ("topic publish t a --header b", False, "NAME=VALUE"),
+        ("topic publish t a --null", False, "MESSAGE and --null exclude each other"),
+        ("topic publish t a --producer p --json", True, "false}"),
+        ("topic publish t a --producer p --json", True, "true}"),
+        (
+            f"topic publish t --key-separator = {'k=v ' * 1001} bad",
+            False,
+            "first 1000 messages are published",
+        ),
+        ("topic consume t -g g --exec ' '", False, "would acknowledge every message"),
+        ("topic consume t --partition 2", False, "partitions 0 to 1"),
+        ("topic consume t --json --raw", False, "exclude each other"),
+        ("topic group create t other", True, ""),
+        ("topic group set t other", False, "at least one setting"),
+        ("topic group set t other --timeout 7m", True, ""),
+        ("topic groups t", True, "7m"),
+        ("topic group delete t other", True, ""),
+        ("topic lag t other", False, "no group"),
+        ("kv watch --exact", False, "needs a key"),
+        ("watch --after 1.0 --from-revision 1", False, "either --after or"),
+    )
+
+
+@pytest.mark.parametrize("rival_stays", [False, True])
+def test_a_fenced_worker_joins_again_unless_its_name_is_taken(
+    desk: Desk, tmp_path: Path, rival_stays: bool
+) -> None:
+    call = partial(desk.client.call, topic="t")
+    call("topic.create_group", group="p", mode="partitioned", timeout_ms=600_000)
+    call("topic.publish", messages=[{"payload": b"a"}])
+    with (tmp_path / "gate").open("w") as gate:
+        fcntl.flock(gate, fcntl.LOCK_EX)
+        with desk.start(
+            "consume t -g p --name w --exec", f"cd {tmp_path}; touch began; flock gate cat"
+        ) as worker:
+            try:
+                assert wait_for((tmp_path / "began").exists, 60)
+                rival = call("topic.join", group="p", name="w").result
+                if not rival_stays:
+                    call("topic.leave", group="p", member=rival)
+                fcntl.flock(gate, fcntl.LOCK_UN)
+                out, err = worker.communicate(timeout=60)
+            finally:
+                worker.kill()
+    assert b"the acknowledgement was refused" in err
+    assert (b"its own --name" if rival_stays else b"joining again") in err
+    assert (out, worker.returncode != 0) == (b"a" if rival_stays else b"aa", rival_stays)

@@ -203,3 +203,32 @@ def test_pages_show_the_lag_to_tokens_that_may_read_the_topic(host: Mount, topic
     assert visitor.get("/topics/hidden", 404).text() == visitor.get("/topics/none", 404).text()
     visitor.get(f"/topics/{topic.name}/<script>%ff", 404)
     assert "No topics match" in visitor.get("/topics?q=hidden").text()
+
+
+def test_a_draft_can_be_read_and_cut_until_it_is_published(topic: Path) -> None:
+    with (topic / "tmp/a").open("w+b", 0) as draft:
+        draft.write(b"message")
+        draft.truncate(4)
+        os.fchmod(draft.fileno(), 0o644)
+        assert os.pread(draft.fileno(), 10, 1) == b"ess"
+        with fails(errno.EPERM):
+            (topic / "tmp/a").rename(topic / "tmp/b")
+        (topic / "tmp/a").rename(topic / "new/a")
+        with pytest.raises(OSError, match=r"Stale|No such file"):
+            draft.write(b"late")
+    assert stored(topic) == [b"mess"]
+
+
+def test_the_tree_lists_its_topics_and_refuses_other_changes(topic: Path) -> None:
+    assert topic.name in os.listdir(topic.parent)
+    (topic / "publish").write_bytes(b"a\n")
+    call(topic, "create_group", group="p", mode="partitioned")
+    with fails(errno.EPERM):
+        (topic / "publish").chmod(0o666)
+    with fails(errno.EACCES):
+        os.truncate(topic / "0/0", 0)
+    with fails(errno.EPERM):
+        (topic / "other").mkdir()
+    with fails(errno.EOPNOTSUPP):
+        (topic / "groups/p/next").read_bytes()
+    assert stored(topic) == [b"a"]

@@ -26,6 +26,8 @@ HOOK = ON + 'webhook.secret = "secret/ci"\nwebhook.url = '
         ('events = ["kv.put"]\ntopic.name = "t"', "kv.write"),
         (GOOD + 'prefix = "app/"', "prefix: is a path"),
         (GOOD + 'where.ref = "main"', "data.FIELD"),
+        (GOOD + "where.subject = []", "must be a pattern"),
+        (ON + "[exec]", "either command or shell"),
         (GOOD + "timeout = 30", "timeout: must be a time"),
         (GOOD + "retry.attempts = true", "retry.attempts"),
         (GOOD + "retry.attemps = 3", "retry.attemps: no such field"),

@@ -13,6 +13,7 @@ import trio.testing
 
 from aspenfs import errors
 from aspenfs.events.stream import entries, keys, notices, upkeep
+from aspenfs.events.stream.decoder import Decoder
 from aspenfs.events.stream.envelope import Event, Position
 from aspenfs.events.stream.notices import Member, View
 from aspenfs.events.stream.selection import Selection
@@ -395,3 +396,19 @@ def test_a_source_of_other_keys_decodes_nothing_and_still_reports_progress() -> 
         assert list(items) == [({"events": [], "position": list(following)}, following)]
 
     trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@in_world
+async def test_decoders_give_back_their_memory_after_an_hour_without_readers(world: World) -> None:
+    forgotten: list[int] = []
+    decoder = Decoder((b"k/",), ("kv.",), ("kv/",), keys.DECODER.decode, lambda: forgotten.append(1))
+    world.stream = Stream(world.store, world.clock, "c", [decoder], trio.lowlevel.checkpoint)
+    start = await world.register()
+    for _ in range(25):  # more events than are cached
+        await world.do(*(put(b"k/%d" % number, b"") for number in range(100)))
+    events = await world.events(start)
+    for count in (0, 1, 1):
+        world.clock.advance_ms(40 * 60_000)
+        await world.stream.tend()
+        assert len(forgotten) == count
+    assert (len(events), await world.events(start)) == (25 * 101, events)

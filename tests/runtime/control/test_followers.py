@@ -17,6 +17,7 @@ from aspenfs.runtime.control import protocol
 from aspenfs.runtime.control.command import Cursor, Follower
 from aspenfs.runtime.control.followers import Feeds, Followers
 from aspenfs.runtime.control.outbox import Outbox
+from aspenfs.runtime.control.shortcuts import Shortcuts
 from tests.runtime.controlled import Daemon, Raw, short_directory
 
 
@@ -69,7 +70,7 @@ class Connection:
                 data += await self.client.recv(64 * KIB)
                 while len(data) >= (end := 4 + int.from_bytes(data[:4])):
                     message = protocol.decode(bytes(data[4:end]))
-                    self.got[message["id"]].append(message["item"][0])
+                    self.got[message["id"]].append((message.get("item") or message["result"])[0])
                     del data[:end]
 
         self.nursery.start_soon(run)
@@ -165,6 +166,28 @@ async def test_an_error_of_the_source_ends_each_follower(connect: Connect) -> No
     assert connection.got == {number: [0] for number in range(3)}
     assert connection.errors == dict.fromkeys(range(3), source.error)
     assert (sorted(connection.ended), len(connection.followers)) == ([0, 1, 2], 0)
+
+
+@connecting
+async def test_the_answer_of_a_shortcut_waits_for_the_end_of_a_half_sent_item(connect: Connect) -> None:
+    source, connection, pending = Numbers(bytes(CONTROL_PAGE_BYTES)), connect(), list[Any]()
+
+    def shortcut(params: object, done: Any) -> bool:
+        pending.append(done)
+        return True
+
+    shortcuts = Shortcuts(connection.outbox)
+    connection.nursery.start_soon(shortcuts.run)
+    shortcuts.start(protocol.Request(1, "method", {}), shortcut)
+    connection.follow(0, source)
+    source.grow(3)
+    await trio.sleep(60)
+    pending[0]([7])
+    await trio.sleep(60)
+    assert list(shortcuts.running) == [1]
+    connection.start_reading()
+    await trio.sleep(60)
+    assert (connection.got, shortcuts.running) == ({0: [0, 1, 2], 1: [7]}, {})
 
 
 def test_a_watch_continues_in_the_middle_of_a_revision_that_exceeds_a_page() -> None:

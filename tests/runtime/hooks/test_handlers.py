@@ -1,9 +1,11 @@
-"""Real programs under their warden, the host's file, and the parts of a webhook that need no network."""
+"""Real programs under their warden, the host's file, and webhooks without a daemon."""
 
 import json
 import os
 import pwd
+import socket
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
@@ -14,6 +16,8 @@ from aspenfs.events.hooks.declaration import Webhook
 from aspenfs.events.hooks.recording import OUTPUT_BYTES_MAX, Delivery, Outcome
 from aspenfs.events.stream.envelope import Event
 from aspenfs.runtime.hooks import host_file, program, webhook
+from aspenfs.runtime.hooks.forward import Link, Ticket, new_identity
+from tests.mount.hooking import receiving
 from tests.mount.mounting import alive, wait_for
 
 
@@ -69,3 +73,57 @@ def test_the_resolved_address_decides_however_it_is_spelled(host: str) -> None:
     with pytest.raises(errors.NotPermitted, match="no public address"):
         webhook.resolve(wanted, Allowance(), "hooks.toml")
     assert webhook.resolve(wanted, Allowance(hosts=(host,)), "hooks.toml") == ["127.0.0.1"]
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("webhook = 1", "must be a table"),
+        ('exec.program = "/bin/true"', "must be written"),
+        ('[[exec]]\nprogram = "true"', "absolute path"),
+        ("[[exec]]\nprogram = 1", "must be a text"),
+        ('[[exec]]\nany_arguments = "no"', "true or false"),
+        ("[[exec]]\nany_arguments = true\narguments = []", "contradicts"),
+    ],
+)
+def test_a_mistake_in_the_host_file_allows_nothing(tmp_path: Path, text: str, words: str) -> None:
+    path = tmp_path / "hooks.toml"
+    path.touch(0o600)
+    path.write_text(text)
+    with pytest.raises(errors.NotPermitted, match=f"hooks.toml: .*{words}"):
+        host_file.load(str(path))
+
+
+def test_what_a_host_lacks_is_refused_with_its_cause(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "fifo", 0o600)
+    (tmp_path / "loop").symlink_to("loop")
+    user = pwd.getpwuid(os.geteuid()).pw_name
+    cases: list[Any] = [
+        (host_file.load, str(tmp_path), "Is a directory"),
+        (host_file.load, f"{tmp_path}/fifo", "regular file"),
+        (host_file.load, f"{tmp_path}/loop", "too many levels"),
+        (program.account_for, "/bin/true", "no-such-user", "has no user"),
+        (program.account_for, f"{tmp_path}/absent", user, "missing or not executable"),
+        (webhook.trusting, f"{tmp_path}/absent", "ca_file"),
+        (webhook.signing_key, "whsec_?", "base64"),
+        (Link().use, Ticket(("inlet.example:1",), (), b"".join(new_identity())).encode(), "whole ticket"),
+    ]
+    for function, *arguments, words in cases:
+        with pytest.raises(errors.NotPermitted, match=words):
+            function(*arguments)
+
+
+def test_a_webhook_reports_a_refusal_an_answer_that_is_not_http_and_a_closed_port(tmp_path: Path) -> None:
+    def post(port: int) -> Outcome:
+        wanted, context = Webhook("127.0.0.1", port, "/", ""), webhook.trusting(str(receiver.certificate))
+        delivery = Delivery("h", Event("kv.write", "kv/a", {}, 7), 1, 1, "series")
+        return trio.run(webhook.post, wanted, [wanted.host], context, webhook.signing_key("key"), delivery)
+
+    with receiving(tmp_path) as receiver, socket.socket() as closed:
+        receiver.answers, receiver.body = [(422, {"content-length": "3"}), (42, {})], b"why"
+        assert post(receiver.server_port) == Outcome("HTTP 422", b"why", is_final=True)
+        receiver.body = b""
+        assert "no answer in HTTP" in post(receiver.server_port).error
+        closed.bind(("127.0.0.1", 0))
+        with pytest.raises(errors.PeerUnreachable):
+            post(closed.getsockname()[1])

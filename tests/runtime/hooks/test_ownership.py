@@ -1,6 +1,7 @@
 """Takeover, fencing and the bounds of a hook's rows, on a store in memory and a simulated clock."""
 
 import errno
+import os
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any
@@ -23,6 +24,7 @@ from aspenfs.runtime.hooks.ownership import BEAT_S, SILENCE_S, Ownership
 from aspenfs.runtime.hooks.running import Running
 from aspenfs.runtime.hooks.service import Service
 from aspenfs.runtime.hooks.warden import GRACE_S
+from aspenfs.views.hook_files import DRAFTS_MAX, HookFiles
 from tests.kv.subject import FakeClock, FakeEntropy
 
 TEXT = 'events = ["kv.*"]\ntopic.name = "t"\n'
@@ -255,3 +257,81 @@ def test_an_interrupted_declaration_leaves_the_whole_hook_or_nothing(commits: in
         assert registry.names() == ["h", "i"]
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@staged
+async def test_a_node_that_stops_or_pauses_a_hook_gives_it_up_at_once(scene: Scene) -> None:
+    await scene.running(scene.members[0], unreachable).hand_over()
+    await scene.second.claim("h")
+    assert scene.second.token("h")
+    await scene.registry.pause("h", True)
+    with trio.move_on_after(1):
+        await scene.running(scene.members[1], unreachable).run()
+    assert not scene.second.token("h")
+
+
+async def unreachable(delivery: Delivery) -> Outcome:
+    raise errors.PeerUnreachable("no route")
+
+
+@staged
+async def test_a_full_disk_delays_the_record_of_an_attempt_and_does_not_repeat_it(scene: Scene) -> None:
+    stream, attempts = scene.registry.stream, []
+
+    async def refuse(*_: object) -> None:
+        raise errors.NoSpace("full")
+
+    async def deliver(delivery: Delivery) -> Outcome:
+        attempts.append(delivery.attempt)
+        return await unreachable(delivery)
+
+    await scene.registry.declare("h", TEXT + "retry.attempts = 1", 0)
+    await stream.store.txn([], [put(b"k/a", b"")])
+    async with trio.open_nursery() as nursery:
+        vars(stream)["acknowledge"] = refuse
+        nursery.start_soon(scene.running(scene.members[0], deliver).run)
+        await trio.sleep(10)
+        assert not scene.registry.progress("h").dead
+        del vars(stream)["acknowledge"]
+        await trio.sleep(10)
+        nursery.cancel_scope.cancel()
+    assert (attempts, [one["error"] for one in scene.registry.entries(rows.DEAD, "h")]) == ([1], ["no route"])
+
+
+@staged
+async def test_status_reports_a_hook_that_is_blocked_or_of_a_later_release(scene: Scene) -> None:
+    store, running = scene.registry.store, scene.running(scene.members[0], unreachable)
+    await store.txn([], [put(b"h/p/h", rows.Progress(dead=rows.DEAD_MAX).encode())])
+    await attempt(scene.recorder(scene.first, 1), 50, "no")
+    assert "no room for more dead letters" in str(running.problems())
+    await store.txn([], [put(rows.key(rows.DECLARATION, "h"), b"new_field = 1")])
+    with trio.move_on_after(10):
+        await running.run()
+    assert "no node can run the hook h" in str(running.problems())
+    assert "this release cannot read" in running.describe("h")["refusals"]["1"]
+
+
+@staged
+async def test_the_number_of_hooks_is_bounded_but_each_can_be_replaced(scene: Scene) -> None:
+    for number in range(rows.HOOKS_MAX - 1):
+        await scene.registry.declare(f"h{number}", TEXT, 0)
+    with pytest.raises(errors.NoSpace, match="remove one"):
+        await scene.registry.declare("more", TEXT, 0)
+    assert not await scene.registry.declare("h", TEXT + "# new", 0)
+
+
+@staged
+async def test_files_refuse_other_users_and_drafts_never_displace_a_hook(scene: Scene) -> None:
+    files = HookFiles(scene.registry, lambda: 0, 1000, 1000)
+    owner: Any = SimpleNamespace(uid=1000, pid=1)
+    other: Any = SimpleNamespace(uid=1001, pid=1)
+    with pytest.raises(errors.AccessDenied):
+        await files.unlink(b"h.toml", other)
+    with pytest.raises(errors.AlreadyExists):
+        files.create(b"h.toml", os.O_EXCL, owner)
+    for number in range(DRAFTS_MAX + 1):
+        files.create(b"draft%d" % number, os.O_RDONLY, owner)
+    for flags, error in ((1, errors.AlreadyExists), (2, errors.InvalidArgument)):  # no replace, exchange
+        with pytest.raises(error):
+            await files.rename(b"draft1", b"h.toml", flags, owner)
+    assert (len(files.names()), scene.registry.text("h")) == (DRAFTS_MAX + 1, TEXT)

@@ -1,0 +1,27 @@
+"""The bound on the files in topics/*/tmp/."""
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.views.topics.drafts import DRAFTS_MAX, Budget, Drafts
+from tests.kv.subject import FakeClock
+
+
+def test_drafts_are_bounded_and_expire_an_hour_after_their_last_write() -> None:
+    clock = FakeClock()
+    drafts = Drafts(Budget(), clock)
+    caller: Any = SimpleNamespace(uid=0, gid=0)
+    used, idle, *_ = (drafts.create(1, b"%d" % number, caller) for number in range(DRAFTS_MAX))
+    for name, error in ((b"0", errors.AlreadyExists), (b"more", errors.NoSpace)):
+        with pytest.raises(error):
+            drafts.create(1, name, caller)
+    for _minute in range(61):
+        used.write(0, b"a")
+        clock.advance_ms(60_000)
+    drafts.expire()
+    assert drafts.names(1) == [b"0"]
+    with pytest.raises(errors.NotFound):
+        drafts.numbered(idle.serial)
