@@ -1,12 +1,11 @@
-"""Files that are made and not committed yet: open(2) with O_CREAT has returned, the rest goes on behind it.
+"""Births: new files whose open(2) has returned before their creation is committed.
 
-The first transaction of a new file says that it is there, the second one what was written to it. One after
-the other they cost two rounds and two syncs. Where the first has its place in the log, and with it its
-outcome, at once (`kv.store.Store.begin`), the program goes on, and when it closes the file both are with
-the others by one sync. close(2) and fsync(2) return when both are committed, with the error if one is not.
+One transaction creates a file and a second one holds its first writes. In sequence they cost two round trips
+and two syncs. If the first gets its index in the log, and so its outcome, at once (`kv.store.Store.begin`),
+the program continues, and one sync commits both. close(2) and fsync(2) wait for both and report a failure.
 
-Until then the file is known here by its birth. Everything else that asks for it, for its name or for its
-directory on this host waits; other hosts' barriers wait by themselves. docs/design/writes.md, "New files".
+Until the commit, this node serves the file from its `Birth`. Other local operations on the file, its name or
+its directory wait; on other nodes the barrier waits. docs/design/writes.md, "New files".
 """
 
 from collections.abc import Callable, Sequence
@@ -23,7 +22,7 @@ Failed = Callable[[int, int, bytes, errors.AspenError], None]
 
 
 class _Child:
-    """A birth under way, and who waits for it."""
+    """An uncommitted new file and the tasks that wait for it."""
 
     __slots__ = ("birth", "ino", "name", "parent", "waiters")
 
@@ -33,8 +32,8 @@ class _Child:
 
 
 class Births:
-    """Those of one mount. `failed(ino, directory, name, error)` hears of a file that is not there after all,
-    though it was open."""
+    """The births of one mount. `failed(ino, directory, name, error)` is called for a file that was opened but
+    could not be created."""
 
     def __init__(self, volume: Volume, names: Namespace, failed: Failed) -> None:
         self.volume, self.names, self.failed = volume, names, failed
@@ -42,7 +41,7 @@ class Births:
         self._by_name: dict[tuple[int, bytes], _Child] = {}
 
     def begin(self, parent: int, name: bytes, mode: int, uid: int, gid: int, ino: int) -> Inode | None:
-        """Makes a regular file, to be waited for later; None where that is not possible: `Namespace.make`."""
+        """Creates a regular file without waiting. None if that is not possible: use `Namespace.make`."""
         tasks = self.volume.tasks
         if tasks is None or (parent, name) in self._by_name:
             return None
@@ -58,7 +57,7 @@ class Births:
         failure: errors.AspenError | None = None
         try:
             if not (await child.birth.submission.result()).succeeded:
-                # Another host led in between. Perhaps it only changed the directory.
+                # Another node led in between. Perhaps it only changed the directory.
                 inode = child.birth.inode
                 await self.names.make(child.parent, child.name, inode.mode, uid, gid, ino=child.ino)
         except errors.AspenError as error:
@@ -78,7 +77,7 @@ class Births:
         return child is not None and child.ino == ino
 
     def has_no_attributes(self, ino: int) -> bool:
-        """Whether it is a file under way, and made without extended attributes."""
+        """Whether the inode is an uncommitted new file without extended attributes."""
         child = self.children.get(ino)
         return child is not None and not child.birth.inode.flags & HAS_XATTRS
 
@@ -100,7 +99,7 @@ class Births:
         await self._all_over(some)
 
     async def named(self, parent: int, name: bytes) -> None:
-        """The same for what has this name."""
+        """As `wait_committed`, for the file with this name."""
         child = self._by_name.get((parent, name))
         if child is not None:
             await self._over(child)
@@ -109,14 +108,14 @@ class Births:
         await self._all_over(list(self.children.values()))
 
     async def _all_over(self, some: Sequence[_Child]) -> None:
-        """Of those that come meanwhile nobody waits for any."""
+        """Waits for these births only, not for later ones."""
         for child in some:
             if self.children.get(child.ino) is child:
                 await self._over(child)
 
     async def _over(self, child: _Child) -> None:
         tasks: Tasks | None = self.volume.tasks
-        assert tasks is not None  # else nothing is ever under way
+        assert tasks is not None  # `begin` starts no birth without tasks
         signal = tasks.event()
         child.waiters.append(signal)
         child.birth.submission.flush()

@@ -35,7 +35,7 @@ from aspenfs.kv.watch import Signal
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS, TXN_OPS_MAX
 
 _AGAIN_PAUSES: Final = 100  # before a failed change is retried
-# Nothing is wrong with the request: this node does not reach the others, or its disk is full.
+# Nothing is wrong with the request: this node reaches no majority, or its disk is full.
 _PASSING: Final = (errors.ClusterError, errors.StoreError, errors.NoSpace)
 
 
@@ -46,11 +46,10 @@ class Locks:
         self.volume, self.store, self.session, self._written = volume, volume.store, session, written
         self._queues: dict[int, list[LockChange]] = {}
         self._waiting: dict[int, list[LockRequest]] = {}
-        # By file, as long as this node has been alone since it was mounted. Afterwards None: they are in
-        # rows.
+        # The locks of each file, while this node has been alone since the mount. None: they are in rows.
         self._kept: dict[int, Table] | None = None
         self._all_kept = False  # nothing is in rows
-        # Files whose locks this node has lost while it was cut off -> the last time, as a number. A handle
+        # Files whose locks this node has lost while it was cut off -> `times_lost` at that time. A handle
         # that was opened before then may not write to the file.
         self.lost: dict[int, int] = {}
         self.times_lost = 0
@@ -60,13 +59,13 @@ class Locks:
         """Whether only the locks of this node count."""
         return self.store.alone or self.store.level < SHARED_LOCKS
 
-    # --- what processes ask for ---
+    # --- requests of processes ---
 
     async def lock(
         self, ino: int, wanted: Lock, *, waits: bool, readable: Callable[[], Awaitable[None]]
     ) -> None:
-        """Returns when it is held by a process of this node, and `readable()` has returned: what others have
-        written is read here. Interrupted, it leaves nothing behind. WouldBlock, WouldDeadlock, NoLocks."""
+        """Returns when the lock is held and `readable()` has returned, so that reads show the writes of
+        earlier holders. An interrupted request is undone. WouldBlock, WouldDeadlock, NoLocks."""
         wanted = self._own(wanted)
         while True:
             session = await self._ready(waits=waits)
@@ -77,7 +76,7 @@ class Locks:
                     if not request.wanted.ticket or await self._granted(ino, request, session):
                         await readable()
                         return
-                    continue  # this node was cut off meanwhile: all that it had is gone, and its place too
+                    continue  # the session ended meanwhile, and the waiting request with it
             except BaseException:
                 if not request.error:
                     self._enter(ino, request.undo())
@@ -88,8 +87,8 @@ class Locks:
                 raise errors.NoLocks(f"this host can not agree with the others: {request.error}")
 
     def lock_now(self, ino: int, wanted: Lock, *, waits: bool) -> bool:
-        """As `lock`, where nobody else needs to know: as long as this node has always been alone. False: that
-        is not so, or it would have to wait; nothing has happened then."""
+        """As `lock` without suspending, on a node that has been alone since the mount. False, with nothing
+        changed, on any other node or if the request would have to wait."""
         if not self._is_local(ino):
             return False
         request = LockRequest(self._own(wanted), waits=waits)
@@ -102,7 +101,7 @@ class Locks:
         return True
 
     def unlock_now(self, ino: int, owner: Lock) -> bool:
-        """As `unlock`, where nobody else needs to know; False: nothing has happened."""
+        """As `unlock` without suspending; False, with nothing changed, where `lock_now` is not possible."""
         if not self._is_local(ino):
             return False
         self._keep(ino, released(self._table(ino), self._own(owner), owner.start, owner.end))
@@ -112,8 +111,8 @@ class Locks:
         return lock._replace(host=self.store.node_id, since=self.volume.now())
 
     async def unlock(self, ino: int, owner: Lock) -> None:
-        """Returns when others may have the range of `owner`; or, if that takes too long, before: it is done
-        as soon as others can be reached."""
+        """Releases the range of `owner`. Returns after the first attempt to commit that; a failed attempt is
+        repeated in the background."""
         if self.may_have(ino):
             mine = partial(released, owner=self._own(owner), start=owner.start, end=owner.end)
             await self._do(ino, LockChange(mine))
@@ -125,7 +124,7 @@ class Locks:
         return self._drop(ino, lambda lock: lock.owner == owner and lock.host == host and not lock.is_flock)
 
     def released(self, ino: int, handle: int) -> Signal | None:
-        """An open file has ended, and with it what was locked through it."""
+        """Releases the locks that were taken through a handle, at its RELEASE."""
         host = self.store.node_id
         return self._drop(ino, lambda lock: lock.handle == handle and lock.host == host)
 
@@ -142,12 +141,12 @@ class Locks:
         return self._enter(ino, LockChange(without))
 
     def may_have(self, ino: int) -> bool:
-        """Whether this node may have a lock on it."""
+        """Whether this node may have a lock on the file."""
         return ino in self.volume.fences or ino in self._queues
 
     def blocking_lock(self, ino: int, wanted: Lock) -> Lock | None:
-        """A lock that is in the way of a process of this node, as far as it is known here; without a pid,
-        which would mean another process here, if it is of another host."""
+        """A lock that conflicts with `wanted` in this node's state. A lock of another node has pid 0, because
+        its pid would name an unrelated local process."""
         host = self.store.node_id
         for lock in holders(self._rows(ino).table, wanted._replace(host=host)):
             return lock if lock.host == host else lock._replace(pid=0)
@@ -160,8 +159,8 @@ class Locks:
     # --- waiting ---
 
     async def _ready(self, *, waits: bool) -> int:
-        """Returns when this node and the others can agree on locks; the session under which it has them.
-        NoLocks: it is cut off, or a kernel keeps locks for itself."""
+        """Waits until this node can take locks; returns its session. NoLocks: it is cut off, or another
+        node's locks are not in rows."""
         tasks, session = self.volume.tasks, self.session
         until = self.volume.monotonic_ns() + PROPOSAL_TIMEOUT_MS * 1_000_000
         while not session.created or self._is_rising():
@@ -173,7 +172,7 @@ class Locks:
                 else:
                     await tasks.pause()
             except errors.UpgradeNeeded:
-                break  # until then each host has locks of its own
+                break  # until then each node has locks of its own
             except errors.NoQuorum:
                 continue
         while not self._alone and (elsewhere := list(lock_rows.kept_elsewhere(self.volume))):
@@ -186,7 +185,7 @@ class Locks:
         return session.created
 
     def _is_rising(self) -> bool:
-        """Whether locks will soon count for all, unless there are members of an older release."""
+        """Whether locks will soon count on all nodes, unless there are members of an older release."""
         return not self.store.alone and self.store.level < SHARED_LOCKS
 
     async def _granted(self, ino: int, request: LockRequest, session: int) -> bool:
@@ -219,7 +218,7 @@ class Locks:
                     request.over.set()
 
     def on_change(self, event: Event) -> None:
-        """Any change of the store, at apply, whoever made it; behind `Session.on_change`."""
+        """Handles an applied change from any node. Call `Session.on_change` first."""
         if event.key.startswith(LOCK_PREFIX):
             self._wake_granted(int.from_bytes(event.key[3:11], "big"))
         elif event.key.startswith(SESSION_PREFIX):
@@ -237,21 +236,21 @@ class Locks:
     # --- cut off ---
 
     def _note_lost(self) -> None:
-        """Notes which locks are gone with an earlier session. What was written under them and is not
-        committed fails by the fence; their former holders must not write any more."""
+        """Records the locks that ended with an earlier session. Uncommitted writes under them fail their
+        fence, and their former holders must not write any more."""
         gone = [ino for ino, fence in self.volume.fences.items() if fence != self.session.created]
         if gone:
             self.times_lost += 1
             self.lost.update(dict.fromkeys(gone, self.times_lost))
             for ino in gone:
-                self._enter(ino, LockChange())  # takes the fence away when what was written has failed
+                self._enter(ino, LockChange())  # removes the fence after those writes have failed
 
     # --- the queue of a file ---
 
     def _enter(self, ino: int, change: LockChange) -> Signal | None:
-        """Queues a change. The signal is set when it is over."""
+        """Queues a change. The signal is set after the first attempt to commit it."""
         tasks = self.volume.tasks
-        assert tasks is not None  # only what `_do` does can be done without them
+        assert tasks is not None  # only `_do` works without tasks
         change.over = change.over or tasks.event()
         if ino in self._queues:
             self._queues[ino].append(change)
@@ -261,7 +260,7 @@ class Locks:
         return change.over
 
     async def _do(self, ino: int, change: LockChange) -> None:
-        """Returns when it is over."""
+        """Queues a change and waits for the first attempt to commit it."""
         tasks = self.volume.tasks
         if ino in self._queues or (tasks is not None and not self.store.alone):
             over = self._enter(ino, change)
@@ -270,7 +269,7 @@ class Locks:
             return
         self._queues[ino] = [change]
         try:
-            await self._turn(ino)  # its transaction does not suspend here, but on a full disk
+            await self._turn(ino)  # on a node alone, its transaction suspends only on a full disk
         finally:
             if not self._queues[ino]:
                 del self._queues[ino]
@@ -279,7 +278,7 @@ class Locks:
 
     async def _run(self, ino: int) -> None:
         tasks = self.volume.tasks
-        assert tasks is not None  # they run it
+        assert tasks is not None  # this is one of them
         try:
             while self._queues[ino]:
                 if not await self._turn(ino):
@@ -291,8 +290,8 @@ class Locks:
             raise
 
     async def _turn(self, ino: int) -> bool:
-        """Makes the changes that are in the queue. False: some of it must be tried again. Interrupted, it
-        leaves the queue as it is."""
+        """Commits the queued changes; False if some must be retried. Cancellation leaves the queue as it
+        is."""
         queue = self._queues[ino]
         some = list(queue)
         try:
@@ -306,7 +305,7 @@ class Locks:
         return _end(queue, some, None)
 
     async def _commit(self, ino: int, changes: list[LockChange]) -> None:
-        """Makes them all in one transaction. What is refused is refused by the table as it is here."""
+        """Commits the changes in one transaction. Refusals rest on this node's state, which may lag."""
         own = self.store.node_id
         for _ in range(ATTEMPTS):
             session, conditions = self.session.created, list[Compare]()
@@ -332,10 +331,10 @@ class Locks:
             return
         raise conflict(f"locks of inode {ino}")
 
-    # --- now and then ---
+    # --- upkeep ---
 
     async def tidy(self) -> None:
-        """Takes away rows of sessions that are over; one host does that for all."""
+        """Deletes the rows of ended sessions. Only the node with the oldest session does so."""
         created = self.session.created
         if created and self._kept is None and all(other.created > created for other in self.session.others()):
             for ino in list(lock_rows.files(self.volume)):
@@ -349,17 +348,17 @@ class Locks:
             for lock in sorted(self._rows(ino).table, key=lambda lock: (lock.ticket, lock.since)):
                 yield ino, lock
 
-    # --- where they are ---
+    # --- memory or rows ---
 
     def _is_local(self, ino: int) -> bool:
-        """Whether they can be changed at once: they are all in memory, and nothing is under way."""
+        """Whether a file's locks can change at once: all locks are in memory, and its queue is empty."""
         return self._all_kept and self.store.alone and ino not in self._queues
 
     def _table(self, ino: int) -> Table:
         return (self._kept or {}).get(ino, ())
 
     def _keep(self, ino: int, table: Table) -> None:
-        """In memory."""
+        """Stores the locks of a file in memory."""
         assert self._kept is not None
         table = promoted(table)
         if table:
@@ -369,7 +368,7 @@ class Locks:
         self._note(ino, table, self.session.created)
 
     def _note(self, ino: int, table: Table, session: int) -> None:
-        """These are the locks of a file now, those of this node under that session."""
+        """Sets or removes the file's fence for its new table, and wakes granted requests."""
         if any(lock.host == self.store.node_id for lock in table):
             self.volume.fences[ino] = session
         else:
@@ -387,8 +386,8 @@ class Locks:
         return {*lock_rows.files(self.volume, waited_for=waited_for), *(self._kept or ())}
 
     async def begin(self, *, by_kernel: bool) -> None:
-        """Before anything is mounted. `by_kernel`: the kernel will keep the locks for itself. The other hosts
-        see that, now or when they come."""
+        """Before the mount: records, for present and future members, where this node keeps its locks.
+        `by_kernel`: the kernel handles them itself."""
         if by_kernel:
             await self._declare(lock_rows.BY_KERNEL)
         elif self.store.alone and self.session.created:
@@ -402,11 +401,11 @@ class Locks:
         while self._kept and not self.store.alone:
             await self._do(next(iter(self._kept)), LockChange())
         if not self.store.alone:
-            self._kept = None  # first: from now on nothing is kept there
+            self._kept = None  # first: from now on no lock is kept in memory
             await self._declare(None)
 
     async def end(self) -> None:
-        """After the mount."""
+        """After the unmount: removes the record that `begin` wrote."""
         await self._declare(None)
 
     async def _declare(self, value: bytes | None) -> None:
@@ -430,7 +429,7 @@ class Locks:
 
 
 def _end(queue: list[LockChange], some: list[LockChange], failure: errors.AspenError | None) -> bool:
-    """Ends the first changes of a queue. False: there is something left to do for them."""
+    """Ends the first changes of a queue. False if retries or undos were queued in their place."""
     left = list[LockChange]()
     if failure is not None:
         left = [rest for change in some if (rest := change.failed(failure)) is not None]

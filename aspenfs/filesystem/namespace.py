@@ -89,7 +89,7 @@ class Removed(NamedTuple):
 
 
 class Birth(NamedTuple):
-    """A file that is made: its inode, the bytes of its row, and the transaction under way."""
+    """An uncommitted new file: its inode, the bytes of its row, and its transaction."""
 
     inode: Inode
     row: bytes
@@ -122,7 +122,7 @@ class Namespace:
         return DIRENT.unpack(record.value)
 
     def entries(self, parent: int, after: bytes | None, limit: int) -> list[Entry]:
-        """Up to `limit` entries in byte order of their names, behind `after` (None: from the start)."""
+        """Up to `limit` entries in byte order of their names, following `after` (None: from the start)."""
         prefix = DIRENT_PREFIX + pack_u64(parent)
         start = prefix if after is None else prefix + after + b"\0"
         found = self.store.range(start, prefix_end(prefix), limit=limit)
@@ -157,9 +157,9 @@ class Namespace:
         raise conflict("create")
 
     def begin(self, parent: int, name: bytes, mode: int, uid: int, gid: int, ino: int) -> Birth | None:
-        """As `make` of a regular file, without waiting; None where its outcome is not fixed at once
-        (`Store.begin`). The caller sees to it that nobody else on this host changes the directory until
-        this returns (the kernel's lock of it), nor uses the file before it is there."""
+        """As `make` of a regular file, without waiting; None if its outcome is not fixed at once
+        (`Store.begin`). The caller ensures that nothing else on this node changes the directory during the
+        call (the kernel locks it), or uses the file before its commit."""
         inode, compares, then = self._making(parent, name, mode, uid, gid, 0, b"", ino)
         submission = self.store.begin(compares, then, origin=self.volume)
         return None if submission is None else Birth(inode, INODE.pack(*inode), submission)
@@ -235,7 +235,7 @@ class Namespace:
 
     async def make_unnamed(self, parent: int, mode: int, uid: int, gid: int, ino: int) -> Inode:
         """A regular file without a name, as open(2) makes it with O_TMPFILE: an orphan from its first moment,
-        which the caller has open. It gets what a file in `parent` would get. NotFound."""
+        which the caller has open. It inherits group and ACL from `parent`. NotFound."""
         for _ in range(ATTEMPTS):
             compares, mode_now, gid_now, inherited = self.inheritance(parent, ino, mode, gid)
             now = self.volume.now()

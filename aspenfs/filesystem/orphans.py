@@ -1,19 +1,19 @@
-"""Inodes that lost their last name while somebody, here or on another host, may still use them.
+"""Inodes that lost their last name while a process on any node may still use them.
 
-On a node alone only this mount can have a file open, so who removes the last name knows whether anybody
-does. On several nodes the inode always becomes an orphan first, and these rules end it
+On a node alone only this mount can have a file open, so the last unlink can check whether it is in use. With
+several nodes the inode always becomes an orphan first, and these rules delete it
 (docs/design/orphans.md):
 
-1. A host that applies the unlink notes the orphan. It may be opened here for a moment yet: a lookup of the
+1. A node that applies the unlink notes the orphan. It may still open it for a moment: a lookup of the
    old name may be under way, and a rename must look atomic to it.
-2. A round later the host decides on noted orphans: a hold row for each orphan that is open here, and,
+2. A round later the node decides on noted orphans: it writes a hold row for each one that it has open, and,
    in the same transaction, its session acknowledges all up to that revision. From just before then on
-   an orphan without a hold row is never opened here again.
+   the node never again opens an orphan for which it has no hold row.
 3. An orphan ends when no row holds it and every session older than it has acknowledged its revision. The
    transaction compares all that.
-4. Rows of a host hang on the lease of its session. A host whose session has ended may lose its orphans.
+4. A node's rows are attached to the lease of its session. A node whose session has ended may lose its orphans.
 
-Belongs here: this mount's part in that. Not here: the session itself, and who removes names.
+Belongs here: this mount's part in that. Not here: the session (`session.py`), unlinks (`namespace.py`).
 """
 
 from collections import deque
@@ -52,14 +52,14 @@ from aspenfs.kv.types import (
     range_empty,
 )
 
-GRACE_ROUNDS: Final = 2  # that an orphan may be opened by its old name
-CARE_ROUNDS: Final = 20  # between two looks for orphans that nobody else ends
+GRACE_ROUNDS: Final = 2  # during which an orphan may be opened by its old name
+CARE_ROUNDS: Final = 20  # between two searches for abandoned orphans
 BATCH: Final = 24  # orphans that one transaction ends: three compares and two to four operations each
 
 
 class Orphans:
-    """Those of one mount. `is_open(ino)` says whether a handle is open on it here, `is_known(ino)`
-    whether the kernel here has looked it up and not forgotten it."""
+    """The orphans of one mount. `is_open(ino)` is whether this node has the inode open, `is_known(ino)`
+    whether this node's kernel has looked it up and not forgotten it."""
 
     def __init__(
         self,
@@ -71,20 +71,20 @@ class Orphans:
         self.volume, self.content, self.store = volume, content, volume.store
         self.is_open, self.is_known = is_open, is_known
         self.session = Session(volume)
-        self.openable: dict[int, int] = {}  # that may be opened here yet -> revision that made them orphans
+        self.openable: dict[int, int] = {}  # orphans that this node may still open -> revision of the unlink
         self.held: set[int] = set()  # of those, the ones that a row of ours holds
-        self.to_delete: dict[int, None] = {}  # ours to end, in this order
-        self._letting_go: set[int] = set()  # rows of ours to be taken away
+        self.to_delete: dict[int, None] = {}  # orphans that this node deletes, in this order
+        self._letting_go: set[int] = set()  # orphans whose hold rows this node must delete
         self._marks: deque[int] = deque(maxlen=GRACE_ROUNDS)  # the revision at each of the last rounds
         self._rounds = 0
         self._is_clustered = False  # as of the last round
         self._decided = self._acknowledged = 0  # revisions: decided on this node, and noted in its session
-        self._cared_for = 0  # up to which revision all orphans are somebody's to end
+        self._cared_for = 0  # the revision at the last search for abandoned orphans
 
     # --- at once, when a change is applied or a handle closed ---
 
     def on_change(self, event: Event) -> None:
-        """Any change of the store, at apply, whoever made it."""
+        """Handles an applied change from any node."""
         key, record, previous = event
         if key.startswith(ORPHAN_PREFIX):
             ino = int.from_bytes(key[3:11], "big")
@@ -96,29 +96,29 @@ class Orphans:
             self.session.on_change(event)
 
     def over(self, ino: int) -> None:
-        """It is no orphan any more: it has ended, or got a name."""
+        """Forgets an orphan that was deleted or got a name."""
         self.openable.pop(ino, None)
         self.held.discard(ino)
         self.to_delete.pop(ino, None)
 
     def may_open(self, ino: int) -> bool:
-        """Whether an inode without a name may be opened here."""
+        """Whether this node may open an inode without a name."""
         return ino in self.openable
 
     def removed(self, ino: int) -> None:
-        """This mount took its last name, or made it without one, and left it as an orphan."""
+        """Records an orphan that this mount made, by an unlink or with O_TMPFILE."""
         if self.store.alone and (self.is_open(ino) or self.is_known(ino)):
             self.openable[ino] = self.store.revision
         else:
             self.to_delete[ino] = None
 
     def unused(self, ino: int) -> None:
-        """No handle is open on it here any more, and the kernel has forgotten it."""
+        """The inode's last handle on this node is released, and the kernel has forgotten it."""
         if self.store.alone and ino in self.openable:
             self._schedule_deletion(ino)
 
     def unmounted(self) -> None:
-        """The kernel holds nothing any more, and will not say so."""
+        """Gives up all orphans: the kernel sends no FORGET at an unmount."""
         for ino in list(self.openable):
             self._schedule_deletion(ino)
 
@@ -130,14 +130,14 @@ class Orphans:
         self.to_delete[ino] = None
 
     def recover(self) -> int:
-        """At start: what was open and without a name when the last daemon ended is to be ended; how many.
-        On several hosts whoever takes care of them finds them."""
+        """At the start of a node alone: schedules the previous daemon's orphans for deletion, and returns
+        their number. With several nodes, `_take_care` finds them."""
         found = list(self._rows()) if self.store.alone else []
         self.to_delete.update(dict.fromkeys(ino for ino, _ in found))
         return len(found)
 
     def state_replaced(self) -> None:
-        """The state is another one, without the changes in between: what is an orphan in it."""
+        """Reads the orphans again after the state was replaced as a whole."""
         found = {ino: row.create_revision for ino, row in self._rows()}
         seen = self._decided
         self.held &= found.keys()
@@ -150,7 +150,7 @@ class Orphans:
         for key, row in self.store.scan(ORPHAN_PREFIX, prefix_end(ORPHAN_PREFIX)):
             yield int.from_bytes(key[3:11], "big"), row
 
-    # --- every now and then ---
+    # --- upkeep ---
 
     async def round(self) -> None:
         """Keeps the session, and acknowledges the orphans of GRACE_ROUNDS ago. NoQuorum: next time."""
@@ -172,7 +172,7 @@ class Orphans:
             await self._take_care()
 
     def _changed(self) -> None:
-        """This node is alone no more, or again: then what others left may be ours to end."""
+        """Other nodes have joined, or the last has left: then this node deletes all unused orphans."""
         self._is_clustered = not self.store.alone
         self._marks.clear()
         if not self._is_clustered:
@@ -181,7 +181,7 @@ class Orphans:
                     self._schedule_deletion(ino)
 
     async def _acknowledge(self, upto: int) -> None:
-        """Holds by rows what is used here of the orphans up to a revision, and acknowledges that revision."""
+        """Writes hold rows for the open orphans up to a revision, and acknowledges that revision."""
         for ino in [ino for ino in self.held if not self.is_open(ino)]:
             self._schedule_deletion(ino)
         due = [ino for ino, revision in self.openable.items() if revision <= upto and ino not in self.held]
@@ -189,7 +189,7 @@ class Orphans:
             self._decided = upto
         if self._decided <= self._acknowledged and not self._letting_go:
             return
-        # From here on nobody opens those that nobody has open.
+        # From now on this node refuses to open the due orphans that it does not have open.
         holding = [ino for ino in due if self.is_open(ino)]
         for ino in due:
             if not self.is_open(ino):
@@ -210,7 +210,7 @@ class Orphans:
         if upto is not None:
             change.then.append(merge(session.key, max_(0, upto)))
         if not await change.apply(self.volume):
-            session.created = 0  # it has ended: a new one holds what it still can
+            session.created = 0  # it has ended: the next session holds the orphans that still exist
             return False
         self._letting_go.difference_update(gone)
         for ino in inos:
@@ -219,23 +219,24 @@ class Orphans:
         return True
 
     async def _take_care(self) -> None:
-        """The host with the oldest session ends what those leave behind who removed names and died."""
+        """The node with the oldest session adopts old orphans, since the node that made them may have
+        died."""
         cared_for, self._cared_for = self._cared_for, self.store.revision
         await self.session.mend_others()
         if self.store.alone:
-            return  # all of them are its own already
+            return  # a node alone has already recorded every orphan
         if all(other.created > self.session.created for other in self.session.others()):
             left = [ino for ino, row in self._rows() if row.create_revision <= cared_for]
             self.to_delete.update(dict.fromkeys(left))
 
-    # --- ending them ---
+    # --- deletion ---
 
     async def reap(self, most: int = 64) -> int:
-        """Ends up to `most` orphans that nobody holds any more; how many it ended."""
+        """Deletes up to `most` orphans that no node holds any more; returns their number."""
         others, ended = self.session.others(), 0
         looked_at = list(islice(self.to_delete, most))
         ready = [ino for ino in looked_at if self._is_free(ino, others)]
-        if len(ready) < most < len(self.to_delete):  # those in use step behind the others
+        if len(ready) < most < len(self.to_delete):  # orphans in use move to the end of the queue
             for ino in looked_at:
                 self.to_delete[ino] = self.to_delete.pop(ino)
         while ready:
@@ -250,7 +251,7 @@ class Orphans:
         return ended
 
     def _is_free(self, ino: int, others: list[Mounted]) -> bool:
-        """As far as can be told from here; the transaction compares it."""
+        """Whether no node holds the orphan, by this node's state. The transaction checks it again."""
         row = self.store.get(orphan_key(ino))
         if row is None or self.is_open(ino) or ino in self.openable:
             return row is None
@@ -302,7 +303,7 @@ class Orphans:
         )
 
     async def _empty(self, ino: int, others: list[Mounted]) -> int:
-        """Ends an orphan that is too large for one transaction: from the first on nobody can hold it."""
+        """Deletes an orphan in several transactions. After the first one, no node can hold it."""
         record, row = self.store.get(inode_key(ino)), self.store.get(orphan_key(ino))
         if record is None or row is None:
             return 0
@@ -321,7 +322,7 @@ class Orphans:
         return 1
 
     def holders(self) -> int:
-        """How many rows hold orphans, of all hosts."""
+        """How many rows hold orphans, of all nodes."""
         return len(self.store.range(HOLD_PREFIX, prefix_end(HOLD_PREFIX), keys_only=True))
 
 

@@ -35,8 +35,8 @@ class Directories:
         return await self.listings.after(tree, ino, position, limit)
 
     def end_listing(self, inode: int, position: int) -> bool:
-        """A reader has come to the end of a directory, at `position`. Whether the kernel may keep what it was
-        given, see `Listings.end`; not with other nodes, because the kernel compares only the directory's
+        """A reader has reached the end of a directory, at `position`. Returns whether the kernel may cache
+        the listing, see `Listings.end`. Never with other nodes: the kernel compares only the directory's
         times before it uses a listing, and these can be set."""
         keep = self.listings.end(*self.inodes.locate(inode), position)
         return keep and self.coherence.keeps_listings()

@@ -263,7 +263,7 @@ class FileSystem:
     # --- extended attributes ---
 
     def has_default_acl(self, inode: int) -> bool:
-        """Whether a directory has an access control list for what is made in it."""
+        """Whether a directory has an access control list that new entries inherit."""
         tree, ino = self.inodes.locate(inode)
         return tree.has_default_acl(ino)
 

@@ -226,7 +226,7 @@ class FilesTree(Tree):
             except errors.AlreadyExists:
                 if flags & os.O_EXCL:
                     raise
-            await self.mount.barrier()  # the file is opened: show what other nodes have closed by now
+            await self.mount.barrier()  # the file is opened: show the writes that other nodes have closed
             try:
                 found = self.stats.current(self.names.find(parent, name)[0])
             except errors.NotFound:

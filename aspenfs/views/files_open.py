@@ -86,7 +86,7 @@ class OpenFiles:
         """Before an inode without a name is opened. Stale: nothing holds it, so it may be about to end.
 
         The first open for writing is refused with Stale too, if nobody else has the file open: the name may
-        lead to a new file by now, and what is written to this one would be lost. The kernel then looks the
+        lead to a new file by now, and writes to this one would be lost. The kernel then looks the
         name up again. If the same thread comes back within a second, it may open the file."""
         if not self.orphans.may_open(ino):
             raise errors.Stale(f"inode {ino} is gone")
@@ -140,7 +140,7 @@ class OpenFiles:
             self.orphans.unused(ino)
 
     async def before_write(self, ino: int, unprivileged: bool) -> None:
-        """Removes from a file what would give the new content more rights: capabilities and, if the writer is
+        """Removes a file's privileges before its content changes: capabilities and, if the writer is
         `unprivileged`, set-user-ID and set-group-ID bits. The kernel does this for writes to its pages, but
         by its cached attributes, which may be old; it does not do it for direct I/O."""
         child = self.births.children.get(ino)
@@ -169,16 +169,9 @@ class OpenFiles:
 
 class OpenInode(OpenFile):
     """One open file description."""
+
     __slots__ = (
-        "appends",
-        "direct_io",
-        "failures",
-        "files",
-        "flags",
-        "ino",
-        "times_lost",
-        "unprivileged",
-        "writer"
+        "appends", "direct_io", "failures", "files", "flags", "ino", "times_lost", "unprivileged", "writer"
     )  # fmt: skip
 
     def __init__(self, files: OpenFiles, ino: int, flags: int, *, unprivileged: bool) -> None:
