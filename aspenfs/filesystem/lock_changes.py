@@ -13,6 +13,7 @@ from aspenfs.filesystem.lock_table import (
     ahead,
     granted,
     holders,
+    is_request,
     released,
     restored,
     waiting,
@@ -89,7 +90,7 @@ class DeadlockCheck(LockChange):
     """Withdraws a request that is part of a deadlock. Only one request of a cycle is withdrawn: the
     transaction compares that the other requests still wait."""
 
-    def __init__(self, request: Lock, circle: Callable[[], list[Compare]]) -> None:
+    def __init__(self, request: LockRequest, circle: Callable[[], list[Compare]]) -> None:
         super().__init__()
         self.request, self._circle, self.found = request, circle, False
 
@@ -97,8 +98,8 @@ class DeadlockCheck(LockChange):
         circle = self._circle()
         self.found = bool(circle)
         conditions += circle
-        return tuple(lock for lock in table if not self.found or lock.ticket != self.request.ticket)
+        return tuple(lock for lock in table if not self.found or not is_request(lock, self.request.wanted))
 
     def failed(self, error: errors.AspenError) -> LockChange | None:
-        self.found = False
-        return None
+        # The withdrawal may still commit, and a caller that kept waiting would take that for its grant.
+        return self.request.undo() if self.found else None

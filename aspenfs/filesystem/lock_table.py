@@ -109,7 +109,7 @@ def restored(table: Table, wanted: Lock, before: Table) -> Table:
     """Takes back a grant, or a request that waits, of which nobody was told: in that range the owner has what
     it had `before`, as far as it still has as much."""
     if wanted.ticket:
-        table = tuple(lock for lock in table if lock.ticket != wanted.ticket)
+        table = tuple(lock for lock in table if not is_request(lock, wanted))
     now, old = [
         {lock for lock in some if not lock.ticket and same_owner(lock, wanted)} for some in (table, before)
     ]
@@ -129,9 +129,15 @@ def restored(table: Table, wanted: Lock, before: Table) -> Table:
 
 
 def waiting(table: Table, wanted: Lock) -> Table:
-    """With a request at the end of the queue, which is the last item."""
-    ticket = max(wanted.since, 1 + max((lock.ticket for lock in table), default=0))  # no two are alike, ever
+    """With a request at the end of the queue, which is the last item. Its ticket is unique in this table
+    only: after a ticket from a fast clock, two nodes can compute the same one."""
+    ticket = max(wanted.since, 1 + max((lock.ticket for lock in table), default=0))
     return (*table, wanted._replace(ticket=ticket))
+
+
+def is_request(lock: Lock, request: Lock) -> bool:
+    """Whether `lock` is the entry of this waiting request."""
+    return lock.ticket == request.ticket and same_owner(lock, request)
 
 
 def promoted(table: Table) -> Table:

@@ -19,14 +19,7 @@ from aspenfs import errors
 from aspenfs.filesystem import lock_rows
 from aspenfs.filesystem.layout import LOCK_PREFIX, SESSION_PREFIX, kept_locks_key, lock_key
 from aspenfs.filesystem.lock_changes import DeadlockCheck, LockChange, LockRequest
-from aspenfs.filesystem.lock_table import (
-    Lock,
-    Table,
-    cycle,
-    holders,
-    promoted,
-    released,
-)
+from aspenfs.filesystem.lock_table import Lock, Table, cycle, holders, is_request, promoted, released
 from aspenfs.filesystem.session import Session
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
 from aspenfs.kv.levels import SHARED_LOCKS
@@ -46,6 +39,7 @@ class Locks:
         self.volume, self.store, self.session, self._written = volume, volume.store, session, written
         self._queues: dict[int, list[LockChange]] = {}
         self._waiting: dict[int, list[LockRequest]] = {}
+        self._in_doubt: set[int] = set()  # files whose last transaction failed, but may still commit
         # The locks of each file, while this node has been alone since the mount. None: they are in rows.
         self._kept: dict[int, Table] | None = None
         self._all_kept = False  # nothing is in rows
@@ -196,7 +190,7 @@ class Locks:
         try:
             circle = partial(self._circle, request.wanted)
             if not request.wanted.is_flock and circle():
-                victim = DeadlockCheck(request.wanted, circle)
+                victim = DeadlockCheck(request, circle)
                 await self._do(ino, victim)
                 if victim.found:
                     request.error = errors.WouldDeadlock("it would wait for itself")
@@ -212,9 +206,10 @@ class Locks:
     def _wake_granted(self, ino: int) -> None:
         """Wakes this node's requests that are no longer waiting in the file's table."""
         if ino in self._waiting:
-            left = {lock.ticket for lock in self._rows(ino).table}
+            by_ticket = {lock.ticket: lock for lock in self._rows(ino).table}
             for request in self._waiting[ino]:
-                if request.wanted.ticket not in left and request.over is not None:
+                lock = by_ticket.get(request.wanted.ticket)
+                if (lock is None or not is_request(lock, request.wanted)) and request.over is not None:
                     request.over.set()
 
     def on_change(self, event: Event) -> None:
@@ -307,6 +302,10 @@ class Locks:
     async def _commit(self, ino: int, changes: list[LockChange]) -> None:
         """Commits the changes in one transaction. Refusals rest on this node's state, which may lag."""
         own = self.store.node_id
+        if ino in self._in_doubt:
+            # A node's proposals apply in order, so after this one the table shows the earlier one's outcome.
+            await self.volume.txn([], [])
+            self._in_doubt.remove(ino)
         for _ in range(ATTEMPTS):
             session, conditions = self.session.created, list[Compare]()
             rows = self._rows(ino)
@@ -323,8 +322,12 @@ class Locks:
                 if not session:
                     raise errors.NoQuorum("this host has no session")
                 compares = [self.session.is_ours, *rows.compares(), *conditions]
-                if not (await self.volume.txn(compares[:TXN_OPS_MAX], operations)).succeeded:
-                    continue
+                try:
+                    if not (await self.volume.txn(compares[:TXN_OPS_MAX], operations)).succeeded:
+                        continue
+                except errors.ClusterError:
+                    self._in_doubt.add(ino)
+                    raise
             if self._kept is not None:
                 self._kept.pop(ino, None)  # it is in rows now
             self._note(ino, table, session)

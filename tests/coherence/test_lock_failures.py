@@ -1,0 +1,203 @@
+"""Lock requests that fail or are refused: they leave no lock behind, and grant none to another process."""
+
+from functools import partial
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.filesystem import layout, lock_rows
+from aspenfs.kv.types import put
+from aspenfs.limits import LOCK_HOSTS_MAX, LOCKS_MAX
+from aspenfs.views.kv import KVTree
+from tests.coherence.hosts import together, until
+from tests.coherence.test_locks import CUT_OFF_S, lock, tries, with_hosts
+from tests.views.subject import Mounted
+
+INO, OTHER_INO = 100, 101  # a lock needs no inode
+
+
+def table(host):
+    """(node, whether it waits) of each fcntl lock on INO."""
+    locks = [found for ino, found in host.tree.locks.all() if ino == INO and not found.is_flock]
+    return [(found.host, bool(found.ticket)) for found in locks]
+
+
+def start_waiting(host, ino=INO):
+    """Starts a blocking request. The list gets its result: None, or an error."""
+    results = []
+
+    async def wait():
+        results.extend(await together(partial(host.tree.lock, ino, lock(), waits=True)))
+
+    host.tasks.spawn(wait)
+    return results
+
+
+async def hold_with_a_fast_clock(host):
+    """Locks INO and leaves a flock request waiting, with a ticket that later tickets count on from."""
+    host.volume.now = lambda: host.hosts.clock.time_ns() + 5 * 10**9
+    assert await tries(host, INO, lock())
+    assert await tries(host, INO, lock(2, flock=True))
+    host.tasks.spawn(partial(host.tree.lock, INO, lock(3, flock=True), waits=True))
+    await trio.sleep(1)
+
+
+def keep_session(hosts, host, through):
+    """The session outlives a partition, as it does while the cluster has no leader to end it."""
+
+    async def renew():
+        while True:
+            await through.store.lease_keepalive(host.tree.orphans.session.lease)
+            await trio.sleep(5)
+
+    hosts.nursery.start_soon(renew)
+
+
+def test_a_request_that_commits_after_its_timeout_is_released():
+    async def test(hosts, a, b, c):
+        assert await tries(a, OTHER_INO, lock())
+        keep_session(hosts, a, c)
+        a.store.cut, a.store.belated = True, []
+        with pytest.raises(errors.NoLocks):
+            await a.tree.lock(INO, lock(), waits=False)
+        await trio.sleep(1)
+        a.store.go_on()
+        await trio.sleep(CUT_OFF_S)
+        assert await tries(b, INO, lock())
+
+    with_hosts(test)
+
+
+def test_undoing_a_lost_request_spares_another_with_the_same_ticket():
+    async def test(hosts, a, b, c):
+        await hold_with_a_fast_clock(c)
+        keep_session(hosts, a, c)
+        a.store.cut = True
+        on_a, on_b = start_waiting(a), start_waiting(b)
+        await trio.sleep(1)
+        a.store.go_on()
+        await trio.sleep(CUT_OFF_S)
+        assert (on_a, on_b) == ([], [])
+        assert table(c) == [(3, False), (2, True), (1, True)]
+
+    with_hosts(test)
+
+
+def test_a_granted_request_returns_although_its_ticket_is_in_use_again():
+    async def test(hosts, a, b, c):
+        await hold_with_a_fast_clock(c)
+        a.store.paused = True
+        on_a = start_waiting(a)
+        await until(lambda: (1, True) in table(c))
+        await c.tree.unlock(INO, lock())
+        on_b = start_waiting(b)
+        await until(lambda: (2, True) in table(c))
+        a.store.leap()
+        await trio.sleep(1)
+        assert (on_a, on_b) == ([None], [])
+
+    with_hosts(test)
+
+
+@pytest.mark.parametrize("commits_late", [False, True])
+def test_a_deadlock_whose_withdrawal_times_out_grants_nothing(commits_late):
+    async def test(hosts, a, b, c):
+        assert await tries(a, OTHER_INO, lock())
+        assert await tries(b, INO, lock())
+        start_waiting(b, OTHER_INO)
+        keep_session(hosts, a, c)
+        await trio.sleep(1)
+        a.store.paused = True
+        on_a = start_waiting(a)
+        await until(lambda: (1, True) in table(c))
+        a.store.catch_up()
+        a.store.cut, a.store.belated = True, [] if commits_late else None
+        await trio.sleep(CUT_OFF_S)
+        a.store.go_on()
+        await trio.sleep(CUT_OFF_S)
+        assert [type(result) for result in on_a] == [errors.WouldDeadlock]
+        assert table(c) == [(2, False)]
+
+    with_hosts(test)
+
+
+def test_a_waiting_request_queues_again_after_its_session_has_ended():
+    async def test(hosts, a, b, c):
+        assert await tries(b, INO, lock())
+        on_a = start_waiting(a)
+        await trio.sleep(1)
+        await c.store.lease_revoke(a.tree.orphans.session.lease)
+        assert table(c) == [(2, False)]
+        await until(lambda: len(table(c)) == 2)
+        assert on_a == []
+        await b.tree.unlock(INO, lock())
+        await trio.sleep(1)
+        assert (on_a, table(c)) == ([None], [(1, False)])
+
+    with_hosts(test)
+
+
+def test_a_node_without_a_majority_refuses_its_first_lock():
+    async def test(hosts, a, b, c):
+        a.store.cut = True
+        with pytest.raises(errors.NoLocks, match="not in touch"):
+            await a.tree.lock(INO, lock(), waits=False)
+
+    with_hosts(test)
+
+
+@pytest.mark.parametrize(
+    ("rows", "error", "text"),
+    [
+        (lambda session: {2: b"\2"}, errors.NotSupported, "format 2"),
+        (
+            lambda session: {2: lock_rows.pack(session, [lock(n, end=0) for n in range(LOCKS_MAX)])},
+            errors.NoLocks,
+            "locked ranges",
+        ),
+        (
+            lambda session: {10 + n: lock_rows.pack(session, []) for n in range(LOCK_HOSTS_MAX + 1)},
+            errors.NoLocks,
+            "hosts have locks",
+        ),
+    ],
+)
+def test_a_blocking_request_fails_at_a_limit_or_an_unknown_format(rows, error, text):
+    async def test(hosts, a, b, c):
+        values = rows(b.tree.orphans.session.created)
+        await a.store.txn([], [put(layout.lock_key(INO, node), value) for node, value in values.items()])
+        with pytest.raises(error, match=text):
+            await a.tree.lock(INO, lock(start=1), waits=True)
+        await trio.sleep(1)
+        assert not a.tree.may_have_locks(INO)
+
+    with_hosts(test)
+
+
+def test_a_lock_on_a_key_shows_on_other_nodes_and_fences_writes():
+    async def test(hosts, a, b, c):
+        here, there = [Mounted(KVTree(host.store, hosts.clock, locks=host.tree.locks)) for host in (a, b)]
+        ino = (await here.create(b"key")).ino
+        file = await here.open(b"key")
+
+        async def blocking():
+            await hosts.everywhere()
+            return there.tree.blocking_lock((await there.stat(b"key")).ino, lock())
+
+        await here.tree.lock(ino, lock(), waits=False)
+        await file.write(0, b"locked")
+        assert (await blocking()).host == 1
+        await here.tree.unlock(ino, lock())
+        assert await blocking() is None
+        await here.tree.lock(ino, lock(), waits=False)
+        a.store.cut = True
+        await trio.sleep(CUT_OFF_S)
+        a.store.go_on()
+        for _ in ("before the node has seen the loss", "after it"):
+            with pytest.raises(errors.LockLost):
+                await file.write(0, b"lost")
+            await trio.sleep(1)
+        assert await there.read(b"key") == b"locked"
+
+    with_hosts(test)
