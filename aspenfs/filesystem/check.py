@@ -80,7 +80,7 @@ class Check:
         self.state, self.has_blob, self.named = state, has_blob, named
         self.table = _Inodes()
         self.references: dict[bytes, int] = {}  # digest -> extents that name it
-        self.adopted = 0
+        self._home = 0  # the id of lost+found, once an inode needs it
         self._names: dict[int, dict[int, bytes]] = {}
 
     @property
@@ -88,11 +88,15 @@ class Check:
         return len(self.table.ids)
 
     def problems(self) -> Iterator[Problem]:
+        has_unknown = False
         for key, record in self._rows(layout.INODE_PREFIX):
             if len(record.value) < layout.INODE.size or record.value[80] != layout.FORMAT:
                 yield Problem(repr(key), "not an inode of a known format", None)
+                has_unknown = True
                 continue
             self.table.add(int.from_bytes(key[3:11], "big"), layout.unpack_inode(record.value).mode >> 12)
+        if has_unknown:
+            return  # the names and extents of such an inode would look stray, and a repair would delete them
         if not self.inodes and not any(True for _ in self._rows(layout.DIRENT_PREFIX)):
             return  # a store without a file system
         if self.table.find(layout.ROOT) < 0:
@@ -186,21 +190,10 @@ class Check:
 
     def _adopt(self, identifier: int, kind: int) -> list[Operation]:
         """A name in /lost+found, which is made at need."""
-        record = self.state.get(dirent_key(layout.ROOT, LOST_AND_FOUND))
         operations: list[Operation] = []
-        if record is not None:
-            home = layout.DIRENT.unpack(record.value)[0]
-        else:
-            home = 2  # reserved: ids below FIRST_ID are never handed out
-            if not self.adopted:
-                fields = (2, 0, 0, 0, 0, 0, 0, 0o40700, 0, 0, 0, layout.ROOT, layout.FORMAT, 0)
-                operations += [
-                    put(dirent_key(layout.ROOT, LOST_AND_FOUND), layout.DIRENT.pack(home, DIRECTORY)),
-                    put(inode_key(home), layout.INODE.pack(*fields)),
-                    merge(inode_key(layout.ROOT), add(layout.ENTRIES, 1), add(layout.NLINK, 1)),
-                    merge(layout.USAGE_KEY, add(0, 1)),
-                ]
-        self.adopted += 1
+        if not self._home:
+            self._home, operations = self._lost_and_found()
+        home = self._home
         edits = [add(layout.ENTRIES, 1)]
         if kind == DIRECTORY:
             edits.append(add(layout.NLINK, 1))
@@ -212,6 +205,27 @@ class Check:
             *operations,
             put(dirent_key(home, name), layout.DIRENT.pack(identifier, kind)),
             merge(inode_key(home), *edits),
+        ]
+
+    def _lost_and_found(self) -> tuple[int, list[Operation]]:
+        """The directory for inodes without a name, and the operations that create it if it is missing. If a
+        file has its name, it becomes lost+found.1, and so on."""
+        key, tried = dirent_key(layout.ROOT, LOST_AND_FOUND), 0
+        while (record := self.state.get(key)) is not None:
+            row = self.table.find(int.from_bytes(record.value[:8], "little"))
+            if row >= 0 and self.table.kinds[row] == DIRECTORY:
+                return self.table.ids[row], []
+            tried += 1
+            key = dirent_key(layout.ROOT, b"%s.%d" % (LOST_AND_FOUND, tried))
+        # A new id, because the directory of an earlier repair may exist under another name.
+        home = max(self._number(layout.COUNTER_KEY), self.table.ids[-1], layout.FIRST_ID) + 1
+        fields = (2, 0, 0, 0, 0, 0, 0, 0o40700, 0, 0, 0, layout.ROOT, layout.FORMAT, 0)
+        return home, [
+            _set(layout.COUNTER_KEY, home),
+            put(key, layout.DIRENT.pack(home, DIRECTORY)),
+            put(inode_key(home), layout.INODE.pack(*fields)),
+            merge(inode_key(layout.ROOT), add(layout.ENTRIES, 1), add(layout.NLINK, 1)),
+            merge(layout.USAGE_KEY, add(0, 1)),
         ]
 
     # --- bytes ---
@@ -311,14 +325,14 @@ class Check:
     def _totals(self) -> Iterator[Problem]:
         usage = self._number(layout.USAGE_KEY)
         if usage != self.inodes:
-            mend = [_set(layout.USAGE_KEY, self.inodes + (1 if self.adopted else 0))]
+            mend = [_set(layout.USAGE_KEY, self.inodes + (1 if self._home > self.table.ids[-1] else 0))]
             yield Problem("usage", f"{usage} inodes counted, {self.inodes} are there", mend)
         greatest, counter = self.table.ids[-1], self._number(layout.COUNTER_KEY)
         if greatest > counter:
             yield Problem(
                 "counter",
                 f"inode {greatest} beyond the last handed out {counter}",
-                [_set(layout.COUNTER_KEY, greatest)],
+                [_set(layout.COUNTER_KEY, max(greatest, self._home))],
             )
 
     def _number(self, key: bytes) -> int:

@@ -146,12 +146,15 @@ def replacements(state: Scannable, lost: Collection[bytes], revision: int) -> li
     nobody has, so reading them is EIO. Counts are for `Check` to mend.
     """
     found: dict[bytes, bytes] = {}
+    has_names = False
     for key, entry in state.scan(layout.DIRENT_PREFIX, prefix_end(layout.DIRENT_PREFIX)):
+        has_names = True
         child, kind = layout.DIRENT.unpack(entry.value)
         if kind in _MADE_ANEW and state.get(layout.inode_key(child)) is None:
             found[layout.inode_key(child)] = _new_inode(state, child, kind, _inode(key))
-    if found and state.get(layout.inode_key(layout.ROOT)) is None:
-        found[layout.inode_key(layout.ROOT)] = _new_inode(state, layout.ROOT, DIRECTORY, layout.ROOT)
+    root = layout.inode_key(layout.ROOT)
+    if (has_names or root in lost) and state.get(root) is None:
+        found[root] = _new_inode(state, layout.ROOT, DIRECTORY, layout.ROOT)
     for key in lost:
         if key.startswith(layout.EXTENT_PREFIX):
             offset = int.from_bytes(key[11:19], "big")

@@ -1,0 +1,186 @@
+"""The check and the salvage of files/: each kind of damage is named, and a repair keeps the data."""
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.filesystem import layout
+from aspenfs.filesystem.check import Check, unnamed_blobs
+from aspenfs.filesystem.damaged import places, replacements
+from aspenfs.filesystem.layout import DIRENT, I64, ROOT, dirent_key, extent_key, inode_key, xattr_key
+from aspenfs.kv.types import add, delete, merge, patch, put
+from tests.filesystem.volumes import MemoryBlobs, run
+from tests.views.subject import Mounted
+
+TOP, SUB, FILE = range(layout.FIRST_ID + 1, layout.FIRST_ID + 4)
+DATA = b"x" * 20_000
+COUNT = layout.BLOB_PREFIX + MemoryBlobs().put(DATA)
+
+
+async def filled(setup):
+    at = Mounted(setup.tree)
+    made = [await at.mkdir(b"top"), await at.mkdir(b"top/sub"), await at.create(b"top/sub/f", DATA)]
+    assert [attr.ino for attr in made] == [TOP, SUB, FILE]
+    return at
+
+
+def findings(setup):
+    return "\n".join(f"{problem.where}: {problem.text}" for problem in setup.problems())
+
+
+async def repair(setup):
+    for _ in range(4):
+        for problem in setup.problems():
+            if problem.mend is not None:
+                await setup.store.txn([], problem.mend)
+
+
+MENDABLE = {
+    "/top/sub/f/x: entry in inode": put(dirent_key(FILE, b"x"), DIRENT.pack(FILE, 8)),
+    "/<inode 99>/x: entry in inode": put(dirent_key(99, b"x"), DIRENT.pack(FILE, 8)),
+    "/top/sub: the entry's type": put(dirent_key(TOP, b"sub"), DIRENT.pack(SUB, 8)),
+    "/top/sub: its parent is recorded as 1": merge(inode_key(SUB), patch(layout.PARENT, I64(ROOT))),
+    "/top/sub/f: extent 0+20000 beyond size 5": merge(inode_key(FILE), patch(layout.SIZE, I64(5))),
+    "inode 99: attribute of an inode": put(xattr_key(99, b"user.a"), b""),
+    "/top: has hidden extended attributes": put(xattr_key(TOP, b"user.a"), b""),
+    "counted 0 times, named 1 times": merge(COUNT, add(0, -1)),
+    f"counter: inode {FILE} beyond": put(layout.COUNTER_KEY, I64(TOP)),
+}
+UNMENDABLE = {
+    "not an inode of a known format": [merge(inode_key(FILE), patch(layout.FORMAT_AT, b"\x09"))],
+    "/: the root directory is missing": [delete(inode_key(ROOT))],
+    "/top/x: not an entry of a known format": [put(dirent_key(TOP, b"x"), b"?")],
+    "/top/x: a directory with a second name": [put(dirent_key(TOP, b"x"), DIRENT.pack(SUB, 4))],
+    "is in a loop": [delete(dirent_key(ROOT, b"top")), put(dirent_key(SUB, b"top"), DIRENT.pack(TOP, 4))],
+    "/top/sub/f: not an extent of a known format": [put(extent_key(FILE, 30_000), b"\1")],
+    "/top/sub/f: extents overlap at 7": [put(extent_key(FILE, 7), b"\0y")],
+}
+
+
+@pytest.mark.parametrize("finding", MENDABLE)
+def test_damage_is_named_and_mended(finding):
+    async def test(setup):
+        at = await filled(setup)
+        await setup.store.txn([], [MENDABLE[finding]])
+        assert finding in findings(setup)
+        await repair(setup)
+        assert await at.read(b"top/sub/f") == DATA
+
+    run(test)
+
+
+@pytest.mark.parametrize("finding", UNMENDABLE)
+def test_damage_that_needs_a_guess_stays_and_no_data_is_deleted(finding):
+    async def test(setup):
+        await filled(setup)
+        store = setup.store
+        before = dict(store.scan(b"f/", b"f0"))
+        await store.txn([], UNMENDABLE[finding])
+        await repair(setup)
+        assert finding in findings(setup)
+        for key in (dirent_key(SUB, b"f"), extent_key(FILE, 0), COUNT):
+            assert store.get(key) == before[key]
+        # `run` ends with a check.
+        await store.txn([], [delete(key) for key, _ in store.scan(b"f/", b"f0")])
+
+    run(test)
+
+
+@pytest.mark.parametrize("earlier", ["kept", "renamed", "replaced by a file"])
+def test_a_second_repair_adopts_inodes_whatever_became_of_lost_and_found(earlier):
+    async def test(setup):
+        at = await filled(setup)
+        first = (await at.create(b"first", b"1")).ino
+        await setup.store.txn([], [delete(dirent_key(ROOT, b"first"))])
+        await repair(setup)
+        old = new = b"lost+found"
+        if earlier != "kept":
+            old = b"saved"
+            await at.rename(b"lost+found", old)
+        if earlier == "replaced by a file":
+            new = b"lost+found.1"
+            await at.create(b"lost+found")
+        await setup.store.txn([], [delete(dirent_key(TOP, b"sub"))])
+        await repair(setup)
+        assert await at.read(b"%s/#%d" % (old, first)) == b"1"
+        assert await at.read(b"%s/#%d/f" % (new, SUB)) == DATA
+
+    run(test)
+
+
+def test_chunks_of_other_trees_are_checked_and_uncounted_chunks_are_listed():
+    async def test(setup):
+        await filled(setup)
+        stray = setup.blobs.put(b"stray")
+        assert list(unnamed_blobs(setup.store, setup.blobs.chunks)) == [stray]
+        await setup.store.txn([], [put(b"k/pack", bytes(32))])
+        check = Check(setup.store, setup.blobs.has, {b"k/": lambda key, record: [record.value]})
+        assert ("k/pack", f"bytes are lost: no blob {bytes(32).hex()}", None) in check.problems()
+
+    run(test)
+
+
+async def salvage(setup, lost):
+    await setup.store.txn([], [delete(lost)])
+    rows = replacements(setup.store, [lost], setup.store.revision)
+    await setup.store.txn([], [put(key, record.value) for key, record in rows])
+    await repair(setup)
+
+
+@pytest.mark.parametrize("ino", [ROOT, SUB, FILE])
+def test_a_lost_inode_is_made_anew_with_its_content(ino):
+    async def test(setup):
+        at = await filled(setup)
+        await salvage(setup, inode_key(ino))
+        assert await at.read(b"top/sub/f") == DATA
+
+    run(test)
+
+
+def test_a_lost_extent_is_unreadable_up_to_the_next_one():
+    async def test(setup):
+        at = await filled(setup)
+        file = await at.open(b"top/sub/f")
+        await file.write(len(DATA), b"tail")
+        await salvage(setup, extent_key(FILE, 0))
+        assert findings(setup).startswith("/top/sub/f: bytes 0+20000 are lost")
+        with pytest.raises(errors.Corrupt):
+            await file.read(len(DATA) - 1, 1)
+        assert await file.read(len(DATA), 9) == b"tail"
+        await file.write(0, DATA)
+
+    run(test)
+
+
+class Damaged:
+    """A state that raises Corrupt at some rows, as the state database does at a wrong checksum."""
+
+    def __init__(self, store, keys):
+        self.store, self.keys = store, keys
+
+    def get(self, key):
+        if key in self.keys:
+            raise errors.Corrupt("data.mdb", 0, "checksum", "repair it", key)
+        return self.store.get(key)
+
+    def scan(self, start, end):
+        return ((key, self.get(key)) for key, _ in self.store.scan(start, end))
+
+
+@pytest.mark.parametrize(
+    ("keys", "place"),
+    [
+        ([xattr_key(FILE, b"user.a")], "files/top/sub/f (the attribute user.a)"),
+        ([extent_key(FILE, 0), dirent_key(TOP, b"sub")], f"files/<inode {SUB}>/f (bytes from 0 on)"),
+        (
+            [dirent_key(SUB, b"f"), dirent_key(TOP, b"sub"), inode_key(SUB)],
+            f"files/<inode {SUB}>/f (the name)",
+        ),
+        ([layout.USAGE_KEY], "a row of the store's own, 662f75"),
+    ],
+)
+def test_a_damaged_row_is_named_as_far_as_the_other_rows_allow(keys, place):
+    async def test(setup):
+        await filled(setup)
+        assert str(places(Damaged(setup.store, keys), keys)[keys[0]]) == place
+
+    run(test)
