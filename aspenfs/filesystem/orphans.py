@@ -11,7 +11,7 @@ several nodes the inode always becomes an orphan first, and these rules delete i
    the node never again opens an orphan for which it has no hold row.
 3. An orphan ends when no row holds it and every session older than it has acknowledged its revision. The
    transaction compares all that.
-4. A node's rows are attached to the lease of its session. A node whose session has ended may lose its orphans.
+4. A node's rows have the lease of its session. A node whose session has ended may lose its orphans.
 
 Belongs here: this mount's part in that. Not here: the session (`session.py`), unlinks (`namespace.py`).
 """
@@ -23,7 +23,6 @@ from typing import Final
 
 from aspenfs.filesystem.content import EXTENTS_A_STEP, INLINE_BYTES_A_STEP, OPS_ROOM, Content
 from aspenfs.filesystem.layout import (
-    HOLD_PREFIX,
     ORPHAN_GOING,
     ORPHAN_LIVE,
     ORPHAN_PREFIX,
@@ -320,10 +319,6 @@ class Orphans:
             return 0
         self.to_delete.pop(ino, None)
         return 1
-
-    def holders(self) -> int:
-        """How many rows hold orphans, of all nodes."""
-        return len(self.store.range(HOLD_PREFIX, prefix_end(HOLD_PREFIX), keys_only=True))
 
 
 def _acknowledged(change: Transaction, others: list[Mounted], revision: int) -> None:

@@ -439,7 +439,3 @@ class Operations(pyfuse3.Operations):
     async def removexattr(self, inode: int, name: bytes, ctx: Any) -> None:
         await self.fs.removexattr(inode, name, ctx)
         await self._done(inode)
-
-    @errors_to_errno
-    async def access(self, inode: int, mode: int, ctx: Any) -> bool:
-        return True  # never asked: default_permissions

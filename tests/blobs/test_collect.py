@@ -267,3 +267,13 @@ def test_steps_are_bounded() -> None:
     store.delete(digests[::2])
     for step in store.collect(100_000, live_share_max=0.6):
         assert step.copied_bytes <= 100_000 + 20_000
+
+
+def test_a_walk_and_a_check_skip_a_segment_that_is_collected_meanwhile() -> None:
+    store, digests = filled(SimDisk(), 24)
+    walks = [store.digests(), (digest for digest, _ in store.verify())]
+    firsts = [next(walk) for walk in walks]
+    store.delete(digests[6:12])
+    collect(store)
+    for first, walk in zip(firsts, walks, strict=True):
+        assert {first, *walk} == {*digests[:6], *digests[12:]}

@@ -1,5 +1,8 @@
 """A disk that gives back other bytes than it got, or none."""
 
+import errno
+from collections.abc import Callable
+
 import pytest
 from crc32c import crc32c
 
@@ -322,3 +325,45 @@ def test_collect_never_copies_a_damaged_chunk_nor_removes_it() -> None:
     list(store.collect())
     assert "00000001.segment" not in disk.list("blobs")
     assert [bytes(store.get(digest)) for digest in digests[:3]] == [chunk(n) for n in range(3)]
+
+
+@pytest.mark.parametrize("harm", [lose_table, lambda disk: disk.fail("pread", errno.EIO)])
+def test_a_table_that_goes_bad_while_the_store_is_open_is_read_from_its_segment(
+    harm: Callable[[SimDisk], None]
+) -> None:
+    disk = SimDisk()
+    store, digests = filled(disk)
+    harm(disk)
+    assert sorted(store.digests()) == sorted(digests)
+
+
+def test_a_chunk_with_a_damaged_header_is_not_listed_and_can_be_deleted() -> None:
+    disk = SimDisk()
+    store, digests = filled(disk)
+    disk.flip(FIRST, at(3, 5), 1)
+    assert set(store.digests()) == set(digests) - {digests[3]}
+    store.delete([digests[3]])
+    store.close()
+    assert [damage for _, damage in open_store(disk).verify()] == [None] * 7
+
+
+def test_a_damaged_chunk_stays_if_its_copy_in_quarantine_cannot_be_written() -> None:
+    disk = SimDisk()
+    store, digests = filled(disk)
+    disk.flip(FIRST, at(3, RECORD_HEADER_BYTES), 1)
+    disk.fail("pwrite", errno.EIO)
+    with pytest.raises(StorageError, match="quarantine"):
+        list(store.verify(quarantine=True))
+    assert [digest for digest, damage in store.verify() if damage] == [digests[3]]
+
+
+def test_recovery_stops_at_a_failing_disk_but_not_at_a_full_one() -> None:
+    disk = SimDisk()
+    _, digests = filled(disk, close=False)
+    disk.kill()
+    disk.restart()
+    disk.fail("pwrite", errno.EIO)
+    with pytest.raises(StorageError, match="can not be opened"):
+        open_store(disk)
+    disk.fail("pwrite", errno.ENOSPC)
+    assert sorted(open_store(disk).digests()) == sorted(digests)

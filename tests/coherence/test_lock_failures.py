@@ -1,5 +1,6 @@
 """Lock requests that fail or are refused: they leave no lock behind, and grant none to another process."""
 
+from collections.abc import Callable
 from functools import partial
 
 import pytest
@@ -7,34 +8,35 @@ import trio
 
 from aspenfs import errors
 from aspenfs.filesystem import layout, lock_rows
+from aspenfs.filesystem.lock_table import Lock
 from aspenfs.kv.types import put
 from aspenfs.limits import LOCK_HOSTS_MAX, LOCKS_MAX
 from aspenfs.views.kv import KVTree
-from tests.coherence.hosts import together, until
+from tests.coherence.hosts import Host, Hosts, together, until
 from tests.coherence.test_locks import CUT_OFF_S, lock, tries, with_hosts
 from tests.views.subject import Mounted
 
 INO, OTHER_INO = 100, 101  # a lock needs no inode
 
 
-def table(host):
+def table(host: Host) -> list[tuple[int, bool]]:
     """(node, whether it waits) of each fcntl lock on INO."""
     locks = [found for ino, found in host.tree.locks.all() if ino == INO and not found.is_flock]
     return [(found.host, bool(found.ticket)) for found in locks]
 
 
-def start_waiting(host, ino=INO):
+def start_waiting(host: Host, ino: int = INO) -> list[object]:
     """Starts a blocking request. The list gets its result: None, or an error."""
-    results = []
+    results: list[object] = []
 
-    async def wait():
+    async def wait() -> None:
         results.extend(await together(partial(host.tree.lock, ino, lock(), waits=True)))
 
     host.tasks.spawn(wait)
     return results
 
 
-async def hold_with_a_fast_clock(host):
+async def hold_with_a_fast_clock(host: Host) -> None:
     """Locks INO and leaves a flock request waiting, with a ticket that later tickets count on from."""
     host.volume.now = lambda: host.hosts.clock.time_ns() + 5 * 10**9
     assert await tries(host, INO, lock())
@@ -43,10 +45,10 @@ async def hold_with_a_fast_clock(host):
     await trio.sleep(1)
 
 
-def keep_session(hosts, host, through):
+def keep_session(hosts: Hosts, host: Host, through: Host) -> None:
     """The session outlives a partition, as it does while the cluster has no leader to end it."""
 
-    async def renew():
+    async def renew() -> None:
         while True:
             await through.store.lease_keepalive(host.tree.orphans.session.lease)
             await trio.sleep(5)
@@ -54,8 +56,8 @@ def keep_session(hosts, host, through):
     hosts.nursery.start_soon(renew)
 
 
-def test_a_request_that_commits_after_its_timeout_is_released():
-    async def test(hosts, a, b, c):
+def test_a_request_that_commits_after_its_timeout_is_released() -> None:
+    async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         assert await tries(a, OTHER_INO, lock())
         keep_session(hosts, a, c)
         a.store.cut, a.store.belated = True, []
@@ -69,8 +71,8 @@ def test_a_request_that_commits_after_its_timeout_is_released():
     with_hosts(test)
 
 
-def test_undoing_a_lost_request_spares_another_with_the_same_ticket():
-    async def test(hosts, a, b, c):
+def test_undoing_a_lost_request_spares_another_with_the_same_ticket() -> None:
+    async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         await hold_with_a_fast_clock(c)
         keep_session(hosts, a, c)
         a.store.cut = True
@@ -84,8 +86,8 @@ def test_undoing_a_lost_request_spares_another_with_the_same_ticket():
     with_hosts(test)
 
 
-def test_a_granted_request_returns_although_its_ticket_is_in_use_again():
-    async def test(hosts, a, b, c):
+def test_a_granted_request_returns_although_its_ticket_is_in_use_again() -> None:
+    async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         await hold_with_a_fast_clock(c)
         a.store.paused = True
         on_a = start_waiting(a)
@@ -101,8 +103,8 @@ def test_a_granted_request_returns_although_its_ticket_is_in_use_again():
 
 
 @pytest.mark.parametrize("commits_late", [False, True])
-def test_a_deadlock_whose_withdrawal_times_out_grants_nothing(commits_late):
-    async def test(hosts, a, b, c):
+def test_a_deadlock_whose_withdrawal_times_out_grants_nothing(commits_late: bool) -> None:
+    async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         assert await tries(a, OTHER_INO, lock())
         assert await tries(b, INO, lock())
         start_waiting(b, OTHER_INO)
@@ -122,14 +124,15 @@ def test_a_deadlock_whose_withdrawal_times_out_grants_nothing(commits_late):
     with_hosts(test)
 
 
-def test_a_waiting_request_queues_again_after_its_session_has_ended():
-    async def test(hosts, a, b, c):
+def test_a_waiting_request_queues_again_after_its_session_has_ended() -> None:
+    async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         assert await tries(b, INO, lock())
         on_a = start_waiting(a)
         await trio.sleep(1)
         await c.store.lease_revoke(a.tree.orphans.session.lease)
         assert table(c) == [(2, False)]
-        await until(lambda: len(table(c)) == 2)
+        await trio.sleep(2)
+        assert table(c) == [(2, False), (1, True)]
         assert on_a == []
         await b.tree.unlock(INO, lock())
         await trio.sleep(1)
@@ -138,8 +141,8 @@ def test_a_waiting_request_queues_again_after_its_session_has_ended():
     with_hosts(test)
 
 
-def test_a_node_without_a_majority_refuses_its_first_lock():
-    async def test(hosts, a, b, c):
+def test_a_node_without_a_majority_refuses_its_first_lock() -> None:
+    async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         a.store.cut = True
         with pytest.raises(errors.NoLocks, match="not in touch"):
             await a.tree.lock(INO, lock(), waits=False)
@@ -163,8 +166,10 @@ def test_a_node_without_a_majority_refuses_its_first_lock():
         ),
     ],
 )
-def test_a_blocking_request_fails_at_a_limit_or_an_unknown_format(rows, error, text):
-    async def test(hosts, a, b, c):
+def test_a_blocking_request_fails_at_a_limit_or_an_unknown_format(
+    rows: Callable[[int], dict[int, bytes]], error: type[Exception], text: str
+) -> None:
+    async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         values = rows(b.tree.orphans.session.created)
         await a.store.txn([], [put(layout.lock_key(INO, node), value) for node, value in values.items()])
         with pytest.raises(error, match=text):
@@ -175,19 +180,21 @@ def test_a_blocking_request_fails_at_a_limit_or_an_unknown_format(rows, error, t
     with_hosts(test)
 
 
-def test_a_lock_on_a_key_shows_on_other_nodes_and_fences_writes():
-    async def test(hosts, a, b, c):
+def test_a_lock_on_a_key_shows_on_other_nodes_and_fences_writes() -> None:
+    async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         here, there = [Mounted(KVTree(host.store, hosts.clock, locks=host.tree.locks)) for host in (a, b)]
         ino = (await here.create(b"key")).ino
         file = await here.open(b"key")
 
-        async def blocking():
+        async def blocking() -> Lock | None:
             await hosts.everywhere()
             return there.tree.blocking_lock((await there.stat(b"key")).ino, lock())
 
         await here.tree.lock(ino, lock(), waits=False)
         await file.write(0, b"locked")
-        assert (await blocking()).host == 1
+        holder = await blocking()
+        assert holder is not None
+        assert holder.host == 1
         await here.tree.unlock(ino, lock())
         assert await blocking() is None
         await here.tree.lock(ino, lock(), waits=False)

@@ -1,14 +1,16 @@
 """The check and the salvage of files/: each kind of damage is named, and a repair keeps the data."""
 
+from collections.abc import Iterator
+
 import pytest
 
 from aspenfs import errors
 from aspenfs.filesystem import layout
-from aspenfs.filesystem.check import Check, unnamed_blobs
+from aspenfs.filesystem.check import Check, Problem, Scannable, unnamed_blobs
 from aspenfs.filesystem.damaged import places, replacements
 from aspenfs.filesystem.layout import DIRENT, I64, ROOT, dirent_key, extent_key, inode_key, xattr_key
-from aspenfs.kv.types import add, delete, merge, patch, put
-from tests.filesystem.volumes import MemoryBlobs, run
+from aspenfs.kv.types import Record, add, delete, merge, patch, put
+from tests.filesystem.volumes import MemoryBlobs, Setup, run
 from tests.views.subject import Mounted
 
 TOP, SUB, FILE = range(layout.FIRST_ID + 1, layout.FIRST_ID + 4)
@@ -16,18 +18,18 @@ DATA = b"x" * 20_000
 COUNT = layout.BLOB_PREFIX + MemoryBlobs().put(DATA)
 
 
-async def filled(setup):
+async def filled(setup: Setup) -> Mounted:
     at = Mounted(setup.tree)
     made = [await at.mkdir(b"top"), await at.mkdir(b"top/sub"), await at.create(b"top/sub/f", DATA)]
     assert [attr.ino for attr in made] == [TOP, SUB, FILE]
     return at
 
 
-def findings(setup):
+def findings(setup: Setup) -> str:
     return "\n".join(f"{problem.where}: {problem.text}" for problem in setup.problems())
 
 
-async def repair(setup):
+async def repair(setup: Setup) -> None:
     for _ in range(4):
         for problem in setup.problems():
             if problem.mend is not None:
@@ -57,8 +59,8 @@ UNMENDABLE = {
 
 
 @pytest.mark.parametrize("finding", MENDABLE)
-def test_damage_is_named_and_mended(finding):
-    async def test(setup):
+def test_damage_is_named_and_mended(finding: str) -> None:
+    async def test(setup: Setup) -> None:
         at = await filled(setup)
         await setup.store.txn([], [MENDABLE[finding]])
         assert finding in findings(setup)
@@ -69,8 +71,8 @@ def test_damage_is_named_and_mended(finding):
 
 
 @pytest.mark.parametrize("finding", UNMENDABLE)
-def test_damage_that_needs_a_guess_stays_and_no_data_is_deleted(finding):
-    async def test(setup):
+def test_damage_that_needs_a_guess_stays_and_no_data_is_deleted(finding: str) -> None:
+    async def test(setup: Setup) -> None:
         await filled(setup)
         store = setup.store
         before = dict(store.scan(b"f/", b"f0"))
@@ -86,8 +88,8 @@ def test_damage_that_needs_a_guess_stays_and_no_data_is_deleted(finding):
 
 
 @pytest.mark.parametrize("earlier", ["kept", "renamed", "replaced by a file"])
-def test_a_second_repair_adopts_inodes_whatever_became_of_lost_and_found(earlier):
-    async def test(setup):
+def test_a_second_repair_adopts_inodes_whatever_became_of_lost_and_found(earlier: str) -> None:
+    async def test(setup: Setup) -> None:
         at = await filled(setup)
         first = (await at.create(b"first", b"1")).ino
         await setup.store.txn([], [delete(dirent_key(ROOT, b"first"))])
@@ -107,19 +109,19 @@ def test_a_second_repair_adopts_inodes_whatever_became_of_lost_and_found(earlier
     run(test)
 
 
-def test_chunks_of_other_trees_are_checked_and_uncounted_chunks_are_listed():
-    async def test(setup):
+def test_chunks_of_other_trees_are_checked_and_uncounted_chunks_are_listed() -> None:
+    async def test(setup: Setup) -> None:
         await filled(setup)
         stray = setup.blobs.put(b"stray")
         assert list(unnamed_blobs(setup.store, setup.blobs.chunks)) == [stray]
         await setup.store.txn([], [put(b"k/pack", bytes(32))])
         check = Check(setup.store, setup.blobs.has, {b"k/": lambda key, record: [record.value]})
-        assert ("k/pack", f"bytes are lost: no blob {bytes(32).hex()}", None) in check.problems()
+        assert Problem("k/pack", f"bytes are lost: no blob {bytes(32).hex()}", None) in check.problems()
 
     run(test)
 
 
-async def salvage(setup, lost):
+async def salvage(setup: Setup, lost: bytes) -> None:
     await setup.store.txn([], [delete(lost)])
     rows = replacements(setup.store, [lost], setup.store.revision)
     await setup.store.txn([], [put(key, record.value) for key, record in rows])
@@ -127,8 +129,8 @@ async def salvage(setup, lost):
 
 
 @pytest.mark.parametrize("ino", [ROOT, SUB, FILE])
-def test_a_lost_inode_is_made_anew_with_its_content(ino):
-    async def test(setup):
+def test_a_lost_inode_is_made_anew_with_its_content(ino: int) -> None:
+    async def test(setup: Setup) -> None:
         at = await filled(setup)
         await salvage(setup, inode_key(ino))
         assert await at.read(b"top/sub/f") == DATA
@@ -136,8 +138,8 @@ def test_a_lost_inode_is_made_anew_with_its_content(ino):
     run(test)
 
 
-def test_a_lost_extent_is_unreadable_up_to_the_next_one():
-    async def test(setup):
+def test_a_lost_extent_is_unreadable_up_to_the_next_one() -> None:
+    async def test(setup: Setup) -> None:
         at = await filled(setup)
         file = await at.open(b"top/sub/f")
         await file.write(len(DATA), b"tail")
@@ -154,16 +156,16 @@ def test_a_lost_extent_is_unreadable_up_to_the_next_one():
 class Damaged:
     """A state that raises Corrupt at some rows, as the state database does at a wrong checksum."""
 
-    def __init__(self, store, keys):
+    def __init__(self, store: Scannable, keys: list[bytes]) -> None:
         self.store, self.keys = store, keys
 
-    def get(self, key):
+    def get(self, key: bytes) -> Record | None:
         if key in self.keys:
             raise errors.Corrupt("data.mdb", 0, "checksum", "repair it", key)
         return self.store.get(key)
 
-    def scan(self, start, end):
-        return ((key, self.get(key)) for key, _ in self.store.scan(start, end))
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
+        return (row for row in self.store.scan(start, end) if self.get(row[0]))
 
 
 @pytest.mark.parametrize(
@@ -178,8 +180,8 @@ class Damaged:
         ([layout.USAGE_KEY], "a row of the store's own, 662f75"),
     ],
 )
-def test_a_damaged_row_is_named_as_far_as_the_other_rows_allow(keys, place):
-    async def test(setup):
+def test_a_damaged_row_is_named_as_far_as_the_other_rows_allow(keys: list[bytes], place: str) -> None:
+    async def test(setup: Setup) -> None:
         await filled(setup)
         assert str(places(Damaged(setup.store, keys), keys)[keys[0]]) == place
 

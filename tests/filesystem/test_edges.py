@@ -1,9 +1,14 @@
 """Edges: numbers at the ends of their ranges, files of very many extents, bytes that are lost."""
 
+import os
+
 import pytest
 
 from aspenfs import errors
 from aspenfs.filesystem.collecting import Collector
+from aspenfs.filesystem.content import EXTENTS_A_STEP
+from aspenfs.filesystem.layout import orphan_key
+from aspenfs.kv.types import put
 from aspenfs.limits import TXN_DELETED_KEYS_MAX, XATTR_BYTES_MAX, XATTR_VALUE_BYTES_MAX
 from aspenfs.vfs.tree import SetAttr
 from tests.filesystem.volumes import CALLER, Setup, run
@@ -148,5 +153,24 @@ def test_the_attributes_of_an_inode_have_a_common_limit() -> None:
         await setup.tree.setxattr(attr.ino, b"user.0", b"short")
         await setup.tree.setxattr(attr.ino, b"user.one-more", b"x")
         await handle.release()
+
+    run(test)
+
+
+def test_a_hole_is_found_after_more_extents_than_one_step_reads() -> None:
+    async def test(setup: Setup) -> None:
+        ino = await scattered(setup, EXTENTS_A_STEP + 1)
+        await setup.tree.setattr(ino, SetAttr(size=1 << 20), CALLER)
+        file = await setup.tree.open(ino, os.O_RDONLY, CALLER)
+        assert await file.seek(0, os.SEEK_HOLE) == 2 * EXTENTS_A_STEP + 4096
+
+    run(test)
+
+
+def test_an_orphan_row_without_an_inode_is_deleted() -> None:
+    async def test(setup: Setup) -> None:
+        await setup.store.txn([], [put(orphan_key(99), b"")])
+        assert setup.tree.orphans.recover() == await setup.tree.reap() == 1
+        assert setup.store.get(orphan_key(99)) is None
 
     run(test)

@@ -184,3 +184,17 @@ def test_what_the_kernel_forgets_takes_no_memory() -> None:
         fs.inodes.forget(inode, 1)
     assert list(fs.inodes.known) == list(inodes[-10:])
     assert sys.getsizeof(fs.inodes.known) < most // 3
+
+
+def test_a_file_is_no_subtree_and_a_removed_directory_has_no_dots() -> None:
+    async def test(setup: Setup) -> None:
+        fs = FileSystem([setup.shown], 1)
+        files, _, _ = await fs.lookup(ROOT_INODE, b"files")
+        await fs.create(files, b"f", 0o644, 2, CALLER)
+        with pytest.raises(errors.NotADirectory):
+            await fs.inodes.use_subtree(b"/files/f")
+        directory, _, _ = await fs.mkdir(files, b"d", 0o755, CALLER)
+        await fs.rmdir(files, b"d")
+        assert await fs.directories.dots(directory) == []
+
+    run(test)

@@ -3,6 +3,7 @@
 import json
 import os
 import stat
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.views.cluster import ClusterTree, as_text, health, members, metrics
+from tests.coherence.test_locks import lock
 from tests.views.subject import ROOT, Mounted, whole
 
 STATUS: dict[str, Any] = {
@@ -157,5 +159,32 @@ def test_files_know_what_to_say_of_an_empty_status() -> None:
         at = Mounted(ClusterTree(dict, lambda: 7))
         texts = [await at.read(name) for name in await at.names()]
         assert texts == [b"", b"unknown\n", b"-\n", b"", b"", b"", b"0\n", b"", b"{}\n"]
+
+    trio.run(main)
+
+
+@pytest.mark.parametrize(
+    ("error", "call"),
+    [
+        (errors.ReadOnly, lambda at, ino: at.tree.mknod(at.tree.root, b"new", stat.S_IFIFO, 0, ROOT)),
+        (errors.ReadOnly, lambda at, ino: at.link(b"leader", b"new")),
+        (errors.InvalidArgument, lambda at, ino: at.tree.readlink(ino)),
+        (errors.NotSupported, lambda at, ino: at.tree.setxattr(ino, b"user.a", b"")),
+        (errors.NotSupported, lambda at, ino: at.tree.removexattr(ino, b"user.a")),
+        (errors.NoLocks, lambda at, ino: at.tree.lock(ino, lock(), waits=True)),
+        (errors.NotADirectory, lambda at, ino: at.names(b"leader")),
+        (errors.Stale, lambda at, ino: at.tree.getattr(999)),
+    ],
+)
+def test_calls_that_status_files_do_not_support_are_refused(
+    error: type[Exception], call: Callable[..., Awaitable[object]]
+) -> None:
+    async def main() -> None:
+        at = Mounted(ClusterTree(lambda: STATUS, lambda: 7))
+        ino = (await at.stat(b"leader")).ino
+        with pytest.raises(error):
+            await call(at, ino)
+        assert await at.tree.listxattr(ino) == ()
+        assert at.tree.blocking_lock(ino, lock()) is None
 
     trio.run(main)
