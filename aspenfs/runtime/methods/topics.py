@@ -144,7 +144,7 @@ def topic_commands(topics: Topics) -> Mapping[str, Command]:
         "topic.list": _command(methods.all),
         "topic.show": _command(methods.show),
         "topic.groups": _command(methods.groups),
-        "topic.publish": _command(methods.publish)._replace(shortcut=methods.start_publish),
+        "topic.publish": _command(methods.publish)._replace(ordered=True, shortcut=methods.start_publish),
         "topic.download": _command(methods.download),
         "topic.read": _command(methods.read, lasting=True),
         "topic.receive": _command(methods.receive, lasting=True),

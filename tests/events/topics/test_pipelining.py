@@ -6,7 +6,9 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import trio
+import trio.testing
 
+from aspenfs.events.topics.model import INLINE_BYTES_MAX
 from aspenfs.limits import CONTROL_REQUESTS_MAX
 from aspenfs.runtime.control import protocol
 from aspenfs.runtime.control.server import ControlServer
@@ -62,5 +64,27 @@ def test_cancelled_publish_is_answered_once_and_frees_its_id() -> None:
         async with connection() as (_, stream):
             first, second = await exchange(stream, [publish(1), {"cancel": 1}, publish(1)], 2)
             assert (first["error"]["name"], second["result"]["places"]) == ("Closed", [[0, 1]])
+
+    trio.run(main)
+
+
+def test_small_publish_does_not_overtake_one_that_needs_chunks() -> None:
+    """The large one would count as a repetition, and be dropped."""
+
+    async def main() -> None:
+        async with connection() as (node, stream):
+            upload = node.topics.upload
+
+            async def slow_upload(*arguments: Any) -> bytes:
+                await trio.testing.wait_all_tasks_blocked()
+                return await upload(*arguments)
+
+            vars(node.topics)["upload"] = slow_upload
+            requests = [publish(0), publish(1)]
+            requests[0]["params"]["messages"] = [{"payload": bytes(INLINE_BYTES_MAX + 1)}]
+            for request in requests:
+                request["params"].update(producer=b"p", sequence=request["id"])
+            answers = await exchange(stream, requests, 2)
+            assert {one["id"]: one["result"]["places"] for one in answers} == {0: [[0, 0]], 1: [[0, 1]]}
 
     trio.run(main)
