@@ -48,6 +48,12 @@ _ADVICE: Mapping[type[errors.AspenError], str] = {
     errors.NotSupported: "after an upgrade, restart the daemon: it and the command must be of one release",
     errors.RemoteFailure: "`aspen status` names the log",
 }
+# The advice for these two fits only if the control socket itself refuses, not a policy or a single method.
+# On the wire, only these words of the message tell the cases apart.
+_SOCKET_WORDS: Mapping[type[errors.AspenError], str] = {
+    errors.AccessDenied: "runs the daemon",
+    errors.NotSupported: " control ",
+}
 
 
 class Failure(click.ClickException):
@@ -79,7 +85,8 @@ def failures() -> Generator[None, None, None]:
     except errors.AspenError as error:
         code = EXIT_UNREACHABLE if isinstance(error, errors.Unreachable) else EXIT_REFUSED
         message = str(error) or type(error).__name__
-        raise Failure(message, advice=_for_this_node(_ADVICE.get(type(error), "")), exit_code=code,
+        advice = _ADVICE.get(type(error), "") if _SOCKET_WORDS.get(type(error), "") in message else ""
+        raise Failure(message, advice=_for_this_node(advice), exit_code=code,
                       name=type(error).__name__) from error
     except OSError as error:  # of the user's own files; the client's are AspenErrors
         where = f"{shown(os.fsencode(error.filename))}: " if error.filename else ""
