@@ -30,6 +30,7 @@ from aspenfs.secrets.audit_chain import Finding, Link, Verifier
 
 _LOOK_S: Final = 0.25  # between two looks for new records
 _FINDINGS_MAX: Final = 100
+_IN_CLEAR: Final = ("sys/init", "sys/unseal")  # recorded before the key for hashes can be read
 _KINDS: Final = ("data", "metadata", "subkeys", "delete", "undelete", "destroy")  # of paths of one secret
 
 
@@ -58,16 +59,20 @@ def _files(directory: Path) -> Sequence[Path]:
 
 
 def _api_paths(settings: Settings, path: str) -> Sequence[str]:
-    """Of a secret, as people name it: secret/app/db. Any other path is taken as it is."""
+    """The paths of the API that `path` may mean, the likeliest first. A secret has several."""
     path = path.strip("/")
     mount = ask(settings, "read", f"sys/internal/ui/mounts/{path}")["data"] if path[:4] != "sys/" else {}
     top, below = mount.get("path", ""), path[len(mount.get("path", "")) :]
-    if mount.get("type") != "kv" or not below or below.split("/")[0] in (*_KINDS, "config"):
+    if mount.get("type") != "kv" or not below:
         return [path]
-    return [f"{top}{kind}/{below}" for kind in _KINDS]
+    of_secret = [f"{top}{kind}/{below}" for kind in _KINDS]
+    # secret/data/db is a path of the API, but may also be the name of a secret.
+    return [path, *of_secret] if below == "config" or below.split("/")[0] in _KINDS else of_secret
 
 
 def _hash(settings: Settings, path: str) -> str:
+    if path in _IN_CLEAR:
+        return path
     return str(ask(settings, "update", "sys/audit-hash/file", {"input": path})["data"]["hash"])
 
 
@@ -101,8 +106,9 @@ def tail(settings: Settings, count: int, follow: bool, path: str | None) -> None
         kept: list[bytes] = []
         end = 0  # of what was read of the last file
         for file in reversed(found):
-            lines = file.read_bytes().splitlines(keepends=True)
-            end = end or sum(map(len, lines))
+            lines = _whole_lines(file, 0)
+            if file == found[-1]:
+                end = sum(map(len, lines))
             kept[:0] = deque(filter(is_wanted, lines), maxlen=count - len(kept))
             if len(kept) == count:
                 break
@@ -112,14 +118,17 @@ def tail(settings: Settings, count: int, follow: bool, path: str | None) -> None
             _follow(directory, found[-1], end, is_wanted)
 
 
+def _whole_lines(file: Path, offset: int) -> list[bytes]:
+    """Without a last line that is still being written."""
+    with file.open("rb") as opened:
+        opened.seek(offset)
+        return [line for line in opened.read().splitlines(keepends=True) if line.endswith(b"\n")]
+
+
 def _follow(directory: Path, file: Path, end: int, is_wanted: Callable[[bytes], bool]) -> None:
     while True:
         newer = [other for other in files(directory) if other > file]  # before the last look at this one
-        with file.open("rb") as opened:
-            opened.seek(end)
-            lines = opened.read().splitlines(keepends=True)
-        if lines and not lines[-1].endswith(b"\n"):
-            lines.pop()  # it is being written
+        lines = _whole_lines(file, end)
         if lines:
             end += sum(map(len, lines))
             print_bytes(filter(is_wanted, lines))
@@ -193,4 +202,4 @@ def _print(findings: Sequence[dict[str, Any]], records: int, *, is_compared: boo
     if not findings:
         click.echo(f"{records} records: none was changed, none is missing")
     if not is_compared:
-        click.echo("aspen: no daemon answers: whether the end is missing was not looked for", err=True)
+        click.echo("aspen: no daemon answers, so records missing at either end would go unnoticed", err=True)
