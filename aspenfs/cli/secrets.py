@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import click
 
+from aspenfs import errors
 from aspenfs.cli.aspen import LazyGroup, Settings
 from aspenfs.cli.kv import json_option
 from aspenfs.cli.output import EXIT_CODES_HELP, Failure, failures, print_json
@@ -60,13 +61,16 @@ def secrets() -> None:
 
 
 def ask(
-    settings: Settings, operation: str, path: str, data: Mapping[str, Any] | None = None
+    settings: Settings, operation: str, path: str, data: Mapping[str, Any] | None = None, *, missing: str = ""
 ) -> Mapping[str, Any]:
-    """The `Response` of the daemon. What is an error by its status is a Failure."""
+    """The daemon's `Response`; Failure if it is an error. `missing`: the message if `path` does not exist."""
     with failures(), settings.client() as client:
-        response: Mapping[str, Any] = client.call(
-            "secrets.request", operation=operation, path=path, data=dict(data or {})
-        ).result
+        try:
+            response: Mapping[str, Any] = client.call(
+                "secrets.request", operation=operation, path=path, data=dict(data or {})
+            ).result
+        except errors.NotFound as error:  # mostly without a text, like Vault's 404
+            raise errors.NotFound(missing or str(error) or f"there is nothing at {path}") from None
     if response["errors"]:
         raise Failure("; ".join(response["errors"]))
     for warning in response["warnings"]:
@@ -161,6 +165,7 @@ def rekey(settings: Settings, shares: int, threshold: int) -> None:
     while not status.get("complete"):
         share = _next_share(status["progress"], status["required"])
         if share is None:
+            ask(settings, "delete", "sys/rekey/init")  # the daemon forgets the shares given so far
             raise Failure(f"{status['required']} shares are needed; nothing was changed")
         status = ask(settings, "update", "sys/rekey/update", {"key": share, "nonce": status["nonce"]})["data"]
     for number, new in enumerate(status["keys_base64"], 1):

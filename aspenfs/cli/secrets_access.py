@@ -41,7 +41,7 @@ def allow(settings: Settings, user: str, paths: Sequence[str], writes: bool, hos
     """
     name, kind, number = _numbers(user)
     policy = f"{kind}-{name}".lower()
-    former = _text(settings, policy)
+    former = _known(settings, f"sys/policies/acl/{policy}").get("policy", "")
     allowed = "".join(f"{rule}\n" for path in paths for rule in _rules(settings, path, writes)
                       if rule not in former)  # fmt: skip
     if allowed:
@@ -73,18 +73,9 @@ def _rules(settings: Settings, path: str, writes: bool) -> list[str]:
     everything = "*" if path.endswith("/") else ""
     if path.split("/")[0] == "keys":
         return [f'path "{path}{everything}" {{ capabilities = [{capabilities}] }}']
-    places = [api_path(settings, kind, path) + ("/" + everything if everything else "")
+    places = [api_path(settings, kind, path).rstrip("/") + ("/" + everything if everything else "")
               for kind in ("data", "metadata")]  # fmt: skip
     return [f'path "{place}" {{ capabilities = [{capabilities}] }}' for place in places]
-
-
-def _text(settings: Settings, policy: str) -> str:
-    try:
-        return str(ask(settings, "read", f"sys/policies/acl/{policy}")["data"]["policy"])
-    except Failure as failure:
-        if failure.name != "NotFound":
-            raise
-        return ""
 
 
 def _known(settings: Settings, path: str) -> dict[str, Any]:
@@ -172,6 +163,8 @@ def opener_ls(settings: Settings) -> None:
 @click.pass_obj
 def opener_rm(settings: Settings, name: str) -> None:
     """Remove an opener. Old backups can still be opened with it."""
+    if name not in ask(settings, "list", "sys/openers")["data"]["keys"]:
+        raise Failure(f"there is no opener {name}", advice="`aspen secrets opener ls` lists them")
     ask(settings, "delete", f"sys/openers/{name}")
 
 
@@ -219,4 +212,5 @@ def policy_put(settings: Settings, name: str, file: str) -> None:
 @click.pass_obj
 def policy_rm(settings: Settings, name: str) -> None:
     """Remove a policy: who has no other one may do nothing."""
+    ask(settings, "read", f"sys/policies/acl/{name}", missing=f"there is no policy {name}")
     ask(settings, "delete", f"sys/policies/acl/{name}")

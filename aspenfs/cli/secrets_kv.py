@@ -1,6 +1,7 @@
 """`aspen secrets get|put|ls|rm|undelete|destroy|history`: secrets with versions."""
 
 from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
 from typing import Any
 
 import click
@@ -38,7 +39,8 @@ _versions = click.option(
 @click.pass_obj
 def get(settings: Settings, path: str, version: int, field: str | None, as_json: bool) -> None:
     """Print the secret at PATH, such as secret/app/db."""
-    response = ask(settings, "read", api_path(settings, "data", path), {"version": version})
+    missing = f"{path}: there is no version {version}" if version else f"{path}: no such secret"
+    response = ask(settings, "read", api_path(settings, "data", path), {"version": version}, missing=missing)
     data = response["data"]
     if data["data"] is None:
         deleted = "destroyed" if data["metadata"]["destroyed"] else "deleted"
@@ -83,7 +85,8 @@ def put(settings: Settings, path: str, fields: Sequence[str], cas: int | None, a
 @click.pass_obj
 def ls(settings: Settings, path: str, as_json: bool) -> None:
     """List the secrets below PATH."""
-    keys = ask(settings, "list", api_path(settings, "metadata", path))["data"]["keys"]
+    missing = f"there are no secrets below {path}"
+    keys = ask(settings, "list", api_path(settings, "metadata", path), missing=missing)["data"]["keys"]
     if as_json:
         print_json(keys)
     else:
@@ -97,12 +100,13 @@ def ls(settings: Settings, path: str, as_json: bool) -> None:
 @click.pass_obj
 def rm(settings: Settings, path: str, versions: Sequence[int], everything: bool) -> None:
     """Delete the newest version of a secret, or those that you name; `undelete` brings them back."""
+    if everything and versions:
+        raise click.UsageError("--all removes every version for good: it does not go with --versions")
     if everything:
+        _metadata(settings, path)  # fails if there is no such secret
         ask(settings, "delete", api_path(settings, "metadata", path))
-    elif versions:
-        ask(settings, "update", api_path(settings, "delete", path), {"versions": list(versions)})
     else:
-        ask(settings, "delete", api_path(settings, "data", path))
+        _change(settings, "delete", path, versions)
 
 
 @click.command("undelete")
@@ -125,9 +129,22 @@ def destroy(settings: Settings, path: str, versions: Sequence[int]) -> None:
     _change(settings, "destroy", path, versions)
 
 
+def _metadata(settings: Settings, path: str) -> Mapping[str, Any]:
+    found = ask(settings, "read", api_path(settings, "metadata", path), missing=f"{path}: no such secret")
+    return dict(found["data"])
+
+
 def _change(settings: Settings, kind: str, path: str, versions: Sequence[int]) -> None:
-    if not versions:
-        versions = [ask(settings, "read", api_path(settings, "metadata", path))["data"]["current_version"]]
+    """Checks first: Vault's API reports success for secrets and versions that do not exist."""
+    metadata = _metadata(settings, path)
+    versions = versions or [metadata["current_version"]]
+    advice = f"nothing was changed; `aspen secrets history {path}` lists the versions"
+    for number in versions:
+        version = metadata["versions"].get(str(number))
+        if version is None:
+            raise Failure(f"{path}: there is no version {number}", advice=advice, name="NotFound")
+        if kind == "undelete" and version["destroyed"]:
+            raise Failure(f"{path}: version {number} is destroyed", advice=advice)
     ask(settings, "update", api_path(settings, kind, path), {"versions": list(versions)})
 
 
@@ -137,17 +154,20 @@ def _change(settings: Settings, kind: str, path: str, versions: Sequence[int]) -
 @click.pass_obj
 def history(settings: Settings, path: str, as_json: bool) -> None:
     """List the versions of a secret."""
-    data: Mapping[str, Any] = ask(settings, "read", api_path(settings, "metadata", path))["data"]
+    data = _metadata(settings, path)
     if as_json:
         print_json(data)
         return
     rows = [
         (number, version["created_time"], _state(version)) for number, version in data["versions"].items()
     ]
-    print_table(("version", "created", "state"), rows)
+    print_table(("VERSION", "CREATED", "STATE"), rows)
 
 
 def _state(version: Mapping[str, Any]) -> str:
     if version["destroyed"]:
         return "destroyed"
-    return f"deleted {version['deletion_time']}" if version["deletion_time"] else ""
+    when = version["deletion_time"]  # ahead, with delete_version_after
+    if not when:
+        return ""
+    return f"expires {when}" if datetime.fromisoformat(when) > datetime.now(UTC) else f"deleted {when}"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import Mount
 
 NOBODY = 65534
 
@@ -193,27 +193,6 @@ def test_a_request_that_is_dropped_in_is_signed(mount: Mount, here: Path) -> Non
     assert not sh(here, request).returncode
     assert "a.example.net" in sh(here, "openssl x509 -noout -subject -in pki/roles/any/csr/a.pem").stdout
     assert sh(here, "echo nonsense > pki/roles/any/csr/b.csr; cat pki/roles/any/csr/b.pem").returncode
-
-
-def test_a_host_with_an_opener_opens_the_secrets_at_its_start() -> None:
-    mount = Mount()
-    try:
-        mount.start()
-        key = mount.base / "key"
-        mount.aspen("secrets", "init")
-        mount.aspen("secrets", "opener", "add", "here", str(key))
-        (mount.mountpoint / "secrets/secret/a").write_text("1")
-        mount.stop()
-        mount.start(f"unseal={key}")
-        assert wait_for(lambda: mount.aspen("secrets", "status", check=False) == b"open\n", 20)
-        assert (mount.mountpoint / "secrets/secret/a").read_text() == "1"
-        mount.aspen("secrets", "opener", "rm", "here")
-        mount.stop()
-        mount.start(f"unseal={key}")
-        assert wait_for(lambda: "the secrets stay sealed" in mount.new_log(), 20)
-        assert mount.aspen("secrets", "status", check=False).startswith(b"sealed")
-    finally:
-        mount.close()
 
 
 def test_no_page_of_a_secret_stays_in_the_kernels_cache(here: Path) -> None:

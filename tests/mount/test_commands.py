@@ -1,0 +1,203 @@
+"""`aspen secrets` and `aspen audit` on a node alone, and the commands that such a node refuses."""
+
+import json
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.cli.client import Client
+from tests.cli.calling import REFUSED, USAGE, Aspen
+from tests.mount.mounting import Mount, wait_for
+
+
+@pytest.fixture(scope="module")
+def alone() -> Iterator[Mount]:
+    mount = Mount()
+    try:
+        yield mount.start()
+    finally:
+        mount.close()
+
+
+@pytest.fixture(scope="module")
+def shares(alone: Mount) -> list[str]:
+    """The current shares; two of them open the secrets."""
+    aspen = Aspen(alone.state)
+    for line in ("secrets status", "secrets unseal"):
+        assert "`aspen secrets init`" in aspen(line, REFUSED)
+    return aspen("secrets init --shares 2 --threshold 2").splitlines(keepends=True)[:2]
+
+
+@pytest.fixture
+def aspen(alone: Mount, shares: list[str]) -> Iterator[Aspen]:
+    alone.extend()
+    aspen = Aspen(alone.state)
+    aspen("secrets unseal", stdin="".join(shares))
+    yield aspen
+    alone.rest()
+    alone.assert_healthy()
+
+
+def test_a_host_with_an_opener_opens_the_secrets_at_its_start(alone: Mount, aspen: Aspen) -> None:
+    key, secret = alone.base / "key", alone.mountpoint / "secrets/secret/a"
+    aspen(f"secrets opener add here {key}")
+    secret.write_text("1")
+    alone.stop()
+    alone.start(f"unseal={key}")
+    assert wait_for(lambda: alone.aspen("secrets", "status", check=False) == b"open\n", 20)
+    assert secret.read_text() == "1"
+    assert aspen("secrets opener ls") == "here\n"
+    aspen("secrets opener rm here")
+    alone.stop()
+    alone.start(f"unseal={key}")
+    assert wait_for(lambda: "the secrets stay sealed" in alone.new_log(), 20)
+    assert aspen("secrets status", REFUSED).startswith("sealed")
+
+
+def test_after_rekey_only_the_new_shares_open_the_secrets(aspen: Aspen, shares: list[str]) -> None:
+    former = "".join(shares)
+    assert "2 shares are needed" in aspen("secrets rekey", REFUSED, shares[0])
+    assert aspen("secrets read sys/rekey/init --field started") == "false\n"
+    shares[:] = aspen("secrets rekey --shares 3 --threshold 2", stdin=former).splitlines(keepends=True)
+    aspen("secrets seal")
+    assert aspen("secrets unseal", REFUSED, former).endswith("is wrong; start again\n")
+    assert aspen("secrets unseal", stdin=shares[0]).startswith("1 of 2 shares")
+    assert json.loads(aspen("secrets unseal --reset --json"))["progress"] == 0
+    aspen("secrets unseal", stdin="".join(shares[1:]))
+    assert not json.loads(aspen("secrets status --json"))["sealed"]
+
+
+def test_versions_are_deleted_brought_back_and_destroyed(aspen: Aspen) -> None:
+    def states() -> list[str]:
+        rows = aspen("secrets history secret/app/db").splitlines()[1:]
+        return ["".join(row.split()[2:3]) for row in rows]
+
+    for number in (1, 2, 3):
+        assert json.loads(aspen(f"secrets put secret/app/db n={number} --json"))["version"] == number
+    aspen("secrets rm secret/app/db")
+    assert "version 3 is deleted" in aspen("secrets get secret/app/db", REFUSED)
+    aspen("secrets undelete secret/app/db")
+    aspen("secrets rm secret/app/db -v 2")
+    aspen("secrets destroy secret/app/db -v 1")
+    assert "version 1 is destroyed" in aspen("secrets undelete secret/app/db -v 2 -v 1", REFUSED)
+    assert "no version 9" in aspen("secrets destroy secret/app/db -v 3 -v 9", REFUSED)
+    aspen("secrets rm secret/app/db -v 2 --all", USAGE)
+    aspen("secrets write secret/metadata/app/db delete_version_after=24h")
+    aspen("secrets put secret/app/db n=4")
+    assert states() == ["destroyed", "deleted", "", "expires"]
+    assert aspen("secrets ls secret/app") == aspen("secrets list secret/metadata/app") == "db\n"
+    assert json.loads(aspen("secrets ls secret/app/ --json")) == ["db"]
+    aspen("secrets rm secret/app/db --all")
+    assert "no secrets below secret/app" in aspen("secrets ls secret/app", REFUSED)
+
+
+def test_fields_come_as_json_or_from_a_hidden_prompt(aspen: Aspen) -> None:
+    aspen("secrets put secret/fields -", stdin='\ufeff{"ports": [1, 2]}')
+    assert aspen("secrets get secret/fields --field ports") == "[1, 2]\n"
+    assert "hunter2" not in aspen("secrets put secret/fields password", stdin="hunter2\n")
+    assert aspen("secrets get secret/fields") == "password  hunter2\n"
+    assert "there are password" in aspen("secrets get secret/fields --field ports", REFUSED)
+    aspen("secrets delete secret/metadata/fields")
+    assert "no such secret" in aspen("secrets get secret/fields", REFUSED)
+
+
+def test_an_answer_that_is_not_json_is_printed_as_it_is(aspen: Aspen) -> None:
+    made = aspen("secrets write pki/root/generate/internal common_name=ca key_type=ec --field certificate")
+    assert aspen("secrets read pki/ca/pem").strip() == made[made.index("-----BEGIN") :].strip()
+
+
+def test_a_policy_is_written_listed_and_removed(aspen: Aspen, tmp_path: Path) -> None:
+    text = 'path "secret/*" { capabilities = ["read"] }\n'
+    (tmp_path / "team.hcl").write_text(text)
+    aspen(f"secrets policy put team {tmp_path}/team.hcl")
+    assert aspen("secrets policy show team") == text
+    assert "team" in aspen("secrets policy ls").splitlines()
+    aspen("secrets policy rm team")
+    assert "team" not in json.loads(aspen("secrets policy ls --json"))
+
+
+def test_a_user_can_be_allowed_a_whole_mount(alone: Mount, aspen: Aspen) -> None:
+    aspen("secrets put secret/deep/down value=1")
+    aspen("secrets allow 4711 secret/")
+    file = alone.mountpoint / "secrets/secret/deep/down"
+    assert subprocess.check_output(["cat", file], user=4711, group=4711, extra_groups=[]) == b"1"
+
+
+@pytest.mark.parametrize("name", ["audited", "config/db", "data/db"])
+def test_the_audit_trail_is_searched_by_the_name_of_a_secret(aspen: Aspen, name: str) -> None:
+    aspen(f"secrets put secret/{name} value=1")
+    aspen("secrets put secret/other value=1")
+    aspen(f"secrets get secret/{name}")
+    _, read = map(json.loads, aspen(f"audit tail --path secret/{name}").splitlines())
+    assert (read["operation"], read["path"]) == ("read", aspen(f"audit hash secret/data/{name}").strip())
+
+
+def test_the_audit_trail_is_searched_by_a_path_that_it_has_in_clear(aspen: Aspen) -> None:
+    assert json.loads(aspen("audit tail --path sys/init"))["result"] == "ok"
+
+
+def test_the_daemon_reveals_that_both_ends_of_a_trail_are_missing(alone: Mount, aspen: Aspen) -> None:
+    whole = json.loads(aspen("audit verify --json"))
+    assert (whole["whole"], whole["compared"]) == (True, True)
+    cut = alone.base / "cut"
+    (cut / "audit").mkdir(parents=True)
+    (cut / "ctl.sock").symlink_to(alone.state / "ctl.sock")
+    (cut / "audit/0000000000000002.jsonl").touch()
+    found = Aspen(cut)("audit verify", REFUSED)
+    assert "the files before it are missing" in found
+    assert "the end is missing" in found
+
+
+@pytest.mark.parametrize(
+    ("line", "stdin", "code", "ending"),
+    [
+        ("secrets rm secret/typo", b"", REFUSED, "secret/typo: no such secret"),
+        ("secrets rm secret/typo --all", b"", REFUSED, "secret/typo: no such secret"),
+        ("secrets destroy secret/typo -v 1", b"", REFUSED, "secret/typo: no such secret"),
+        ("secrets destroy secret/x", b"", USAGE, "--versions NUMBER"),
+        ("secrets read secret/data/typo", b"", REFUSED, "there is nothing at secret/data/typo"),
+        ("secrets get typo/x", b"", REFUSED, "nothing is mounted at typo/x"),
+        ("secrets get transit/x", b"", REFUSED, "`aspen secrets read transit/x` asks any path"),
+        ("secrets put secret/x =1", b"", USAGE, "is not NAME=VALUE"),
+        ("secrets put secret/x a=1 a=2", b"", USAGE, "a comes twice"),
+        ("secrets put secret/x a=-", b"\xff", REFUSED, "into the file below secrets/"),
+        ("secrets put secret/x -", b"a=1", REFUSED, "line 1 column 1 (char 0)"),
+        ("secrets put secret/x -", b"[]", REFUSED, "not a JSON object"),
+        ("secrets policy put x -", b"\xff", REFUSED, "save it as UTF-8"),
+        ("secrets policy rm typo", b"", REFUSED, "there is no policy typo"),
+        ("secrets opener rm typo", b"", REFUSED, "`aspen secrets opener ls` lists them"),
+        ("secrets allow @no-such-group secret/", b"", REFUSED, "give the group's number"),
+        ("ca rotate", b"", REFUSED, "`aspen ticket create` makes it"),
+        ("leader transfer", b"", REFUSED, "no other voter can lead now: `aspen member list` shows them"),
+        ("ticket revoke 00ff", b"", REFUSED, "`aspen ticket list` shows those there are"),
+        ("check --offline", b"", REFUSED, "or unmount first"),
+    ],
+)
+def test_a_refusal_ends_with_its_cause_or_advice_that_fits(
+    aspen: Aspen, line: str, stdin: bytes, code: int, ending: str
+) -> None:
+    assert aspen(line, code, stdin).endswith(f"{ending}\n")
+
+
+@pytest.mark.parametrize(
+    ("method", "params", "named"),
+    [
+        ("ticket.create", {"ttl_s": "1h"}, "ttl_s must"),
+        ("ticket.create", {"ttl_s": 60, "listen": 7}, "listen is"),
+        ("ticket.revoke", {}, "ticket must"),
+        ("member.change", {"act": "crown", "member": "1"}, "act is"),
+        ("member.find", {"addresses": 7}, "addresses is"),
+        ("member.find", {"addresses": []}, "0 addresses"),
+        ("leader.transfer", {"member": 1}, "member is"),
+        ("secrets.request", {"operation": "peek", "path": "secret/x"}, "operation: 'peek'"),
+    ],
+)
+def test_a_method_names_its_wrong_parameter(
+    aspen: Aspen, method: str, params: dict[str, Any], named: str
+) -> None:
+    with Client(str(aspen.state / "ctl.sock")) as client, pytest.raises(errors.InvalidArgument, match=named):
+        client.call(method, **params)
