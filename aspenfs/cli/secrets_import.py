@@ -8,6 +8,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import closing
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -169,9 +170,9 @@ def import_(settings: Settings, address: str, mounts: Sequence[str], token_file:
     It can be interrupted and started again: what is here already stays. What differs here is reported, and
     replaced only with --overwrite. Exit code 1 if anything differs or failed.
     """
-    with failures(), Reporter(quiet=as_json) as reporter:
+    with failures(), Reporter(quiet=as_json) as reporter, closing(Here(settings.client)) as here:
         there = Source(address, read_token(token_file), ca)
-        taking = Taking(there, Here(settings.client), overwrites=overwrite, looks_only=dry_run)
+        taking = Taking(there, here, overwrites=overwrite, looks_only=dry_run)
         run = Import(there, taking, reporter)
         try:
             run.run(mounts)

@@ -4,7 +4,6 @@ Everything is decided by what there is on both sides, so an import can end anywh
 """
 
 import json
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -31,18 +30,28 @@ class Result(NamedTuple):
 
 
 class Here:
-    """The secrets of this cluster, by a connection for each thread."""
+    """The secrets of this host. Usable by several threads: each request has a connection to itself."""
 
     def __init__(self, connect: Callable[[], Client]) -> None:
-        self._connect, self._own = connect, threading.local()
+        self._connect = connect
+        self._idle: list[Client] = []
+
+    def close(self) -> None:
+        for client in self._idle:
+            client.close()
 
     def __call__(self, operation: str, path: str, data: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
         """`data` of the answer. AspenError."""
-        if not hasattr(self._own, "client"):
-            self._own.client = self._connect()
-        response = self._own.client.call(
-            "secrets.request", operation=operation, path=path, data=dict(data or {})
-        ).result
+        try:
+            client = self._idle.pop()
+        except IndexError:
+            client = self._connect()
+        try:
+            response = client.call(
+                "secrets.request", operation=operation, path=path, data=dict(data or {})
+            ).result
+        finally:
+            self._idle.append(client)
         if response["errors"]:
             raise errors.InvalidArgument("; ".join(response["errors"]))
         return response["data"] or {}

@@ -11,7 +11,10 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import pytest
+from click.testing import CliRunner
 
+from aspenfs.cli.secrets_source import read_token
+from tests.cli.calling import REFUSED, Aspen
 from tests.mount.mounting import Mount, wait_for
 from tests.mount.test_http import Api
 from tests.runtime.http.test_certificate import make
@@ -92,6 +95,14 @@ def test_everything_comes_over_and_a_second_run_changes_nothing(there: Api, here
     again = take(here, there)
     assert [again[kind] for kind in ("secrets", "policies", "keys", "settings")] == [
         {"unchanged": 3}, {"unchanged": 1}, {"unchanged": 1, "left out": 1}, {"unchanged": 2}]  # fmt: skip
+
+    aspen, line = Aspen(here.state), f"secrets import {there.url} transit --token-file -"
+    transit.rotate_key("app")
+    assert "keys: 1 imported" in aspen(line, stdin=there.token)
+    aspen("secrets write transit/keys/app/config min_encryption_version=2")
+    assert "transit/app: its settings are others" in aspen(line, REFUSED, there.token)
+    aspen("secrets write transit/keys/app/rotate")
+    assert "transit/app: it has other versions" in aspen(line, REFUSED, there.token)
 
 
 def test_what_differs_stays_until_it_may_be_overwritten(there: Api, here: Mount) -> None:
@@ -209,3 +220,45 @@ def test_secrets_without_versions_become_version_1(here: Mount, tmp_path: Path) 
             server.shutdown()
     assert ask(here, "get", "old/a")["metadata"]["version"] == 3
     assert ask(here, "get", "old/a/b")["data"] == {"x": 5, "y": None}
+
+
+@pytest.mark.parametrize(
+    ("path", "status", "body", "text"),
+    [
+        ("old/a", 307, {}, "sends its clients elsewhere"),
+        ("old/a", 200, None, "is not Vault"),
+        ("old/a", 404, {}, "old/a: there: there is no old/a"),
+        ("old/a", 403, {"errors": ["denied"]}, "secrets: 1 imported, 1 failed\nnothing was written"),
+        ("old/a/?list=true", 403, {"errors": ["denied"]}, "old/a/: cannot be listed: denied"),
+        ("sys/internal/ui/mounts/old", 200, {"data": {"path": "o/"}}, "old is no mount there"),
+    ],
+)
+def test_a_wrong_answer_is_named(there: Api, path: str, status: int, body: Any, text: str) -> None:
+    class Faulty(OldVault):
+        def do_GET(self) -> None:
+            if self.path != f"/v1/{path}":
+                super().do_GET()
+                return
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(b"<html>" if body is None else json.dumps(body).encode())
+
+    there.mount.extend()
+    with ThreadingHTTPServer(("127.0.0.1", 0), Faulty) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            line = f"secrets import http://127.0.0.1:{server.server_port} old --token-file - --dry-run"
+            assert text in Aspen(there.mount.state)(line, REFUSED, "x")
+        finally:
+            server.shutdown()
+
+
+def test_the_token_is_found_where_vault_keeps_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("VAULT_TOKEN", raising=False)
+    with CliRunner().isolation("typed\n"):
+        assert read_token(None) == "typed"
+    (tmp_path / ".vault-token").write_text("saved\n")
+    assert read_token(None) == "saved"
+    monkeypatch.setenv("VAULT_TOKEN", "exported")
+    assert read_token(None) == "exported"
