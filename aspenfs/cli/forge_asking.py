@@ -61,7 +61,7 @@ def on_repository(callback: Callback) -> Callback:
         callback(Asking(context.obj, repo, user, as_json, _kind(context)), **given)
 
     user = click.option("--as", "user", metavar="USER", envvar="ASPEN_FORGE_USER", show_envvar=True,
-                        help="Act as this user of the host, with his rights.")  # fmt: skip
+                        help="Act as this user of the host, with that user's rights.")  # fmt: skip
     return click.argument("repo", shell_complete=complete_repository)(user(json_option(call)))
 
 

@@ -1,11 +1,13 @@
 """`aspen backup`, `restore`, `recover`: files, names, exit codes, and what is said."""
 
+import errno
 import io
 import json
 import os
 import stat
 import threading
 from collections.abc import Iterator
+from contextlib import redirect_stderr
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +17,7 @@ from click.testing import CliRunner, Result
 from aspenfs import errors
 from aspenfs.cli import mount
 from aspenfs.cli.aspen import aspen
+from aspenfs.cli.reporter import Reporter
 from aspenfs.daemon.lock import StateLock
 from aspenfs.daemon.options import parse_mount
 from aspenfs.daemon.paths import StateDirectory
@@ -23,9 +26,11 @@ from aspenfs.runtime.control.command import Call
 from aspenfs.runtime.machine import identity, swap
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.runtime.state.database import StateDb
-from tests.runtime.backup.backed_up import a_backup
+from tests.runtime.backup.backed_up import FILES, a_backup, backup_of, on_a_node, taken
 from tests.runtime.backup.test_recovering import a_survivor
+from tests.runtime.backup.test_writing import damage
 from tests.runtime.controlled import Daemon, short_directory
+from tests.runtime.store.test_replay_floor import Node
 
 REFUSED, USAGE, UNREACHABLE = 1, 2, 4
 
@@ -286,3 +291,52 @@ def test_a_restore_killed_when_all_was_decided_is_finished_by_the_next_mount(
     assert node is not None
     assert node.name == "demo"
     assert sorted(path.name for path in target.iterdir()) == ["blobs", "cluster.json", "lock", "state", "wal"]
+
+
+def test_a_recovery_ends_with_the_line_that_mounts_it(tmp_path: Path) -> None:
+    a_survivor(tmp_path)
+    result = run(tmp_path / "other", "recover", "--force-new-cluster", "--yes", "--state-dir", str(tmp_path))
+    assert result.exit_code == 0, result.output
+    assert f"-o state_dir={tmp_path} " in result.stdout
+
+
+def test_a_lost_chunk_is_named_and_is_exit_code_1(tmp_path: Path) -> None:
+    backup, lost = tmp_path / "b", []
+
+    async def take(node: Node) -> None:
+        lost.append(damage(node, tmp_path / "old", FILES[b"two"]))
+        backup.write_bytes((await taken(backup_of(node, tmp_path / "old"), skip_damaged=True))[0])
+
+    on_a_node(tmp_path / "old", take)
+    for words in (["backup", "--verify"], ["restore"]):
+        result = run(tmp_path / "new", *words, str(backup))
+        assert result.exit_code == REFUSED
+        assert lost[0].hex() in result.stderr
+    assert identity.read(tmp_path / "new") is not None
+
+
+@pytest.mark.parametrize(("code", "names"), [(errno.EPERM, ["b"]), (errno.EIO, [])])
+def test_a_disk_without_hard_links_gets_the_backup_and_a_broken_one_does_not(
+    place: Path, sender: Sender, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, names: list[str]
+) -> None:
+    def refuse(*_: Any) -> None:
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(os, "link", refuse)
+    assert run(place, "backup", str(tmp_path / "b")).exit_code == (0 if names else REFUSED)
+    assert os.listdir(tmp_path) == names
+
+
+def test_a_terminal_shows_progress_and_gets_its_cursor_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Terminal(io.StringIO):
+        def isatty(self) -> bool:
+            return True
+
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("COLUMNS", "100")
+    for name in ("FORCE_COLOR", "TTY_COMPATIBLE", "TTY_INTERACTIVE"):
+        monkeypatch.delenv(name, raising=False)
+    with redirect_stderr(Terminal()) as terminal, Reporter(quiet=False) as reporter:
+        reporter.say("keys", 1, 2, "1,000")
+    assert "keys 1,000" in terminal.getvalue()
+    assert "\x1b[?25h" in terminal.getvalue()

@@ -38,7 +38,7 @@ class Answers:
         self.handlers = {
             method: self._handler(method)
             for method in ("ticket.create", "ticket.list", "ticket.revoke", "member.list", "member.change",
-                           "leader.transfer", "ca.rotate")
+                           "member.find", "leader.transfer", "ca.rotate", "state.compare")
         }  # fmt: skip
 
     def _handler(self, method: str) -> Any:
@@ -80,6 +80,15 @@ class Answers:
 
     async def member_change(self, call: Call) -> Any:
         return {"node": 22, "name": "db2", "role": "learner"}
+
+    async def member_find(self, call: Call) -> Any:
+        return {"found": ["db2"], "missing": ["db3"]}
+
+    async def state_compare(self, call: Call) -> Any:
+        return {"index": 9, "digest": "", "members": [
+            {"name": "db1", "id": 1, "digest": "ab" * 32, "differs": False, "cause": ""},
+            {"name": "db2", "id": 22, "digest": None, "differs": False, "cause": "unreachable"},
+        ]}  # fmt: skip
 
     async def leader_transfer(self, call: Call) -> Any:
         return {"node": 22, "name": "db2"}
@@ -164,6 +173,22 @@ def test_changes_of_members_say_what_is_now(answers: Answers) -> None:
     ]
     assert run(answers, "leader", "transfer") == "db2 (node 22) leads now\n"
     assert answers.asked[-1] == ("leader.transfer", {"member": ""})
+    assert json.loads(run(answers, "leader", "transfer", "--json"))["name"] == "db2"
+    assert json.loads(run(answers, "member", "demote", "db2", "--json"))["role"] == "learner"
+
+
+def test_members_that_stay_missing_are_exit_code_1(answers: Answers) -> None:
+    assert run(answers, "member", "find", "db2", code=REFUSED) == "found: db2\nstill missing: db3\n"
+    assert json.loads(run(answers, "member", "find", "db2", "--json", code=REFUSED))["missing"] == ["db3"]
+
+
+def test_a_comparison_without_a_majority_is_not_clean(answers: Answers) -> None:
+    _, first, second, verdict = run(answers, "check", "--cluster", code=REFUSED).splitlines()
+    assert first.endswith("no majority has the same")
+    assert second.endswith("unreachable")
+    assert verdict.startswith("too few members")
+    body = json.loads(run(answers, "check", "--cluster", "--json", code=REFUSED))
+    assert (body["clean"], body["digest"], body["members"][1]["cause"]) == (False, None, "unreachable")
 
 
 def test_rotation_of_the_ca_tells_how_far_it_is(answers: Answers) -> None:

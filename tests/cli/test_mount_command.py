@@ -238,3 +238,14 @@ def run_as_nobody(arguments: list[str]) -> int:
         finally:
             os._exit(code)
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
+def test_a_path_that_cannot_be_mounted_or_remounted_is_named(
+    place: Place, capsys: pytest.CaptureFixture[str]
+) -> None:
+    loop = place.mountpoint / "loop"
+    loop.symlink_to(loop)
+    assert main(["demo", str(loop), "-o", f"state_dir={place.state.path}"]) == MOUNT_FAILED
+    assert f"{loop}: Too many levels" in capsys.readouterr().err
+    assert main(["demo", str(place.mountpoint), "-o", "remount,ro"]) == USAGE
+    assert "no cluster is mounted here" in capsys.readouterr().err

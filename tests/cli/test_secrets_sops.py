@@ -14,6 +14,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from aspenfs.cli.secrets_sops_files import memory_directory
+from tests.cli.calling import USAGE, Aspen
 from tests.secrets.sops.sealing import KEYS, RECIPIENTS, VECTORS, original, sealed
 
 PLAIN = "# The database\ndb:\n  user: app\n  password: hunter2   # change it\nport: 5432\n"
@@ -369,3 +370,18 @@ def test_nothing_is_left_if_the_command_is_asked_to_end(
 def test_there_has_to_be_an_editor(run: Run, secret: Path, tmp_path: Path) -> None:
     assert "there is no editor" in run("edit", "app.yaml", PATH=str(tmp_path), code=1).stderr
     assert "the editor none can not be run" in run("edit", "app.yaml", EDITOR="none", code=1).stderr
+
+
+def test_options_choose_what_is_encrypted_and_the_owner_stays(tmp_path: Path) -> None:
+    aspen, path = Aspen(tmp_path), tmp_path / "app.yaml"
+    path.write_text(PLAIN)
+    owner = (4711, 4712) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
+    os.chown(path, *owner)
+    line = f"secrets sops encrypt -i --age {RECIPIENTS[0]} --encrypted-regex ^pass --mac-only-encrypted"
+    assert "do not go together" in aspen(f"{line} {path} --output {tmp_path}/other", USAGE)
+    assert "in place" in aspen(f"{line} --input-type yaml -", USAGE, PLAIN)
+    aspen(f"{line} {path}")
+    found = YAML(typ="safe").load(path)
+    assert (found["db"]["user"], found["db"]["password"][:4]) == ("app", "ENC[")
+    assert found["sops"]["mac_only_encrypted"]
+    assert (path.stat().st_uid, path.stat().st_gid) == owner

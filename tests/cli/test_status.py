@@ -237,3 +237,11 @@ def test_the_state_directory_may_stand_behind_any_command(directory: Path) -> No
         assert result.exit_code == HEALTHY, result.output
     result = CliRunner().invoke(aspen, ["kv", "ls", "--state-dir", str(directory)])
     assert f"`aspen status --state-dir {directory}` tells what is wrong" in result.output
+
+
+def test_verbose_figures_of_any_shape_take_one_line_each(directory: Path) -> None:
+    figures = {"load": 0.12345, "peers": [{"name": "db2", "lag": 3}, {"name": "db3", "lag": 0}]}
+    with Daemon(directory / "ctl.sock", lambda: {"figures": figures}):
+        output = status(directory, "--verbose", code=HEALTHY).output
+    assert "  0.123\n" in output
+    assert "  db2 3, db3 0\n" in output

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.calling import REFUSED, Aspen
 from tests.forge.gits import commit, git, make, refused
 from tests.mount.mounting import BIN, Mount
 
@@ -150,3 +151,41 @@ def test_mirror_creates_updates_and_stops(mount: Mount, tmp_path: Path) -> None:
     assert "own mount" in says_no(mount, "forge", "mirror", "other", str(path))
     mount.aspen("forge", "mirror", "mirrored", "--stop")
     assert "Replace the branches" in says_no(mount, "forge", "mirror", "mirrored", str(source))
+
+
+def test_a_repository_is_deleted_only_after_a_yes(mount: Mount) -> None:
+    aspen = Aspen(mount.state)
+    assert json.loads(aspen("forge create asked/app --json"))["name"] == "asked/app"
+    assert json.loads(aspen("forge set asked/app --description Dear --json"))["description"] == "Dear"
+    assert "main is not protected" in aspen("forge set asked/app --unprotect main", REFUSED)
+    assert "Delete it?" in aspen("forge delete asked/app", REFUSED, "\n")
+    assert aspen("forge list asked").splitlines()[1].split() == ["asked/app", "0", "0", "0", "B", "Dear"]
+    aspen("forge delete asked/app", stdin="y\n")
+    assert aspen("forge list asked") == "no repositories\n"
+
+
+def test_fsck_names_a_malformed_object_until_gc_drops_it(mount: Mount) -> None:
+    aspen = Aspen(mount.state)
+    path = Path(aspen("forge create malformed").strip())
+    tree = git(path, "hash-object", "-w", "-t", "tree", "--stdin", stdin=b"")
+    text = f"tree {tree}\nauthor no address\ncommitter no address\n\nx\n".encode()
+    malformed = git(path, "hash-object", "-w", "-t", "commit", "--literally", "--stdin", stdin=text)
+    assert "--force drops them too" in aspen("forge gc malformed --prune now")
+    assert malformed in aspen("forge fsck malformed", REFUSED)
+    assert json.loads(aspen("forge gc malformed --prune now --force --json"))["dropped"]
+    assert aspen("forge fsck malformed").endswith("clean\n")
+
+
+def test_a_mirror_shows_its_failure_until_it_succeeds(mount: Mount, tmp_path: Path) -> None:
+    aspen, line = Aspen(mount.state), f"forge mirror late 'file://{tmp_path}/a%20b' --every 0"
+    for refused_line in ("forge mirror late", f"{line} --push"):
+        assert "there is no repository late" in aspen(refused_line, REFUSED)
+    assert "shortest interval" in aspen(f"{line} --every 1s", REFUSED)
+    assert "tries again" in aspen(line, REFUSED)
+    assert "last failure" in aspen("forge show late")
+    mount.new_log()
+    make(tmp_path / "a b")
+    assert "last failure" not in aspen(line)
+    assert json.loads(aspen(f"{line} --json"))["branches"] == 1  # no question: the address is the same
+    aspen("forge mirror late --stop")
+    assert "late is no mirror" in aspen("forge mirror late", REFUSED)

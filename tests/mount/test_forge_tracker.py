@@ -56,6 +56,8 @@ def test_an_issue_from_its_opening_to_its_end(mount: Mount) -> None:
     shell, start = ShellComplete(aspen, {}, "aspen", ""), ["--state-dir", str(mount.state), "issue"]
     for words, typed, offer in (("show", "tracke", "tracked"), ("reopen tracked", "", "1")):
         assert offer in [one.value for one in shell.get_completions([*start, *words.split()], typed)]
+    assert says(mount, "issue reopen tracked 1 --as root") == "issue 1: open\n"
+    assert "has no user" in says(mount, "issue show tracked 1 --as no-such-user", code=1)
     says(mount, f"forge set tracked --reader {ANN}")
     assert "not a reader" in says(mount, f"issue show tracked 1 --as {BOB}", code=1)
 
@@ -68,6 +70,7 @@ def test_a_patch_from_its_push_by_path_to_its_merge(mount: Mount) -> None:
     assert "admin" in says(mount, f"forge policy reviewed - --as {ANN}", stdin=policy, code=1)
     says(mount, "forge policy reviewed -", stdin=policy)
     assert "approvals: 1; checks: tests" in says(mount, "forge set reviewed --protect main")
+    assert json.loads(says(mount, "forge policy reviewed --json"))["rules"][0]["checks"] == ["tests"]
     heads = []
     for number, ref in enumerate(("main/topic", "main", "main%patch=1,title=Add+g")):
         heads.append(commit(work, "g", f"{number}\n", uid=ANN))
@@ -77,6 +80,8 @@ def test_a_patch_from_its_push_by_path_to_its_merge(mount: Mount) -> None:
     listed = git(work, "ls-remote", bare, "refs/patches/*", "refs/for/*", uid=ANN)
     assert listed.split()[::2] == [*heads, heads[-1]]
     assert says(mount, "patch diff reviewed 1 --revision 2").endswith("\n+1\n")
+    assert json.loads(says(mount, "patch diff reviewed 1 --json"))["diff"].endswith("\n+2\n")
+    assert "revisions 1 to 3" in says(mount, "patch diff reviewed 1 --revision 4", code=1)
     assert "does not count" in says(mount, f"review approve reviewed 1 --as {ANN}")
     says(mount, f"review approve reviewed 1 --as {BOB} --head {heads[0]}", code=3)
     says(mount, f"review approve reviewed 1 --as {BOB} --head {heads[-1]} -m Good")
@@ -84,12 +89,15 @@ def test_a_patch_from_its_push_by_path_to_its_merge(mount: Mount) -> None:
         False,
         True,
     ]
+    assert f"{heads[-1][:12]}  yes" in says(mount, "review list reviewed 1").splitlines()[2]
     assert "check tests: no result" in says(mount, "patch merge reviewed 1", code=1)
     says(mount, "forge check reviewed refs/patches/1/head tests success")
+    assert json.loads(says(mount, f"forge check reviewed {heads[-1]} --json"))[0]["state"] == "success"
     says(mount, f"patch merge reviewed 1 --method squash --as {ANN}")
     assert git(Path(bare), "log", "--format=%s", "main") == "Add g (#1)\nf: 0"
     newest, oldest = json.loads(says(mount, "forge reflog reviewed main --json"))
     assert (newest["uid"], newest["old"]) == (ANN, oldest["new"])
+    assert f"main  {newest['old'][:12]}  {newest['new'][:12]}" in says(mount, "forge reflog reviewed main")
     assert f"merged (commit: {newest['new'][:12]})" in says(mount, "patch show reviewed 1")
     deletions = git(Path(bare), "for-each-ref", "--format=delete %(refname)", "refs/patches/1/")
     git(Path(bare), "update-ref", "--stdin", stdin=f"{deletions}\n".encode())
