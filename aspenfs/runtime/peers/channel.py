@@ -128,7 +128,7 @@ class Channel:
                 self._emptied()
                 self._filled, self._writing = trio.Event(), False
                 await self._filled.wait()
-                self._writing = True
+            self._writing = True
             parts, size = self._take()
             await self.stream.send(parts)
             self.queued_bytes -= size
