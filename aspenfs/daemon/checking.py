@@ -110,13 +110,14 @@ def _opened(path: Path, blobs: BlobStore) -> NodeStore:
 def _salvaged(path: Path, blobs: BlobStore) -> Iterator[Finding]:
     """Gives damaged rows of the state up, if no other node has them; Corrupt if that can not be done."""
     file = path / STATE_DIRECTORY / "data.mdb"
+    unreadable = ""
     try:
         seen = scrubbing.before_start(file.parent, math.inf)
         if seen is None or not seen.damaged:
             return
         _opened(path, blobs).close()  # what the log has goes into the state as long as it can
     except errors.Corrupt as error:
-        yield Finding("state", str(file), str(error), True, True)
+        unreadable = str(error)
     found = salvage.collect(file)
     node = identity.read(path)
     if node is None or not salvage.is_alone(found, node.node_id):
@@ -130,6 +131,8 @@ def _salvaged(path: Path, blobs: BlobStore) -> Iterator[Finding]:
             return replacements(snapshot, lost, int.from_bytes(found.meta[APPLIED_KEY], "big"))
 
     salvage.rebuild(path, found, replaced)
+    if unreadable:
+        yield Finding("state", str(file), unreadable, True, True)
     for place in named.values():
         yield Finding("state", place.where or place.what, f"{place.what}: lost, and given up", True, True)
 
