@@ -132,7 +132,7 @@ class Members:
     def find(self, word: str) -> Member:
         """By id or by name. NotFound; InvalidArgument when a name is not unique."""
         table = self.table()
-        if word.isdigit() and int(word) in table:
+        if word.isdecimal() and int(word) in table:
             return table[int(word)]
         found = [member for member in table.values() if member.name == word and member.state != "removed"]
         if not found:

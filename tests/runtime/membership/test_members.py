@@ -1,18 +1,25 @@
 """Removing nodes, asked anywhere, also the one that leads: real NodeStores, requests without sockets."""
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
 import msgpack
 import pytest
 import trio
+import trio.testing
 
 from aspenfs import errors
+from aspenfs.cluster.types import NodeId
+from aspenfs.kv import levels
 from aspenfs.kv.types import put
 from aspenfs.runtime.encoding.refusals import REMOVED
-from aspenfs.runtime.membership.members import CHANGE, Member, Members, pack, unpack
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.membership.members import CHANGE, Act, Member, Members, pack, unpack
+from aspenfs.runtime.peers.admission import Newcomer
+from aspenfs.runtime.store.node_store import NodeStore
+from tests.kv.subject import FakeClock, FakeEntropy
 from tests.runtime.snapshots.snapshot_wire import Wire
 from tests.runtime.store_cluster import StoreCluster, store_cluster, until
 
@@ -119,3 +126,49 @@ def test_a_row_is_stored_with_the_keys_of_the_first_release() -> None:
     member = Member(2, "b", ("b:1",), "member", log_id=b"log", promote=True)
     assert pack(member) == msgpack.packb({**row, "topology": 0, "level": member.level})
     assert unpack(msgpack.packb({**row, "of a later release": 1})) == member
+
+
+def test_changes_that_cannot_work_are_refused_with_their_cause(tmp_path: Path) -> None:
+    async def lacking(node: int) -> tuple[int, bool]:
+        return 7, True
+
+    async def main() -> None:
+        async with store_cluster(tmp_path, 1) as cluster:
+            store = cluster.stores[1]
+            members = Members(store, store.consensus, lacking=lacking)
+            await members.introduce("twin", [], b"", 1)
+            newcomer = Newcomer(2, "twin", (), b"", False, levels.KNOWN)
+            await members.admit(newcomer, [], [])
+            before = members.configuration, dict(members.table())
+            for change, error, cause in (
+                (["promote", 1], errors.InvalidArgument, "not a learner"),
+                (["promote", 2], errors.Busy, "fetching 7 chunks"),
+                (["demote", 2], errors.InvalidArgument, "not a voter"),
+                (["demote", 1], errors.InvalidArgument, "only voter"),
+                (["remove", 1], errors.InvalidArgument, "only voter"),
+                (["lead", 2], errors.InvalidArgument, "only a voter can lead"),
+                (["crown", 2], errors.InvalidArgument, "not a change"),
+            ):
+                with pytest.raises(error, match=cause):
+                    await members.answer(NodeId(2), change)
+            with pytest.raises(errors.Conflict):
+                await members.admit(newcomer._replace(name="other"), [], [])
+            with pytest.raises(errors.InvalidArgument, match="by its id"):
+                members.find("twin")
+            with pytest.raises(errors.NotFound):
+                members.find("²")
+            await members.change("lead", 1)
+            assert (members.configuration, members.table()) == before
+
+    trio.run(main)
+
+
+@pytest.mark.parametrize("act", ["promote", "remove"])
+def test_a_change_without_a_leader_fails(tmp_path: Path, act: Act) -> None:
+    async def main() -> None:
+        identity.write(tmp_path, identity.Identity(b"c" * 16, "demo", 2))
+        store = NodeStore.open(tmp_path, FakeClock(), FakeEntropy(), background=False, segment_bytes=1 << 16)
+        with closing(store), pytest.raises(errors.NoQuorum, match="no leader"):
+            await Members(store, store.consensus).change(act, 3)
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
