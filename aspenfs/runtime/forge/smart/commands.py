@@ -1,7 +1,7 @@
 """The lines before the pack of a push: changes of refs, capabilities and options (gitprotocol-pack(5))."""
 
 import re
-from collections.abc import AsyncIterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -29,35 +29,39 @@ class Commands:
 
     async def read(self, exchange: Exchange) -> None:
         """InvalidArgument, TooLarge."""
-        async for line in _section(exchange, COMMANDS_BYTES_MAX, "refs"):
-            if line.startswith(b"shallow "):
-                self.is_shallow = True
-                continue
-            command, _, capabilities = line.partition(b"\0")
-            if not self.changes:
-                self.capabilities = frozenset(capabilities.split())
-            matched = _COMMAND.fullmatch(command)
-            if matched is None:
-                raise errors.InvalidArgument(f"not a change of a ref with SHA-1 ids: {command[:200]!r}")
-            old, new = (None if value == pkt_line.NO_OBJECT else value for value in matched.group(1, 2))
-            if matched[3] in self.changes:
-                raise errors.InvalidArgument(f"the push names {matched[3]!r} twice")
-            self.changes[matched[3]] = Change(matched[3], old, new)
+        await _read_section(exchange, COMMANDS_BYTES_MAX, "refs", self._add_command)
         if b"push-options" in self.capabilities:
-            async for line in _section(exchange, OPTIONS_BYTES_MAX, "options"):
-                try:
-                    self.options.append(line.decode())
-                except UnicodeDecodeError:
-                    raise errors.InvalidArgument(f"a push option is not UTF-8: {line[:80]!r}") from None
+            await _read_section(exchange, OPTIONS_BYTES_MAX, "options", self._add_option)
+
+    def _add_command(self, line: bytes) -> None:
+        if line.startswith(b"shallow "):
+            self.is_shallow = True
+            return
+        command, _, capabilities = line.partition(b"\0")
+        if not self.changes:
+            self.capabilities = frozenset(capabilities.split())
+        matched = _COMMAND.fullmatch(command)
+        if matched is None:
+            raise errors.InvalidArgument(f"not a change of a ref with SHA-1 ids: {command[:200]!r}")
+        old, new = (None if value == pkt_line.NO_OBJECT else value for value in matched.group(1, 2))
+        if matched[3] in self.changes:
+            raise errors.InvalidArgument(f"the push names {matched[3]!r} twice")
+        self.changes[matched[3]] = Change(matched[3], old, new)
+
+    def _add_option(self, line: bytes) -> None:
+        try:
+            self.options.append(line.decode())
+        except UnicodeDecodeError:
+            raise errors.InvalidArgument(f"a push option is not UTF-8: {line[:80]!r}") from None
 
 
-async def _section(exchange: Exchange, bytes_max: int, items: str) -> AsyncIterator[bytes]:
-    """The lines up to a flush."""
+async def _read_section(exchange: Exchange, bytes_max: int, items: str, add: Callable[[bytes], None]) -> None:
+    """Calls `add` with each line up to a flush."""
     total = 0
     while (head := await exchange.read(pkt_line.HEAD_BYTES)) != pkt_line.FLUSH:
         size = pkt_line.data_size(head)
         total += pkt_line.HEAD_BYTES + size
         if total > bytes_max:
             raise errors.TooLarge(f"the {items} of one push may have {bytes_max} bytes: send fewer at a time")
-        yield (await exchange.read(size)).removesuffix(b"\n")
+        add((await exchange.read(size)).removesuffix(b"\n"))
         await trio.lowlevel.checkpoint()
