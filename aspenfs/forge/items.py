@@ -84,10 +84,6 @@ class Item(NamedTuple):
         return self.revisions[-1].commit if self.revisions else ""
 
     @property
-    def base(self) -> str:
-        return self.revisions[-1].base if self.revisions else ""
-
-    @property
     def ref(self) -> bytes:
         """The ref of the branch that the patch is for."""
         return HEADS + self.branch.encode()

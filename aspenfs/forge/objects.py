@@ -76,7 +76,6 @@ class Located(NamedTuple):
                     content,
                     self.pack,
                     self.offset,
-                    repository.read,
                     repository.chunks.breathe,
                     WHOLE_BYTES_MAX,
                 )

@@ -176,18 +176,14 @@ def base_offset(index: Index, offset: int, entry: Entry) -> int | None:
     return None if place is None else index.offset(place)
 
 
-Find = Callable[[bytes], Awaitable[GitObject]]
-
-
 async def read_packed(
     content: Content,
     index: Index,
     offset: int,
-    find: Find,
-    breathe: Breathe | None = None,
+    breathe: Breathe,
     bytes_max: int = OBJECT_BYTES_MAX,
 ) -> GitObject:
-    """The object at an offset; `find` gives those that are named as bases and are not in this pack.
+    """The object at an offset. Corrupt, also if a base is missing: no stored pack is thin.
 
     TooLarge: the object or one of its bases has more than `bytes_max`."""
     chain: list[tuple[int, Entry]] = []
@@ -203,9 +199,7 @@ async def read_packed(
         chain.append((offset, entry))
         below = base_offset(index, offset, entry)
         if below is None:
-            assert isinstance(entry.base, bytes)
-            found = await find(entry.base)
-            break
+            raise damaged(offset, "a delta has no base")
         offset = below
     work = 0
     for offset, entry in reversed(chain):
@@ -214,7 +208,7 @@ async def read_packed(
         found = GitObject(found.type, b"".join(apply_delta(found.content, delta)))
         _bases.keep((index.pack_checksum, offset), found, len(found.content))
         work += len(found.content) + 4 * _READ_BYTES
-        if work > MIB and breathe is not None:
+        if work > MIB:
             work = 0
             await breathe()
     return found

@@ -167,7 +167,7 @@ class Repository:
         place = index.find(name)
         assert place is not None
         return await read_packed(
-            self.shelf.content(pack, stored), index, index.offset(place), self.read, self.chunks.breathe
+            self.shelf.content(pack, stored), index, index.offset(place), self.chunks.breathe
         )
 
     def loose(self, first: bytes, limit: int = 0) -> list[bytes]:

@@ -6,7 +6,7 @@ Such a *draft* is in this mount's memory, and only its user finds it. Renaming i
 import os
 import re
 import stat
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Mapping
 from typing import Final
 
 from aspenfs import errors
@@ -54,9 +54,6 @@ class Desk(Shown):
         if caller and (draft := self.view.workspace.draft(caller.uid, (self.key, name))):
             return DraftFile(self.view, draft)
         return await self.other(name, caller)
-
-    async def names(self) -> Sequence[bytes]:
-        return list(self.fields())
 
     async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[Node, OpenFile]:
         self.view.admit(caller)
