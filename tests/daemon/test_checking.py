@@ -180,3 +180,14 @@ def test_a_deep_chain_made_from_the_bottom_up_is_walked_once(tmp_path: Path, dep
         assert items == []
 
     on_a_node(tmp_path, test)
+
+
+def test_a_wrong_count_of_references_is_reported_as_mendable(tmp_path: Path) -> None:
+    async def test(node: Node, check: OnlineCheck, items: list[Any], call: Call) -> None:
+        ((key, _),) = node.store.scan(layout.BLOB_PREFIX, b"f/c")
+        await node.volume.txn([], [merge(key, add(0, 1))])
+        await applied(node)
+        await check.handle(call)
+        assert [(item[0], *item[3:]) for item in items] == [("files", True, False)]
+
+    on_a_node(tmp_path, test)

@@ -284,3 +284,9 @@ def test_commas_between_quotes_belong_to_the_option() -> None:
 
 def test_libfuse_gets_names_of_any_kind_escaped() -> None:
     assert r"fsname=demo:/files/a\054\040b\134\303\274" in parse(spec="demo:/files/a, b\\ü").fuse_options()
+
+
+def test_metrics_are_served_on_loopback_only() -> None:
+    assert parse("metrics=127.0.0.1:9420").metrics == "127.0.0.1:9420"
+    with pytest.raises(errors.InvalidArgument, match=r"option metrics: .* loopback"):
+        parse("metrics=0.0.0.0:9420")

@@ -15,6 +15,8 @@ from aspenfs.limits import MIB
 from aspenfs.runtime.forge.copies import Copies
 from tests.forge.forges import Bytes, filled, forge, history
 from tests.forge.gits import git, make
+from tests.forge.packs import commit_of
+from tests.forge.teams import ADMIN, Team, in_team
 from tests.runtime.peers.nodes import in_trio
 
 
@@ -114,3 +116,29 @@ async def test_odd_commits_and_trees_are_shown_safely(tmp_path: Path) -> None:
     assert commit.committer.time_s * 10**9 < 2**63
     with pytest.raises(errors.NotFound):  # though it is cached
         await History(await made.create("other", ROOT_USER), Copies(tmp_path)).commit(identity)
+
+
+@in_team
+async def test_names_that_lead_to_no_commit_are_not_found(team: Team, tmp_path: Path) -> None:
+    shown, nested = History(team.repository, Copies(tmp_path)), team.first
+    await team.push("refs/heads/a", "ref: refs/heads/b", ADMIN)
+    await team.push("refs/heads/b", "ref: refs/heads/a", ADMIN)
+    for _ in range(50):
+        nested = await team.store_object(b"tag", b"object %b\ntype tag\ntag t\n\n" % nested.encode())
+    malformed = await team.store_object(b"tag", b"object nothing\ntype commit\ntag t\n\n")
+    for revision in ("a", nested, malformed, "0000000"):
+        with pytest.raises(errors.NotFound):
+            await shown.resolve(revision.encode())
+    head = await shown.resolve(b"main")
+    for path in (b"../config", b"a\0"):
+        with pytest.raises(errors.NotFound):
+            await shown.log(head, 1, path=path)
+    with pytest.raises(errors.IsADirectory):
+        await shown.blame(head, b"")
+
+
+@in_team
+async def test_a_failure_of_git_is_not_shown_as_an_empty_diff(team: Team, tmp_path: Path) -> None:
+    without_tree = await team.store_object(b"commit", commit_of(b"not stored")[0].content)
+    with pytest.raises(errors.Unavailable, match="failed"):
+        await History(team.repository, Copies(tmp_path)).diff(without_tree.encode(), team.first.encode())

@@ -21,6 +21,7 @@ from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.runtime.membership import members
 from aspenfs.runtime.peers import credentials
+from aspenfs.runtime.state import quarantine
 from aspenfs.runtime.state.database import StateDb
 from aspenfs.runtime.state.readers import CONFIGURATION, TERM
 from tests.kv.subject import FakeClock
@@ -256,3 +257,23 @@ def _copy(source: Path, target: Path) -> None:
             with open(target / path.name, "wb") as file:
                 file.write(content.rstrip(b"\0"))
                 file.truncate(len(content))
+
+
+def test_a_state_in_quarantine_founds_no_cluster(tmp_path: Path) -> None:
+    a_survivor(tmp_path)
+    quarantine.write(tmp_path, quarantine.Quarantine(7, b"theirs", b"ours", (OTHER_NODE,)))
+    with pytest.raises(errors.Diverged, match="since entry 7"):
+        recovered(tmp_path)
+
+
+def test_an_interrupt_before_the_last_step_leaves_the_node_as_it_was(tmp_path: Path) -> None:
+    def interrupt(step: str) -> None:
+        if step == "putting it in place":
+            raise KeyboardInterrupt
+
+    a_survivor(tmp_path)
+    before = inspect(tmp_path)
+    with pytest.raises(KeyboardInterrupt):
+        force_new_cluster(tmp_path, FakeClock(), SystemEntropy(), interrupt, segment_bytes=SEGMENT_BYTES)
+    assert not list(tmp_path.glob("*" + swap.NEW))
+    assert inspect(tmp_path) == before

@@ -400,3 +400,40 @@ def test_a_sync_that_fails_ends_the_replicator() -> None:
     with pytest.raises(BaseExceptionGroup) as raised:
         run(test)
     assert raised.group_contains(errors.SyncFailed)
+
+
+def test_a_push_to_nodes_that_went_away_is_repeated_when_one_returns() -> None:
+    async def test() -> None:
+        async with cluster(3) as nodes:
+            digest = nodes[1].replicator.put(chunk(1))
+            nodes.network.down = {2, 3}
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(nodes[1].replicator.pusher.ensure, [digest])
+                await trio.sleep(TIMEOUT_S / 2)
+                nodes.network.down = {3}
+            assert holders(nodes, chunk(1)) == {1, 2}
+
+    run(test)
+
+
+def test_a_chunk_that_this_node_lacks_counts_only_if_the_others_have_it() -> None:
+    async def test() -> None:
+        async with cluster(3) as nodes:
+            digest = nodes[2].blobs.put(chunk(1))
+            with pytest.raises(errors.NoQuorum):
+                await nodes[1].replicator.pusher.ensure([digest])
+            nodes[3].blobs.put(chunk(1))
+            await nodes[1].replicator.pusher.ensure([digest])
+
+    run(test)
+
+
+def test_a_node_with_a_full_disk_takes_no_chunk() -> None:
+    async def test() -> None:
+        async with cluster(3) as nodes:
+            nodes[1].full = True
+            with pytest.raises(errors.NoSpace):
+                nodes[1].replicator.put(chunk(1))
+            assert not nodes[1].has(chunk(1))
+
+    run(test)

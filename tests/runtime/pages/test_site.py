@@ -6,7 +6,9 @@ import sys
 import pytest
 import trio
 
+from aspenfs import errors
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.runtime.pages.renderers import Renderers
 from aspenfs.runtime.pages.sessions import SESSION_S, Sessions
 from aspenfs.runtime.pages.visit import local_address
 from aspenfs.secrets.keyring import Keyring
@@ -48,3 +50,15 @@ import aspenfs.runtime.forge.pages.section
 assert not {"jinja2", "pygments", "markdown_it"} & set(sys.modules)
 """
     subprocess.run([sys.executable, "-c", script], check=True, timeout=100)
+
+
+@pytest.mark.parametrize(
+    ("package", "cause"), [("aspenfs.runtime.pages", "TemplateNotFound"), ("missing", "ResourceError")]
+)
+def test_a_failure_of_the_renderer_is_logged_and_not_shown(
+    caplog: pytest.LogCaptureFixture, package: str, cause: str
+) -> None:
+    with pytest.raises(errors.Unavailable, match="log has the cause"):
+        trio.run(Renderers([package]).render, "missing.html", {})
+    assert cause in caplog.text
+    caplog.clear()

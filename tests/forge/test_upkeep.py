@@ -1,0 +1,83 @@
+"""The forge's background work, and its scratch space on a failing disk."""
+
+import errno
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.runtime.forge import mirroring, upkeep
+from aspenfs.runtime.forge.host import GitHost
+from aspenfs.runtime.forge.mirroring import Mirror
+from aspenfs.runtime.forge.pack_cache import disk_errors
+from aspenfs.runtime.forge.scratch import scratch_in
+from tests.forge.gits import git, make
+from tests.forge.hosted import Hosted, in_trio
+from tests.forge.teams import ADMIN, Team, in_team
+from tests.runtime.store_cluster import until
+
+
+def test_a_mirror_runs_by_itself_whenever_it_is_due(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr(mirroring, "EVERY_S_MIN", 0.01)  # git needs real time
+    source = make(tmp_path / "source")
+
+    async def main() -> None:
+        hosted = await Hosted(tmp_path).create()
+        await mirroring.save(hosted.repository, Mirror(str(source), hosted.forge.store.node_id))
+        service: Any = SimpleNamespace(forge=hosted.forge, host=hosted.host)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(upkeep._run_mirrors, service)
+            for branch in ("a", "b"):
+                git(source, "branch", branch)
+                hosted.wait(1)
+                await until(lambda: not mirroring.due(hosted.forge), 60)
+                assert hosted.repository.refs.get(f"refs/heads/{branch}".encode())
+            nursery.cancel_scope.cancel()
+
+    trio.run(main)
+
+
+@in_team
+async def test_a_deletion_that_was_interrupted_is_finished(team: Team, tmp_path: Path) -> None:
+    async def fail_once_deleted() -> None:
+        team.store.overtaking = fail_once_deleted
+        if not team.forge.names():
+            raise errors.NoQuorum("cut off")
+
+    def has_rows() -> bool:
+        return any(team.repository.id in key for key, _ in team.store.scan(b"g/", b"g0"))
+
+    team.store.overtaking, host = fail_once_deleted, GitHost(tmp_path / "host")
+    with pytest.raises(errors.NoQuorum):
+        await team.forge.delete("r", ADMIN)
+    await upkeep.take_turn(team.forge, host)
+    assert has_rows()
+    team.store.overtaking = None
+    with pytest.raises(errors.Stale):
+        await host.git.run(team.repository, "version")
+    await upkeep.take_turn(team.forge, host)
+    with pytest.raises(errors.Stale):
+        await mirroring.save(team.repository, Mirror(str(tmp_path), 1))
+    assert not has_rows()
+
+
+@in_trio
+async def test_an_empty_repository_has_nothing_to_collect(tmp_path: Path) -> None:
+    assert await (await Hosted(tmp_path).create()).gc() == 0
+
+
+@pytest.mark.parametrize(
+    ("code", "error"), [(errno.ENOSPC, errors.NoSpace), (errno.EDQUOT, errors.NoSpace), (errno.EIO, OSError)]
+)
+@in_trio
+async def test_only_a_full_disk_is_reported_as_one(tmp_path: Path, code: int, error: type[Exception]) -> None:
+    with pytest.raises(error), disk_errors():
+        raise OSError(code, "write")
+    with pytest.raises(error):
+        async with scratch_in(tmp_path):
+            raise OSError(code, "write")
+    assert not list(await trio.Path(tmp_path).iterdir())
