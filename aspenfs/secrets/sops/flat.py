@@ -14,16 +14,21 @@ _ITEMS_MAX: Final = 1000
 _LEVELS_MAX: Final = 10
 
 
-def flatten(data: Any, name: str = "") -> Iterator[tuple[str, str]]:
+def flatten(data: Any) -> Iterator[tuple[str, str]]:
     """Names and values; lines are kept as `\\n`."""
+    return ((name, text.replace("\n", "\\n")) for name, text in leaves(data))
+
+
+def leaves(data: Any, name: str = "") -> Iterator[tuple[str, str]]:
+    """Names and values, with line ends as they are."""
     if isinstance(data, Mapping):
         for key, value in data.items():
-            yield from flatten(value, f"{name}__map_{key}" if name else key)
+            yield from leaves(value, f"{name}__map_{key}" if name else key)
     elif isinstance(data, list):
         for at, value in enumerate(data):
-            yield from flatten(value, f"{name}__list_{at}")
+            yield from leaves(value, f"{name}__list_{at}")
     elif data is not None:
-        yield name, (str(data).lower() if isinstance(data, bool) else str(data)).replace("\n", "\\n")
+        yield name, str(data).lower() if isinstance(data, bool) else str(data)
 
 
 def unflatten(flat: Mapping[str, str]) -> dict[str, Any]:

@@ -74,14 +74,15 @@ def write(format: str, found: Any) -> bytes:
             return yaml_scalars.block(found).encode() if found else b"{}\n"
         case "json":
             return (json.dumps(found, indent="\t", ensure_ascii=False) + "\n").encode()
+        case _ if isinstance(found, list):
+            raise errors.InvalidArgument(f"a list has no place in a file of the format {format}")
         case "binary":
             return _binary(found)
     for name, value in found.items():
         if isinstance(value, Mapping | list) != (format == "ini") or isinstance(value, list):
             raise errors.InvalidArgument(f"{name}: has no place in a file of the format {format}")
-    sections = found.items() if format == "ini" else [("", found)]
-    lines = []
-    for section, entries in sections:
-        lines += [f"[{section}]"] * (format == "ini")
-        lines += [f"{name}={value}" for name, value in flat.flatten(entries)]
-    return ("\n".join(lines) + "\n").encode()
+    if format == "ini":
+        text = ini_sheet.write(found)
+    else:
+        text = "".join(f"{name}={value}\n" for name, value in flat.flatten(found))
+    return text.encode("utf-8", "surrogateescape")

@@ -31,20 +31,33 @@ class IniSheet(Sheet):
             return Edit(slot.start, slot.end, str(value))
         if isinstance(value, Sealed):
             return Edit(slot.start, slot.end, f"{slot.quote}{value}{slot.quote}")
-        text = text_of(value)
-        for quote in (slot.quote, "", '"', '"""' if "\n" in text else "`", "`", '"""'):
-            written = _read_value(f"{quote}{text}{quote}\n", 0)
-            if not written or written.value != text or written.comment:
-                continue
-            if written.clear is None or (quote and quote == slot.quote):
-                return Edit(slot.start, slot.end, f"{quote}{text}{quote}")
-        raise errors.InvalidArgument(f"{slot.name}: INI has no way to write this value")
+        return Edit(slot.start, slot.end, _quoted(slot.name, text_of(value), slot.quote))
 
     def attach(self, metadata: Mapping[str, Any]) -> Sequence[Edit]:
         lines = [f"{name} = {value}\n" for name, value in sorted(flat.flatten(metadata))]
         end = len(self.text)
         gap = "\n" if self.text.strip() else ""
         return [Edit(end, end, f"{gap}[{METADATA}]\n{''.join(lines)}")]
+
+
+def write(sections: Mapping[str, Any]) -> str:
+    """A new file. InvalidArgument for a value that no quotes can hold."""
+    lines = []
+    for section, entries in sections.items():
+        lines.append(f"[{section}]\n")
+        lines += [f"{name}={_quoted(f'{section}.{name}', text)}\n" for name, text in flat.leaves(entries)]
+    return "".join(lines)
+
+
+def _quoted(name: str, text: str, former: str = "") -> str:
+    """`text` in quotes that read back unchanged, the `former` ones if possible. InvalidArgument."""
+    for quote in (former, "", '"', '"""' if "\n" in text else "`", "`", '"""'):
+        written = _read_value(f"{quote}{text}{quote}\n\n", 0)  # a final backslash joins the second line
+        if not written or written.value != text or written.comment:
+            continue
+        if written.clear is None or (quote and quote == former):
+            return f"{quote}{text}{quote}"
+    raise errors.InvalidArgument(f"{name}: INI has no way to write this value")
 
 
 class _Found(NamedTuple):
