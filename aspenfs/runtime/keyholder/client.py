@@ -32,8 +32,6 @@ class KeyProcess:
         async with self._turn:
             with trio.CancelScope(shield=True):  # half an answer would be taken for the next one
                 with trio.move_on_after(ANSWER_S):
-                    if self._stream is None:
-                        await self._start()
                     return await self._exchange(frames.packed([method, arguments]))
                 await self.end()
                 raise errors.Sealed("the process with the keys does not answer: run `aspen secrets unseal`")
@@ -54,8 +52,10 @@ class KeyProcess:
             raise
 
     async def _exchange(self, frame: bytes) -> Any:
-        assert self._stream is not None
         try:
+            if self._stream is None:
+                await self._start()
+            assert self._stream is not None
             await self._stream.send_all(frame)
             return await self._answer()
         except (trio.BrokenResourceError, EOFError):

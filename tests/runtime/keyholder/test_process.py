@@ -4,6 +4,7 @@ import json
 import os
 import re
 import select
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from aspenfs import errors
 from aspenfs.runtime.keyholder.client import KeyProcess
@@ -90,6 +92,7 @@ def test_it_ends_with_its_keys_when_the_daemon_seals() -> None:
 
 HOLD = """
 import trio
+import trio.testing
 from tests.runtime.keyholder.test_process import founded
 
 async def main():
@@ -141,3 +144,29 @@ def test_a_term_that_the_keyring_lacks_is_reported_as_damage() -> None:
             await keys.end()
 
     trio.run(main)
+
+
+def test_a_process_that_dies_at_its_start_leaves_the_node_sealed(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(sys, "executable", "false")
+    keys = KeyProcess()
+    with pytest.raises(errors.Sealed):
+        trio.run(keys.ask, "found", 1, 1)
+    assert keys._process is None
+    assert "has ended" in caplog.text
+
+
+def test_a_process_that_does_not_answer_is_ended() -> None:
+    clock = trio.testing.MockClock()
+
+    async def main() -> None:
+        keys, pid = await founded()
+        os.kill(pid, signal.SIGSTOP)
+        await trio.to_thread.run_sync(os.waitid, os.P_PID, pid, os.WSTOPPED)
+        clock.autojump_threshold = 0
+        with pytest.raises(errors.Sealed, match="does not answer"):
+            await keys.ask("forget_shares")
+        assert (keys.term, shown(pid, "status")) == (0, "")
+
+    trio.run(main, clock=clock)
