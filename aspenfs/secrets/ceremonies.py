@@ -110,6 +110,8 @@ class Ceremonies:
                 raise errors.InvalidArgument("root generation already in progress")
             given = fields.text(data, "otp", "")
             otp = given or self._password(length)
+            if not otp.isascii():
+                raise errors.InvalidArgument("otp: only ASCII characters are possible")
             if len(otp) != length:
                 raise errors.InvalidArgument(f"otp: has {len(otp)} characters, and not {length}")
             self._root = {"nonce": self._nonce(), "otp": otp, "progress": 0}

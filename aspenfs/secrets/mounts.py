@@ -17,6 +17,7 @@ from aspenfs.secrets.storage import Storage
 TABLE: Final = "mounts"
 STORAGE_BYTES: Final = 8
 MOUNTS_MAX: Final = 1_000
+SEGMENTS_MAX: Final = 8  # of the path of a mount; routing tries each prefix
 ATTEMPTS: Final = 10
 Make = Callable[["Mount"], Engine]
 
@@ -67,7 +68,7 @@ class Mounts:
         """The mount that answers for a path, the longest one, and what is left of the path."""
         table = await self.table()
         parts = path.split("/")
-        for count in range(min(len(parts), 8), 0, -1):
+        for count in range(min(len(parts), SEGMENTS_MAX), 0, -1):
             mount = table.get("/".join(parts[:count]))
             if mount is not None:
                 return mount, "/".join(parts[count:])
@@ -85,6 +86,7 @@ class Mounts:
 
         def change(table: dict[str, Mount]) -> None:
             for mount in wanted:
+                _check_path(mount.path)
                 taken = [path for path in table if _overlap(path, mount.path)]
                 if taken:
                     raise errors.InvalidArgument(f"path is already in use at {taken[0]}/")
@@ -95,12 +97,15 @@ class Mounts:
 
     async def move(self, source: str, target: str) -> None:
         """The same mount at another path."""
+        _check_path(target)
+        if source.startswith("auth/") != target.startswith("auth/"):
+            raise errors.InvalidArgument("a mount cannot move into or out of auth/")
 
         def change(table: dict[str, Mount]) -> None:
             if source not in table or source in self._fixed:
                 raise errors.InvalidArgument(f"no matching mount at {source}/")
             mount = table.pop(source)
-            if not target or any(_overlap(path, target) for path in table):
+            if any(_overlap(path, target) for path in table):
                 raise errors.InvalidArgument(f"path in use at {target}/")
             table[target] = replace(mount, path=target)
 
@@ -147,6 +152,15 @@ class Mounts:
             except errors.Conflict:
                 continue
         raise errors.Conflict("the table of mounts changes all the time: try again")
+
+
+def _check_path(path: str) -> None:
+    """InvalidArgument for a path that no request could reach."""
+    parts = path.split("/")
+    if len(parts) > SEGMENTS_MAX or "\0" in path or any(part in ("", ".", "..") for part in parts):
+        raise errors.InvalidArgument(
+            f"not a path of a mount, which has 1 to {SEGMENTS_MAX} names: {path[:80]!r}"
+        )
 
 
 def _overlap(one: str, other: str) -> bool:

@@ -34,6 +34,8 @@ class PlainKeys:
         return names_below(self._store, parent, after, limit)
 
     async def write(self, path: str, value: bytes) -> None:
+        if not path:
+            raise errors.InvalidArgument("a key needs a name")
         if len(value) > limits.VALUE_BYTES_MAX:
             raise errors.TooLarge(f"{path}: {len(value)} bytes; {limits.VALUE_BYTES_MAX} are possible")
         await self._change(put(KEYS + path.encode(), value))

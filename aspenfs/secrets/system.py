@@ -21,6 +21,7 @@ THRESHOLD: Final = 3
 LEASE_S: Final = 2_764_800  # 768 h, as Vault has it by default
 _WRITES: Final = (Operation.CREATE, Operation.UPDATE)
 _SEALED: Final = frozenset(("sys/init", "sys/seal-status", "sys/unseal", "sys/health", "sys/leader"))
+_SUDO: Final = ("seal", "rotate", "audit", "rekey", "raw", "leases", "openers", "remount")
 _CEREMONIES: Final = ("rekey/init", "rekey/update", "generate-root/attempt", "generate-root/update")
 
 
@@ -134,7 +135,7 @@ class System:
         return path in _CEREMONIES  # the shares authorise these
 
     def needs_sudo(self, path: str) -> bool:
-        return path.split("/")[0] in ("seal", "rotate", "audit", "rekey", "raw", "leases", "openers")
+        return path.split("/")[0] in _SUDO
 
     async def tidy(self, now_ns: int) -> None:
         pass
@@ -179,6 +180,10 @@ class System:
 
     async def _remount(self, data: JSON) -> None:
         source, target = (fields.text(data, name).strip("/") for name in ("from", "to"))
+        if self._opened().leases.has_below(source):  # a lease finds its engine by the path
+            raise errors.InvalidArgument(
+                f"{source}/ has leases: wait for their end, or write sys/leases/revoke-prefix/{source}"
+            )
         await self._opened().mounts.move(source, target)
 
     async def _capabilities(self, caller: Identity, data: JSON) -> Response:
@@ -227,7 +232,10 @@ class System:
 
     def _read_mount(self, path: str, data: JSON) -> Mount:
         kind = fields.text(data, "type")
-        options = {name: str(value) for name, value in (data.get("options") or {}).items()}
+        given = data.get("options") or {}
+        if not isinstance(given, Mapping):
+            raise errors.InvalidArgument("options: not an object")
+        options = {name: str(value) for name, value in given.items()}
         if kind == "kv-v2":
             kind = "kv"
         if kind not in ENGINES or path.split("/")[0] in ("sys", ""):

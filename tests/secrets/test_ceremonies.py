@@ -72,3 +72,18 @@ def test_a_root_token_is_made_with_the_shares_and_read_with_the_password() -> No
             await offered(secrets, "sys/generate-root/update", attempt["nonce"], secrets.shares[:1])
 
     run(main)
+
+
+@pytest.mark.parametrize(("kind", "start"), [("rekey", "init"), ("generate-root", "attempt")])
+def test_a_cancelled_attempt_forgets_its_shares(kind: str, start: str) -> None:
+    async def main() -> None:
+        secrets, wanted = await Secrets().init(3, 2), {"secret_shares": 1, "secret_threshold": 1}
+        for share in secrets.shares[:2]:
+            nonce = ((await secrets("update", f"sys/{kind}/{start}", wanted)).data or {})["nonce"]
+            given = await secrets("update", f"sys/{kind}/update", {"key": share, "nonce": nonce})
+            assert (given.data or {})["progress"] == 1
+            with pytest.raises(errors.InvalidArgument, match="already in progress"):
+                await secrets("update", f"sys/{kind}/{start}", wanted)
+            await secrets("delete", f"sys/{kind}/{start}")
+
+    run(main)

@@ -195,3 +195,68 @@ def test_sealing_drops_the_engines_with_the_private_keys_that_they_have_parsed()
         assert kept() is None
 
     run(main)
+
+
+def test_plain_keys_are_written_listed_and_deleted_by_policy() -> None:
+    async def main() -> None:
+        secrets = await Secrets().init()
+        token = await secrets.token(
+            'path "keys/app/*" { capabilities = ["create", "read", "list", "delete"] }'
+        )
+        await secrets("update", "keys/app/a", {"value": "x"}, token=token)
+        for path in ("keys/app/a", "keys/app/a/", "keys/other"):
+            with pytest.raises(errors.AccessDenied):
+                await secrets("update", path, {"value": "y"}, token=token)
+        row = secrets.store.get(b"k/app/a")
+        assert row is not None
+        assert row.value == b"x"
+        assert (await secrets("list", "keys/app", token=token)).data == {"keys": ["a"]}
+        await secrets("delete", "keys/app/a", token=token)
+        assert secrets.store.get(b"k/app/a") is None
+
+    run(main)
+
+
+def test_allowed_parameters_of_two_rules_for_one_path_add_up() -> None:
+    async def main() -> None:
+        secrets = await Secrets().init()
+        rule = (
+            'path "keys/a" { capabilities = ["create", "update"] allowed_parameters = { value = ["%s"] } }\n'
+        )
+        token = await secrets.token(rule % "one" + rule % "*.example")
+        for value in ("one", "a.example"):
+            await secrets("update", "keys/a", {"value": value}, token=token)
+        with pytest.raises(errors.AccessDenied):
+            await secrets("update", "keys/a", {"value": "a.example.org"}, token=token)
+
+    run(main)
+
+
+def test_tidy_on_request_removes_expired_tokens_and_secret_ids() -> None:
+    async def main() -> None:
+        secrets = await Secrets().init()
+        await secrets("update", "sys/auth/approle", {"type": "approle"})
+        await secrets("update", "auth/approle/role/r", {"secret_id_ttl": "1h"})
+        await secrets("update", "auth/approle/role/r/secret-id")
+        made = (await secrets("update", "auth/token/create", {"ttl": "1h"})).auth or {}
+        secrets.clock.advance_ms(7_200_000)
+        for mount in ("token", "approle"):
+            assert (await secrets("update", f"auth/{mount}/tidy")).status == 202
+        assert made["accessor"] not in ((await secrets("list", "auth/token/accessors")).data or {})["keys"]
+        with pytest.raises(errors.NotFound):
+            await secrets("list", "auth/approle/role/r/secret-id")
+
+    run(main)
+
+
+def test_a_lookup_shows_that_a_token_is_an_orphan_and_when_it_was_renewed() -> None:
+    async def main() -> None:
+        secrets, wanted = await Secrets().init(), {"ttl": "1h", "no_parent": True}
+        made = await secrets("update", "auth/token/create", wanted, token=secrets.root_token)
+        token = (made.auth or {})["client_token"]
+        secrets.clock.advance_ms(60_000)
+        await secrets("update", "auth/token/renew-self", token=token)
+        shown = (await secrets("read", "auth/token/lookup-self", token=token)).data or {}
+        assert (shown["orphan"], shown["last_renewal_time"] - shown["creation_time"]) == (True, 60)
+
+    run(main)

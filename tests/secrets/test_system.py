@@ -187,3 +187,58 @@ def test_strangers_see_the_state_of_the_seal_and_no_more() -> None:
                 await secrets("read", path, caller=stranger)
 
     run(main)
+
+
+def test_the_capabilities_of_another_token_are_shown() -> None:
+    async def main() -> None:
+        secrets = await Secrets().init()
+        token = await secrets.token('name = "any"\npath "a/*" { capabilities = ["read", "list"] }')
+        accessor = ((await secrets("update", "auth/token/lookup", {"token": token})).data or {})["accessor"]
+        for path, data in (
+            ("capabilities", {"token": token}),
+            ("capabilities-accessor", {"accessor": accessor}),
+        ):
+            shown = (await secrets("update", f"sys/{path}", {**data, "paths": ["a/b", "c"]})).data or {}
+            assert (shown["a/b"], shown["c"]) == (["list", "read"], ["deny"])
+
+    run(main)
+
+
+def test_moving_a_mount_needs_sudo() -> None:
+    async def main() -> None:
+        secrets, move = await Secrets().init(), {"from": "secret", "to": "moved"}
+        token = await secrets.token('path "sys/remount" { capabilities = ["update"] }')
+        with pytest.raises(errors.AccessDenied):
+            await secrets("update", "sys/remount", move, token=token)
+        token = await secrets.token('path "sys/remount" { capabilities = ["update", "sudo"] }')
+        await secrets("update", "sys/remount", move, token=token)
+
+    run(main)
+
+
+def test_a_mount_is_not_moved_away_from_its_leases() -> None:
+    async def main() -> None:
+        secrets, move = await Secrets().init(), {"from": "pki", "to": "moved"}
+        await secrets("update", "pki/root/generate/internal", {"common_name": "Root", "key_type": "ec"})
+        role = {"allow_any_name": True, "key_type": "ec", "ttl": "1h", "generate_lease": True}
+        await secrets("update", "pki/roles/web", role)
+        await secrets("update", "pki/issue/web", {"common_name": "a.example"})
+        with pytest.raises(errors.InvalidArgument, match="sys/leases/revoke-prefix/pki"):
+            await secrets("update", "sys/remount", move)
+        secrets.clock.advance_ms(7_200_000)
+        await secrets("update", "sys/leases/tidy")
+        await secrets("update", "sys/remount", move)
+        assert ((await secrets("list", "moved/roles")).data or {})["keys"] == ["web"]
+
+    run(main)
+
+
+def test_the_built_in_policy_audit_device_and_openers_can_be_read() -> None:
+    async def main() -> None:
+        secrets = await Secrets().init()
+        assert ((await secrets("read", "sys/policies/acl/root")).data or {})["policy"] == ""
+        devices = (await secrets("read", "sys/audit")).data or {}
+        assert (await secrets("read", "sys/audit/file")).data == devices["file/"]
+        assert (await secrets("list", "sys/openers")).data == {"keys": []}
+
+    run(main)

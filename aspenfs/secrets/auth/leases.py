@@ -67,6 +67,9 @@ class Leases:
         await self._storage.commit({f"lease/{id_}": _packed(held), **dict.fromkeys(_links(id_, held), b"")})
         return replace(response, lease=replace(lease, id=id_))
 
+    def has_below(self, path: str) -> bool:
+        return bool(self._storage.names(f"lease/{path}/", limit=1))
+
     async def end_of_tokens(self, accessors: Sequence[str]) -> None:
         """Ends what these tokens began. What fails is tried again by `tidy`."""
         for accessor in accessors:
