@@ -12,6 +12,7 @@ JSON text.
 import base64
 import binascii
 import json
+import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final, NamedTuple, Self
@@ -67,7 +68,7 @@ def _is_object(content: bytes) -> bool:
     if not content.lstrip().startswith(b"{"):
         return False
     try:
-        json.loads(content.decode(), object_pairs_hook=_once, parse_constant=_no_number)
+        json.loads(content.decode(), object_pairs_hook=_once, parse_constant=_finite, parse_float=_finite)
     except (ValueError, RecursionError):
         return False
     return True
@@ -80,8 +81,12 @@ def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return fields
 
 
-def _no_number(name: str) -> float:
-    raise ValueError(f"{name} is not JSON")
+def _finite(text: str) -> float:
+    """ValueError for NaN and for 1e999: a JSON response cannot hold them."""
+    number = float(text)
+    if not math.isfinite(number):
+        raise ValueError("not a finite number")
+    return number
 
 
 def _is_text(data: object) -> bool:

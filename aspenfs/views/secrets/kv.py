@@ -78,6 +78,8 @@ class KvArea(Area):
             not reads
             and not writes
             and not who.may(Operation.LIST, f"{self.mount}/metadata/{_parent(secret)}")
+            # The capability `create` alone shows a secret while its creator has it open.
+            and not any(writer.uid == who.identity.uid for writer in self._writers.get(secret, ()))
         ):
             raise who.hide(self.data(secret))
         metadata = await self.versions.metadata(secret)
@@ -131,7 +133,9 @@ class KvArea(Area):
     async def open(self, who: Asker, path: str, flags: int) -> OpenFile:
         secret, access = secret_of(path), flags & os.O_ACCMODE
         field = await self._field(path)
-        if field is not None and access == os.O_RDONLY:
+        if field is not None:
+            if access != os.O_RDONLY:
+                raise errors.AccessDenied("a field is read-only: write the whole secret")
             await who.check(Operation.READ, self.data(field[0]))
             return Content(field[2][field[1]])
         path, reads, writes = self.data(secret), access != os.O_WRONLY, access != os.O_RDONLY
@@ -164,7 +168,8 @@ class KvArea(Area):
             raise errors.IsADirectory(path)
         await who.check(await self._write(secret), self.data(secret))
         metadata = await self.versions.metadata(secret)
-        seen = None if not flags & os.O_EXCL else metadata.current if metadata is not None else 0
+        overwrites = not flags & os.O_EXCL and who.may(Operation.UPDATE, self.data(secret))
+        seen = None if overwrites else metadata.current if metadata is not None else 0
         writer = Writer(self, secret, who, b"", seen)
         self._new[secret] = writer
         self._empty.discard(_parent(secret).rstrip("/"))
@@ -214,6 +219,8 @@ class KvArea(Area):
     async def remove(self, who: Asker, path: str) -> None:
         secret = secret_of(path)
         await who.check(Operation.DELETE, self.data(secret))
+        if await self._field(path) is not None:
+            raise errors.AccessDenied("a field is read-only: write the whole secret")
         await self.versions.delete(secret)
 
     async def rename(self, who: Asker, path: str, new_path: str, flags: int) -> None:

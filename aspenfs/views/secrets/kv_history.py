@@ -38,12 +38,13 @@ class _Beside(Area):
         return directory(listed=who.may(Operation.LIST, below.rstrip("/") + "/"))
 
     def _names(self, path: str, after: str, limit: int) -> tuple[Sequence[str], str | None]:
-        names = self._versions.storage.names(
-            f"{METADATA}{path}/" if path else METADATA, after=after, limit=limit
-        )
-        return list(dict.fromkeys(name.rstrip("/") for name in names)), names[-1] if len(
-            names
-        ) == limit else None
+        below = f"{path}/" if path else ""
+        names = self._versions.storage.names(METADATA + below, after=after, limit=limit)
+        # A secret that is also a directory is listed as the directory, which may be on a later page.
+        shown = [
+            name.rstrip("/") for name in names if name.endswith("/") or not self._is_directory(below + name)
+        ]
+        return shown, names[-1] if len(names) == limit else None
 
 
 class VersionsArea(_Beside):
@@ -74,6 +75,8 @@ class VersionsArea(_Beside):
         return listed
 
     async def open(self, who: Asker, path: str, flags: int) -> OpenFile:
+        if flags & os.O_ACCMODE != os.O_RDONLY:
+            raise errors.AccessDenied("a version is read-only")
         secret, _, number = path.rpartition("/")
         await who.check(Operation.READ, f"{self._mount}/data/{secret}", version=int(number))
         found = await self._versions.read(secret, int(number))

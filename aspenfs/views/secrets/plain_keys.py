@@ -40,15 +40,24 @@ class PlainKeysArea(Area):
         record = self.keys.get(key)
         reads = who.may(Operation.READ, self._policy_path(key))
         writes = who.may(Operation.UPDATE, self._policy_path(key))
-        if record is None or not (reads or writes):
+        # The capability `create` alone shows a key while its creator has it open.
+        is_open = any((writer.key, writer.uid) == (key, who.identity.uid) for writer in self.writers)
+        if record is None or not (reads or writes or is_open):
             raise errors.NotFound(path)
         return Found(stat.S_IFREG | (0o400 if reads else 0) | (0o200 if writes else 0), len(record.value))
 
     async def names(self, who: Asker, path: str) -> Names:
+        below = f"{path}/" if path else ""
+
         def listed(after: str, limit: int) -> tuple[list[str], str | None]:
             names = self.keys.names(path, after, limit)
             first = [VALUE_NAME] if not after and path and self.keys.get(path) is not None else []
-            shown = [name.rstrip("/") for name in names if name.endswith("/") or f"{name}/" not in names]
+            # A key that is also a directory is listed as the directory, which may be on a later page.
+            shown = [
+                name.rstrip("/")
+                for name in names
+                if name.endswith("/") or not self.keys.names(below + name, limit=1)
+            ]
             return first + shown, names[-1] if len(names) == limit else None
 
         return listed
@@ -66,12 +75,15 @@ class PlainKeysArea(Area):
         return KeyWriter(self, who, key, b"" if flags & os.O_TRUNC else record.value)
 
     async def create(self, who: Asker, path: str, flags: int) -> OpenFile:
-        await who.check(Operation.CREATE, self._policy_path(path))
-        if self.keys.get(path) is None:
-            await self.keys.write(path, b"")
+        key = path.removesuffix(f"/{VALUE_NAME}")
+        await who.check(Operation.CREATE, self._policy_path(key))
+        if self.keys.get(key) is None:
+            await self.keys.write(key, b"")
         elif flags & os.O_EXCL:
             raise errors.AlreadyExists(path)
-        return KeyWriter(self, who, path, b"")
+        else:
+            await who.check(Operation.UPDATE, self._policy_path(key))
+        return KeyWriter(self, who, key, b"")
 
     async def remove(self, who: Asker, path: str) -> None:
         key = path.removesuffix(f"/{VALUE_NAME}")
@@ -97,13 +109,14 @@ class KeyWriter(Draft):
 
     def __init__(self, area: PlainKeysArea, who: Asker, key: str, value: bytes) -> None:
         super().__init__(value, limits.VALUE_BYTES_MAX)
-        self._area, self._who, self._key = area, who, key
+        self._area, self._who = area, who
+        self.key, self.uid = key, who.identity.uid
         self._emptied = not value  # not stored by `flush`: a shell closes a copy before it writes
         area.writers.append(self)
 
     def is_of(self, who: Asker, key: str) -> bool:
         own, other = self._who.identity, who.identity
-        return (key, other.uid) == (self._key, own.uid) and same_process(other.pid or 0, own.pid or 0)
+        return (key, other.uid) == (self.key, self.uid) and same_process(other.pid or 0, own.pid or 0)
 
     async def flush(self, thread: int = 0) -> None:
         if self._changed and same_process(thread, self._who.identity.pid or 0):
@@ -112,7 +125,7 @@ class KeyWriter(Draft):
     async def sync(self, data_only: bool) -> None:
         if self._changed or self._emptied:
             self._changed = self._emptied = False
-            await self._area.keys.write(self._key, bytes(self._content))
+            await self._area.keys.write(self.key, bytes(self._content))
 
     async def release(self) -> None:
         self._area.writers.remove(self)

@@ -48,7 +48,7 @@ class SecretsTree(Tree):
         self.core, self._makes, self._usage = core, makes, usage
         self._nodes = Nodes()
         self._groups = {beside for beside, _ in makes if beside}
-        self._areas: dict[tuple[str, str], Area] = {}  # by the directory above and the storage of a mount
+        self._areas: dict[tuple[str, str, str], Area] = {}  # by directory above, storage and path of a mount
         self._routes: UntilChange[str, tuple[Area, str]] = UntilChange(core.store)
         self._system = SystemArea(core)
         self._listings: dict[int, areas.Names] = {}  # of directories that are read
@@ -93,12 +93,13 @@ class SecretsTree(Tree):
         if found is None or (beside, found[0].type) not in self._makes:
             raise errors.NotFound(path)
         mount, below = found
-        area = self._areas.get((beside, mount.storage))
+        key = beside, mount.storage, mount.path  # policies name the path, which sys/remount changes
+        area = self._areas.get(key)
         if area is None:
             area = self._makes[beside, mount.type](areas.Place(
                 mount.path, opened.mounts.engine(mount), opened.storage(bytes.fromhex(mount.storage)),
                 self.core.clock))  # fmt: skip
-            self._areas[beside, mount.storage] = area
+            self._areas[key] = area
         return self._routes.keep(path, (area, below), revision)
 
     def _is_above_mounts(self, path: str) -> bool:
