@@ -1,12 +1,23 @@
 """Two nodes that change one thing at once: each time, one of them has read what the other replaces."""
 
 from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
 
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.kv.types import EQUAL, compare_mod_revision
+from aspenfs.secrets.audit import PathHashes
 from aspenfs.secrets.kv.engine import KvEngine
 from aspenfs.secrets.kv.rows import Value
 from aspenfs.secrets.mounts import Mount, Mounts
 from aspenfs.secrets.storage import SealedStorage
-from tests.secrets.engines import Bench, bench, run
+from tests.kv.subject import FakeClock, FakeEntropy
+from tests.secrets.cores import Secrets
+from tests.secrets.engines import Bench, ask, bench, run
+from tests.secrets.sops.sealing import RECIPIENTS
 
 
 class Late(SealedStorage):
@@ -62,5 +73,74 @@ def test_a_version_that_is_written_while_the_secret_is_removed_keeps_no_value_be
         late = Late(place, lambda: one.write("a", lambda: Value.of_file(b"2")))
         await KvEngine(late, place.clock).versions.remove("a")
         assert not list(place.storage.walk())
+
+    run(main)
+
+
+def test_two_patches_at_once_both_keep_their_field() -> None:
+    async def main() -> None:
+        place = bench()
+        one = KvEngine(place.storage, place.clock)
+        await ask(one, "update", "data/a", {"data": {"first": 0}})
+        late = Late(place, lambda: ask(one, "patch", "data/a", {"data": {"one": 1}}))
+        await ask(KvEngine(late, place.clock), "patch", "data/a", {"data": {"other": 2}})
+        assert ((await ask(one, "read", "data/a")).data or {})["data"] == {"first": 0, "one": 1, "other": 2}
+
+    run(main)
+
+
+def test_two_nodes_that_audit_their_first_request_at_once_hash_paths_alike() -> None:
+    async def main() -> None:
+        place = bench()
+        one = PathHashes(place.storage, place.entropy)
+        other = await PathHashes(Late(place, one.load), place.entropy).load()
+        assert other("secret/data/a") == (await one.load())("secret/data/a")
+
+    run(main)
+
+
+class Contested(MemoryStore):
+    """While `is_contested`, each transaction with a condition fails, as if another writer were faster."""
+
+    is_contested = False
+
+    async def txn(self, compares: Any, *arguments: Any, **options: Any) -> Any:
+        if self.is_contested and compares:
+            compares = [*compares, compare_mod_revision(b"absent", EQUAL, 1)]
+        return await super().txn(compares, *arguments, **options)
+
+
+@pytest.mark.parametrize(
+    ("line", "data"),
+    [
+        ("update secret/data/a", {"data": {"b": 2}}),
+        ("delete secret/metadata/a", {}),
+        ("update sys/mounts/new", {"type": "kv"}),
+        ("update sys/openers/a", {"recipient": RECIPIENTS[0]}),
+        ("update auth/token/create", {"ttl": "1m"}),
+        ("update auth/token/renew-self", {}),
+        ("update auth/approle/role/r/secret-id", {}),
+        ("update auth/approle/login", {"role_id": "role", "secret_id": "once"}),
+        ("delete transit/keys/k", {}),
+        ("update pki/keys/generate/internal", {"key_type": "ec"}),
+    ],
+)
+def test_a_request_that_loses_every_race_fails_and_can_be_repeated(line: str, data: Any) -> None:
+    async def main() -> None:
+        store = Contested(FakeClock(), FakeEntropy(), trio.Event)
+        secrets = await Secrets(store).init()
+        await secrets("update", "secret/data/a", {"data": {"b": 1}})
+        await secrets("update", "sys/auth/approle", {"type": "approle"})
+        await secrets("update", "auth/approle/role/r", {"role_id": "role", "secret_id_num_uses": 1})
+        await secrets("update", "auth/approle/role/r/custom-secret-id", {"secret_id": "once"})
+        await secrets("update", "transit/keys/k")
+        await secrets("update", "transit/keys/k/config", {"deletion_allowed": True})
+        token = ((await secrets("update", "auth/token/create", {"ttl": "1h"})).auth or {})["client_token"]
+        operation, path = line.split()
+        store.is_contested = True
+        with pytest.raises(errors.Conflict):
+            await secrets(operation, path, data, token=token)
+        store.is_contested = False
+        await secrets(operation, path, data, token=token)
 
     run(main)

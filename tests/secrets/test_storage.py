@@ -187,3 +187,14 @@ def test_names_are_those_directly_below_in_pages_of_any_size(paths: set[str], li
             )
 
     run(main)
+
+
+def test_a_row_that_is_cut_short_is_damage() -> None:
+    async def main() -> None:
+        place = bench()
+        await place.storage.commit({"a": b"x"})
+        await place.store.txn([], [put(place.storage._key("a"), b"\x01")])
+        with pytest.raises(errors.Corrupt, match="not a format"):
+            await place.storage.get("a")
+
+    run(main)

@@ -1,6 +1,6 @@
 """Bytes that come in pieces of any size, read as lines and blocks."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 
 class Pieces:
@@ -33,9 +33,3 @@ class Pieces:
             if len(self._buffer) == searched or searched >= limit:
                 return self.read(limit)
         return self.read(end + 1)
-
-    def __iter__(self) -> Iterator[bytes]:
-        """All that is left."""
-        if self._buffer:
-            yield self.read(len(self._buffer))
-        yield from self._rest

@@ -18,11 +18,6 @@ def element(tag: int, content: bytes) -> bytes:
     return bytes((tag, 0x80 | len(length))) + length + content
 
 
-def integer(value: int) -> bytes:
-    """Of a number that is not negative."""
-    return element(INTEGER, value.to_bytes(value.bit_length() // 8 + 1, "big"))
-
-
 def utf8(text: str) -> bytes:
     return element(UTF8_STRING, text.encode())
 

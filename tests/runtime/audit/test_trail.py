@@ -1,5 +1,6 @@
 """The audit trail's files: restarts, rotation, full disks, names of commands."""
 
+import errno
 import json
 import os
 import subprocess
@@ -269,3 +270,26 @@ def test_a_process_that_changes_its_name_or_ends_is_named_as_it_is_now(place: Pl
         process.next()
         record(trail, pid=process.pid)
     assert [one["command"] for one in place.records()[1:]] == ["before", "after", ""]
+
+
+@pytest.mark.parametrize("error", [errors.NoSpace, errors.Unavailable])
+def test_a_torn_record_is_refused_and_leaves_the_chain_whole(place: Place, error: type[Exception]) -> None:
+    trail, write = place.open(), os.write
+    record(trail, "before")
+
+    def tear(descriptor: int, line: bytes) -> int:
+        if b'"path":"torn"' not in bytes(line):
+            return write(descriptor, line)
+        count = write(descriptor, line[:20])
+        if error is errors.Unavailable:
+            raise OSError(errno.EIO, "Input/output error")
+        return count
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "write", tear)
+        with pytest.raises(error) as refused:
+            record(trail, "torn")
+    assert trail.place in str(refused.value)
+    record(trail, "after")
+    assert [one["path"] for one in place.records() if "path" in one] == ["before", "after"]
+    assert place.findings(trail.head.link) == []

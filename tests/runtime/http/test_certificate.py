@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 import pytest
+import trio
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -112,3 +113,23 @@ def test_a_client_that_never_greets_is_closed_in_time(tmp_path: Path) -> None:
     certificate = Certificate(str(tmp_path / "a.crt"), str(tmp_path / "a.key"))
     with served(routes, certificate, rate=50) as server, server.connect() as silent:
         assert silent.recv(1) == b""
+
+
+def test_a_missing_file_is_logged_and_the_former_certificate_stays(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    make(tmp_path / "a", "a.example")
+    certificate = Certificate(str(tmp_path / "a.crt"), str(tmp_path / "a.key"))
+    former = certificate.context
+    (tmp_path / "a.key").unlink()
+
+    async def main() -> None:
+        with trio.fail_after(DEADLINE_S):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(certificate.follow, 0)
+                while "a.key: No such file" not in caplog.text:
+                    await trio.lowlevel.checkpoint()
+                nursery.cancel_scope.cancel()
+
+    trio.run(main)
+    assert certificate.context is former

@@ -63,10 +63,10 @@ def test_patch_takes_a_merge_patch_alone() -> None:
 
 
 def test_a_query_is_the_data_of_a_read_and_can_make_a_list_of_it() -> None:
-    assert asked("GET", "/v1/secret/data/a?version=3&x=&x=2") == (
+    assert asked("GET", "/v1/secret/data/a?version=3&x=&x=2&x=3") == (
         Operation.READ,
         "secret/data/a",
-        {"version": "3", "x": ["", "2"]},
+        {"version": "3", "x": ["", "2", "3"]},
     )
     assert asked("GET", "/v1/a/?list=true&after=b%20c") == (Operation.LIST, "a", {"after": "b c"})
     assert asked("GET", "/v1/a?list=false")[0] is Operation.READ

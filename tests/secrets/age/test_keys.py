@@ -2,6 +2,7 @@
 
 import codecs
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -120,3 +121,9 @@ def test_a_new_identity_reads_back(kind: type[keys.KeyIdentity]) -> None:
 def test_any_bytes_are_identities_or_refused(data: bytes) -> None:
     with pytest.raises((errors.InvalidArgument, errors.AccessDenied)):
         keys.read_identities(data)
+
+
+@pytest.mark.parametrize("kind", [x25519.Identity, x25519.Recipient, hybrid.Identity, hybrid.Recipient])
+def test_a_key_of_the_wrong_length_is_refused(kind: Any) -> None:
+    with pytest.raises(errors.InvalidArgument, match=r"has not \d+ bytes"):
+        kind(bytes(31))

@@ -3,11 +3,13 @@
 from collections.abc import Mapping
 from typing import Any
 
+import msgpack
 import pytest
 import trio
 
 from aspenfs import errors
 from aspenfs.secrets.transit import Transit
+from aspenfs.secrets.transit.keystore import ROWS_AT_ONCE
 from tests.secrets.engines import Bench, ask, bench, run
 from tests.secrets.transit.api import Api, b64
 
@@ -249,5 +251,32 @@ def test_a_sealed_node_serves_nothing_from_memory() -> None:
             with pytest.raises(errors.Sealed):
                 await ask(api.engine, "update", path, data)
         assert not api.engine._keys._kept
+
+    run(main)
+
+
+def test_a_key_of_an_unknown_format_does_not_stop_the_rotation_of_others() -> None:
+    async def main() -> None:
+        api = Api()
+        for name in "ab":
+            await api(f"keys/{name}", auto_rotate_period="1h")
+        await api.place.storage.commit({"keys/a": msgpack.packb([99])})
+        api.place.clock.advance_ms(7_200_000)
+        with pytest.raises(errors.Corrupt, match="format 99"):
+            await api.engine.tidy(api.place.clock.time_ns())
+        assert (await api.read("keys/b"))["latest_version"] == 2
+
+    run(main)
+
+
+def test_a_key_with_more_versions_than_one_commit_takes_is_restored_whole() -> None:
+    async def main() -> None:
+        api, other, ciphertexts = Api(), Api(), []
+        await api("keys/a", exportable=True, allow_plaintext_backup=True)
+        for _ in range(ROWS_AT_ONCE + 1):
+            ciphertexts.append(await api.encrypt("a", "x"))
+            await api("keys/a/rotate")
+        await other("restore", backup=(await api.read("backup/a"))["backup"])
+        assert {await other.decrypt("a", ciphertext) for ciphertext in ciphertexts} == {b"x"}
 
     run(main)
