@@ -17,12 +17,15 @@ from aspenfs.kv.state import Effect, State, internal
 FIRST: Final = 1  # release 0.1.0, and every state without the row
 FIRST_RELEASE: Final = "0.1.0"  # the only one that knows no other level
 SHARED_LOCKS: Final = 2  # flock and fcntl locks hold between the mounts of all members
+READ_LEASES: Final = 3  # followers read under a lease, and commits wait for them
+DELEGATIONS: Final = 3  # a node may hold inodes, and change them ahead of the log
 
-KNOWN: Final = SHARED_LOCKS  # the highest one that this release knows
+KNOWN: Final = DELEGATIONS  # the highest one that this release knows
 
 # What holds as long as a cluster is below a level, for people: behind "until then".
 MISSING: Final[Mapping[int, str]] = {
     SHARED_LOCKS: "flock and fcntl locks hold between the processes of one mount only",
+    DELEGATIONS: "files are slower: followers ask the leader before reads, and changes wait for a commit",
 }
 
 

@@ -106,7 +106,10 @@ class MemoryStore:
         while self._number(self.engine.compact_command(revision)):
             pass
 
-    async def barrier(self) -> int:
+    def is_current(self, inodes: Collection[int] | None = None) -> bool:
+        return True
+
+    async def barrier(self, inodes: Collection[int] | None = None) -> int:
         return self.engine.revision
 
     # --- not of the port ---

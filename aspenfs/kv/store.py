@@ -135,5 +135,16 @@ class Store(Protocol):
     async def compact(self, revision: int) -> None:
         """Forgets history below `revision` (a replicated, deterministic entry)."""
 
-    async def barrier(self) -> int:
-        """Waits until reads here see everything committed anywhere before the call; the revision."""
+    def is_current(self, inodes: Collection[int] | None = None) -> bool:
+        """Whether local reads of these inodes of `files/` (None: of any key) see every committed change.
+
+        That takes a running lease, and no unapplied entry that changes them or ends a delegation. This
+        node's own groups do not count. Call it after reading, with no await in between.
+        """
+
+    async def barrier(self, inodes: Collection[int] | None = None) -> int:
+        """Waits until local reads of `inodes` see everything committed anywhere before the call.
+
+        Does not suspend while `is_current(inodes)`. It obtains and renews the lease, but the leader may
+        refuse one, so `is_current` can be false afterwards. NoQuorum. Returns the revision.
+        """

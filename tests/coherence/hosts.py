@@ -287,7 +287,10 @@ class HostStore:
         while await self._run(self.engine.compact_command(revision)):
             pass
 
-    async def barrier(self) -> int:
+    def is_current(self, inodes: Collection[int] | None = None) -> bool:
+        return not self.cut and self.revision >= len(self.hosts.log)
+
+    async def barrier(self, inodes: Collection[int] | None = None) -> int:
         if self.cut:
             await trio.sleep(TIMEOUT_S)
             raise errors.NoQuorum("nobody answers")

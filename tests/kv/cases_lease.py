@@ -208,6 +208,9 @@ class CommitCases(Suite):
         assert await store.committed() >= later.revision
         assert await store.committed(result.revision) >= later.revision, "it never goes back"
         assert await store.barrier() >= later.revision
+        assert await store.barrier([1]) >= later.revision
+        assert store.is_current()
+        assert store.is_current([1])
 
     @case
     async def test_waiting_for_a_revision_to_come_ends_when_it_came(self, subject: Subject) -> None:

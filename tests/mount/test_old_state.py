@@ -118,7 +118,7 @@ def test_release_0_1_0_refuses_a_log_that_has_raised_the_level_and_leaves_it_as_
     releases.upgrade(old_state)
     old_state.start("acl", spec="reference")
     check_contents(old_state)
-    assert "feature_level: 2\n" in (old_state.mountpoint / "cluster" / "status").read_text()
+    assert f"feature_level: {levels.KNOWN}\n" in (old_state.mountpoint / "cluster" / "status").read_text()
 
 
 def test_its_rows_get_checksums_when_the_way_back_has_ended(old_state: Mount) -> None:

@@ -235,7 +235,10 @@ class NodeStore:
                 self.pipeline.sync_now()
         return await self.engine.committed(wanted)
 
-    async def barrier(self) -> int:
+    def is_current(self, inodes: Collection[int] | None = None) -> bool:
+        return self.health.is_sound and self._replica.can_read()
+
+    async def barrier(self, inodes: Collection[int] | None = None) -> int:
         self.health.check_sound()
         self._replica.keep_lease()
         if not self._replica.can_read():

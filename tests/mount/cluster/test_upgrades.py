@@ -122,7 +122,7 @@ def test_level_rises_by_itself_when_the_last_host_is_upgraded(
     cluster.wait_healthy()
     told = first.aspen("status").decode()
     assert told.startswith("healthy\n")
-    assert f"n3; until then {levels.MISSING[levels.SHARED_LOCKS]}\n" in told
+    assert f"n3; until then {'; '.join(levels.MISSING.values())}\n" in told
     assert to_upgrade(first) == ["n3"]
     releases = {row["name"]: row["release"] for row in json.loads(first.aspen("member", "list", "--json"))}
     assert releases == {"n1": installed.release(), "n2": installed.release(), "n3": "0.1.0"}
@@ -137,7 +137,7 @@ def test_level_rises_by_itself_when_the_last_host_is_upgraded(
     assert share_locks(first, second)
     assert share_locks(last, first)
     check_events_work(first, last)
-    cluster.wait_for(lambda: "feature level 2 is in force" in first.sh("cat cluster/events"))
+    cluster.wait_for(lambda: f"feature level {levels.KNOWN} is in force" in first.sh("cat cluster/events"))
     assert last.sh("cat files/note") == "written by the old release\n"
 
     # There is no way back, and nothing is lost by trying.
@@ -145,7 +145,7 @@ def test_level_rises_by_itself_when_the_last_host_is_upgraded(
     last.aspen("backup", backup)
     last.stop()
     old_release.used_by(last)
-    assert "format 2, this program reads format 1" in last.refused("backup", "--verify", backup)
+    assert f"format {levels.KNOWN}, this program reads format 1" in last.refused("backup", "--verify", backup)
     assert "state format" in last.start_refused()
     upgrade(last)
     last.start()
