@@ -21,8 +21,6 @@ INLINE_WRITE_BYTES_MAX = 16 * KIB  # larger writes go to blobs (measured thresho
 INLINE_EXTENT_BYTES_MAX = 64 * KIB  # an extent grown by small appends becomes a blob at this size
 CHUNK_BYTES_MAX = 1 * MIB  # one blob; also FUSE's max_write
 COPY_BYTES_MAX = 1 * GIB  # by one copy_file_range(2), which no signal ends; the caller goes on with the rest
-WRITE_BEHIND_FILE_BYTES_MAX = 8 * MIB  # written to one file, not committed; beyond it its writers wait
-WRITE_BEHIND_BYTES_MAX = 64 * MIB  # and to all files of a mount
 SESSION_TTL_MS = 15_000  # a host silent for so long loses what it alone kept of unlinked files
 SESSION_KEEPALIVE_MS = 5_000  # it says so often that it lives: two may get lost
 LOCKS_MAX = 1_024  # ranges of one file, held or waited for, on all hosts; ENOLCK beyond it
@@ -211,7 +209,6 @@ assert TXN_BYTES_MAX * 2 < CONTROL_FRAME_BYTES_MAX
 assert VALUE_BYTES_MAX * 4 // 3 < HTTP_JSON_BYTES_MAX < HTTP_BODIES_BYTES_MAX
 assert max(CONTROL_PAGE_KEYS, TXN_OPS_MAX) <= CONTROL_ITEMS_MAX
 assert CHUNK_BYTES_MAX < BLOB_SEGMENT_BYTES < 1 << 32
-assert CHUNK_BYTES_MAX < WRITE_BEHIND_FILE_BYTES_MAX < WRITE_BEHIND_BYTES_MAX
 assert 2 * SESSION_KEEPALIVE_MS < SESSION_TTL_MS
 assert 2 * LOCK_HOSTS_MAX + 2 <= TXN_OPS_MAX * 3 // 4  # the rest is for who waits in a circle
 assert LOCKS_MAX * 64 < VALUE_BYTES_MAX  # bytes of a lock in its row, at the most

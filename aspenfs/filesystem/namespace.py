@@ -42,7 +42,6 @@ from aspenfs.filesystem.references import References
 from aspenfs.filesystem.transaction import Transaction
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
 from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.store import Submission
 from aspenfs.kv.types import (
     EQUAL,
     Compare,
@@ -86,14 +85,6 @@ class Removed(NamedTuple):
     ino: int
     inode: Inode
     gone: bool
-
-
-class Birth(NamedTuple):
-    """An uncommitted new file: its inode, the bytes of its row, and its transaction."""
-
-    inode: Inode
-    row: bytes
-    submission: Submission
 
 
 class Namespace:
@@ -155,14 +146,6 @@ class Namespace:
             if result.succeeded:
                 return ino, inode
         raise conflict("create")
-
-    def begin(self, parent: int, name: bytes, mode: int, uid: int, gid: int, ino: int) -> Birth | None:
-        """As `make` of a regular file, without waiting; None if its outcome is not fixed at once
-        (`Store.begin`). The caller ensures that nothing else on this node changes the directory during the
-        call (the kernel locks it), or uses the file before its commit."""
-        inode, compares, then = self._making(parent, name, mode, uid, gid, 0, b"", ino)
-        submission = self.store.begin(compares, then, origin=self.volume)
-        return None if submission is None else Birth(inode, INODE.pack(*inode), submission)
 
     def _making(
         self,

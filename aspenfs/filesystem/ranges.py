@@ -3,8 +3,7 @@
 
 A hole is what no extent covers. A copy names the chunks of its source, so it costs a row for each MiB; only
 bytes that lie in the rows themselves are copied. Long work is done in steps, each one transaction with the
-times of the inode: a crash leaves a prefix of the steps. Not here: writes that are not committed yet, for
-which the caller waits (`write_behind.py`).
+times of the inode: a crash leaves a prefix of the steps.
 """
 
 from collections.abc import Iterator

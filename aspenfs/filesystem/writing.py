@@ -4,15 +4,13 @@ A write is one transaction with the size and times of its inode, so a crash leav
 writes. Small pieces travel in the log; an inline extent that small appends have grown to
 INLINE_EXTENT_BYTES_MAX is sealed as a blob, larger pieces become blobs at once. The transaction compares
 the revision of the inode, which every change of its bytes moves: what was planned still fits, or the plan is
-made anew. So it is decided at apply where an append goes. Not here: when to write (`write_behind.py`).
+made anew. So it is decided at apply where an append goes. Not here: when to write (`joining.py`).
 """
 
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.filesystem.attributes import Change, access_of, edits_of
-from aspenfs.filesystem.births import Births
 from aspenfs.filesystem.content import EXTENTS_A_STEP, OPS_ROOM, Content
 from aspenfs.filesystem.layout import (
     ALLOCATED,
@@ -38,7 +36,6 @@ from aspenfs.kv.types import (
     add,
     append,
     compare_mod_revision,
-    compare_value,
     merge,
     patch,
     put,
@@ -142,11 +139,10 @@ class _Plan:
 
 
 class Writer:
-    """Writes to the files of one volume. `births`: files that may be written to before they are committed."""
+    """Writes to the files of one volume."""
 
-    def __init__(self, volume: Volume, content: Content, births: Births) -> None:
+    def __init__(self, volume: Volume, content: Content) -> None:
         self.volume, self.store, self.content, self.blobs = volume, volume.store, content, volume.blobs
-        self.births = births
 
     async def write(self, ino: int, offset: int | None, data: bytes) -> int:
         """Writes all of `data` at `offset`, or at the end (None: O_APPEND); the offset it went to."""
@@ -176,43 +172,29 @@ class Writer:
         if piece.digest:
             self._unpin(piece.digest)
 
-    async def write_some(
-        self, ino: int, pieces: Sequence[Piece], change: Change | None = None
-    ) -> list[int]:
-        """Writes as many of the pieces, in order, as fit into one transaction, one at least; where they
-        went. If that is all of them, attributes are changed too (with a ctime). Stale, TooLarge."""
+    async def write_some(self, ino: int, pieces: Sequence[Piece]) -> list[int]:
+        """Writes as many of the pieces, in order, as fit into one transaction, one at least. Returns their
+        offsets. Stale, TooLarge."""
         key = inode_key(ino)
         for _ in range(ATTEMPTS):
-            record, birth = self.store.get(key), None
-            if record is not None:
-                inode = unpack_inode(record.value)
-                same = compare_mod_revision(key, EQUAL, record.mod_revision)
-            else:
-                birth = self.births.children.get(ino)
-                if not birth:
-                    raise errors.Stale(f"inode {ino} is gone")
-                inode, same = birth.birth.inode, compare_value(key, EQUAL, birth.birth.row)
-            plan = self._planned(ino, inode, pieces)
+            record = self.store.get(key)
+            if record is None:
+                raise errors.Stale(f"inode {ino} is gone")
+            inode = unpack_inode(record.value)
+            same = compare_mod_revision(key, EQUAL, record.mod_revision)
+            plan = self._plan(ino, inode, pieces) if len(pieces) > 1 else self._single(ino, inode, pieces[0])
             if plan is None:
-                start = await self._write_halves(ino, inode, pieces[0])
-                if change and len(pieces) == 1:
-                    await self.write_some(ino, (), change)
-                return [start]
+                return [await self._write_halves(ino, inode, pieces[0])]
             starts, operations, references, allocated, size, sealed = plan
-            edits: list[Edit] = []
-            if pieces:
-                # Not before what was committed since: who looks for what is newer must find it.
-                written = max(pieces[len(starts) - 1].time, inode.ctime)
-                edits.append(patch(MTIME, TIMES2(written, written)))
+            # Never before the last change, so that a search for newer files finds this write.
+            written = max(pieces[len(starts) - 1].time, inode.ctime)
+            edits: list[Edit] = [patch(MTIME, TIMES2(written, written))]
             if size > inode.size:
                 edits.append(patch(SIZE, I64(size)))
             if allocated:
                 edits.append(add(ALLOCATED, allocated))
             if references.deltas:
                 operations += references.operations()
-            if change and len(starts) == len(pieces):
-                edits += edits_of(inode, change)
-                operations += access_of(self.store, ino, inode, change)
             operations.append(merge(key, *edits))
             try:
                 result = await self.volume.write(ino, same, operations)
@@ -223,8 +205,6 @@ class Writer:
                 if references.deltas:
                     self.volume.unreference(references.lost())
                 return starts
-            if birth:
-                await self.births.wait_committed(ino)
         raise conflict(f"write to inode {ino}")
 
     async def _write_halves(self, ino: int, inode: Inode, piece: Piece) -> int:
@@ -234,12 +214,6 @@ class Writer:
         return start
 
     # --- planning ---
-
-    def _planned(self, ino: int, inode: Inode, pieces: Sequence[Piece]) -> Planned | None:
-        """A transaction of the first of the pieces; None if the very first needs more than one."""
-        if not pieces:
-            return [], [], References(), 0, 0, []
-        return self._plan(ino, inode, pieces) if len(pieces) > 1 else self._single(ino, inode, pieces[0])
 
     def _single(self, ino: int, inode: Inode, piece: Piece) -> Planned | None:
         """A transaction of one piece; None if it needs more than one."""
@@ -277,9 +251,7 @@ class Writer:
         if step is not None and step.sealed:
             self._unpin(step.sealed)
 
-    def _step(
-        self, ino: int, inode: Inode, start: int, piece: Piece, references: References
-    ) -> _Step | None:
+    def _step(self, ino: int, inode: Inode, start: int, piece: Piece, references: References) -> _Step | None:
         """What a piece does to the extents as they are stored; None if more lie under it than one
         transaction may take away."""
         end, data = start + piece.length, piece.data

@@ -17,8 +17,7 @@ if TYPE_CHECKING:
 def _make(resources: Resources) -> Tree:
     from aspenfs.views.files import FilesTree
 
-    return FilesTree(resources.volume, resources.usage, resources.mount, atime=resources.atime,
-                     early_create=not resources.sync)  # fmt: skip
+    return FilesTree(resources.volume, resources.usage, resources.mount, atime=resources.atime)
 
 
 def _essential() -> Sequence[bytes]:

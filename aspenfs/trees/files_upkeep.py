@@ -70,7 +70,7 @@ async def end(resources: Resources, tree: FilesTree) -> None:
     orphans = tree.orphans
     orphans.unmounted()
     for work in (
-        *(tree.births.wait_all_committed, tree.writes.wait_all_committed),
+        tree.gate.sync,
         *(tree.locks.end, orphans.session.close),
         partial(_reap_all, tree),
     ):
@@ -79,7 +79,6 @@ async def end(resources: Resources, tree: FilesTree) -> None:
                 await work()
             except PASSING as error:
                 log.warning("left to the next start: %s", error)
-
 
     try:
         await tree.sync()

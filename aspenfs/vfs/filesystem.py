@@ -183,7 +183,7 @@ class FileSystem:
         if tree.shows_store and self.asks_anew(attr.mode):
             await self.coherence.barrier()
             attr = await tree.getattr_by(ino, caller)
-        return UNCACHED if tree.is_under_way(ino) else self.inodes.timeouts(tree, ino), attr
+        return self.inodes.timeouts(tree, ino), attr
 
     def asks_anew(self, mode: int) -> bool:
         """Whether the attributes of such an inode must not be cached: a kernel that sends no OPENDIR keeps a
@@ -195,7 +195,7 @@ class FileSystem:
         tree, ino = self.inodes.locate(inode)
         try:
             attr = await self._retrying(partial(tree.setattr, ino, wanted, caller))
-            return UNCACHED if tree.is_under_way(ino) else self.inodes.timeouts(tree, ino), attr
+            return self.inodes.timeouts(tree, ino), attr
         except errors.AspenError:
             self.coherence.inode_changed(inode, True)  # some of it may have happened
             raise
@@ -279,9 +279,7 @@ class FileSystem:
         await self.coherence.strict_barrier()
         return await tree.listxattr(ino)
 
-    async def setxattr(
-        self, inode: int, name: bytes, value: bytes, caller: Caller | None = None
-    ) -> None:
+    async def setxattr(self, inode: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(inode)
         await self._retrying(partial(tree.setxattr, ino, name, value, caller))
 

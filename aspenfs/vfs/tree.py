@@ -107,7 +107,7 @@ def is_write_back(flags: int, offset: int, length: int, size: int) -> bool:
 def must_append_whole(flags: int, alone: bool) -> bool:
     """Whether a file must be opened with direct I/O. Otherwise the kernel cuts each append at the end of a
     page, and an append by another node could come between the parts. A file that may be mapped cannot be
-    opened so; see `WriteBehind` and docs/posix.md."""
+    opened so; see `filesystem/joining.py` and docs/posix.md."""
     return not alone and bool(flags & os.O_APPEND) and flags & os.O_ACCMODE == os.O_WRONLY
 
 
@@ -202,12 +202,7 @@ class Tree:
         rest of the tree."""
         return None
 
-    # --- changes that are not committed yet ---
-
-    def is_under_way(self, ino: int) -> bool:
-        """Whether this node has uncommitted changes of the inode. Then the kernel must not cache its
-        attributes."""
-        return False
+    # --- other nodes ---
 
     async def prepare_listing(self, ino: int) -> None:
         """Before `list_names`, which cannot wait: returns when the names can be listed."""

@@ -1,7 +1,7 @@
 """files/: the POSIX file system of `filesystem/` as a tree.
 
-Belongs here: operations on names and attributes, and the uncommitted changes that each one must wait for. Not
-here: open files (`files_open.py`), attributes that only this mount has (`files_stat.py`).
+Belongs here: translating operations on names and attributes. Not here: what they wait for (`files_gate.py`),
+open files (`files_open.py`), attributes that only this mount has (`files_stat.py`).
 
 With several nodes a transaction suspends, and other transactions may be applied meanwhile. So the attributes
 in a reply are read when the reply is made, with no await after it.
@@ -10,36 +10,31 @@ in a reply are read when the reply is made, with no await after it.
 import os
 import stat
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.filesystem import layout
 from aspenfs.filesystem.attributes import AttributeOperations
-from aspenfs.filesystem.births import Births
 from aspenfs.filesystem.content import Content
 from aspenfs.filesystem.lock_table import Lock
 from aspenfs.filesystem.locks import Locks
 from aspenfs.filesystem.namespace import Namespace, Removed
 from aspenfs.filesystem.orphans import Orphans
-from aspenfs.filesystem.renaming import RENAME_EXCHANGE, rename
+from aspenfs.filesystem.renaming import rename
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
-from aspenfs.filesystem.write_behind import WriteBehind
 from aspenfs.filesystem.writing import Writer
 from aspenfs.kv.types import Event, Record
 from aspenfs.kv.watch import Signal
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.permissions import check_change, check_found, check_owner, in_group
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
+from aspenfs.views.files_gate import Gate
 from aspenfs.views.files_listing import Listing
 from aspenfs.views.files_open import OpenFiles
-from aspenfs.views.files_stat import InodeStats, to_attr
+from aspenfs.views.files_stat import InodeStats
 
 INODES_MAX: Final = (1 << 48) - 1
-# A new file that is opened with one of these flags is committed before open(2) returns: appends need the end
-# of the file, and the others need each write on disk.
-COMMITTED: Final = os.O_APPEND | os.O_SYNC | os.O_DSYNC
 _OWNER: Final = ("uid", "gid")
 
 
@@ -59,25 +54,21 @@ class FilesTree(Tree):
         mount: Mount | None = None,
         *,
         atime: bool = True,
-        early_create: bool = True,
     ) -> None:
-        """`early_create`: open(2) may return before a new file is committed; close(2) then waits for it."""
         self.volume, self.store, self.usage = volume, volume.store, usage
         self.mount = mount = mount or Mount()
-        self.early_create = early_create
         self.content = Content(volume)
         self.names = Namespace(volume, self.content, self.is_open, mount.knows)
-        self.births = Births(volume, self.names, self._create_failed)
-        self.writer = Writer(volume, self.content, self.births)
-        self.writes = WriteBehind(volume, self.writer, mount)
+        self.writer = Writer(volume, self.content)
+        self.gate = Gate(volume, self.writer, mount)
         self.orphans = Orphans(volume, self.content, self.is_open, mount.knows)
-        self.locks = Locks(volume, self.orphans.session, self._wait_committed)
+        self.locks = Locks(volume, self.orphans.session, self.gate.enter)
         self.attributes = AttributeOperations(volume)
-        self.stats = InodeStats(volume, self.attributes, self.births, self.writes, keep_atime=atime)
+        self.stats = InodeStats(volume, self.attributes, keep_atime=atime)
         self.open_files = OpenFiles(volume, mount, usage, names=self.names, content=self.content,
-                                    writes=self.writes, births=self.births, attributes=self.attributes,
+                                    writer=self.writer, gate=self.gate, attributes=self.attributes,
                                     orphans=self.orphans, locks=self.locks, stats=self.stats)  # fmt: skip
-        self.listing = Listing(self.store, self.names, self.writes, self.stats)
+        self.listing = Listing(self.store, self.names, self.stats)
 
     @property
     def origin(self) -> object:
@@ -88,57 +79,21 @@ class FilesTree(Tree):
 
     # --- reading ---
 
-    async def _wait_created(self, ino: int) -> None:
-        if self.births.children:
-            await self.births.wait_committed(ino)
-
-    async def _wait_name(self, parent: int, name: bytes) -> None:
-        if self.births.children:
-            await self.births.named(parent, name)
-
-    async def _wait_written(self, parent: int, name: bytes) -> None:
-        """Before a file gets another name: returns when earlier writes and changes of it are committed."""
-        if self.writes.files:
-            with suppress(errors.NotFound):
-                await self.writes.wait_committed(self.names.find(parent, name)[0])
-
     async def lookup(self, parent: int, name: bytes) -> Attr:
-        await self._wait_name(parent, name)
-        ino, _ = self.names.find(parent, name)
-        awaited = 0
-        while ino in self.writes.files and ino != awaited:
-            await self.writes.wait_committed(ino)
-            awaited = ino
-            ino, _ = self.names.find(parent, name)
-        return self.stats.current(ino)
+        await self.gate.enter()
+        return self.stats.current(self.names.find(parent, name)[0])
 
     async def getattr(self, ino: int) -> Attr:
-        children = self.births.children
-        if ino in self.writes.files or ino in children:
-            expected = self.stats.expected_inode(ino)
-            if expected is not None:
-                return self.stats.with_atime(ino, expected)
-            await self._wait_created(ino)
-            await self.writes.wait_committed(ino)
-        attr = self.stats.current(ino)
-        if children and stat.S_ISDIR(attr.mode):
-            # Each create in a directory requests its attributes, so they must not wait for earlier creates.
-            count, made = self.births.inside(ino)
-            if count:
-                attr = attr._replace(size=attr.size + count, mtime_ns=made, ctime_ns=made)
-        return attr
+        await self.gate.enter(ino)
+        return self.stats.current(ino)
 
     def entry_is(self, parent: int, name: bytes, ino: int) -> bool:
-        if self.births.entry_is(parent, name, ino):
-            return True
         row = self.store.get(layout.dirent_key(parent, name))
         return row is not None and layout.DIRENT.unpack(row.value)[0] == ino
 
     def birth_time_ns(self, ino: int) -> int:
-        record, child = self.store.get(layout.inode_key(ino)), self.births.children.get(ino)
-        if record is not None:
-            return layout.unpack_inode(record.value).birth_time
-        return 0 if child is None else child.birth.inode.birth_time
+        record = self.store.get(layout.inode_key(ino))
+        return 0 if record is None else layout.unpack_inode(record.value).birth_time
 
     async def readlink(self, ino: int) -> bytes:
         record = self.store.get(layout.inode_key(ino))
@@ -150,9 +105,6 @@ class FilesTree(Tree):
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         return await self.open_files.open(ino, flags, caller)
 
-    async def prepare_listing(self, ino: int) -> None:
-        await self._wait_created(ino)
-
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
         return self.listing.list_names(ino, behind, limit)
 
@@ -161,7 +113,8 @@ class FilesTree(Tree):
         return None if record is None else record.mod_revision
 
     async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
-        found = await self.listing.lookup_all(ino, names)
+        await self.gate.enter()
+        found = self.listing.lookup_all(ino, names)
         return await super().lookup_all(ino, names) if found is None else found
 
     async def statfs(self) -> Usage:
@@ -171,25 +124,16 @@ class FilesTree(Tree):
     # --- changing ---
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
+        await self.gate.enter()
         deleted = self.stats.deleted.get(ino)
         owner = None  # the uid that must still own the inode when the change is applied
         if caller.uid and self.mount.owners_shown:
-            attr = deleted or self.stats.expected(ino)
+            attr = deleted or self.stats.existing(ino)
             wanted = check_change(attr, wanted, caller, self.volume.now())
             owner = caller.uid if caller.uid == attr.uid else None
         if deleted is not None:
             return self.stats.change_deleted(ino, wanted)
         size, change = wanted.size, _changes(wanted)
-        if size is None and self._reports_at_close(ino, caller):
-            inode = self.stats.expected_inode(ino)
-            # With extended attributes there may be an access control list to change, too.
-            if inode is not None and not ("mode" in change and inode.flags & layout.HAS_XATTRS):
-                self.writes.change(ino, change)
-                self.stats.on_setattr(ino, wanted)
-                return await self.getattr(ino)
-        await self._wait_created(ino)
-        if self.writes.files:
-            await self.writes.wait_committed(ino)
         inode = None
         # Owner first, size, then times and mode, which also undo what a size change did to the times.
         if size is not None:
@@ -202,20 +146,6 @@ class FilesTree(Tree):
             inode = await self.attributes.change(ino, change, owner)
         self.stats.on_setattr(ino, wanted)
         return self.stats.current(ino) if inode is None else self.stats.after_change(ino, inode)
-
-    def is_under_way(self, ino: int) -> bool:
-        if ino in self.writes.files:
-            return True
-        children = self.births.children
-        return bool(children) and (ino in children or self.births.inside(ino)[0] > 0)
-
-    def _reports_at_close(self, ino: int, caller: Caller) -> bool:
-        """Whether a change by `caller` may return before its commit: the caller has the file open with
-        uncommitted writes, so close(2) will report the error of both."""
-        early = self.early_create and self.mount.sends_flush and not self.store.alone
-        under_way = ino in self.writes.files or ino in self.births.children
-        is_writer = (ino, caller.pid) in self.open_files.writers
-        return early and under_way and is_writer and self.writes.has_room(ino)
 
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
@@ -247,11 +177,6 @@ class FilesTree(Tree):
         ino = await self.volume.new_id()
         handle = self.open_files.new_handle(ino, flags, caller)  # first: another node may unlink it at once
         try:
-            # O_EXCL takes a lock, which a change of leader must not undo: it waits for its commit.
-            if self.early_create and self.mount.sends_flush and not flags & (COMMITTED | os.O_EXCL):
-                begun = self.births.begin(parent, name, mode, caller.uid, caller.gid, ino)
-                if begun is not None:
-                    return to_attr(ino, begun), handle
             _, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid, ino=ino)
         except BaseException:
             self.open_files.released(handle)
@@ -272,12 +197,6 @@ class FilesTree(Tree):
             self.open_files.unnamed.add(ino)
         return self.stats.after_change(ino, inode), handle
 
-    def _create_failed(self, ino: int, parent: int, name: bytes, error: errors.AspenError) -> None:
-        """A file that was created early does not exist after all: its open handles report the error, and the
-        kernel drops the name."""
-        self.writes.failed(ino, error)
-        self.mount.invalidate_entry(parent, name)
-
     async def mknod(self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller) -> Attr:
         ino, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid, rdev)
         return self.stats.after_change(ino, inode)
@@ -293,8 +212,7 @@ class FilesTree(Tree):
         return self.stats.after_change(ino, inode)
 
     async def link(self, ino: int, parent: int, name: bytes) -> Attr:
-        await self._wait_created(ino)
-        await self.writes.wait_committed(ino)
+        await self.gate.enter()
         inode = await self.names.link(ino, parent, name, first=ino in self.open_files.unnamed)
         if ino in self.open_files.unnamed:
             self.open_files.unnamed.discard(ino)
@@ -302,11 +220,11 @@ class FilesTree(Tree):
         return self.stats.after_change(ino, inode)
 
     async def unlink(self, parent: int, name: bytes) -> None:
-        await self._wait_name(parent, name)
+        await self.gate.enter()
         self._removed(await self.names.unlink(parent, name))
 
     async def rmdir(self, parent: int, name: bytes) -> None:
-        await self._wait_name(parent, name)
+        await self.gate.enter()
         self._removed(await self.names.rmdir(parent, name))
 
     async def rename(
@@ -318,11 +236,7 @@ class FilesTree(Tree):
         flags: int,
         caller: Caller | None = None,
     ) -> None:
-        await self._wait_name(parent, name)
-        await self._wait_name(new_parent, new_name)
-        await self._wait_written(parent, name)
-        if flags & RENAME_EXCHANGE:
-            await self._wait_written(new_parent, new_name)
+        await self.gate.enter()
         owner = (0, 0) if caller is None else (caller.uid, caller.gid)
         removed = await rename(self.names, parent, name, new_parent, new_name, flags, owner)
         if removed is not None:
@@ -353,12 +267,6 @@ class FilesTree(Tree):
 
     # --- locks ---
 
-    async def _wait_committed(self, ino: int) -> None:
-        if self.births.children:
-            await self.births.wait_committed(ino)
-        if self.writes.files:
-            await self.writes.wait_committed(ino)
-
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
         await self.locks.lock(ino, wanted, waits=waits, readable=partial(self.mount.wait_invalidated, ino))
 
@@ -383,21 +291,16 @@ class FilesTree(Tree):
     # --- extended attributes ---
 
     async def getxattr(self, ino: int, name: bytes) -> bytes:
-        if self.births.has_no_attributes(ino):  # the kernel asks for security.capability at each write
-            raise errors.NoAttribute(name)
-        await self._wait_created(ino)
         return self.attributes.get(ino, name)
 
     def has_default_acl(self, ino: int) -> bool:
         return self.attributes.has_default_acl(ino)
 
     async def listxattr(self, ino: int) -> Sequence[bytes]:
-        await self._wait_created(ino)
         return self.attributes.list(ino)
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
-        await self._wait_created(ino)
-        await self.writes.wait_committed(ino)  # a mode that was set before
+        await self.gate.enter()
         keeps_group = self._check_acl_change(ino, name, caller)
         await self.attributes.set(ino, name, value, keeps_group=keeps_group)
 
@@ -405,13 +308,12 @@ class FilesTree(Tree):
         """Raises NotPermitted as for a change of mode. Returns whether the set-group-ID bit stays."""
         if caller is None or not caller.uid or not self.mount.owners_shown or not name.startswith(b"system."):
             return True
-        attr = self.stats.expected(ino)
+        attr = self.stats.existing(ino)
         check_owner(attr, caller)
         return in_group(caller, attr.gid)
 
     async def removexattr(self, ino: int, name: bytes, caller: Caller | None = None) -> None:
-        await self._wait_created(ino)
-        await self.writes.wait_committed(ino)
+        await self.gate.enter()
         self._check_acl_change(ino, name, caller)
         try:
             await self.attributes.remove(ino, name)
@@ -422,9 +324,8 @@ class FilesTree(Tree):
     # --- life ---
 
     async def sync(self) -> None:
-        await self.births.wait_all_committed()
         await self.stats.flush_atimes()
-        await self.store.committed()
+        await self.gate.sync()
 
     def forgotten(self, ino: int) -> None:
         self.stats.forget(ino)

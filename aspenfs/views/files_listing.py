@@ -11,15 +11,14 @@ from typing import Any
 from aspenfs import errors
 from aspenfs.filesystem import layout
 from aspenfs.filesystem.namespace import Namespace
-from aspenfs.filesystem.write_behind import WriteBehind
 from aspenfs.kv.store import Store
 from aspenfs.vfs.tree import Attr
 from aspenfs.views.files_stat import InodeStats
 
 
 class Listing:
-    def __init__(self, store: Store, names: Namespace, writes: WriteBehind, stats: InodeStats) -> None:
-        self.store, self.names, self.writes, self.stats = store, names, writes, stats
+    def __init__(self, store: Store, names: Namespace, stats: InodeStats) -> None:
+        self.store, self.names, self.stats = store, names, stats
         # The directory that was last listed in one go, its revision then, and its entries: a change of any of
         # them changes the directory too.
         self.just_listed: tuple[int, int, dict[bytes, int]] = 0, 0, {}
@@ -41,11 +40,9 @@ class Listing:
         names = [entry[0] for entry in entries]
         return names, names[-1] if len(names) == limit else None
 
-    async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None] | None:
+    def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None] | None:
         """As `Tree.lookup_all`; None if the kept entries are outdated or belong to another directory."""
         directory, revision, children = self.just_listed
-        for child in self.writes.files.keys() & children.values():
-            await self.writes.wait_committed(child)
         record = self.store.get(layout.inode_key(ino))
         if directory != ino or record is None or record.mod_revision != revision:
             return None

@@ -1,9 +1,6 @@
 """Open regular files of files/: reads, writes, and the count of handles for each inode.
 
-On a node alone a write is accepted when write(2) returns. With several nodes it is committed by then, or, if
-the kernel sends FLUSH, when close(2) or fsync(2) returns (`filesystem/write_behind.py`); these calls then
-report a failed commit. Reads on this node always show its own writes. Not here: names and attributes
-(`files.py`).
+Not here: what a call waits for (`files_gate.py`), names and attributes (`files.py`).
 """
 
 import os
@@ -13,14 +10,13 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.filesystem import layout
 from aspenfs.filesystem.attributes import AttributeOperations, without_set_ids
-from aspenfs.filesystem.births import Births
 from aspenfs.filesystem.content import Content
 from aspenfs.filesystem.locks import Locks
 from aspenfs.filesystem.namespace import Namespace
 from aspenfs.filesystem.orphans import Orphans
 from aspenfs.filesystem.ranges import Ranges
 from aspenfs.filesystem.volume import Volume
-from aspenfs.filesystem.write_behind import WriteBehind
+from aspenfs.filesystem.writing import Writer
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import (
     FALLOC_KEEP_SIZE,
@@ -32,6 +28,7 @@ from aspenfs.vfs.tree import (
     is_write_back,
     must_append_whole,
 )
+from aspenfs.views.files_gate import Gate
 from aspenfs.views.files_stat import InodeStats
 
 REFUSED_NS: Final = 10**9  # the kernel tries again at once, but its LOOKUP may have to wait
@@ -44,13 +41,12 @@ class OpenFiles:
     """The open files of one mount, and the parts of the file system that they use."""
 
     def __init__(self, volume: Volume, mount: Mount, usage: Callable[[], Usage], *, names: Namespace,
-                 content: Content, writes: WriteBehind, births: Births, attributes: AttributeOperations,
+                 content: Content, writer: Writer, gate: Gate, attributes: AttributeOperations,
                  orphans: Orphans, locks: Locks, stats: InodeStats) -> None:  # fmt: skip
         self.volume, self.store, self.mount, self.usage = volume, volume.store, mount, usage
         self.names, self.content, self.attributes, self.stats = names, content, attributes, stats
-        self.writes, self.writer, self.births = writes, writes.writer, births
-        self.orphans, self.locks = orphans, locks
-        self.ranges = Ranges(volume, content, self.writer)
+        self.gate, self.orphans, self.locks = gate, orphans, locks
+        self.ranges = Ranges(volume, content, writer)
         self.counts: dict[int, int] = {}  # inode -> handles
         self.writers: dict[tuple[int, int], int] = {}  # (inode, thread) -> unclosed handles for writing
         self.refused_once: dict[int, int] = {}  # thread -> when its open was refused: see `_admit_orphan`
@@ -59,8 +55,6 @@ class OpenFiles:
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         """Stale if a rename or unlink came between the kernel's lookup and this call: it looks up again."""
-        if self.births.children:
-            await self.births.wait_committed(ino)
         # First, so that an unlink of the last name from now on leaves an orphan.
         handle = self.new_handle(ino, flags, caller)
         try:
@@ -74,7 +68,7 @@ class OpenFiles:
             if ino in self.names.deleting:
                 await self.names.keep(ino)
             if flags & os.O_TRUNC:
-                await self.writes.wait_committed(ino)
+                await self.gate.enter()
                 await self.content.truncate(ino, 0)
                 await self.attributes.drop_privileges(ino, set_ids=caller.uid != 0)
         except BaseException:
@@ -134,7 +128,7 @@ class OpenFiles:
             return
         del self.counts[ino]
         self.unnamed.discard(ino)
-        self.writes.failures.pop(ino, None)
+        self.gate.forget(ino)
         self.locks.lost.pop(ino, None)
         if not self.mount.knows(ino):
             self.orphans.unused(ino)
@@ -143,18 +137,13 @@ class OpenFiles:
         """Removes a file's privileges before its content changes: capabilities and, if the writer is
         `unprivileged`, set-user-ID and set-group-ID bits. The kernel does this for writes to its pages, but
         by its cached attributes, which may be old; it does not do it for direct I/O."""
-        child = self.births.children.get(ino)
         record = self.store.get(layout.inode_key(ino))
-        if record is not None:
-            inode = layout.unpack_inode(record.value)
-        elif child is not None:
-            inode = child.birth.inode
-        else:
+        if record is None:
             return  # the write itself raises the error
-        mode = self.writes.mode(ino, inode.mode) if unprivileged else 0
+        inode = layout.unpack_inode(record.value)
+        mode = inode.mode if unprivileged else 0
         if without_set_ids(mode) != mode or self.attributes.lends(ino, inode):
-            await self.births.wait_committed(ino)
-            await self.writes.wait_committed(ino)
+            await self.gate.enter()
             await self.attributes.drop_privileges(ino, set_ids=unprivileged)
 
     def size_of(self, ino: int) -> int:
@@ -171,7 +160,8 @@ class OpenInode(OpenFile):
     """One open file description."""
 
     __slots__ = (
-        "appends", "direct_io", "failures", "files", "flags", "ino", "times_lost", "unprivileged", "writer"
+        "appends", "direct_io", "errors_seen", "files", "flags", "ino", "times_lost", "unprivileged",
+        "writer",
     )  # fmt: skip
 
     def __init__(self, files: OpenFiles, ino: int, flags: int, *, unprivileged: bool) -> None:
@@ -180,14 +170,11 @@ class OpenInode(OpenFile):
         self.writer: tuple[int, int] | None = None  # in `OpenFiles.writers`
         self.appends = bool(flags & os.O_APPEND)
         self.direct_io = must_append_whole(flags, files.store.alone)
-        self.failures = files.writes.failures[ino][0] if ino in files.writes.failures else 0  # reported
+        self.errors_seen = files.gate.error_count
 
     async def read(self, offset: int, size: int) -> bytes:
         files = self.files
-        if files.births.children:
-            await files.births.wait_committed(self.ino)
-        if files.writes.files:
-            await files.writes.wait_range_committed(self.ino, offset, offset + size)
+        await files.gate.enter(self.ino)
         try:
             inode = files.volume.inode(self.ino)
             try:
@@ -209,13 +196,9 @@ class OpenInode(OpenFile):
             unprivileged = self.unprivileged
         if (self.direct_io or unprivileged) and not mapped:
             await files.before_write(ino, unprivileged)
-        if files.store.alone and ino not in files.writes.files:
-            at = await self._place(offset, len(data), mapped) if self.appends else offset
-            await files.writer.write(ino, at, data)
-            return len(data)
         self._raise_failure()
-        at = await self._place(offset, len(data), mapped) if self.appends else offset
-        await files.writes.write(ino, at, offset, data)
+        appends = self.appends and not await self._is_write_back(offset, len(data), mapped)
+        await files.gate.write(ino, offset, data, appends=appends, cached=not self.direct_io)
         return len(data)
 
     def check_locks(self) -> None:
@@ -227,12 +210,12 @@ class OpenInode(OpenFile):
         """A new lock through this handle makes it usable again after a loss of locks."""
         self.times_lost = self.files.locks.times_lost
 
-    async def _place(self, offset: int, size: int, mapped: bool | None) -> int | None:
-        """Where a write by a handle that appends goes; None: to the end, wherever that is at apply."""
+    async def _is_write_back(self, offset: int, size: int, mapped: bool | None) -> bool:
+        """Whether a write brings pages of a mapping. These keep their offset, even if the handle appends."""
         if mapped is None and self.flags & os.O_ACCMODE == os.O_RDWR:
-            await self.files.writes.wait_committed(self.ino)  # for the size of the file
-            mapped = is_write_back(self.flags, offset, size, self.files.size_of(self.ino))
-        return offset if mapped else None
+            await self.files.gate.enter(self.ino)
+            return is_write_back(self.flags, offset, size, self.files.size_of(self.ino))
+        return bool(mapped)
 
     async def allocate(self, mode: int, offset: int, length: int, unprivileged: bool) -> None:
         """Reserves no space, because chunks are appended and never overwritten in place. Refuses a length
@@ -249,7 +232,7 @@ class OpenInode(OpenFile):
 
     async def seek(self, offset: int, whence: int) -> int:
         files, ino, ranges = self.files, self.ino, self.files.ranges
-        await self._wait_committed()
+        await self.files.gate.enter(self.ino)
         size = files.size_of(ino)
         if offset >= size:
             raise errors.NoDevice(f"inode {ino} ends at {size}")
@@ -273,7 +256,7 @@ class OpenInode(OpenFile):
         if self.ino not in self.files.mappable:
             return False
         await self.files.mount.write_back(self.ino, start, end)
-        await self._wait_committed()
+        await self.files.gate.enter(self.ino)
         return True
 
     async def copy(
@@ -282,7 +265,6 @@ class OpenInode(OpenFile):
         if not isinstance(target, OpenInode):
             return await super().copy(offset, target, target_offset, length, unprivileged)
         files, ino = self.files, self.ino
-        await self._wait_committed()
         await target.before_change(unprivileged)
         files.stats.record_read(ino, files.volume.opened(ino))
         copied = await files.ranges.copy(ino, offset, target.ino, target_offset, length)
@@ -292,7 +274,7 @@ class OpenInode(OpenFile):
     async def before_change(self, unprivileged: bool) -> None:
         """Before bytes are changed by another call than write(2)."""
         self.check_locks()
-        await self._wait_committed()
+        await self.files.gate.enter()
         self._raise_failure()
         await self.files.before_write(self.ino, unprivileged)
 
@@ -303,30 +285,20 @@ class OpenInode(OpenFile):
 
     def _raise_failure(self) -> None:
         """Raises the error of writes that failed after they had returned, once for each open file."""
-        count, error = self.files.writes.failures.get(self.ino, (0, None))
-        if error is not None and count > self.failures:
-            self.failures = count
-            raise error.with_traceback(None)
-
-    async def _wait_committed(self) -> None:
-        """Returns when the file's creation and its earlier writes are committed or have failed."""
-        files = self.files
-        if files.writes.files:
-            await files.writes.wait_committed(self.ino)
-        if files.births.children:
-            await files.births.wait_committed(self.ino)
+        gate, since = self.files.gate, self.errors_seen
+        if since != gate.error_count:
+            self.errors_seen = gate.error_count
+            gate.check(self.ino, since)
 
     async def flush(self, thread: int = 0) -> None:
         self.files.closed(self)
-        await self._wait_committed()
+        await self.files.gate.enter(self.ino)
         self._raise_failure()
 
     async def sync(self, data_only: bool) -> None:
-        await self._wait_committed()
+        await self.files.gate.sync()
         self._raise_failure()
-        await self.files.store.committed()
 
     async def release(self) -> None:
-        if self.files.writes.files or self.files.births.children:
-            await self._wait_committed()
+        await self.files.gate.enter(self.ino)
         self.files.released(self)

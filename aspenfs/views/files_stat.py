@@ -1,8 +1,7 @@
 """What stat(2) shows of an inode in files/: its row, combined with state that only this mount has.
 
-Belongs here: access times that are not written yet (relatime, no commit per read), the last attributes of
-inodes that were deleted while the kernel still knew them, and the predicted result of uncommitted changes.
-Not here: when an operation waits for a commit (`files.py`).
+Belongs here: access times that are not written yet (relatime, no commit per read), and the last attributes of
+inodes that were deleted while the kernel still knew them.
 """
 
 import stat
@@ -12,9 +11,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.filesystem import layout
 from aspenfs.filesystem.attributes import AttributeOperations
-from aspenfs.filesystem.births import Births
 from aspenfs.filesystem.volume import Volume
-from aspenfs.filesystem.write_behind import WriteBehind
 from aspenfs.kv.types import Record
 from aspenfs.limits import TXN_OPS_MAX
 from aspenfs.vfs.tree import Attr, SetAttr
@@ -37,44 +34,27 @@ def to_attr(ino: int, inode: layout.Inode) -> Attr:
 class InodeStats:
     """The attributes that one mount reports. Only `flush_atimes` suspends."""
 
-    def __init__(self, volume: Volume, attributes: AttributeOperations, births: Births, writes: WriteBehind,
-                 *, keep_atime: bool) -> None:  # fmt: skip
+    def __init__(self, volume: Volume, attributes: AttributeOperations, *, keep_atime: bool) -> None:
         self.volume, self.store, self.attributes = volume, volume.store, attributes
-        self.births, self.writes, self.keep_atime = births, writes, keep_atime
+        self.keep_atime = keep_atime
         self.deleted: dict[int, Attr] = {}  # inodes without a row that the kernel has not forgotten yet
         self.atimes: dict[int, int] = {}  # access times that are not written yet
 
     def current(self, ino: int) -> Attr:
-        """The attributes as applied on this node. NotFound."""
+        """The attributes on this node. NotFound."""
         record = self.store.get(layout.INODE_PREFIX + ino.to_bytes(8, "big"))
         if record is None:
             ghost = self.deleted.get(ino)
             if ghost is None:
                 raise errors.NotFound(f"inode {ino}")
             return ghost
-        return self.with_atime(ino, _unpack_inode(record[0]))
-
-    def with_atime(self, ino: int, inode: layout.Inode) -> Attr:
-        """The attributes with the access time of reads on this node that is not written yet."""
-        attr = to_attr(ino, inode)
+        attr = to_attr(ino, _unpack_inode(record[0]))
         if ino in self.atimes:
             return attr._replace(atime_ns=max(attr.atime_ns, self.atimes[ino]))
         return attr
 
-    def expected_inode(self, ino: int) -> layout.Inode | None:
-        """The inode with this node's uncommitted changes; None if they cannot be predicted. Programs on this
-        node get it without waiting for the commit, because local programs made those changes."""
-        record = self.store.get(layout.inode_key(ino))
-        child = self.births.children.get(ino)
-        if record is not None:
-            return self.writes.expected(ino, layout.unpack_inode(record.value))
-        return None if child is None else self.writes.expected(ino, child.birth.inode)
-
-    def expected(self, ino: int) -> Attr:
-        """The attributes with this node's uncommitted changes, if they can be predicted. Stale."""
-        inode = self.expected_inode(ino)
-        if inode is not None:
-            return to_attr(ino, inode)
+    def existing(self, ino: int) -> Attr:
+        """As `current`, before a change. Stale, which makes the kernel look the name up again."""
         try:
             return self.current(ino)
         except errors.NotFound as error:

@@ -1,12 +1,10 @@
-"""New files on the host whose node leads: open before they are committed, and nobody is wronged by it."""
+"""New files that several hosts and processes make at the same time."""
 
 import contextlib
-import errno
 import subprocess
 import sys
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -14,8 +12,6 @@ from tests.mount.cluster.test_coherence import at_once, holding, python
 from tests.mount.clusters import Cluster, Node
 
 pytestmark = pytest.mark.mount
-EARLY_S = 2.0  # open(2) returned, and others could not have answered
-ATTEMPTS = 5  # at something that must happen while a lease lasts, on a busy machine
 ROUNDS = 150  # of races for a name
 RACES_S = 60.0
 
@@ -57,40 +53,6 @@ def steps():
             assert looked() == "1"
 
 
-def test_open_returns_before_others_answer_and_close_does_not(cluster: Cluster, leader: Node) -> None:
-    others = [node for node in cluster if node is not leader]
-    script = """
-def steps():
-    open('before-early', 'w').close()  # a mount's first file waits: numbers for its inodes are a commit
-    os.listdir('.')  # a read keeps the leader's lease
-    yield 'ready'
-    file = os.open('early', os.O_CREAT | os.O_WRONLY)
-    yield 'opened'
-    os.write(file, b'whole')
-    os.close(file)
-    yield 'closed'
-"""
-    for _ in range(ATTEMPTS):
-        lead(cluster, leader)
-        with holding(leader, script) as step, ThreadPoolExecutor(1) as one_by_one:
-            assert step() == "ready"
-            for node in others:
-                node.pause()
-            try:
-                opening, closing = one_by_one.submit(step), one_by_one.submit(step)
-                early = bool(wait([opening], EARLY_S).done)
-                if early:
-                    assert not wait([closing], EARLY_S).done
-            finally:
-                for node in others:
-                    node.resume()
-            assert (opening.result(), closing.result()) == ("opened", "closed")
-        leader.sh(f"rm {leader.mountpoint}/files/early")
-        if early:
-            return
-    raise AssertionError("open(2) always waited for the others")
-
-
 def test_hosts_that_make_the_same_files_both_succeed(cluster: Cluster, leader: Node) -> None:
     script = """
 for n in range(60):
@@ -105,52 +67,6 @@ print('ok')
     assert len(contents) == 1
     for data in eval(contents.pop()):
         assert data in {str(node.number).encode() * 100 for node in cluster}
-
-
-def test_if_another_host_makes_the_name_meanwhile_close_says_so(cluster: Cluster, leader: Node) -> None:
-    other = next(node for node in cluster if node is not leader)
-    script = """
-def steps():
-    n = 0
-    open('before-mine', 'w').close()  # a mount's first file waits: numbers for its inodes are a commit
-    while True:
-        os.listdir('.')
-        yield 'ready'
-        file = os.open(f'mine-{n}', os.O_CREAT | os.O_WRONLY)
-        os.write(file, b'mine')
-        yield 'opened'
-        try:
-            os.close(file)
-            yield 0
-        except OSError as error:
-            yield error.errno
-        n += 1
-"""
-    with holding(leader, script) as step, ThreadPoolExecutor(1) as pool:
-        for attempt in range(ATTEMPTS):
-            lead(cluster, leader)
-            assert step() == "ready"
-            # Only this one command runs between the read and open(2), which needs the lease of that read.
-            cluster.network.cut(leader.number, *(node.number for node in cluster if node is not leader))
-            try:
-                opening = pool.submit(step)
-                cluster.isolate(leader)
-                early = bool(wait([opening], EARLY_S).done)
-                if early:
-                    cluster.wait_leader(but=leader)
-                    python(other, f"open('mine-{attempt}', 'w').write('theirs')")
-            finally:
-                cluster.mend()
-            assert opening.result() == "opened"
-            cluster.wait_usable(30)
-            told = int(step())
-            if early:
-                assert told in (errno.ESTALE, errno.ETIMEDOUT)
-                content = f"print(open('mine-{attempt}').read())"
-                assert {python(node, content).strip() for node in cluster} == {"theirs"}
-                return
-            assert told in (0, errno.ESTALE, errno.ETIMEDOUT)
-    raise AssertionError("open(2) always waited for the others")
 
 
 def test_many_processes_make_files_in_one_directory_and_all_hosts_have_them(

@@ -1,20 +1,42 @@
-"""Writes that are committed together, or after they returned: in order, bounded, and no error is lost."""
+"""Writes and new files on several hosts: in order, appends whole, and no error is lost."""
 
 import os
+import stat
 from collections.abc import Awaitable, Callable
 
 import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.filesystem import layout
-from aspenfs.limits import FILE_BYTES_MAX, MIB, WRITE_BEHIND_FILE_BYTES_MAX
+from aspenfs.filesystem import acl
+from aspenfs.limits import FILE_BYTES_MAX, MIB
 from aspenfs.vfs.tree import SetAttr
+from aspenfs.views.files_open import OpenInode
 from tests.coherence.hosts import Host, Hosts, run, together
 from tests.filesystem.volumes import CALLER
-from tests.views.subject import whole
+from tests.views.subject import User, whole
 
 SEEDS = range(10)
+CREATE = os.O_CREAT | os.O_RDWR
+NOBODY = 0xFFFFFFFF
+NAMED = [
+    acl.AclEntry(acl.USER_OBJ, 6, NOBODY), acl.AclEntry(acl.USER, 6, 77),
+    acl.AclEntry(acl.GROUP_OBJ, 4, NOBODY), acl.AclEntry(acl.MASK, 6, NOBODY),
+    acl.AclEntry(acl.OTHER, 4, NOBODY),
+]  # fmt: skip
+
+
+async def create(host: Host, name: bytes = b"f", flags: int = CREATE) -> tuple[int, OpenInode]:
+    attr, file = await host.tree.create(1, name, 0o644, flags, CALLER)
+    assert isinstance(file, OpenInode)
+    return attr.ino, file
+
+
+async def close(file: OpenInode) -> None:
+    try:
+        await file.flush()
+    finally:
+        await file.release()
 
 
 def with_two(test: Callable[[Hosts, Host, Host], Awaitable[None]], seed: int = 0, early: bool = True) -> None:
@@ -33,11 +55,10 @@ async def seen_by(host: Host) -> bytes:
 
 
 @pytest.mark.parametrize("early", [False, True])
-def test_writers_of_one_host_share_transactions_and_never_conflict(early: bool) -> None:
+def test_writers_of_one_host_never_conflict(early: bool) -> None:
     async def test(hosts: Hosts, a: Host, b: Host) -> None:
         await a.mounted.create(b"log")
         files = [await a.mounted.open(b"log", os.O_WRONLY | os.O_APPEND) for _ in range(200)]
-        length = len(hosts.log)
 
         async def append(n: int) -> None:
             await files[n].write(0, b"line %03d\n" % n)
@@ -45,30 +66,10 @@ def test_writers_of_one_host_share_transactions_and_never_conflict(early: bool) 
             await files[n].release()
 
         await together(*(lambda n=n: append(n) for n in range(200)))
-        assert len(hosts.log) - length < 30
         data = await a.mounted.read(b"log")
         assert sorted(data.splitlines(keepends=True)) == [b"line %03d\n" % n for n in range(200)]
 
     with_two(test, early=early)
-
-
-def test_a_write_returns_before_its_commit_and_close_waits_for_it() -> None:
-    async def test(hosts: Hosts, a: Host, b: Host) -> None:
-        await a.mounted.create(b"f")
-        file = await a.mounted.open(b"f")
-        a.store.paused = True
-        with trio.fail_after(1):
-            await file.write(0, b"one")
-            await file.write(3, b"two")
-        with trio.move_on_after(1) as waited:
-            await file.flush()
-        assert waited.cancelled_caught
-        a.store.go_on()
-        await file.flush()
-        await file.release()
-        assert await seen_by(b) == b"onetwo"
-
-    with_two(test)
 
 
 @pytest.mark.parametrize("look", ["read", "getattr", "lookup", "listed", "setattr", "truncate"])
@@ -95,86 +96,6 @@ def test_who_looks_at_a_file_sees_what_was_written_here(look: str) -> None:
             assert (await tree.setattr(ino, SetAttr(size=12), CALLER)).size == 12
             assert await file.read(0, 20) == b"-----xxxxxxx"
         await file.release()
-
-    with_two(test)
-
-
-@pytest.mark.parametrize("size", [1000, 4096, 128 * 1024, MIB])
-def test_a_stream_of_writes_takes_few_transactions_and_large_chunks(size: int) -> None:
-    async def test(hosts: Hosts, a: Host, b: Host) -> None:
-        await a.mounted.create(b"f")
-        length = len(hosts.log)
-        file = await a.mounted.open(b"f")
-        data = os.urandom(12 * MIB)
-        for at in range(0, len(data), size):
-            await file.write(at, data[at : at + size])
-        await file.flush()
-        await file.release()
-        assert len(hosts.log) - length <= 6
-        assert await seen_by(b) == data
-        assert sum(1 for _ in hosts.rows(layout.EXTENT_PREFIX)) < 30
-
-    with_two(test)
-
-
-def test_what_is_not_committed_is_bounded() -> None:
-    async def test(hosts: Hosts, a: Host, b: Host) -> None:
-        await a.mounted.create(b"f")
-        file = await a.mounted.open(b"f")
-        a.store.paused = True
-        taken = 0
-        with trio.move_on_after(1):
-            while True:
-                await file.write(taken, b"x" * MIB)
-                taken += MIB
-        assert taken == WRITE_BEHIND_FILE_BYTES_MAX
-        a.store.go_on()
-        await file.flush()
-        await file.release()
-
-    with_two(test)
-
-
-def test_the_error_of_a_commit_comes_with_the_next_call_of_each_open_file_once() -> None:
-    async def test(hosts: Hosts, a: Host, b: Host) -> None:
-        await a.mounted.create(b"f", b"old")
-        one, other = await a.mounted.open(b"f"), await a.mounted.open(b"f")
-        a.store.cut = True
-        await one.write(0, b"new")
-        await one.write(3, b"newer")
-        with pytest.raises(errors.NoQuorum):
-            await one.flush()
-        await one.flush()
-        with pytest.raises(errors.NoQuorum):
-            await other.sync(False)
-        a.store.go_on()
-        assert a.mount.invalidated
-        assert await one.read(0, 10) == b"old"
-        await one.write(0, b"new")
-        await one.flush()
-        late = await a.mounted.open(b"f")
-        await late.sync(False)
-        for file in (one, other, late):
-            await file.release()
-        assert not a.tree.writes.failures
-
-    with_two(test)
-
-
-def test_a_write_after_a_failure_is_refused_once_and_nothing_behind_it_lands() -> None:
-    async def test(hosts: Hosts, a: Host, b: Host) -> None:
-        await a.mounted.create(b"f", b"old")
-        file = await a.mounted.open(b"f")
-        a.store.cut = True
-        await file.write(0, b"1")
-        await trio.sleep(20)
-        a.store.go_on()
-        with pytest.raises(errors.NoQuorum):
-            await file.write(1, b"2")
-        await file.write(2, b"3")
-        await file.flush()
-        await file.release()
-        assert await seen_by(b) == b"ol3"
 
     with_two(test)
 
@@ -207,7 +128,7 @@ def test_a_write_beyond_the_largest_file_is_refused_at_once() -> None:
     with_two(test)
 
 
-def test_an_append_that_another_host_overtook_is_displaced() -> None:
+def test_an_append_that_another_host_overtook_is_dropped_from_the_kernel() -> None:
     """The kernel has put the bytes into its pages where it believed the end to be."""
 
     async def test(hosts: Hosts, a: Host, b: Host) -> None:
@@ -302,35 +223,11 @@ def test_nothing_is_held_for_writes_that_failed() -> None:
         await a.mounted.create(b"f")
         file = await a.mounted.open(b"f")
         a.store.cut = True
-        for n in range(6):
-            await file.write(n * MIB, bytes([n]) * (MIB - n))
         with pytest.raises(errors.NoQuorum):
-            await file.flush()
+            await file.write(0, b"x" * MIB)
         assert not a.volume.pinned
-        assert a.tree.writes.bytes == 0
         a.store.go_on()
         await file.release()
-
-    with_two(test)
-
-
-def test_writes_that_leave_much_behind_beside_them_take_as_many_transactions_as_they_need() -> None:
-    async def test(hosts: Hosts, a: Host, b: Host) -> None:
-        await a.mounted.create(b"f")
-        model = bytearray()
-        for n in range(40 * 4):  # extents of 60,000 bytes that small appends have made
-            data = bytes([n]) * 15_000
-            await a.tree.writer.write((await a.mounted.stat(b"f")).ino, n * 15_000 + n // 4 * 10, data)
-            model.extend(bytes(n * 15_000 + n // 4 * 10 - len(model)) + data)
-        file = await a.mounted.open(b"f")
-        length = len(hosts.log)
-        for n in range(40):
-            await file.write(n * 60_010 + 20_000, b"x" * 17_000)
-            model[n * 60_010 + 20_000 : n * 60_010 + 37_000] = b"x" * 17_000
-        await file.flush()
-        await file.release()
-        assert 2 < len(hosts.log) - length < 20
-        assert await seen_by(b) == bytes(model)
 
     with_two(test)
 
@@ -356,84 +253,173 @@ def test_the_parts_of_an_append_that_the_kernel_has_cut_stay_together() -> None:
     with_two(test)
 
 
-@pytest.mark.parametrize(
-    ("start", "size", "waits"),
-    [(0, 10, False), (10, 10, True), (5, 6, True), (19, 5, True), (20, 10, False), (35, 5, False),
-     (36, 10, True), (60, 10, True)],
-)  # fmt: skip
-def test_who_reads_waits_for_what_it_reads(start: int, size: int, waits: bool) -> None:
-    """Of 40 bytes, 10 to 20 are rewritten, and 50 to 55 written anew."""
+def test_a_file_that_others_made_meanwhile_is_opened_for_who_may_open_all_and_looked_up_for_others() -> None:
+    """The kernel does not check: it believes that the caller has made it."""
 
     async def test(hosts: Hosts, a: Host, b: Host) -> None:
-        ino = (await a.mounted.create(b"f", b"-" * 40)).ino
-        file = await a.tree.open(ino, os.O_RDWR, CALLER)
-        a.store.paused = True
-        await file.write(10, b"x" * 10)
-        await file.write(50, b"y" * 5)
-        with trio.move_on_after(1) as waited:
-            early = await file.read(start, size)
-        assert waited.cancelled_caught is waits
-        a.store.go_on()
-        expected = (b"-" * 10 + b"x" * 10 + b"-" * 20 + bytes(10) + b"y" * 5)[start : start + size]
-        assert await file.read(start, size) == expected
-        assert waits or early == expected
-        await file.flush()
+        theirs = (await b.mounted.create(b"f", mode=0o600)).ino
+        await a.store.barrier()
+        somebody, root = User(1000, 1000), User(0, 0)
+        with pytest.raises(errors.Stale):
+            await a.tree.create(1, b"f", 0o644, CREATE, somebody)
+        with pytest.raises(errors.AlreadyExists):
+            await a.tree.create(1, b"f", 0o644, CREATE | os.O_EXCL, somebody)
+        attr, file = await a.tree.create(1, b"f", 0o644, CREATE, root)
+        assert attr.ino == theirs
         await file.release()
+        assert not a.tree.open_files.counts
 
     with_two(test)
 
 
-def test_who_reads_does_not_wait_for_what_comes_behind() -> None:
+@pytest.mark.parametrize("seed", SEEDS)
+def test_many_at_a_time_from_both_hosts(seed: int) -> None:
     async def test(hosts: Hosts, a: Host, b: Host) -> None:
-        ino = (await a.mounted.create(b"f", b"-" * 40)).ino
-        file = await a.tree.open(ino, os.O_RDWR, CALLER)
-        await file.write(0, b"x")
-        await trio.lowlevel.checkpoint()
-
-        async def read() -> None:
-            assert await file.read(0, 2) == b"x-"
-            assert ino in a.tree.writes.files  # what was written behind is under way
-
-        async def write() -> None:
+        async def some(host: Host, prefix: bytes) -> None:
             for n in range(20):
-                await file.write(20, b"%d" % n)
-                await trio.sleep(0.001)
+                name = prefix + b"%d" % n
+                _, file = await create(host, name)
+                await file.write(0, name)
+                if n % 3 == 0:
+                    await host.tree.rename(1, name, 1, name + b"r", 0)
+                elif n % 3 == 1:
+                    await host.tree.unlink(1, name)
+                await close(file)
 
-        assert await together(read, write) == [None, None]
-        await file.flush()
-        await file.release()
+        await together(*(lambda host=host, p=p: some(host, p) for host, p in
+                         ((a, b"a"), (a, b"b"), (b, b"c"), (a, b"d"))))  # fmt: skip
+        await hosts.everywhere()
+        names, _ = b.tree.list_names(1, None, 1000)
+        expected = {p + b"%d" % n + (b"r" if n % 3 == 0 else b"")
+                    for p in (b"a", b"b", b"c", b"d") for n in range(20) if n % 3 != 1}  # fmt: skip
+        assert set(names) == expected
+        for name in names:
+            assert await b.mounted.read(name) == name.removesuffix(b"r")
+
+    with_two(test, seed)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_two_hosts_write_and_chmod_one_file(seed: int) -> None:
+    """Both hosts change one file; what each has told last is what is there, or the other's."""
+
+    async def test(hosts: Hosts, a: Host, b: Host) -> None:
+        ino = (await a.mounted.create(b"f")).ino
+        await hosts.everywhere()
+        modes: dict[int, int] = {}
+
+        async def change(host: Host, base: int) -> None:
+            file = await host.tree.open(ino, os.O_WRONLY, CALLER)
+            for n in range(20):
+                await file.write(n, b"x")
+                modes[base] = base + n
+                await host.tree.setattr(ino, SetAttr(mode=base + n), CALLER)
+                if hosts.random.random() < 0.3:
+                    await trio.sleep(hosts.random.random() * 0.01)
+            await file.flush()
+            await file.release()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(change, a, 0o100)
+            nursery.start_soon(change, b, 0o200)
+        await a.store.barrier()
+        attr = await a.tree.getattr(ino)
+        assert stat.S_IMODE(attr.mode) in modes.values()
+        assert attr.size == 20
+
+    with_two(test, seed)
+
+
+async def chmod_while_writing(host: Host, mode: int) -> tuple[int, OpenInode]:
+    """A file of 0644 that is being written; then its mode is changed."""
+    ino, file = await create(host)
+    await host.tree.setattr(ino, SetAttr(mode=0o644), CALLER)
+    await file.sync(True)
+    await file.write(0, b"one")
+    await file.write(3, b"two")
+    await host.tree.setattr(ino, SetAttr(mode=mode), CALLER)
+    return ino, file
+
+
+@pytest.mark.parametrize("how", ["rename", "link", "exchange"])
+def test_another_name_comes_after_writes_and_chmod(how: str) -> None:
+    """Nobody finds a secret under its name before its mode."""
+
+    async def test(hosts: Hosts, a: Host, b: Host) -> None:
+        await a.mounted.create(b"other")
+        ino, file = await chmod_while_writing(a, 0o600)
+        if how == "rename":
+            await a.tree.rename(1, b"f", 1, b"secret", 0)
+        elif how == "link":
+            assert stat.S_IMODE((await a.tree.link(ino, 1, b"secret")).mode) == 0o600
+        else:
+            await a.tree.rename(1, b"other", 1, b"f", 2)
+        await b.store.barrier()
+        attr = await b.tree.lookup(1, b"other" if how == "exchange" else b"secret")
+        assert (attr.ino, stat.S_IMODE(attr.mode), attr.size) == (ino, 0o600, 6)
+        await close(file)
 
     with_two(test)
 
 
-def test_who_reads_where_somebody_appends_waits() -> None:
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("whose", ["mine", "theirs"])
+def test_an_access_control_list_and_the_mode_agree(seed: int, whose: str) -> None:
     async def test(hosts: Hosts, a: Host, b: Host) -> None:
-        ino = (await a.mounted.create(b"f", b"-" * 40)).ino
-        file = await a.tree.open(ino, os.O_RDWR | os.O_APPEND, CALLER)
-        a.store.paused = True
-        await file.write(40, b"x", mapped=False)
-        with trio.move_on_after(1) as waited:
-            await file.read(0, 10)
-        assert waited.cancelled_caught
+        ino, file = await chmod_while_writing(a, 0o600)
+        host = a if whose == "mine" else b
+        if host is b:
+            await b.store.barrier()  # as the lookup of the name would
+        await host.tree.setxattr(ino, acl.ACCESS, acl.pack(NAMED))
+        await close(file)
+        await b.store.barrier()
+        mode = stat.S_IMODE((await b.tree.getattr(ino)).mode)
+        held = acl.parse(await b.tree.getxattr(ino, acl.ACCESS))
+        assert held == acl.with_mode(held, mode)
+        assert mode == acl.mode_bits(NAMED) or whose == "theirs"
+
+    with_two(test, seed)
+
+
+def test_what_another_host_changes_meanwhile_is_shown() -> None:
+    async def test(hosts: Hosts, a: Host, b: Host) -> None:
+        ino, file = await create(a)
+        await file.write(0, b"x" * 100)
+        await a.tree.setattr(ino, SetAttr(mode=0o666), CALLER)
+        seen = []
+        for n in range(60):  # something is always under way
+            await file.write(0, b"%02d" % n)
+            if n == 20:
+                await b.store.barrier()
+                await b.tree.setattr(ino, SetAttr(mode=0o600, size=8), CALLER)
+            if n > 40:
+                await a.store.barrier()
+                attr = await a.tree.getattr(ino)
+                seen.append((stat.S_IMODE(attr.mode), attr.size))
+            await trio.sleep(0.001)
+        assert set(seen) == {(0o600, 8)}
+        await close(file)
+
+    with_two(test)
+
+
+def test_an_append_that_ends_with_a_page_is_seen_and_each_open_file_reports_its_error_once() -> None:
+    async def test(hosts: Hosts, a: Host, b: Host) -> None:
+        ino = (await a.mounted.create(b"f", b"-" * 4000)).ino
+        one, other = await a.mounted.open(b"f", os.O_RDWR | os.O_APPEND), await a.mounted.open(b"f")
+        await one.write(4000, b"a" * 96, mapped=False)
+        assert (await a.tree.getattr(ino)).size == 4096
+        await one.write(4096, b"a", mapped=False)
+        a.store.cut = True
+        await one.write(4097, b"a" * 4095, mapped=False)
+        with pytest.raises(errors.NoQuorum):
+            await one.flush()
         a.store.go_on()
-        await file.flush()
-        await file.release()
-
-    with_two(test)
-
-
-def test_who_reads_waits_for_what_is_left_of_the_writes() -> None:
-    async def test(hosts: Hosts, a: Host, b: Host) -> None:
-        ino = (await a.mounted.create(b"f", b"-" * 40)).ino
-        file = await a.tree.open(ino, os.O_RDWR, CALLER)
-        await file.write(0, b"x")
-        await trio.lowlevel.checkpoint()  # it is on its way, alone
-        await file.write(20, b"y")
-        with trio.fail_after(5):
-            while not a.tree.writes.files[ino].done:  # noqa: ASYNC110 – virtual time costs nothing
-                await trio.sleep(0.0001)
-        assert await file.read(20, 1) == b"y"
-        await file.flush()
-        await file.release()
+        late = await a.mounted.open(b"f")
+        with pytest.raises(errors.NoQuorum):
+            await other.sync(False)
+        assert a.mount.invalidated == [ino]
+        for file in (one, other, late):
+            await close(file)
 
     with_two(test)
