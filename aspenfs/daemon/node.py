@@ -186,6 +186,7 @@ class Node:
         )
         self.expiry = CacheExpiry(filesystem, notifier)
         self.store.replaced.append(self.filesystem.replaced)
+        self.store.ahead.ended.append(lambda loss: filesystem.on_change(loss.events, own=False))
         self.store.suspended.append(self.volume.forget_ids)
         self.store.suspended.append(lambda: coherence.invalidate_all(filesystem.inodes.known))
         self.stop = trio.Event()
@@ -198,6 +199,7 @@ class Node:
         self.peers = peers = LatePeers()
         self.blob_sync = GroupSync(self.blobs.sync, lambda: self.blobs.dirty)
         self.garbage = Garbage(store)
+        self.garbage.protect(store.ahead.needs_chunk)
         self.replicator = replicator = ChunkReplicator(
             self.blobs,
             store,
@@ -414,6 +416,7 @@ class Node:
     async def _sync(self, call: Call) -> int:
         """`aspen sync`: access times too, then all that was accepted is committed; the revision."""
         await self.filesystem.sync()
+        await self.store.ahead.wait()
         return await self.store.committed()
 
     async def _digest(self, call: Call) -> Mapping[str, Any]:

@@ -21,7 +21,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from aspenfs.kv.commands import TXN, Command
+from aspenfs.kv.commands import Command, operations_of
 from aspenfs.kv.types import ADD, MERGE, PUT, Edit, Operation
 
 ROOT: Final = 1
@@ -171,9 +171,7 @@ def part(extent: Extent, start: int, stop: int) -> Extent:
 
 def named_digests(command: Command) -> Iterator[bytes]:
     """The blobs that a logged transaction names: they must be there when it is replayed."""
-    if command.kind == TXN:
-        for operations in command.body[1:3]:
-            yield from named_by(operations)
+    return named_by(operations_of(command))
 
 
 def named_by(operations: Sequence[Operation]) -> Iterator[bytes]:

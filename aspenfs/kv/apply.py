@@ -8,14 +8,16 @@ the lease commands. Not here: transactions (`txn.py`), history, apply-once, dura
 from blake3 import blake3
 
 from aspenfs import errors
-from aspenfs.kv import commands, dedup, history, leases, levels, records, rows, txn
+from aspenfs.kv import commands, dedup, history, keys, leases, levels, records, rows, txn, writers
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.leases import Lease
+from aspenfs.kv.overlay import Overlay
 from aspenfs.kv.state import Effect as Effect
 from aspenfs.kv.state import Outcome as Outcome
 from aspenfs.kv.state import State as State
 from aspenfs.kv.state import nothing_changed
-from aspenfs.kv.types import TxnResult
+from aspenfs.kv.types import TxnResult, delete
+from aspenfs.limits import LEASE_TTL_MS_MAX
 
 _NS_PER_MS = 1_000_000
 
@@ -33,6 +35,10 @@ def evaluate(state: State, index: int, command: Command) -> Outcome:
             if request_id is None:
                 return txn.run(state, index, compares, then, else_)
             return _run_once(state, index, command, *request_id)
+        if kind == commands.GROUP:
+            return writers.run_group(state, index, *body)
+        if kind == commands.LIFE:
+            return _begin_life(state, index, time_ns, *body)
         if kind == commands.LEASE_GRANT:
             return _grant(state, index, time_ns, *body)
         if kind == commands.LEASE_KEEPALIVE:
@@ -74,6 +80,22 @@ def _grant(state: State, index: int, time_ns: int, lease: int, ttl_ms: int) -> O
     now, effects = leases.advanced(state, index, time_ns)
     effects.append(leases.written(index, Lease(lease, ttl_ms, now + ttl_ms * _NS_PER_MS)))
     return Outcome(lease, effects, ())
+
+
+def _begin_life(state: State, index: int, time_ns: int, node: int, lease: int, position: int) -> Outcome:
+    """Revokes the lease of the node's writer row, grants `lease`, and hangs a new row on it.
+
+    It is one entry because a crash between them would leave a lease of ten years that no row leads to.
+    """
+    effects = list(_grant(state, index, time_ns, lease, LEASE_TTL_MS_MAX).effects)
+    granted = Overlay(state)
+    granted.stage(index, tuple(effects))
+    deletions = []
+    if last := writers.find(state, node):
+        deletions = [delete(key) for key in leases.attached(state, last.lease)]
+        effects.append((keys.lease_key(last.lease), None))
+    changed = txn.run(granted, index, (), [*deletions, writers.written(node, lease, position)], ())
+    return Outcome(lease, [*changed.effects, *effects], changed.events)
 
 
 def _keepalive(state: State, index: int, time_ns: int, lease: int) -> Outcome:

@@ -16,6 +16,7 @@ from aspenfs.kv.types import Compare, Operation
 from aspenfs.limits import (
     ATTRIBUTE_BYTES_MAX,
     ATTRIBUTES_MAX,
+    GROUP_OPS_MAX,
     KEY_BYTES_MAX,
     LEASE_TTL_MS_MAX,
     STORE_KEY_BYTES_MAX,
@@ -26,10 +27,12 @@ from aspenfs.limits import (
 
 FORMAT = 1
 TXN, LEASE_GRANT, LEASE_KEEPALIVE, LEASE_REVOKE, LEASE_EXPIRE, COMPACT, NOOP, CHECKPOINT, LEVEL = range(1, 10)
+LIFE, GROUP = 10, 11  # from feature level 3 on
 CLIENT_BYTES = 16
 
 _HISTORY_KEY_BYTES_MAX = KEY_BYTES_MAX + 2
 _LEASED_KEY_BYTES_MAX = STORE_KEY_BYTES_MAX - 10  # its attachment adds a prefix and the lease id
+_GROUP_HEAD_BYTES = 64  # at most, encoded, beside fences and operations
 _INT64_MIN, _INT64_MAX = -(1 << 63), (1 << 63) - 1
 
 _packer = msgpack.Packer()  # one for all: a new one costs as much as a command
@@ -40,12 +43,19 @@ class Command(NamedTuple):
     """`time_ns` is log time in commands about leases (`log_clock.py`), else the proposer's wall clock.
     Bodies: TXN (compares, then, else_); LEASE_GRANT (lease, ttl_ms); LEASE_KEEPALIVE and LEASE_REVOKE
     (lease,); LEASE_EXPIRE leases; COMPACT (revision,); LEVEL (level,); NOOP and
-    CHECKPOINT ()."""
+    CHECKPOINT (); LIFE (node, lease, position); GROUP (node, lease, after, last, fences, operations)."""
 
     kind: int
     time_ns: int
     dedup: tuple[bytes, int] | None
     body: tuple[Any, ...]
+
+
+def operations_of(command: Command) -> Sequence[Operation]:
+    """All operations that a command may run."""
+    if command.kind == TXN:
+        return [*command.body[1], *command.body[2]]
+    return command.body[-1] if command.kind == GROUP else ()
 
 
 def encode(command: Command) -> bytes:
@@ -113,10 +123,41 @@ def _check(command: Command, encoded_len: int) -> None:
     elif kind == LEVEL:
         (level,) = body
         check_level(level)
-    elif kind > LEVEL:
+    elif kind == LIFE:
+        node, lease, position = body
+        _check_writer(node, lease, position)
+    elif kind == GROUP:
+        _check_group(body, encoded_len)
+    elif kind > GROUP:
         raise _Newer(f"a command of kind {kind}")
     elif kind not in (NOOP, CHECKPOINT) or body:
         raise errors.InvalidArgument(f"unknown kind of command: {kind}")
+
+
+def _check_writer(node: int, lease: int, position: int) -> None:
+    check_natural(node)
+    check_lease(lease, LEASE_TTL_MS_MAX)
+    check_natural(position)
+
+
+def _check_group(body: tuple[Any, ...], encoded_len: int) -> None:
+    node, lease, after, last, fences, operations = body
+    _check_writer(node, lease, after)
+    check_natural(last)
+    if last <= after or len(operations) > GROUP_OPS_MAX:
+        raise errors.InvalidArgument("the positions or the size of a group")
+    check_size(fences, (), (), encoded_len)
+    for operation in operations:
+        _check_operation(operation)
+
+
+def check_accepted(fences: Sequence[Compare], operations: Sequence[Operation]) -> int:
+    """As `check_size`, for a transaction that will travel in a GROUP. Returns its size in bytes."""
+    check_size(fences, operations, (), 0)
+    size = len(_packer.pack((fences, operations))) + _GROUP_HEAD_BYTES
+    if size > TXN_BYTES_MAX:
+        raise errors.TxnTooLarge(f"{size} bytes; a transaction has at most {TXN_BYTES_MAX}")
+    return size
 
 
 def check_dedup(dedup: tuple[bytes, int]) -> None:

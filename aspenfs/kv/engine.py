@@ -16,17 +16,19 @@ from heapq import heappop, heappush
 from itertools import islice
 
 from aspenfs import errors
-from aspenfs.kv import commands, history, journal, keys, leases, levels
+from aspenfs.kv import commands, history, journal, keys, leases, levels, writers
 from aspenfs.kv.apply import evaluate
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.log_clock import LogClock
 from aspenfs.kv.overlay import Overlay
 from aspenfs.kv.state import Effect, Outcome, State
-from aspenfs.kv.store import Dedup, Observer
 from aspenfs.kv.types import Batch, Compare, Event, Operation, Record
 from aspenfs.kv.watch import Hub, Signal, Watcher
-from aspenfs.limits import HISTORY_REVISIONS, LEASE_EXPIRE_MAX
+from aspenfs.limits import HISTORY_REVISIONS, LEASE_EXPIRE_MAX, LEASE_TTL_MS_MAX
 from aspenfs.seams import Clock, Entropy
+
+Dedup = tuple[bytes, int]  # (client id of 16 bytes, sequence number from 1)
+Observer = Callable[[int, Sequence[Event], object], None]
 
 _new = tuple.__new__
 _NS_PER_MS = 1_000_000
@@ -50,6 +52,9 @@ class Engine:
         """`observer_failed` gets the error of an observer, and the entry stands; without it the error
         is raised from `accept`, after all observers were called (for tests)."""
         self.overlay = Overlay(base)
+        self.visible = self.overlay  # to reads: see `show`
+        self._shown_lease = 0
+        self._shown_origin: object = None
         self._clock, self._entropy, self._event_factory = clock, entropy, event_factory
         self.log_clock = LogClock(clock, self.overlay)
         self._observer_failed = observer_failed
@@ -90,6 +95,10 @@ class Engine:
                 lease = 0
         commands.check_lease(lease, ttl_ms)
         return self._command(commands.LEASE_GRANT, lease, ttl_ms)
+
+    def life_command(self, node: int, position: int) -> Command:
+        lease, _ = self.grant_command(LEASE_TTL_MS_MAX).body
+        return self._command(commands.LIFE, node, lease, position)
 
     def keepalive_command(self, lease: int) -> Command:
         commands.check_natural(lease)
@@ -134,7 +143,7 @@ class Engine:
         """
         index = self._last + 1
         outcome = evaluate(self.overlay, index, command)
-        if self._may_journal and self.level >= journal.LEVEL:
+        if self.may_journal and self.level >= journal.LEVEL:
             outcome = journal.recorded(self.overlay, index, command, outcome)
         return index, outcome
 
@@ -155,8 +164,27 @@ class Engine:
     def submit(self, command: Command, origin: object = None) -> tuple[int, Outcome]:
         """`prepare` and `accept` in one: for entries that are in the log already, or need none."""
         index, outcome = self.prepare(command)
-        self.accept(index, outcome, origin)
+        self.accept(index, outcome, self._shown_origin if self.is_shown(command) else origin)
         return index, outcome
+
+    def show(self, ahead: Overlay, lease: int, origin: object, observer: Observer) -> Callable[[], None]:
+        """Shows reads the work that the life `lease` accepts ahead of the log, until the result is called.
+
+        `observer` runs before all others, to evict from `ahead`. Evaluation never sees `ahead`.
+        """
+        self.visible, self._shown_lease, self._shown_origin = ahead, lease, origin
+        end = self.observe(observer, (writers.PREFIX[:2],))
+        self._observers = [self._observers[-1], *self._observers[:-1]]
+
+        def hide() -> None:
+            self.visible, self._shown_lease = self.overlay, 0
+            end()
+
+        return hide
+
+    def is_shown(self, command: Command) -> bool:
+        """Whether `command` is a group whose effects local reads see already."""
+        return command.kind == commands.GROUP and command.body[1] == self._shown_lease
 
     def committed_to(self, index: int) -> None:
         """Everything up to `index` is durable: feeds watchers, wakes waiters."""
@@ -223,9 +251,9 @@ class Engine:
 
     def _note_journal(self, *_: object) -> None:
         """Caches whether the journal runs, so that evaluation reads no row for it while it does not."""
-        self._may_journal = True
+        self.may_journal = True
         with suppress(errors.Corrupt):  # evaluation meets the damage then, and does not guess
-            self._may_journal = self.overlay.get(journal.HEAD) is not None
+            self.may_journal = self.overlay.get(journal.HEAD) is not None
 
     def _note(self, effects: Sequence[Effect]) -> None:
         """Updates the caches from effects on internal keys, which follow the effects that have events."""
@@ -281,7 +309,7 @@ class Engine:
         if key < keys.USER_START:
             return None
         if revision is None:
-            return self.overlay.get(key)
+            return self.visible.get(key)
         if not self._is_old(revision, key[:2] in keys.HISTORY_KEYSPACES):
             return self.overlay.get(key)
         return history.get_at(self.overlay, key, revision)
@@ -304,7 +332,7 @@ class Engine:
         elif end and start >= end:
             return []
         else:
-            items = self.overlay.items(start, end, reverse=reverse)
+            items = (self.visible if revision is None else self.overlay).items(start, end, reverse=reverse)
         rows = list(islice(items, limit) if limit else items)
         if keys_only:
             return [(key, Record(b"", *record[1:])) for key, record in rows]
@@ -312,7 +340,7 @@ class Engine:
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
         start = max(start, keys.USER_START)
-        return iter(()) if end and start >= end else self.overlay.items(start, end)
+        return iter(()) if end and start >= end else self.visible.items(start, end)
 
     def _is_old(self, revision: int, kept: bool) -> bool:
         """Whether a read as of `revision` needs history; `kept`: the keyspace has it. Compacted."""

@@ -4,11 +4,14 @@ For tests and simulation. It passes the same conformance suite as the stores wit
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import cast
 
 from aspenfs import errors
 from aspenfs.kv import commands
+from aspenfs.kv.ahead import Ahead
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
+from aspenfs.kv.groups import Link
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.state import Outcome
 from aspenfs.kv.store import Dedup, Observer, Submission
@@ -17,6 +20,15 @@ from aspenfs.kv.watch import Signal, Watcher
 from aspenfs.seams import Clock, Entropy
 
 Journal = Callable[[int, bytes], None]
+
+
+class _NoLink:
+    """As much of `Link` as a node uses that is always alone, and so never begins a life."""
+
+    alone = True
+
+    def check(self, operations: Sequence[Operation]) -> None:
+        """Memory refuses nothing."""
 
 
 class MemoryStore:
@@ -35,6 +47,7 @@ class MemoryStore:
     ) -> None:
         self.state = MemoryState()
         self.engine = Engine(self.state, clock, entropy, event_factory)
+        self.ahead = Ahead(self.engine, self.node_id, clock, event_factory, cast(Link, _NoLink()))
         self._journal = journal
         self.get = self.engine.get
         self.range = self.engine.range

@@ -14,11 +14,11 @@ Every implementation passes `tests/kv/conformance.py`.
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Protocol
 
-from aspenfs.kv.types import Compare, Event, Operation, Record, TxnResult
+from aspenfs.kv.ahead import Ahead
+from aspenfs.kv.engine import Dedup as Dedup
+from aspenfs.kv.engine import Observer as Observer
+from aspenfs.kv.types import Compare, Operation, Record, TxnResult
 from aspenfs.kv.watch import Watcher
-
-Dedup = tuple[bytes, int]  # (client id of 16 bytes, sequence number from 1)
-Observer = Callable[[int, Sequence[Event], object], None]
 
 
 class Submission(Protocol):
@@ -40,6 +40,11 @@ class Store(Protocol):
     def alone(self) -> bool:
         """The cluster is this node: `txn` accepts by itself and does not suspend. While it is false, `txn`
         returns when the transaction is committed and applied here, and others' come in between."""
+
+    @property
+    def ahead(self) -> Ahead:
+        """Accepts transactions ahead of the log in a cluster. Reads show them, except reads that name a
+        `revision`. They get a revision, and reach observers and watchers, when they are applied."""
 
     @property
     def revision(self) -> int:
@@ -103,7 +108,9 @@ class Store(Protocol):
         """
 
     async def committed(self, revision: int | None = None) -> int:
-        """Waits until `revision` (default: all accepted so far) is committed; the revision committed."""
+        """Waits until `revision` (default: all accepted so far) is committed; the revision committed.
+
+        The default includes `ahead.drain`. A loss of that work is reported by `ahead.wait` only."""
 
     def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:
         """Calls `observer(revision, events, origin)` in order for every change visible here, at

@@ -22,6 +22,7 @@ from aspenfs import errors
 from aspenfs.filesystem.check import Check, Problem
 from aspenfs.filesystem.volume import Volume
 from aspenfs.kv import commands
+from aspenfs.kv.ahead import Ahead
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.memory import MemoryState
@@ -93,6 +94,54 @@ class HostSubmission:
         return result
 
 
+class HostLink:
+    """The `kv.groups.Link` of a HostStore."""
+
+    def __init__(self, store: "HostStore") -> None:
+        self.store = store
+        self.refusal: errors.AspenError | None = None  # of the local disk
+        self.stall: errors.AspenError | None = None  # of the chunks' way to a majority
+        self._proposals: list[tuple[Command, Callable[[object], None]]] = []
+
+    @property
+    def alone(self) -> bool:
+        return self.store.hosts.alone
+
+    @property
+    def has_leader(self) -> bool:
+        return not self.store.cut
+
+    def check(self, operations: Sequence[Operation]) -> None:
+        if operations and self.refusal is not None:
+            raise self.refusal
+
+    def chunk_bytes(self, operations: Sequence[Operation]) -> int:
+        return 0
+
+    async def prepare(self, operations: Sequence[Operation]) -> None:
+        if self.stall is not None:
+            raise self.stall.with_traceback(None)
+
+    def propose(self, command: Command, encoded: bytes, done: Callable[[object], None]) -> None:
+        self._proposals.append((command, done))
+        self.spawn(self._propose_first)
+
+    async def _propose_first(self) -> None:
+        await trio.sleep(self.store.delay())
+        command, done = self._proposals.pop(0)
+        try:
+            done(await self.store._run(command, delayed=False))
+        except errors.AspenError as error:
+            done(error)
+
+    def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
+        self.store.hosts.nursery.start_soon(work)
+
+    async def wait(self, signal: Any, timeout_s: float) -> None:
+        with trio.move_on_after(timeout_s):
+            await signal.wait()
+
+
 class HostStore:
     """The Store port on one host. `delay` gives how long an entry takes to get here, in virtual seconds."""
 
@@ -101,6 +150,8 @@ class HostStore:
         self.state = MemoryState()
         self.engine = Engine(self.state, hosts.clock, hosts, trio.Event)
         self.get, self.range, self.scan = self.engine.get, self.engine.range, self.engine.scan
+        self.link = HostLink(self)
+        self.ahead = Ahead(self.engine, node_id, hosts.clock, trio.Event, self.link)
         self.outcomes: dict[int, Outcome] = {}  # of entries that somebody here waits for
         self.paused = False  # applies nothing: a slow host
         self.cut = False  # and reaches nobody: a partition
@@ -231,14 +282,14 @@ class HostStore:
         self._moved.set()
         self._moved = trio.Event()
 
-    async def _run(self, command: Command, origin: object = None) -> Any:
+    async def _run(self, command: Command, origin: object = None, *, delayed: bool = True) -> Any:
         command = commands.decode(commands.encode(command))  # what travels is bytes
         if self.cut:
             if self.belated is not None:
                 self.belated.append(Entry(command, self.node_id, origin))
             await trio.sleep(TIMEOUT_S)
             raise errors.NoQuorum("nobody answers")
-        if not self.alone:
+        if delayed and not self.alone:
             await trio.sleep(self.delay())  # to the leader
         log = self.hosts.log
         log.append(Entry(command, self.node_id, origin))
@@ -257,6 +308,8 @@ class HostStore:
         return result
 
     async def committed(self, revision: int | None = None) -> int:
+        if revision is None:
+            await self.ahead.drain()
         return await self.engine.committed(revision)
 
     def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:

@@ -141,7 +141,7 @@ def test_hostile_bytes_are_an_invalid_argument(data: bytes) -> None:
     "data",
     [
         _packed(commands.FORMAT + 1, {"any": "thing"}),
-        _packed(1, commands.LEVEL + 1, 1, None, ()),
+        _packed(1, commands.GROUP + 1, 1, None, ()),
         _packed(1, commands.LEVEL, 1, None, (levels.KNOWN + 1,)),
         _packed(1, 99, 1, None, (b"x",)),
         _packed(1, commands.TXN, 1, None, ((), ((8, b"k/a", b"", 0, {}),), ())),

@@ -9,7 +9,7 @@ from aspenfs.events.stream import entries, notices
 from aspenfs.events.stream.stream import FOLLOWERS, GUESTS, RENEW_NS, Stream
 from aspenfs.kv import journal
 from aspenfs.kv import types as kv
-from aspenfs.kv.commands import TXN
+from aspenfs.kv.commands import GROUP, TXN
 from aspenfs.kv.journal import HEAD, NOTICE, ROWS
 from aspenfs.kv.types import prefix_end
 from aspenfs.limits import MIB
@@ -86,7 +86,7 @@ class Upkeep:
                 count = len(rows)
             elif (entry := journal.unpack(row)).time_ns >= old_ns:
                 break
-            elif entry.kind == TXN:  # others carry log time, which stands still while no node runs
+            elif entry.kind in (TXN, GROUP):  # others carry log time, which stands still while no node runs
                 count = len(rows)
             size += journal.row_bytes(row)
             if len(rows) == _STEP_ROWS or size >= _STEP_BYTES:

@@ -23,7 +23,7 @@ import trio
 from aspenfs.cluster.types import Configuration, EntryKind
 from aspenfs.errors import AspenError, InvalidArgument
 from aspenfs.filesystem.layout import HOLD_PREFIX, KEPT_LOCKS_PREFIX, LOCK_PREFIX, SESSION_PREFIX
-from aspenfs.kv import commands
+from aspenfs.kv import commands, writers
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.state import nothing_changed
@@ -129,7 +129,8 @@ def _removals(engine: Engine) -> Iterator[Operation]:
 
 def _of_mounts(engine: Engine) -> list[tuple[bytes, int]]:
     """Rows that belong to mounts, with their leases."""
-    return [(key, record.lease) for prefix in (SESSION_PREFIX, HOLD_PREFIX, LOCK_PREFIX, KEPT_LOCKS_PREFIX)
+    prefixes = SESSION_PREFIX, HOLD_PREFIX, LOCK_PREFIX, KEPT_LOCKS_PREFIX, writers.PREFIX
+    return [(key, record.lease) for prefix in prefixes
             for key, record in engine.scan(prefix, prefix_end(prefix))]  # fmt: skip
 
 

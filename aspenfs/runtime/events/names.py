@@ -95,7 +95,9 @@ class Names:
         """Rows may change meanwhile: the replay corrects that."""
         self._reset(self._directory_in_use)
         links, began, start = Links(self._directory_in_use), self._store.revision, self._prefix
-        while rows := self._store.range(start, prefix_end(self._prefix), limit=_STEP):
+        end = prefix_end(self._prefix)
+        # Naming the revision leaves out the work that is accepted ahead of the log.
+        while rows := self._store.range(start, end, limit=_STEP, revision=self._store.revision):
             for key, record in rows:
                 links.add(record.value[:ID_BYTES], key.removeprefix(self._prefix), record.mod_revision)
             start = rows[-1][0] + b"\0"

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from aspenfs import errors
 from aspenfs.filesystem.layout import SESSION_PREFIX
-from aspenfs.kv import types
+from aspenfs.kv import types, writers
 from aspenfs.kv.store import Dedup, Store
 from aspenfs.kv.types import Compare, Operation, Record
 from aspenfs.limits import (
@@ -380,6 +380,7 @@ class _Leases:
         """Items of [lease, ttl_ms, remaining_ms]; result {count}. Users may not end the leases of mounts."""
         await self._store.barrier()
         mounts = {row.lease for _, row in self._store.range(SESSION_PREFIX, types.prefix_end(SESSION_PREFIX))}
+        mounts |= {row.lease for _, row in self._store.range(writers.PREFIX, writers.END)}
         leases = sorted(lease for lease in self._store.leases() if lease[0] not in mounts)
         for first in range(0, len(leases), CONTROL_PAGE_KEYS):
             await call.item(leases[first:first + CONTROL_PAGE_KEYS])

@@ -1,15 +1,18 @@
 """The periodic work of a store, every SYNC_INTERVAL_MS.
 
 Every node syncs and applies the entries that no caller waits for, and refills its reserve of disk space. The
-leader, or a node alone, also expires leases and compacts history, by commands in the log.
+leader, or a node alone, also expires leases, ends the lives of former members and compacts history.
 """
 
 import logging
+from contextlib import suppress
 from typing import Final
 
 import trio
 
 from aspenfs import errors
+from aspenfs.kv import levels, writers
+from aspenfs.kv.ahead import Ahead
 from aspenfs.kv.engine import Engine
 from aspenfs.limits import SYNC_INTERVAL_MS
 from aspenfs.runtime.store.disk_space import DiskSpace
@@ -24,10 +27,9 @@ _TOLERATED_ALONE: Final = (errors.NoSpace, errors.Compacted, errors.Corrupt, err
 
 
 class Chores:
-    def __init__(
-        self, engine: Engine, pipeline: Pipeline, writer: CommandWriter, health: Health, space: DiskSpace
-    ) -> None:
-        self._engine, self._pipeline, self._writer = engine, pipeline, writer
+    def __init__(self, engine: Engine, pipeline: Pipeline, writer: CommandWriter, health: Health,
+                 space: DiskSpace, ahead: Ahead) -> None:  # fmt: skip
+        self._engine, self._pipeline, self._writer, self._ahead = engine, pipeline, writer, ahead
         self._consensus, self._health, self._space = pipeline.consensus, health, space
         self._is_writing = False
 
@@ -48,6 +50,16 @@ class Chores:
         if command is not None:
             await self._writer.execute(command)
 
+    async def _end_lives(self) -> None:
+        """Ends the lives of nodes that are no members any more, and that of a node that is left alone."""
+        for key, row in self._engine.range(writers.PREFIX, writers.END):
+            node = writers.node_of(key)
+            if node not in self._consensus.configuration.members:
+                with suppress(errors.LeaseNotFound):
+                    await self._writer.execute(self._engine.revoke_command(row.lease))
+            elif self._consensus.replica.alone:
+                await self._ahead.end()
+
     async def _write(self) -> None:
         alone = self._consensus.replica.alone
         tolerated = _TOLERATED_ALONE if alone else (errors.AspenError,)
@@ -55,6 +67,8 @@ class Chores:
             if alone and self._space.is_log_full:
                 await self._writer.probe_log_space()
             await self.expire_leases()
+            if self._engine.level >= levels.DELEGATIONS:
+                await self._end_lives()
             revision = self._engine.compaction_due()
             if revision is not None:
                 await self._writer.compact(revision)

@@ -3,7 +3,7 @@
     storage.py      the open log and state database      health.py       sound, in quarantine, or stopped
     writer.py       a command's path into the log        disk_space.py   what a full disk refuses
     pipeline.py     sync, commit, apply, evict           replacement.py  quarantine and another node's state
-    chores.py       the periodic work
+    chores.py       the periodic work                link.py         for work accepted ahead of the log
 
 Three indices, each at or below the one before: accepted (`revision`), committed (durable on a majority),
 applied (in the state database). All methods belong to the loop's thread. `kv/store.py` documents the port.
@@ -18,6 +18,7 @@ from typing import Any
 import trio
 
 from aspenfs import errors
+from aspenfs.kv.ahead import Ahead
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.keys import USER_START
@@ -35,6 +36,7 @@ from aspenfs.runtime.state.scrubbing import Scrubber
 from aspenfs.runtime.store.chores import Chores
 from aspenfs.runtime.store.disk_space import DiskSpace, Reserve
 from aspenfs.runtime.store.health import Health
+from aspenfs.runtime.store.link import NodeLink
 from aspenfs.runtime.store.pipeline import Pipeline
 from aspenfs.runtime.store.replacement import StateReplacement
 from aspenfs.runtime.store.status import figures
@@ -72,7 +74,13 @@ class NodeStore:
         self._writer = writer = CommandWriter(storage.wal, engine, pipeline, health, space, before_propose)
         # Bound once: a wrapper would cost every write a second coroutine.
         self.txn, self.begin, self.compact = writer.txn, writer.begin, writer.compact
-        self.chores = Chores(engine, pipeline, writer, health, space)
+        self._link = NodeLink(self.consensus, writer)
+        self.ahead = Ahead(engine, self.node_id, clock, trio.Event, self._link)
+        self.replaced.append(self.ahead.state_replaced)
+        # Groups carry no compares, so work that was evaluated on a bad state must not reach other nodes.
+        self.suspended.append(lambda: self.ahead.abandon(errors.Lost("this node's state was bad")))
+        health.stopped.append(self.ahead.abandon)
+        self.chores = Chores(engine, pipeline, writer, health, space, self.ahead)
         # Each returns the names of the members whose release lacks a feature level.
         self.level_checks: list[Callable[[int], Sequence[str]]] = []
         space.refill_reserve()
@@ -122,6 +130,7 @@ class NodeStore:
             with self.damage.notifying():
                 async with trio.open_nursery() as nursery:
                     await nursery.start(self.pipeline.run)
+                    self._link.start(nursery)
                     nursery.start_soon(self.chores.run)
                     nursery.start_soon(scrubber.run)
                     task_status.started()
@@ -159,7 +168,7 @@ class NodeStore:
 
     def _on_unreadable_state(self, error: errors.Corrupt) -> None:
         """A node alone stops; a member of a cluster fetches another member's state."""
-        if self.alone:
+        if self._replica.alone:
             self.health.fail(error)
         else:
             self.consensus.unreadable(error)
@@ -172,7 +181,7 @@ class NodeStore:
 
     @property
     def alone(self) -> bool:
-        return self._replica.alone
+        return self._replica.alone and not self.ahead.lease  # a chore ends the life of a node left alone
 
     @property
     def revision(self) -> int:
@@ -211,7 +220,7 @@ class NodeStore:
 
     def get(self, key: bytes, *, revision: int | None = None) -> Record | None:
         if revision is None and self.health.is_sound and key >= USER_START:
-            return self.engine.overlay.get(key)  # as below, in two calls less: this path is hot
+            return self.engine.visible.get(key)  # as below, in two calls less: this path is hot
         self.health.check_sound(key)
         return self.engine.get(key, revision=revision)
 
@@ -227,6 +236,8 @@ class NodeStore:
         return self.engine.scan(start, end)
 
     async def committed(self, revision: int | None = None) -> int:
+        if revision is None and self.ahead.lease:
+            await self.ahead.drain()
         wanted = self.engine.revision if revision is None else revision
         if wanted > self.engine.committed_revision and self.health.failure is None:
             if self.pipeline.is_running:

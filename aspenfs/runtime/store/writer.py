@@ -80,6 +80,24 @@ class CommandWriter:
         """Appends an empty entry: a full log retries its next segment only after a sync of new entries."""
         await self.execute(Command(commands.NOOP, 0, None, ()))
 
+    # --- for work accepted ahead of the log: see `kv.groups.Link` ---
+
+    def check(self, operations: Sequence[Operation]) -> None:
+        if not self._health.is_sound or self._space.is_refusing:
+            self._health.check_sound()
+            self._space.check(operations)
+
+    async def prepare(self, operations: Sequence[Operation]) -> None:
+        if self._is_congested:
+            await self._wait_to_propose()
+        if self._before_propose is not None:
+            await self._before_propose(Command(commands.TXN, 0, None, ((), operations, ())))
+
+    def submit(self, command: Command, encoded: bytes, done: Callable[[object], None]) -> None:
+        """A node that was left alone proposes too: `Ahead` takes an applied group for a committed one."""
+        self._replica.propose(encoded, (command, None), done)
+        self._consensus.wake()
+
     # --- on a node alone ---
 
     def _accept(self, command: Command, encoded: bytes, origin: object) -> object:
