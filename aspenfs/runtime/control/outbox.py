@@ -26,6 +26,11 @@ class Outbox:
     def is_busy(self) -> bool:
         return bool(self._rest) or self._queue.locked()
 
+    @property
+    def waiting_count(self) -> int:
+        """The senders that are queued behind the next one."""
+        return self._queue.statistics().tasks_waiting if self._queue.locked() else 0
+
     async def send(self, message: Mapping[str, Any]) -> None:
         """Encodes only after waiting: frames can be large, and requests many."""
         await self.wait_room()

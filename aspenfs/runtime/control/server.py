@@ -218,6 +218,9 @@ class _Connection:
                     self._end_follower(nursery, number, errors.Closed("cancelled"))
                 continue
             request = protocol.read_request(message)
+            if self.outbox.waiting_count >= CONTROL_REQUESTS_MAX:
+                # A finished request no longer counts below, but its answer stays in memory until it is sent.
+                await self.outbox.wait_room()
             if request.id in self._running or request.id in self._followers or request.id in taskless:
                 raise errors.ProtocolError(f"request {request.id} is still under way")
             if len(self._running) + len(self._followers) + len(taskless) >= CONTROL_REQUESTS_MAX:
