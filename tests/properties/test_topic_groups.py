@@ -62,7 +62,8 @@ class Consumers(RuleBasedStateMachine):
                 if lane.owner == member and not lane.due_ms and lane.next < len(KEYS[at])
             ]
         else:
-            found = [one for one, _ in group.lease(2, self.now_ms, lambda lane, at: iter(KEYS[lane][at:]))]
+            leased = group.lease(2, self.now_ms, lambda lane, at: ((key, 1) for key in KEYS[lane][at:]))
+            found = [one for one, _ in leased]
         for lane, offset, _ in found:
             key = KEYS[lane][offset]
             assert not self.done[lane, offset]

@@ -87,16 +87,16 @@ class Draft:
         if self._no_space:
             raise errors.NoSpace(self._no_space)
 
-    def message_keys(self, span: rows.Span, offset: int) -> Iterator[bytes]:
-        """The key of each message of `span` from `offset` on, this draft's new messages included."""
+    def message_keys(self, span: rows.Span, offset: int) -> Iterator[tuple[bytes, int]]:
+        """Key and weight of each message of `span` from `offset` on, this draft's new messages included."""
         appended = self._appended.get(span[:2], [])
         stored_end = min(appended[0][0], span.end) if appended else span.end
         for message in rows.messages(self.state, span._replace(end=stored_end), offset):
             offset += 1
-            yield message.key
+            yield message.key, weight(message)
         if offset >= stored_end:  # otherwise a row is missing
-            for _, _, (_, key, *_) in appended[offset - stored_end : span.end - stored_end]:
-                yield key
+            for _, size, (_, key, *_) in appended[offset - stored_end : span.end - stored_end]:
+                yield key, size
 
     def append(self, topic: Topic, index: int, message: Message) -> int:
         """Adds a message to a partition; its offset."""

@@ -9,17 +9,25 @@ Not here: messages and rows. `Keys` is all that a group sees of the messages.
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.events.topics.model import MEMBERS_MAX, NUMBER_MAX, PARTITIONED, PENDING_MAX, GroupSettings
+from aspenfs.events.topics.model import (
+    BATCH_BYTES_MAX,
+    MEMBERS_MAX,
+    NUMBER_MAX,
+    PARTITIONED,
+    PENDING_MAX,
+    GroupSettings,
+)
 
 NEVER: Final = NUMBER_MAX
 
-# (lane, offset) -> for each message from there on, the hash of its key; 0 if it has none.
-Keys = Callable[[int, int], Iterator[int]]
+# (lane, offset) -> for each message from there on, the hash of its key (0 if it has none) and its weight.
+Keys = Callable[[int, int], Iterator[tuple[int, int]]]
 
 
 class Receipt(NamedTuple):
@@ -198,22 +206,40 @@ class Group:
             if one.key:
                 seen.add(one.key)
 
+    def _ready_batch(self, limit: int, keys: Keys) -> tuple[list[tuple[int, int]], int]:
+        """The first of `_ready` that make one batch, and their weight."""
+        places, size = [], 0
+        readers: dict[tuple[int, int], Iterator[tuple[int, int]]] = {}  # by the place that each reads next
+        for lane, offset in islice(self._ready(), limit):
+            reader = readers[lane, offset + 1] = readers.pop((lane, offset), None) or keys(lane, offset)
+            places.append((lane, offset))
+            with suppress(StopIteration, errors.Corrupt):  # a lost message fails one consumer, not the group
+                size += next(reader)[1]
+            if size > BATCH_BYTES_MAX:
+                break
+        return places, size
+
     def can_lease(self, ends: Sequence[int]) -> bool:
         """Whether `lease` would change anything."""
         has_new = any(lane.next < end for lane, end in zip(self.lanes, ends, strict=True))
         return (has_new and len(self.pending) < PENDING_MAX) or any(self._ready())
 
     def lease(self, limit: int, now_ms: int, keys: Keys, waiter: int = 0) -> list[tuple[Receipt, int]]:
-        """Up to `limit` messages, each with the number of this delivery. Those that waited come first."""
-        places = list(islice(self._ready(), limit))
+        """Up to `limit` messages, each with the number of this delivery. Those that waited come first.
+
+        It stops after reading BATCH_BYTES_MAX, even if all of those messages wait for an earlier one's key.
+        """
+        places, size = self._ready_batch(limit, keys)
         seen = {one.key for one in self.pending.values()}
         unread = {number: keys(number, lane.next) for number, lane in enumerate(self.lanes)}
-        while unread and len(places) < limit and len(self.pending) < PENDING_MAX:
+        while unread and len(places) < limit and size <= BATCH_BYTES_MAX and len(self.pending) < PENDING_MAX:
             number, self.turn = self.turn, (self.turn + 1) % len(self.lanes)
-            key = next(unread[number], None) if number in unread else None
-            if key is None:
+            found = next(unread[number], None) if number in unread else None
+            if found is None:
                 unread.pop(number, None)
                 continue
+            key, weight = found
+            size += weight
             place = number, self.lanes[number].next
             self.lanes[number].next += 1
             self.pending[place] = Pending(key)

@@ -159,9 +159,9 @@ def lease_ahead(draft: Draft, topic: str, name: str, limit: int, waiter: int) ->
 
 
 def _lease(draft: Draft, group: Group, lanes: Sequence[rows.Span], limit: int, waiter: int) -> bool:
-    def keys(lane: int, offset: int) -> Iterator[int]:
-        for key in draft.message_keys(lanes[lane], offset):
-            yield crc32(key) + 1 if key else 0
+    def keys(lane: int, offset: int) -> Iterator[tuple[int, int]]:
+        for key, size in draft.message_keys(lanes[lane], offset):
+            yield (crc32(key) + 1 if key else 0), size
 
     if group.is_partitioned or not (
         group.leased_to(waiter) or group.lease(limit, draft.now_ms, keys, waiter)

@@ -198,7 +198,7 @@ class Topics(Catalog):
     async def receive(
         self, topic: str, group: str, limit: int = 1, wait_s: float = 0, member: int = 0
     ) -> list[Delivery]:
-        """Up to `limit` messages; none if there are none within `wait_s`.
+        """Up to `limit` messages, fewer if they are large; none if there are none within `wait_s`.
 
         By calling, the `member` of a partitioned group declares that it works on no message: it gets the
         unacknowledged ones again, and gives up the partitions that were assigned to others. Stale: fenced.
@@ -251,11 +251,15 @@ class Topics(Catalog):
             for head in page(rows.messages(self.store, spans[index], lane.next), 1)
         ]
         found: list[Delivery] = []
+        size = 0
         for _, offset, index in sorted(heads)[:limit]:
             lane = state.lanes[index]
             for message in page(rows.messages(self.store, spans[index], offset), limit - len(found)):
                 failures = lane.failures if message.offset == lane.next else 0
                 found.append(_delivery(Receipt(index, message.offset, lane.token), failures + 1, message))
+                size += model.weight(message)
+                if size > model.BATCH_BYTES_MAX:
+                    return found
         return found
 
     async def _receive_leased(

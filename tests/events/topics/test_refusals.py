@@ -123,7 +123,8 @@ async def test_pending_messages_are_buried_in_steps_or_counted_as_skipped(node: 
         await topics.publish("t", [Message(bytes(model.INLINE_BYTES_MAX))])
     for group, deliveries in (("once", 1), ("twice", 2)):
         await topics.create_group("t", group, max_deliveries=deliveries, timeout_ms=100)
-        await topics.receive("t", group, 8)
+        for _ in range(2):
+            await topics.receive("t", group, 4)
     await node.after(100)
     await node.after(1000)
     assert topics.describe_group("t", "once")["dead"] == topics.describe_group("t", "twice")["skipped"] == 8

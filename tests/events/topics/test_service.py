@@ -275,3 +275,38 @@ async def test_full_disk_refuses_publishes_and_lets_groups_drain(node: Node, top
     node.chunks.txn = commit
     await node.after(0)
     assert [topics.describe_group("t", "g")[figure] for figure in ("lag", "dead")] == [0, 1]
+
+
+LARGE = Message(bytes(250_000))  # the fourth fills a batch
+
+
+@alone
+async def test_a_competing_consumer_leases_one_batch_of_bytes(node: Node, topics: Topics) -> None:
+    await topics.create("t")
+    await topics.create_group("t", "g")
+    for _ in range(3):
+        await topics.publish("t", [LARGE] * 3)
+    for attempt in (1, 2):
+        found = [await topics.receive("t", "g", 100) for _ in range(3)]
+        assert [[one.message.offset for one in batch] for batch in found] == [[0, 1, 2, 3], [4, 5, 6, 7], [8]]
+        assert {one.attempt for batch in found for one in batch} == {attempt}
+        assert await topics.nack("t", "g", [one.id for batch in found for one in batch]) == []
+
+
+@alone
+async def test_batches_of_a_blocked_key_do_not_hide_the_next_message(node: Node, topics: Topics) -> None:
+    await topics.create("t")
+    await topics.create_group("t", "g")
+    for key in [b"a"] * 12 + [b"b"]:
+        await topics.publish("t", [LARGE._replace(key=key)])
+    for key in (b"a", b"b"):
+        assert [one.message.key for one in await topics.receive("t", "g", 100)] == [key]
+
+
+@alone
+async def test_a_member_receives_one_batch_of_bytes_from_all_partitions(node: Node, topics: Topics) -> None:
+    await topics.create("t", partitions=3)
+    await topics.create_group("t", "g", mode="partitioned")
+    for _ in range(9):
+        await topics.publish("t", [LARGE])
+    assert len(await topics.receive("t", "g", 100, member=await topics.join("t", "g", "m"))) == 4
