@@ -25,6 +25,7 @@ from aspenfs.limits import (
     PEER_REQUEST_BYTES_MAX,
 )
 from aspenfs.runtime.control.protocol import decode_error, encode_error
+from aspenfs.runtime.control.protocol import pack as pack
 from aspenfs.runtime.machine.identity import CLUSTER_ID_BYTES, INCARNATION_MAX
 
 MAGIC: Final = "aspen-peer"
@@ -91,14 +92,6 @@ def encode(kind: Type, value: Any) -> bytes:
     if len(payload) >= PEER_FRAME_BYTES_MAX:
         raise errors.TooLarge(f"a frame of {len(payload)} bytes; the most is {PEER_FRAME_BYTES_MAX}")
     return b"%b%c%b" % ((len(payload) + 1).to_bytes(4, "big"), kind, payload)
-
-
-def pack(value: Any) -> bytes:
-    try:
-        packed: bytes = msgpack.packb(value, use_bin_type=True)
-    except (TypeError, ValueError, OverflowError) as error:
-        raise errors.InvalidArgument(f"a value cannot be packed: {error}") from None
-    return packed
 
 
 def encode_messages(messages: Sequence[bytes]) -> bytes:
