@@ -35,7 +35,7 @@ class Transition(IntEnum):
     JOINT_EXPLICIT = 2  # joint, until an empty change leaves it
 
 
-class Change(NamedTuple):
+class MemberChange(NamedTuple):
     kind: int
     node: int
 
@@ -43,7 +43,7 @@ class Change(NamedTuple):
 class ConfigurationChange(NamedTuple):
     """The payload of a CONFIGURATION entry; without changes: leave the joint configuration."""
 
-    changes: tuple[Change, ...] = ()
+    changes: tuple[MemberChange, ...] = ()
     transition: int = Transition.AUTO
     context: bytes = b""  # the proposer's own
 
@@ -86,13 +86,13 @@ _KINDS: Final = frozenset(map(int, ChangeKind))
 _TRANSITIONS: Final = frozenset(map(int, Transition))
 
 
-def _read_change(value: object) -> Change:
+def _read_change(value: object) -> MemberChange:
     if type(value) is not tuple or len(value) != 2:
         raise errors.InvalidArgument("a change is an array of 2")
     kind, node = value
     if type(kind) is not int or kind not in _KINDS or type(node) is not int or not 0 <= node <= _ID_MAX:
         raise errors.InvalidArgument("a bad kind of change, or a bad id")
-    return Change(kind, node)
+    return MemberChange(kind, node)
 
 
 # --- configurations ---
@@ -163,7 +163,7 @@ class Changer:
             return self.enter_joint(change.changes, auto_leave=change.auto_leave)
         return self.simple(change.changes)
 
-    def simple(self, changes: Sequence[Change]) -> Members:
+    def simple(self, changes: Sequence[MemberChange]) -> Members:
         if self._outgoing:
             raise errors.InvalidArgument("can't apply simple config change in joint config")
         before = set(self._voters)
@@ -172,7 +172,7 @@ class Changer:
             raise errors.InvalidArgument("more than one voter changed without entering joint config")
         return self._result()
 
-    def enter_joint(self, changes: Sequence[Change], *, auto_leave: bool) -> Members:
+    def enter_joint(self, changes: Sequence[MemberChange], *, auto_leave: bool) -> Members:
         if self._outgoing:
             raise errors.InvalidArgument("config is already joint")
         if not self._voters:
@@ -193,7 +193,7 @@ class Changer:
         self._auto_leave = False
         return self._result()
 
-    def _make(self, changes: Sequence[Change]) -> None:
+    def _make(self, changes: Sequence[MemberChange]) -> None:
         for kind, node in changes:
             if not node:
                 continue  # etcd: a change that was found to be void

@@ -18,14 +18,14 @@ from aspenfs.forge.names import FOR, HEADS, OBJECT_ID, PATCHES, TAGS, check_ref,
 from aspenfs.forge.packed import SYMBOLIC
 from aspenfs.forge.plan import Plan, attempts, unchanged
 from aspenfs.forge.policy import Rule
-from aspenfs.forge.ports import Change, Who
+from aspenfs.forge.ports import RefChange, Who
 from aspenfs.forge.proposing import SEARCHED_COMMITS_MAX, Proposal
 from aspenfs.forge.repository import Repository
 from aspenfs.forge.requirements import checks_key, followed, lacking, read_checks, rules_of
 from aspenfs.kv.types import EQUAL, Compare, absent, compare_value, delete, prefix_end, put, range_empty
 from aspenfs.limits import TXN_OPS_MAX
 
-__all__ = ["CHANGES_MAX", "Change", "Changed", "change_refs"]
+__all__ = ["CHANGES_MAX", "Changed", "RefChange", "change_refs"]
 
 CHANGES_MAX: Final = 100  # refs that change as one: each is an operation of the transaction
 SYMBOLIC_REFS_MAX: Final = 200  # each change under a policy with rules follows all of them
@@ -39,7 +39,7 @@ class Changed(NamedTuple):
 
 
 async def change_refs(
-    repository: Repository, changes: Sequence[Change], who: Who, now_ns: int, options: Sequence[str] = (),
+    repository: Repository, changes: Sequence[RefChange], who: Who, now_ns: int, options: Sequence[str] = (),
     *, merging: Item | None = None,
 ) -> Changed:  # fmt: skip
     """Changes all refs or none. Returns when the store has accepted that (`Store.txn`).
@@ -89,11 +89,11 @@ class _Attempt:
         self._ledger = Ledger(repository)
         self._all_refs_same = unchanged(repository.store, rows.CHANGES + repository.id)
         self._refs_same: list[Compare] = []
-        self._written: list[Change] = []
+        self._written: list[RefChange] = []
         self.patches: list[Pushed] = []
-        self.with_patches: list[Change] = []  # of branches that have open patches
+        self.with_patches: list[RefChange] = []  # of branches that have open patches
 
-    async def propose(self, change: Change, proposal: Proposal) -> None:
+    async def propose(self, change: RefChange, proposal: Proposal) -> None:
         if not self._settings.may_push(self._who):
             raise self._refusal(change, f"{self._who.name} is neither a writer nor a contributor")
         if not self._who.is_named:
@@ -103,7 +103,7 @@ class _Attempt:
         self._written += changes  # they change only with the patch's row, which is compared
         self.patches.append(pushed)
 
-    async def change(self, change: Change, merging: Item | None) -> None:
+    async def change(self, change: RefChange, merging: Item | None) -> None:
         repository, settings, (name, old, new) = self._repository, self._settings, change
         rules = rules_of(repository, settings, name)
         settings.check_change(name, self._who, rules)
@@ -127,7 +127,7 @@ class _Attempt:
         if old != new:
             self._written.append(change)
 
-    def _check_patch_ref(self, change: Change) -> None:
+    def _check_patch_ref(self, change: RefChange) -> None:
         """Without a way to delete them, anybody's secret or broken history would stay for ever."""
         if change.new is not None or change.name not in self._repository.refs.known:
             raise self._refusal(change, "it belongs to a patch: push to refs/for/<branch>")
@@ -136,7 +136,7 @@ class _Attempt:
             raise self._refusal(change, "it belongs to a patch: an admin can delete it once that is closed")
         self._plan.compares.append(self._ledger.same(patch))
 
-    async def _check_value(self, change: Change) -> None:
+    async def _check_value(self, change: RefChange) -> None:
         repository, (name, _, new) = self._repository, change
         if new is None:
             if name == b"HEAD":
@@ -157,7 +157,7 @@ class _Attempt:
             if name.startswith((HEADS, b"HEAD")):
                 await check_commit(repository, new)
 
-    async def _check_history(self, change: Change, rules: Sequence[Rule]) -> None:
+    async def _check_history(self, change: RefChange, rules: Sequence[Rule]) -> None:
         """NotPermitted if a protected ref would lose commits, or come to follow another ref."""
         repository, (name, old, new) = self._repository, change
         if new is not None and new.startswith(SYMBOLIC):
@@ -174,7 +174,7 @@ class _Attempt:
         if not old.startswith(SYMBOLIC) and not await is_ancestor(repository, old, new):
             raise self._refusal(change, "it may only be fast-forwarded")
 
-    def _admit(self, change: Change, commit: str, rules: Sequence[Rule], merging: Item | None) -> None:
+    def _admit(self, change: RefChange, commit: str, rules: Sequence[Rule], merging: Item | None) -> None:
         """Checks approvals and results of checks, and plans that the commit's patch becomes merged."""
         ledger, settings = self._ledger, self._settings
         patches: list[Item] = []
@@ -215,7 +215,7 @@ class _Attempt:
             raise errors.TxnTooLarge("too many refs with patches or checks to change as one: push fewer")
         return Plan(compares, operations)
 
-    def _refusal(self, change: Change, reason: str) -> errors.NotPermitted:
+    def _refusal(self, change: RefChange, reason: str) -> errors.NotPermitted:
         return errors.NotPermitted(f"{self._settings.name}: {shown(change.name)}: {reason}")
 
 
@@ -225,7 +225,7 @@ def _merged(ledger: Ledger, plan: Plan, patch: Item, commit: str, who: Who, now_
     return Pushed(patch.ref, patch.number, len(patch.revisions), "merged")
 
 
-async def _settle_contained(repository: Repository, change: Change, who: Who, now_ns: int) -> list[Pushed]:
+async def _settle_contained(repository: Repository, change: RefChange, who: Who, now_ns: int) -> list[Pushed]:
     """Marks the patches as merged whose heads have come into a branch below its new tip."""
     ledger, settled, (name, old, new) = Ledger(repository), [], change
     if old is None or new is None or old.startswith(SYMBOLIC):

@@ -7,7 +7,7 @@ from weakref import WeakValueDictionary
 
 from aspenfs import errors
 from aspenfs.forge import policy_file, rows
-from aspenfs.forge.changing import Change, change_refs
+from aspenfs.forge.changing import RefChange, change_refs
 from aspenfs.forge.names import HEADS, check_ref, check_repository
 from aspenfs.forge.packed import SYMBOLIC
 from aspenfs.forge.plan import attempts
@@ -139,7 +139,7 @@ class Forge:
         repository.settings.check_admin(who, "change it")
         changed(repository.settings, settings)  # a wrong value must not leave half a change
         if head is not None:
-            change = Change(b"HEAD", repository.refs.get(b"HEAD"), head)
+            change = RefChange(b"HEAD", repository.refs.get(b"HEAD"), head)
             await change_refs(repository, [change], who, self.clock.time_ns())
         return await self._set(repository, who, settings)
 

@@ -36,8 +36,8 @@ class Source(Protocol):
     def read(self, offset: int, size: int) -> bytes: ...
 
 
-class Change(NamedTuple):
-    """Of a ref. `old` and `new`: what its file says, None: there is none."""
+class RefChange(NamedTuple):
+    """`old` and `new` are the content of the ref's file, or None where the ref does not exist."""
 
     name: bytes
     old: bytes | None

@@ -17,7 +17,7 @@ from aspenfs.forge.ledger import Ledger, head_mark
 from aspenfs.forge.names import FOR, HEADS, PATCHES
 from aspenfs.forge.packed import SYMBOLIC
 from aspenfs.forge.plan import Plan
-from aspenfs.forge.ports import Change, Who
+from aspenfs.forge.ports import RefChange, Who
 from aspenfs.forge.repository import Repository
 from aspenfs.forge.requirements import followed
 from aspenfs.forge.texts import (
@@ -39,7 +39,7 @@ _AUTHOR: Final = re.compile(rb"^author .*", re.MULTILINE)
 class Proposal:
     """One pushed ref. It outlives the attempts of its transaction, and so takes one number at most."""
 
-    def __init__(self, repository: Repository, change: Change, who: Who, options: Sequence[str]) -> None:
+    def __init__(self, repository: Repository, change: RefChange, who: Who, options: Sequence[str]) -> None:
         """InvalidArgument: no commit, no such branch, or a wrong option."""
         if change.new is None or change.new.startswith(SYMBOLIC):
             raise errors.InvalidArgument("refs/for/ takes commits only; `aspen patch close` ends a patch")
@@ -55,7 +55,7 @@ class Proposal:
             check = check_text if check_choice("push option", name, OPTIONS) == "description" else check_line
             self._options[name] = check(name, value)
 
-    async def plan(self, plan: Plan, now_ns: int) -> tuple[list[Change], Pushed]:
+    async def plan(self, plan: Plan, now_ns: int) -> tuple[list[RefChange], Pushed]:
         """Adds the patch's rows to `plan`. Returns the changes of its refs, and the result for the pusher."""
         repository, author, commit = self._repository, self._who.name, self._commit.decode()
         base = repository.refs.get(self._ref)
@@ -140,13 +140,13 @@ class Proposal:
         return item
 
 
-def _refs(patch: Item, revision: Revision) -> list[Change]:
+def _refs(patch: Item, revision: Revision) -> list[RefChange]:
     if revision.number > REVISIONS_MAX:
         raise errors.TooLarge(f"patch {patch.number} has {REVISIONS_MAX} revisions: close it and push again")
     start, commit = PATCHES + b"%d/" % patch.number, revision.commit.encode()
     return [
-        Change(start + b"head", patch.head.encode() or None, commit),
-        Change(start + b"%d" % revision.number, None, commit),
+        RefChange(start + b"head", patch.head.encode() or None, commit),
+        RefChange(start + b"%d" % revision.number, None, commit),
     ]
 
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import msgpack
 
 from aspenfs.forge import rows
-from aspenfs.forge.ports import Change, Who
+from aspenfs.forge.ports import RefChange, Who
 from aspenfs.forge.repository import Repository
 from aspenfs.kv.types import Operation, Record, add, append, delete, merge, prefix_end
 
@@ -27,10 +27,10 @@ class Entry(NamedTuple):
     uid: int
     host: str
     token: str
-    change: Change
+    change: RefChange
 
 
-def record(repository: Repository, changes: Sequence[Change], who: Who, now_ns: int) -> list[Operation]:
+def record(repository: Repository, changes: Sequence[RefChange], who: Who, now_ns: int) -> list[Operation]:
     """The operations that count and log one change of refs, and drop the oldest entries."""
     counter, start = rows.CHANGES + repository.id, rows.REFLOG + repository.id
     count = rows.counter(repository.store.get(counter))
@@ -70,4 +70,4 @@ def _entries(row: Record) -> list[Entry]:
     """Newest first."""
     unpacker = msgpack.Unpacker(max_buffer_size=len(row.value))
     unpacker.feed(row.value)
-    return [Entry._make([*head, Change(*one)]) for *head, changes in unpacker for one in changes][::-1]
+    return [Entry._make([*head, RefChange(*one)]) for *head, changes in unpacker for one in changes][::-1]

@@ -20,7 +20,7 @@ from aspenfs.forge.ledger import COMMENT_ID_BYTES, Ledger
 from aspenfs.forge.packed import SYMBOLIC
 from aspenfs.forge.plan import Plan, attempts, unchanged
 from aspenfs.forge.policy import CHECKS_MAX, check_check_name
-from aspenfs.forge.ports import Change, Who
+from aspenfs.forge.ports import RefChange, Who
 from aspenfs.forge.repository import Repository
 from aspenfs.forge.requirements import (
     CHECK_STATES,
@@ -318,7 +318,7 @@ class Tracker(Ledger):
             self._check_merger(patch, who)
             if tip is None:
                 raise errors.InvalidArgument(f"patch {number}: the branch {patch.branch} does not exist")
-            change = Change(patch.ref, tip, await self._merged_tip(patch, tip, who, method, message))
+            change = RefChange(patch.ref, tip, await self._merged_tip(patch, tip, who, method, message))
             try:
                 await change_refs(self.repository, [change], who, self._clock.time_ns(), merging=patch)
             except errors.Stale:

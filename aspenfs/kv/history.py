@@ -26,7 +26,7 @@ _packer = msgpack.Packer()  # one for all: a new one costs three times what ther
 _MANY = 100  # changes that are not packed by it: it would keep the memory
 
 
-class Change(NamedTuple):
+class ChangedKey(NamedTuple):
     """A key that a revision changed. `replaced` is the mod revision before, 0 = the key was absent."""
 
     key: bytes
@@ -37,7 +37,7 @@ class Change(NamedTuple):
 def recorded(index: int, events: Sequence[Event]) -> list[Effect]:
     """The history of `events`, all made by the entry `index`; those of other keyspaces are left out."""
     effects: list[Effect] = []
-    changes: list[tuple[bytes, int, bool]] = []  # the fields of `Change`
+    changes: list[tuple[bytes, int, bool]] = []  # the fields of `ChangedKey`
     for key, record, previous in events:
         if key[:2] not in keys.HISTORY_KEYSPACES:
             continue
@@ -164,7 +164,7 @@ def next_batch(
     return (upto + 1 if next(rows, None) is None else from_revision), None
 
 
-def _event(state: State, change: Change, at: int) -> Event:
+def _event(state: State, change: ChangedKey, at: int) -> Event:
     record = None
     if not change.deleted:
         record = state.get(change.key)
@@ -174,5 +174,5 @@ def _event(state: State, change: Change, at: int) -> Event:
     return Event(change.key, record, previous)
 
 
-def _changes(row: Record) -> list[Change]:
-    return [Change(*fields) for fields in msgpack.unpackb(row.value)]
+def _changes(row: Record) -> list[ChangedKey]:
+    return [ChangedKey(*fields) for fields in msgpack.unpackb(row.value)]

@@ -17,7 +17,7 @@ from aspenfs.sim.invariants import Invariants, Violation
 from aspenfs.sim.machine import Machine
 from aspenfs.sim.network import Network
 from aspenfs.sim.process import Process
-from aspenfs.sim.revisions import Change
+from aspenfs.sim.revisions import LogChange
 from aspenfs.sim.scheduler import MS, Scheduler, Streams
 from aspenfs.sim.world import Settings
 
@@ -36,7 +36,7 @@ class Cluster:
         self.running: dict[int, Process] = {}  # by node, paused ones included
         self.genesis = Configuration(tuple(range(1, voters + 1)))
         self.invariants.configurations[0] = self.genesis
-        self.log: dict[int, Change] = {}  # by revision: what was evaluated first
+        self.log: dict[int, LogChange] = {}  # by revision: what was evaluated first
         self.went_down: Callable[[Machine], object] = lambda machine: None
         self.write_of: dict[bytes, object] = {}  # command -> the client's write that it is
         self._streams = streams
@@ -151,7 +151,7 @@ class Cluster:
             data = entry.data[16:] if entry.kind == 3 else entry.data
             write = self.write_of.get(data)
         changes = [(event.key, event.record.value if event.record else None) for event in events]
-        self.log[entry.index] = Change(entry.index, changes, write)
+        self.log[entry.index] = LogChange(entry.index, changes, write)
 
     # --- durations ---
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.cluster.membership import Change, ChangeKind, ConfigurationChange, Transition
+from aspenfs.cluster.membership import ChangeKind, ConfigurationChange, MemberChange, Transition
 from aspenfs.cluster.types import Configuration
 from aspenfs.kv import levels
 from aspenfs.runtime.log.recovery import recover
@@ -356,7 +356,7 @@ class Faults:
             self.cluster.trace(f"node {process.node} refuses: {error}")
         process.replica.pump()
 
-    def _change(self, leader: Process, *changes: Change, transition: int = Transition.AUTO) -> str:
+    def _change(self, leader: Process, *changes: MemberChange, transition: int = Transition.AUTO) -> str:
         change = ConfigurationChange(changes, transition)
 
         def ask() -> None:
@@ -378,7 +378,7 @@ class Faults:
             return None
         return None if leader.raft.as_leader().change_pending else leader
 
-    def _bearable_after(self, leader: Process, *changes: Change) -> bool:
+    def _bearable_after(self, leader: Process, *changes: MemberChange) -> bool:
         """Whether the voters that would be left have a majority of disks, and those of both halves too."""
         voters = set(leader.raft.configuration.voters)
         for kind, node in changes:
@@ -394,7 +394,7 @@ class Faults:
         if self._releases is not None:
             self._releases.install(machine, rng)
         self.cluster.start(machine.node)
-        return self._change(leader, Change(ChangeKind.ADD_LEARNER, machine.node))
+        return self._change(leader, MemberChange(ChangeKind.ADD_LEARNER, machine.node))
 
     def _upgrade(self, rng: random.Random) -> str:
         outdated = self._releases.outdated() if self._releases is not None else []
@@ -417,14 +417,14 @@ class Faults:
         ready = self._caught_up(leader) if leader is not None else []
         if leader is None or not ready:
             return ""
-        change = Change(ChangeKind.ADD_VOTER, rng.choice(ready))
+        change = MemberChange(ChangeKind.ADD_VOTER, rng.choice(ready))
         return self._change(leader, change) if self._bearable_after(leader, change) else ""
 
     def _demote(self, rng: random.Random) -> str:
         leader = self._settled_leader()
         if leader is None:
             return ""
-        change = Change(ChangeKind.ADD_LEARNER, rng.choice(leader.raft.configuration.voters))
+        change = MemberChange(ChangeKind.ADD_LEARNER, rng.choice(leader.raft.configuration.voters))
         return self._change(leader, change) if self._bearable_after(leader, change) else ""
 
     def _remove(self, rng: random.Random) -> str:
@@ -435,7 +435,7 @@ class Faults:
         members = [*leader.raft.configuration.voters, *leader.raft.configuration.learners]
         gone = [node for node in members if self.cluster.machines[node].gone]
         node = rng.choice(gone or members)
-        change = Change(ChangeKind.REMOVE, node)
+        change = MemberChange(ChangeKind.REMOVE, node)
         if not self._bearable_after(leader, change):
             return ""
 
@@ -457,9 +457,11 @@ class Faults:
             return ""
         configuration = leader.raft.configuration
         ready = self._caught_up(leader)
-        changes = [Change(ChangeKind.ADD_VOTER, node) for node in ready[: rng.randint(0, 2)]]
+        changes = [MemberChange(ChangeKind.ADD_VOTER, node) for node in ready[: rng.randint(0, 2)]]
         leaving = rng.sample(configuration.voters, rng.randint(0, min(2, len(configuration.voters))))
-        changes += [Change(rng.choice((ChangeKind.REMOVE, ChangeKind.ADD_LEARNER)), node) for node in leaving]
+        changes += [
+            MemberChange(rng.choice((ChangeKind.REMOVE, ChangeKind.ADD_LEARNER)), node) for node in leaving
+        ]
         if not changes or not self._bearable_after(leader, *changes):
             return ""
         transition = rng.choice((Transition.AUTO, Transition.JOINT_IMPLICIT, Transition.JOINT_EXPLICIT))

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.cluster.membership import Change, ChangeKind
+from aspenfs.cluster.membership import ChangeKind, MemberChange
 from aspenfs.kv import levels
 from aspenfs.sim.cluster import Cluster
 from aspenfs.sim.machine import Machine
@@ -42,7 +42,7 @@ class Releases:
         machine.knows_level = levels.KNOWN
         self._cluster.down(machine.node, power=False)
 
-    def check_change(self, leader: Process, changes: Sequence[Change]) -> None:
+    def check_change(self, leader: Process, changes: Sequence[MemberChange]) -> None:
         """As `Members` does it, right before the configuration is changed. PeerRefused."""
         for kind, node in changes:
             if kind != ChangeKind.REMOVE and self._cluster.machines[node].knows_level < leader.engine.level:

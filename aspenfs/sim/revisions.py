@@ -25,7 +25,7 @@ class Answer(NamedTuple):
     seen: Value = None
 
 
-class Change(NamedTuple):
+class LogChange(NamedTuple):
     """What one revision changed, events in order, and the write that did it (None: not a client's)."""
 
     revision: int
@@ -33,7 +33,7 @@ class Change(NamedTuple):
     write: object = None
 
 
-def check_answers(answers: Sequence[Answer], log: Sequence[Change]) -> list[str]:
+def check_answers(answers: Sequence[Answer], log: Sequence[LogChange]) -> list[str]:
     """Every answer stands where the log has it, after all that had returned before it was called.
 
     `log` is in the order of revisions and complete. Together with unique writes this is strict
@@ -66,7 +66,7 @@ def value_at(history: Sequence[tuple[int, Value]], revision: int) -> Value:
     return history[low - 1][1] if low else None
 
 
-def _writes_in_log(answers: Iterable[Answer], log: Iterable[Change]) -> list[str]:
+def _writes_in_log(answers: Iterable[Answer], log: Iterable[LogChange]) -> list[str]:
     wrong = []
     at: dict[object, int] = {}
     for change in log:
@@ -114,11 +114,11 @@ class Watched(NamedTuple):
     start: bytes
     end: bytes
     from_revision: int
-    batches: Sequence[Change]
+    batches: Sequence[LogChange]
     upto: int = 0
 
 
-def check_watch(watch: Watched, log: Mapping[int, Change]) -> list[str]:
+def check_watch(watch: Watched, log: Mapping[int, LogChange]) -> list[str]:
     """Ordered, unique, whole revisions, none invented, no gap from `from_revision` on."""
     wrong = []
     last = watch.from_revision - 1
@@ -135,7 +135,7 @@ def check_watch(watch: Watched, log: Mapping[int, Change]) -> list[str]:
     return [*wrong, *_missing(watch, log, last + 1, watch.upto)]
 
 
-def check_resumed(watches: Sequence[Watched], log: Mapping[int, Change]) -> list[str]:
+def check_resumed(watches: Sequence[Watched], log: Mapping[int, LogChange]) -> list[str]:
     """One reader that went from watch to watch, on any nodes: each is right, and nothing is between them."""
     wrong = []
     last: int | None = None
@@ -151,7 +151,7 @@ def check_resumed(watches: Sequence[Watched], log: Mapping[int, Change]) -> list
     return wrong
 
 
-def _wanted(watch: Watched, log: Mapping[int, Change], revision: int) -> list[tuple[bytes, Value]]:
+def _wanted(watch: Watched, log: Mapping[int, LogChange], revision: int) -> list[tuple[bytes, Value]]:
     change = log.get(revision)
     if change is None:
         return []
@@ -159,7 +159,7 @@ def _wanted(watch: Watched, log: Mapping[int, Change], revision: int) -> list[tu
     return [one for one in change.events if start <= one[0] and (not end or one[0] < end)]
 
 
-def _missing(watch: Watched, log: Mapping[int, Change], first: int, last: int) -> list[str]:
+def _missing(watch: Watched, log: Mapping[int, LogChange], first: int, last: int) -> list[str]:
     return [
         f"revision {revision} was left out"
         for revision in range(first, last + 1)

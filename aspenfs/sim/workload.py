@@ -24,7 +24,7 @@ from aspenfs.sim.history import Call, History
 from aspenfs.sim.invariants import Violation
 from aspenfs.sim.models import AppendList, Entries, Model, Register
 from aspenfs.sim.process import Process
-from aspenfs.sim.revisions import Answer, Change, Watched, check_answers, check_resumed
+from aspenfs.sim.revisions import Answer, LogChange, Watched, check_answers, check_resumed
 from aspenfs.sim.scheduler import MS, Streams
 from aspenfs.sim.threads import Task
 
@@ -451,7 +451,7 @@ class Reader:
         process.when_committed(self.next - 1, begin)
 
     def _watch(self, process: Process) -> None:
-        batches: list[Change] = []
+        batches: list[LogChange] = []
         first = self.next
         try:
             watcher = process.engine.watch(b"k/", b"k0", from_revision=first)
@@ -464,7 +464,7 @@ class Reader:
         async def follow() -> None:
             async for batch in watcher:
                 events = [(one.key, one.record.value if one.record else None) for one in batch.events]
-                batches.append(Change(batch.revision, events))
+                batches.append(LogChange(batch.revision, events))
                 self.next = batch.revision + 1
 
         def soon(step: Callable[[], object]) -> None:
@@ -491,7 +491,7 @@ class Reader:
         self.next = max(self.next, error.oldest)
         self.runs.append([])
 
-    def check(self, log: dict[int, Change]) -> None:
+    def check(self, log: dict[int, LogChange]) -> None:
         for run in self.runs:
             for wrong in check_resumed(run, log)[:1]:
                 raise Violation("watch", f"reader {self.number}: {wrong}")

@@ -40,7 +40,7 @@ from aspenfs.views.kv_listing import list_names
 from aspenfs.views.kv_locks import KeyLocks
 from aspenfs.views.kv_paths import levels
 from aspenfs.views.kv_rename import rename
-from aspenfs.views.kv_space import CONFLICTS_MAX, KEYS, MARKERS, Change, KeySpace
+from aspenfs.views.kv_space import CONFLICTS_MAX, KEYS, MARKERS, KeySpace, TxnPart
 
 
 class KVTree(Tree):
@@ -159,7 +159,7 @@ class KVTree(Tree):
             if directory.removed or not space.is_directory(directory.prefix):
                 raise errors.NotFound(directory.prefix)
             marked = space.store.get(key) is not None
-            if await space.commit(Change([exists(key)] if marked else [], [operation])) is not None:
+            if await space.commit(TxnPart([exists(key)] if marked else [], [operation])) is not None:
                 return
         raise errors.Conflict(directory.prefix)
 

@@ -27,7 +27,7 @@ from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import OpenFile, is_write_back, must_append_whole
 from aspenfs.views.kv_attributes import stamp
 from aspenfs.views.kv_inodes import FileInode
-from aspenfs.views.kv_space import CONFLICTS_MAX, Change, KeySpace
+from aspenfs.views.kv_space import CONFLICTS_MAX, KeySpace, TxnPart
 
 
 async def edit(space: KeySpace, inode: FileInode, *edits: Edit) -> int:
@@ -38,7 +38,7 @@ async def edit(space: KeySpace, inode: FileInode, *edits: Edit) -> int:
             return 0
         key = inode.key
         fence = space.locks.fence(inode) if space.locks is not None else ()
-        result = await space.commit(Change(
+        result = await space.commit(TxnPart(
             [compare_create_revision(key, EQUAL, inode.created), *fence], [merge(key, *edits)],
         ))
         if result is not None:

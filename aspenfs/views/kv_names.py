@@ -25,7 +25,7 @@ from aspenfs.vfs.tree import Caller
 from aspenfs.views.kv_attributes import SYMLINK, TYPE, is_symlink
 from aspenfs.views.kv_inodes import DirectoryInode, FileInode
 from aspenfs.views.kv_paths import VALUE_NAME, is_continuation
-from aspenfs.views.kv_space import CONFLICTS_MAX, KEYS, MARKERS, Change, KeySpace, no_directory, together
+from aspenfs.views.kv_space import CONFLICTS_MAX, KEYS, MARKERS, KeySpace, TxnPart, no_directory, together
 
 Found = tuple[FileInode, Record] | DirectoryInode
 
@@ -88,7 +88,7 @@ async def _make(space: KeySpace, directory: DirectoryInode, name: bytes, value: 
     if user_key is None:
         raise errors.InvalidArgument(f"{name!r} can only be a directory")
     key = KEYS + user_key
-    change = Change([absent(key), *no_directory(prefix)], [put(key, value, 0, attributes)])
+    change = TxnPart([absent(key), *no_directory(prefix)], [put(key, value, 0, attributes)])
     result = await space.commit(together(change, space.arriving(directory, space.clock.time_ns())))
     if result is None:
         return None
@@ -113,7 +113,7 @@ async def make_directory(space: KeySpace, parent: int, name: bytes, mode: int,
         if key is not None:
             compares.append(absent(KEYS + key))
         attributes = space.owner(directory, mode, caller, directory=True)
-        change = Change(compares, [put(MARKERS + prefix, b"", 0, attributes)])
+        change = TxnPart(compares, [put(MARKERS + prefix, b"", 0, attributes)])
         now = space.clock.time_ns()
         if await space.commit(together(change, space.arriving(directory, now))) is not None:
             inode = space.directory_inode(prefix)
@@ -133,7 +133,7 @@ async def unlink(space: KeySpace, parent: int, name: bytes) -> None:
         inode, record = found
         key = inode.key
         assert key is not None  # it was found under it
-        change = Change([compare_mod_revision(key, EQUAL, record.mod_revision)], [delete(key)])
+        change = TxnPart([compare_mod_revision(key, EQUAL, record.mod_revision)], [delete(key)])
         start = key[len(KEYS):]
         stays = space.leaving(directory, start, start + b"\0", space.clock.time_ns())
         if await space.commit(together(change, stays)) is not None:
@@ -155,7 +155,7 @@ async def rmdir(space: KeySpace, parent: int, name: bytes) -> None:
         prefix = found.prefix
         if not space.is_removable(prefix):
             raise errors.DirectoryNotEmpty(name)
-        change = Change(nothing_in(prefix), [delete(MARKERS + prefix)])
+        change = TxnPart(nothing_in(prefix), [delete(MARKERS + prefix)])
         end = prefix_end(KEYS + prefix)[len(KEYS):]
         stays = space.leaving(directory, prefix, end, space.clock.time_ns())
         if await space.commit(together(change, stays)) is not None:

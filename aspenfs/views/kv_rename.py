@@ -32,9 +32,9 @@ from aspenfs.views.kv_space import (
     CONFLICTS_MAX,
     KEYS,
     MARKERS,
-    Change,
     KeySpace,
     Move,
+    TxnPart,
     no_directory,
     together,
 )
@@ -84,16 +84,16 @@ async def _rename(space: KeySpace, parent: DirectoryInode, name: bytes, new_pare
         sources = [_source(space, found, old, new),
                    _source(space, victim, _path(space, new_parent, new_name, victim),
                            _path(space, parent, name, victim))]
-        change = Change([compare for source in sources for compare in source.compares], [])
+        change = TxnPart([compare for source in sources for compare in source.compares], [])
     else:
         sources = [_source(space, found, old, new)]
-        change = together(Change(sources[0].compares, []),
+        change = together(TxnPart(sources[0].compares, []),
                           _replacing(space, found, victim, new, space.child(new_parent, new_name).directory))
     if sum(len(source.items) for source in sources) > RENAME_KEYS_MAX:
         raise errors.CrossTree(f"more than {RENAME_KEYS_MAX} keys do not move at once")
     now = space.clock.time_ns()
     replaced = None if flags & EXCHANGE else victim
-    change = together(change, Change([], _moves(sources, replaced, now)),
+    change = together(change, TxnPart([], _moves(sources, replaced, now)),
                       _parents(space, parent, new_parent, sources[0], flags, now))
     witness = sources[0].items[0][0]
     move = Move(witness, moved(witness, sources[0]), partial(_follow, space, sources, replaced))
@@ -150,25 +150,25 @@ def _source(space: KeySpace, found: Found, old: bytes, new: bytes) -> Source:
 
 
 def _replacing(space: KeySpace, found: Found, victim: Found | None, new: bytes,
-               prefix: bytes | None) -> Change:
+               prefix: bytes | None) -> TxnPart:
     """What must hold of the name moved to, and what goes with it."""
     if isinstance(found, DirectoryInode):
         if victim is None:
             assert prefix is not None  # _path said so
-            return Change([*no_directory(prefix), absent(KEYS + prefix[:-1])]
+            return TxnPart([*no_directory(prefix), absent(KEYS + prefix[:-1])]
                           if len(prefix) > 1 else [*no_directory(prefix)], [])
         if not isinstance(victim, DirectoryInode):
             raise errors.NotADirectory(victim[0].key)
         if not space.is_removable(victim.prefix):
             raise errors.DirectoryNotEmpty(victim.prefix)
-        return Change(nothing_in(victim.prefix), [])
+        return TxnPart(nothing_in(victim.prefix), [])
     if victim is None:
-        return Change([absent(KEYS + new), *no_directory(prefix)], [])
+        return TxnPart([absent(KEYS + new), *no_directory(prefix)], [])
     if isinstance(victim, DirectoryInode):
         raise errors.IsADirectory(victim.prefix)
     inode, record = victim
     assert inode.key is not None  # it was found under it
-    return Change([compare_mod_revision(inode.key, EQUAL, record.mod_revision), *no_directory(prefix)], [])
+    return TxnPart([compare_mod_revision(inode.key, EQUAL, record.mod_revision), *no_directory(prefix)], [])
 
 
 def _moves(sources: Sequence[Source], replaced: Found | None, now_ns: int) -> list[Operation]:
@@ -202,7 +202,7 @@ def moved(key: bytes, source: Source) -> bytes:
 
 
 def _parents(space: KeySpace, parent: DirectoryInode, new_parent: DirectoryInode, source: Source, flags: int,
-             now_ns: int) -> Change:
+             now_ns: int) -> TxnPart:
     arriving = space.arriving(new_parent, now_ns)
     if parent is new_parent:
         return arriving

@@ -54,7 +54,7 @@ MARKERS: Final = b"d/"
 CONFLICTS_MAX: Final = 64  # a change that loses this many races in a row gives up with EAGAIN
 
 
-class Change(NamedTuple):
+class TxnPart(NamedTuple):
     """Part of a transaction: what must hold, and what happens then."""
 
     compares: list[Compare]
@@ -289,22 +289,22 @@ class KeySpace:
 
     # --- changes ---
 
-    def arriving(self, parent: DirectoryInode, now_ns: int) -> Change:
+    def arriving(self, parent: DirectoryInode, now_ns: int) -> TxnPart:
         """What goes along when a name is made in `parent`: it still is there, and changed now."""
         parent.changed_ns = now_ns
         key = MARKERS + parent.prefix
         if self.store.get(key) is None:
-            return Change([], [])
-        return Change([exists(key)], [merge(key, set_attributes(stamp(now_ns)))])
+            return TxnPart([], [])
+        return TxnPart([exists(key)], [merge(key, set_attributes(stamp(now_ns)))])
 
-    def leaving(self, parent: DirectoryInode, start: bytes, end: bytes, now_ns: int) -> Change:
+    def leaving(self, parent: DirectoryInode, start: bytes, end: bytes, now_ns: int) -> TxnPart:
         """What goes along when [start, end), user keys, goes out of `parent`: it stays, if only empty."""
         change = self.arriving(parent, now_ns)
         prefix = parent.prefix
         if change.operations or not prefix or self._remains(prefix, start, end):
             return change
         key = MARKERS + prefix
-        return Change([absent(key)], [put(key, b"", 0, {MTIME: now_ns})])
+        return TxnPart([absent(key)], [put(key, b"", 0, {MTIME: now_ns})])
 
     def _remains(self, prefix: bytes, start: bytes, end: bytes) -> bool:
         if is_continuation(prefix):
@@ -331,7 +331,7 @@ class KeySpace:
         if record is None:
             self.inodes.orphan(key, previous)
 
-    async def commit(self, change: Change) -> TxnResult | None:
+    async def commit(self, change: TxnPart) -> TxnResult | None:
         """The result, or None if a compare did not hold (look again, then try again)."""
         try:
             result = await self.store.txn(change.compares, change.operations, origin=self.origin)
@@ -349,11 +349,11 @@ def no_directory(prefix: bytes | None) -> Iterator[Compare]:
         yield absent(MARKERS + prefix)
 
 
-def together(*changes: Change | Sequence[Change]) -> Change:
+def together(*changes: TxnPart | Sequence[TxnPart]) -> TxnPart:
     """One transaction of several parts, in their order."""
-    joined = Change([], [])
+    joined = TxnPart([], [])
     for change in changes:
-        for part in [change] if isinstance(change, Change) else change:
+        for part in [change] if isinstance(change, TxnPart) else change:
             joined.compares.extend(part.compares)
             joined.operations.extend(part.operations)
     return joined

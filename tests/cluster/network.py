@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from aspenfs.cluster.membership import Change, ChangeKind, ConfigurationChange, Transition
+from aspenfs.cluster.membership import ChangeKind, ConfigurationChange, MemberChange, Transition
 from aspenfs.cluster.messages import Message, Ready, from_wire
 from aspenfs.cluster.raft import Raft
 from aspenfs.cluster.types import Configuration, Entry, EntryKind, HardState, Limits, Role, Snapshot
@@ -437,7 +437,7 @@ class Cluster:
     def propose(self, node_id: int, *data: bytes) -> int:
         return self.nodes[node_id].raft.as_leader().propose([(NORMAL, each) for each in data])
 
-    def change(self, node_id: int, *changes: Change, transition: int = Transition.AUTO) -> int:
+    def change(self, node_id: int, *changes: MemberChange, transition: int = Transition.AUTO) -> int:
         return (
             self.nodes[node_id]
             .raft.as_leader()
@@ -449,13 +449,13 @@ class Cluster:
         return self.nodes[node_id].raft.read_index(context)
 
 
-def add(node_id: int) -> Change:
-    return Change(ChangeKind.ADD_VOTER, node_id)
+def add(node_id: int) -> MemberChange:
+    return MemberChange(ChangeKind.ADD_VOTER, node_id)
 
 
-def learn(node_id: int) -> Change:
-    return Change(ChangeKind.ADD_LEARNER, node_id)
+def learn(node_id: int) -> MemberChange:
+    return MemberChange(ChangeKind.ADD_LEARNER, node_id)
 
 
-def remove(node_id: int) -> Change:
-    return Change(ChangeKind.REMOVE, node_id)
+def remove(node_id: int) -> MemberChange:
+    return MemberChange(ChangeKind.REMOVE, node_id)

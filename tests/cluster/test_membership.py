@@ -7,10 +7,10 @@ from hypothesis import strategies as st
 
 from aspenfs import errors
 from aspenfs.cluster.membership import (
-    Change,
     ChangeKind,
     Changer,
     ConfigurationChange,
+    MemberChange,
     Transition,
     contradiction,
     read_configuration,
@@ -54,7 +54,9 @@ class Members:
     def run(self, case: Case) -> str:
         self.check()
         changer = Changer(self.configuration, self.progress, self.new_progress)
-        changes = [Change(KINDS[word[0]], int(word[1:])) for line in case.input for word in line.split()]
+        changes = [
+            MemberChange(KINDS[word[0]], int(word[1:])) for line in case.input for word in line.split()
+        ]
         try:
             if case.command == "simple":
                 self.configuration, self.progress = changer.simple(changes)
@@ -121,7 +123,7 @@ def test_a_changer_leaves_what_it_was_given_alone() -> None:
     configuration, progress = Configuration((1, 2)), {1: members.new_progress(), 2: members.new_progress()}
     before = dict(progress)
     Changer(configuration, progress, members.new_progress).enter_joint(
-        [Change(ChangeKind.REMOVE, 2), Change(ChangeKind.ADD_LEARNER, 3)], auto_leave=True
+        [MemberChange(ChangeKind.REMOVE, 2), MemberChange(ChangeKind.ADD_LEARNER, 3)], auto_leave=True
     )
     assert progress == before
     assert configuration == Configuration((1, 2))
@@ -129,7 +131,7 @@ def test_a_changer_leaves_what_it_was_given_alone() -> None:
 
 # --- which way a change goes (etcd's ConfChangeV2.EnterJoint and LeaveJoint) ---
 
-ADD_2, ADD_3 = Change(ChangeKind.ADD_VOTER, 2), Change(ChangeKind.ADD_VOTER, 3)
+ADD_2, ADD_3 = MemberChange(ChangeKind.ADD_VOTER, 2), MemberChange(ChangeKind.ADD_VOTER, 3)
 
 
 @pytest.mark.parametrize(
@@ -162,9 +164,9 @@ def test_an_empty_change_leaves_a_joint_configuration() -> None:
 ids = st.integers(0, (1 << 63) - 1)
 changes = st.builds(
     ConfigurationChange,
-    st.lists(st.builds(Change, st.sampled_from([int(kind) for kind in ChangeKind]), ids), max_size=5).map(
-        tuple
-    ),
+    st.lists(
+        st.builds(MemberChange, st.sampled_from([int(kind) for kind in ChangeKind]), ids), max_size=5
+    ).map(tuple),
     st.sampled_from([int(transition) for transition in Transition]),
     st.binary(max_size=100),
 )

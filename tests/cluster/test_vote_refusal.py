@@ -5,13 +5,13 @@ other voter, the only one left, had not got. The other did not know that the cha
 the demoted node's vote, and never got it, for that one's log was longer.
 """
 
-from aspenfs.cluster.membership import Change, ChangeKind, ConfigurationChange
+from aspenfs.cluster.membership import ChangeKind, ConfigurationChange, MemberChange
 from aspenfs.cluster.messages import Message, MessageType
 from aspenfs.cluster.raft import Raft
 from aspenfs.cluster.types import Configuration, Entry, EntryKind, HardState, Role
 from aspenfs.limits import ELECTION_TICKS
 
-DEMOTION = ConfigurationChange((Change(ChangeKind.ADD_LEARNER, 2),)).encode()
+DEMOTION = ConfigurationChange((MemberChange(ChangeKind.ADD_LEARNER, 2),)).encode()
 LOG = [Entry(1, 1, EntryKind.NORMAL, b""), Entry(1, 2, EntryKind.CONFIGURATION, DEMOTION)]
 BEHIND = Entry(1, 3, EntryKind.NORMAL, b"nobody else has it")
 

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import trio
 
-from aspenfs.forge.changing import Change, change_refs
+from aspenfs.forge.changing import RefChange, change_refs
 from aspenfs.forge.ports import ROOT_USER
 from aspenfs.forge.reading import GitObject, name_of
 from aspenfs.forge.repository import Repository
@@ -57,7 +57,7 @@ class Hosted:
 
     async def point(self, branch: str, commit: GitObject | None) -> None:
         ref = f"refs/heads/{branch}".encode()
-        change = Change(ref, self.repository.refs.get(ref), hex_of(commit) if commit else None)
+        change = RefChange(ref, self.repository.refs.get(ref), hex_of(commit) if commit else None)
         await change_refs(self.repository, [change], ROOT_USER, self.now_ns())
 
     async def push(self, branch: str, objects: list[GitObject]) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from aspenfs.forge.changing import Change, Changed, change_refs
+from aspenfs.forge.changing import Changed, RefChange, change_refs
 from aspenfs.forge.checking import RowCheck
 from aspenfs.forge.forge import Forge
 from aspenfs.forge.ports import Who
@@ -82,7 +82,7 @@ class Team:
 
     async def push(self, ref: str, value: str, who: Who = ANN, *options: str) -> Changed:
         """Forced. An empty value deletes the ref."""
-        change = Change(ref.encode(), self.ref(ref).encode() or None, value.encode() or None)
+        change = RefChange(ref.encode(), self.ref(ref).encode() or None, value.encode() or None)
         return await change_refs(self.repository, [change], who, 1, options)
 
     async def propose(self, **commit: Any) -> str:

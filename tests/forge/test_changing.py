@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from aspenfs import errors
 from aspenfs.forge import reflog, rows
 from aspenfs.forge.ancestry import is_ancestor
-from aspenfs.forge.changing import CHANGES_MAX, SYMBOLIC_REFS_MAX, Change, change_refs
+from aspenfs.forge.changing import CHANGES_MAX, SYMBOLIC_REFS_MAX, RefChange, change_refs
 from aspenfs.forge.forge import Forge
 from aspenfs.forge.ports import ROOT_USER, Who
 from aspenfs.forge.reading import name_of
@@ -33,18 +33,18 @@ def test_a_ref_changes_only_from_what_it_is(tmp_path: Path) -> None:
     async def main() -> None:
         first, second, third = history(tmp_path, [[], [0], [1]])
         repository = await filled(forge(), tmp_path)
-        await change_refs(repository, [Change(MAIN, None, first)], ROOT_USER, 1)
+        await change_refs(repository, [RefChange(MAIN, None, first)], ROOT_USER, 1)
         for wrong in (None, second):
             with pytest.raises(errors.Stale):
-                await change_refs(repository, [Change(MAIN, wrong, third)], ROOT_USER, 2)
+                await change_refs(repository, [RefChange(MAIN, wrong, third)], ROOT_USER, 2)
         assert repository.refs.get(MAIN) == first
         with pytest.raises(errors.InvalidArgument):
-            await change_refs(repository, [Change(MAIN, first, b"1" * 40)], ROOT_USER, 2)
-        side = Change(b"refs/heads/side", None, second)
+            await change_refs(repository, [RefChange(MAIN, first, b"1" * 40)], ROOT_USER, 2)
+        side = RefChange(b"refs/heads/side", None, second)
         with pytest.raises(errors.Stale):  # all or none
-            await change_refs(repository, [side, Change(MAIN, second, third)], ROOT_USER, 2)
+            await change_refs(repository, [side, RefChange(MAIN, second, third)], ROOT_USER, 2)
         assert repository.refs.get(side.name) is None
-        await change_refs(repository, [side, Change(MAIN, first, third)], ROOT_USER, 3)
+        await change_refs(repository, [side, RefChange(MAIN, first, third)], ROOT_USER, 3)
         assert dict(repository.refs.known) == {
             b"HEAD": b"ref: refs/heads/main",
             MAIN: third,
@@ -58,12 +58,12 @@ def test_of_many_who_change_a_ref_at_once_one_succeeds(tmp_path: Path) -> None:
     async def main() -> None:
         ids = history(tmp_path, [[], *[[0]] * 8])
         repository = await filled(forge(), tmp_path)
-        await change_refs(repository, [Change(MAIN, None, ids[0])], ROOT_USER, 1)
+        await change_refs(repository, [RefChange(MAIN, None, ids[0])], ROOT_USER, 1)
         done = []
 
         async def change(new: bytes) -> None:
             try:
-                await change_refs(repository, [Change(MAIN, ids[0], new)], ROOT_USER, 2)
+                await change_refs(repository, [RefChange(MAIN, ids[0], new)], ROOT_USER, 2)
             except errors.Stale:
                 return
             done.append(new)
@@ -82,13 +82,13 @@ def test_who_may_not_write_changes_nothing(tmp_path: Path) -> None:
         made = forge()
         repository = await filled(made, tmp_path)
         with pytest.raises(errors.NotPermitted):
-            await change_refs(repository, [Change(MAIN, None, first)], ALICE, 1)
+            await change_refs(repository, [RefChange(MAIN, None, first)], ALICE, 1)
         rule = {"refs": "refs/heads/main", "fast_forward": True}
         await made.change("r", ROOT_USER, writers=["alice"], rules=[rule])
-        await change_refs(repository, [Change(MAIN, None, first)], ALICE, 1)
+        await change_refs(repository, [RefChange(MAIN, None, first)], ALICE, 1)
         for new in (second, None):
             with pytest.raises(errors.NotPermitted):
-                await change_refs(repository, [Change(MAIN, first, new)], ROOT_USER, 1)
+                await change_refs(repository, [RefChange(MAIN, first, new)], ROOT_USER, 1)
 
     trio.run(main)
 
@@ -203,7 +203,7 @@ async def test_symbolic_refs_have_a_limit(team: Team) -> None:
 @pytest.mark.parametrize("count", [1, CHANGES_MAX])
 @in_team
 async def test_many_refs_change_as_one_or_not_at_all(team: Team, count: int) -> None:
-    changes = [Change(b"refs/heads/a/%d/b" % n, None, team.first.encode()) for n in range(CHANGES_MAX + 1)]
+    changes = [RefChange(b"refs/heads/a/%d/b" % n, None, team.first.encode()) for n in range(CHANGES_MAX + 1)]
     with pytest.raises(errors.TxnTooLarge, match=f"limit is {CHANGES_MAX}"):
         await change_refs(team.repository, changes, ROOT_USER, 1)
     for other in ("refs/heads/a/0/b", "refs/heads/a/0", "refs/heads/a/0/b/c"):
@@ -240,7 +240,7 @@ async def test_the_reflog_keeps_the_latest_and_the_young(
     team: Team, changes: int, days: int, kept: bool
 ) -> None:
     await team.store.txn([], [merge(rows.CHANGES + team.repository.id, add(0, changes))])
-    tag = Change(b"refs/tags/a", None, team.first.encode())
+    tag = RefChange(b"refs/tags/a", None, team.first.encode())
     await change_refs(team.repository, [tag], ANN, days * 86_400 * 10**9)
     assert bool(await reflog.read(team.repository, [MAIN])) == kept
 

@@ -12,7 +12,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.forge import rows
-from aspenfs.forge.changing import Change, change_refs
+from aspenfs.forge.changing import RefChange, change_refs
 from aspenfs.forge.ports import ROOT_USER
 from aspenfs.forge.reading import BLOB, COMMIT, GitObject, name_of
 from aspenfs.runtime.forge.collecting import is_collection_due
@@ -108,7 +108,7 @@ async def test_only_force_drops_the_last_hour_and_a_push_that_needs_it_is_refuse
 async def test_a_patch_keeps_the_base_of_its_diff_after_a_forced_push(tmp_path: Path) -> None:
     hosted, proposed = await Hosted(tmp_path).create(), commit_of(b"proposed", FIRST[0])
     await hosted.push("main", MAIN + FIRST + proposed)
-    change = Change(b"refs/for/main", None, name_of(proposed[0]).hex().encode())
+    change = RefChange(b"refs/for/main", None, name_of(proposed[0]).hex().encode())
     await change_refs(hosted.repository, [change], ROOT_USER, hosted.now_ns())
     await hosted.point("main", FIRST[0])
     hosted.wait(100)

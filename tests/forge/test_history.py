@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.forge.changing import Change, change_refs
+from aspenfs.forge.changing import RefChange, change_refs
 from aspenfs.forge.history import History
 from aspenfs.forge.ports import ROOT_USER
 from aspenfs.limits import MIB
@@ -79,7 +79,7 @@ async def test_revisions_and_logs_are_those_of_git(tmp_path: Path) -> None:
     (work := tmp_path / "work").mkdir()
     ids = history(work, [[], [0], [0], [1, 2], [2], [3, 4], [5]])
     repository = await filled(forge(), work)
-    await change_refs(repository, [Change(b"refs/tags/c6", None, ids[6])], ROOT_USER, 1)
+    await change_refs(repository, [RefChange(b"refs/tags/c6", None, ids[6])], ROOT_USER, 1)
     shown = History(repository, Copies(tmp_path))
     for revision in ("c6", "tags/c6^0", "refs/tags/c6~2", "c6^^2~", ids[3][:7].decode() + "^2"):
         assert (await shown.resolve(revision.encode())).id.decode() == git(work, "rev-parse", revision)

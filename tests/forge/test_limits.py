@@ -3,7 +3,7 @@
 import pytest
 
 from aspenfs import errors
-from aspenfs.forge.changing import Change, change_refs
+from aspenfs.forge.changing import RefChange, change_refs
 from aspenfs.forge.items import APPROVE
 from aspenfs.forge.policy import CHECKS_MAX
 from aspenfs.forge.ports import Who
@@ -13,7 +13,7 @@ from tests.forge.teams import ADMIN, ANN, BOB, CI, FOR_MAIN, MAIN, Team, in_team
 
 @in_team
 async def test_a_refused_change_leaves_all_rows_as_they_were(team: Team) -> None:
-    tracker, new = team.tracker, Change(b"refs/heads/new", None, team.first.encode())
+    tracker, new = team.tracker, RefChange(b"refs/heads/new", None, team.first.encode())
     await team.forge.create("taken", ADMIN)
     await team.propose()
     await team.push(MAIN, await team.commit(team.first))

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.forge.changing import Change, change_refs
+from aspenfs.forge.changing import RefChange, change_refs
 from aspenfs.forge.ports import NO_UID, Who
 from tests.forge.teams import ADMIN, ANN, BOB, CONTRIBUTOR, FOR_MAIN, MAIN, READER, Team, in_team
 
@@ -75,7 +75,7 @@ async def test_a_wrong_push_names_its_fault_and_changes_nothing(team: Team) -> N
     ):  # fmt: skip
         with pytest.raises(errors.InvalidArgument, match=reason):
             await team.push(f"refs/for/{end}", value)
-    twice = [Change(b"refs/for/main/%d" % topic, None, new.encode()) for topic in (1, 2)]
+    twice = [RefChange(b"refs/for/main/%d" % topic, None, new.encode()) for topic in (1, 2)]
     with pytest.raises(errors.InvalidArgument, match="same patch"):
         await change_refs(team.repository, twice, ANN, 1, ["patch=1"])
     assert team.store.revision == before

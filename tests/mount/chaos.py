@@ -22,7 +22,7 @@ from aspenfs.kv.types import prefix_end
 from aspenfs.sim import history, linearizability
 from aspenfs.sim.history import NEVER, Operation
 from aspenfs.sim.models import AppendList, Entries, Model, Register
-from aspenfs.sim.revisions import Answer, Change, Watched, check_answers, check_watch
+from aspenfs.sim.revisions import Answer, LogChange, Watched, check_answers, check_watch
 from tests.mount.chaos_clients import PREFIX, THE_END, Job
 from tests.mount.chaos_faults import Fault, Nemesis
 from tests.mount.clusters import Cluster, Ended
@@ -240,7 +240,7 @@ def judge(histories: dict[str, list[Operation]], told: Sequence[dict[str, Any]])
             PREFIX,
             prefix_end(PREFIX),
             from_revision,
-            [Change(revision, events) for revision, events in batches],
+            [LogChange(revision, events) for revision, events in batches],
             upto,
         )
         for from_revision, upto, batches in (one["watch"] for one in told)
@@ -249,7 +249,7 @@ def judge(histories: dict[str, list[Operation]], told: Sequence[dict[str, Any]])
     wrong = [line for watch in watches for line in check_watch(watch, log)]
     answers = [Answer(*answer) for one in told for answer in one["answers"]]
     # Revisions are of everything: reads stand behind the last change of a key, too.
-    end = Change(max(answer.revision for answer in answers) + 1, [])
+    end = LogChange(max(answer.revision for answer in answers) + 1, [])
     wrong += check_answers(answers, [*(log[revision] for revision in sorted(log)), end])
     if wrong:
         raise Broken("\n".join(wrong[:20]))
@@ -265,9 +265,9 @@ def _kept(operations: Sequence[Operation], keys: Sequence[object], model: Model)
     return f"the whole history of it: {file.name}"
 
 
-def _log_of(watches: Sequence[Watched]) -> dict[int, Change]:
+def _log_of(watches: Sequence[Watched]) -> dict[int, LogChange]:
     """What happened, of all that was watched; a write is known by its value, which nobody else wrote."""
-    log: dict[int, Change] = {}
+    log: dict[int, LogChange] = {}
     for watch in watches:
         for batch in watch.batches:
             values = [value for _, value in batch.events if value]

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from aspenfs.cluster.membership import Change, ChangeKind, ConfigurationChange
+from aspenfs.cluster.membership import ChangeKind, ConfigurationChange, MemberChange
 from aspenfs.cluster.messages import Message
 from aspenfs.runtime.machine import identity
 from aspenfs.runtime.machine.identity import Identity
@@ -101,7 +101,9 @@ class StoreCluster:
             if leader is None:
                 return False
             try:
-                leader.consensus.replica.change_configuration(ConfigurationChange((Change(kind, node),)))
+                leader.consensus.replica.change_configuration(
+                    ConfigurationChange((MemberChange(kind, node),))
+                )
             except Exception:
                 leader.consensus.wake()
                 return False

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.cluster.membership import Change, ChangeKind, ConfigurationChange
+from aspenfs.cluster.membership import ChangeKind, ConfigurationChange, MemberChange
 from aspenfs.cluster.raft import Raft
 from aspenfs.cluster.replica import Replica
 from aspenfs.cluster.types import Limits, Role
@@ -22,8 +22,7 @@ from aspenfs.limits import ELECTION_TICKS, TICK_MS, WATCH_BUFFER_BATCHES
 from aspenfs.sim import network, serving
 from aspenfs.sim.faults import Swarm
 from aspenfs.sim.process import Process
-from aspenfs.sim.revisions import Change as LogChange
-from aspenfs.sim.revisions import Watched, check_resumed
+from aspenfs.sim.revisions import LogChange, Watched, check_resumed
 from aspenfs.sim.scheduler import MS
 from aspenfs.sim.simulation import plan, run
 from aspenfs.sim.threads import Task
@@ -133,7 +132,7 @@ def test_etcd_14571_every_kind_of_entry_moves_the_applied_index(three: Scenario)
         assert three.cluster.invariants.applied_index == before + 1
     before = three.cluster.invariants.applied_index
     three[leader].do(three[leader].replica.change_configuration,
-                     ConfigurationChange((Change(ChangeKind.ADD_LEARNER, 9),)))  # fmt: skip
+                     ConfigurationChange((MemberChange(ChangeKind.ADD_LEARNER, 9),)))  # fmt: skip
     three[leader].do(three[leader].replica.pump)
     three.until(lambda: three.cluster.invariants.applied_index == before + 1)
     three.settle()
@@ -370,7 +369,7 @@ def test_consul_7031_leadership_goes_to_up_to_date_voters_alone(three: Scenario)
     learner, voter = three.others(leader)
     process = three[leader]
     process.do(process.replica.change_configuration,
-               ConfigurationChange((Change(ChangeKind.ADD_LEARNER, learner),)))  # fmt: skip
+               ConfigurationChange((MemberChange(ChangeKind.ADD_LEARNER, learner),)))  # fmt: skip
     process.do(process.replica.pump)
     three.until(lambda: process.raft.configuration.learners == (learner,))
     for target in (learner, 99):

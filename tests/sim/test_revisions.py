@@ -1,14 +1,14 @@
 """The checks of answers and watches against the log: each way of being wrong is named."""
 
 from aspenfs.sim.history import NEVER
-from aspenfs.sim.revisions import Answer, Change, Watched, check_answers, check_resumed, check_watch
+from aspenfs.sim.revisions import Answer, LogChange, Watched, check_answers, check_resumed, check_watch
 
 LOG = [
-    Change(1, [(b"a", b"1")], "first"),
-    Change(2, [(b"b", b"2"), (b"a", b"3")], "second"),
-    Change(3, [], None),
-    Change(4, [(b"a", None)], "third"),
-    Change(5, [(b"c", b"4")], "fourth"),
+    LogChange(1, [(b"a", b"1")], "first"),
+    LogChange(2, [(b"b", b"2"), (b"a", b"3")], "second"),
+    LogChange(3, [], None),
+    LogChange(4, [(b"a", None)], "third"),
+    LogChange(5, [(b"c", b"4")], "fourth"),
 ]
 BY_REVISION = {change.revision: change for change in LOG}
 
@@ -49,7 +49,7 @@ def test_lost_and_misplaced_writes_are_named() -> None:
 
 
 def test_write_that_was_applied_twice_is_named() -> None:
-    assert check_answers([], [*LOG, Change(6, [(b"a", b"1")], "first")]) == [
+    assert check_answers([], [*LOG, LogChange(6, [(b"a", b"1")], "first")]) == [
         "'first' was applied twice: at 1 and 6"
     ]
 
@@ -59,11 +59,13 @@ def test_writes_out_of_real_time_are_named() -> None:
     assert wrong == ["write 'first' stands at 1, after 2 had been answered to somebody"]
 
 
-def watch(*batches: Change, first: int = 1, upto: int = 0, start: bytes = b"a", end: bytes = b"b") -> Watched:
+def watch(
+    *batches: LogChange, first: int = 1, upto: int = 0, start: bytes = b"a", end: bytes = b"b"
+) -> Watched:
     return Watched(start, end, first, batches, upto)
 
 
-ONLY_A = [Change(1, [(b"a", b"1")]), Change(2, [(b"a", b"3")]), Change(4, [(b"a", None)])]
+ONLY_A = [LogChange(1, [(b"a", b"1")]), LogChange(2, [(b"a", b"3")]), LogChange(4, [(b"a", None)])]
 
 
 def test_whole_watch_passes() -> None:
@@ -86,14 +88,14 @@ def test_disorder_and_repetition_are_named() -> None:
 
 
 def test_split_revision_is_named() -> None:
-    half = watch(LOG[0], Change(2, [(b"b", b"2")]), start=b"", end=b"")
+    half = watch(LOG[0], LogChange(2, [(b"b", b"2")]), start=b"", end=b"")
     assert check_watch(half, BY_REVISION) == [
         "revision 2 was given as [(b'b', b'2')], it did [(b'b', b'2'), (b'a', b'3')]"
     ]
 
 
 def test_invented_event_is_named() -> None:
-    assert check_watch(watch(Change(3, [(b"a", b"9")]), first=3), BY_REVISION) == [
+    assert check_watch(watch(LogChange(3, [(b"a", b"9")]), first=3), BY_REVISION) == [
         "revision 3 changed nothing that is watched, yet it was given"
     ]
 

@@ -16,7 +16,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.forge import remotes, rows
-from aspenfs.forge.changing import Change, change_refs
+from aspenfs.forge.changing import RefChange, change_refs
 from aspenfs.forge.collection import SECOND_NS
 from aspenfs.forge.forge import Forge
 from aspenfs.forge.packed import SYMBOLIC
@@ -127,7 +127,7 @@ class _Update:
         changes = self._differences(ours, await self._fetch()) if self._differences(ours, theirs.refs) else []
         head = repository.refs.get(b"HEAD")
         if theirs.head is not None and head != SYMBOLIC + theirs.head:
-            changes.append(Change(b"HEAD", head, SYMBOLIC + theirs.head))
+            changes.append(RefChange(b"HEAD", head, SYMBOLIC + theirs.head))
         refusals = []
         for start in range(0, len(changes), _BATCH):
             refusals += await self._change(changes[start : start + _BATCH])
@@ -135,13 +135,13 @@ class _Update:
             raise errors.NotPermitted(f"{len(refusals)} of {len(changes)} refs did not change: {refusals[0]}")
         return len(changes)
 
-    def _differences(self, target: dict[bytes, bytes], source: dict[bytes, bytes]) -> list[Change]:
+    def _differences(self, target: dict[bytes, bytes], source: dict[bytes, bytes]) -> list[RefChange]:
         """Deletions come first: a branch `a` may make room for `a/b`."""
         gone = [name for name in target if name not in source] if self._mirror.prune else []
         if gone and not source:
             raise errors.NotPermitted("the source has no refs at all, so nothing was pruned")
         other = [name for name, value in source.items() if target.get(name) != value]
-        return [Change(name, target.get(name), source.get(name)) for name in gone + other]
+        return [RefChange(name, target.get(name), source.get(name)) for name in gone + other]
 
     async def _fetch(self) -> dict[bytes, bytes]:
         """Stores the remote's new objects; the refs as they should be."""
@@ -156,7 +156,7 @@ class _Update:
                 await self._host.take_pack(self._repository, pack, copied_ns)
             return (await _list(path, ".")).refs
 
-    async def _change(self, changes: list[Change]) -> list[str]:
+    async def _change(self, changes: list[RefChange]) -> list[str]:
         """The reasons of the refusals. One protected branch does not hold the others back."""
         await trio.lowlevel.checkpoint()
         if find(self._repository) != self._mirror:

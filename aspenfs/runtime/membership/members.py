@@ -17,7 +17,7 @@ import msgpack
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.membership import Change, ChangeKind, ConfigurationChange
+from aspenfs.cluster.membership import ChangeKind, ConfigurationChange, MemberChange
 from aspenfs.cluster.types import Configuration, NodeId
 from aspenfs.kv import levels
 from aspenfs.kv.store import Store
@@ -300,7 +300,7 @@ class Members:
     async def _change(self, kind: ChangeKind, node: int) -> None:
         """Proposes it and waits until it is applied and no longer joint."""
         consensus = self._consensus
-        change = ConfigurationChange((Change(kind, node),))
+        change = ConfigurationChange((MemberChange(kind, node),))
         with trio.move_on_after(PROPOSAL_TIMEOUT_MS / 1000):
             while True:
                 self._lead()

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.forge.changing import CHANGES_MAX, Change, change_refs
+from aspenfs.forge.changing import CHANGES_MAX, RefChange, change_refs
 from aspenfs.forge.names import check_ref
 from aspenfs.forge.packed import SYMBOLIC, parse, read_ref
 from aspenfs.vfs.tree import Caller
@@ -122,7 +122,7 @@ class Arrivals:
             self._check_own(local)
             self.local.drop(path)
         elif path in area.repository.refs.symbolic and (lock := self.local.file(path + b".lock")) is not None:
-            await self._change([Change(path, lock.base, None)])  # these are in no packed-refs
+            await self._change([RefChange(path, lock.base, None)])  # these are in no packed-refs
 
     def remove_directory(self, path: bytes) -> None:
         if isinstance(self.local.get(path), LocalDirectory):
@@ -177,7 +177,7 @@ class Arrivals:
             if path != new_path + b".lock":
                 raise errors.InvalidArgument("a ref is changed by the file that locks it")
             value = read_ref(file.content(REF_FILE_BYTES_MAX))
-            await self._change([Change(new_path, file.base, value)])
+            await self._change([RefChange(new_path, file.base, value)])
             return True
         if new_path == b"packed-refs":
             await self._replace_packed(file)
@@ -206,7 +206,7 @@ class Arrivals:
 
     # --- refs ---
 
-    async def _change(self, changes: Sequence[Change]) -> None:
+    async def _change(self, changes: Sequence[RefChange]) -> None:
         await change_refs(self.area.repository, changes, self._who, self.area.forge.clock.time_ns())
 
     async def _replace_packed(self, file: LocalFile) -> None:
@@ -224,7 +224,7 @@ class Arrivals:
             own = self.local.file(name + b".lock")
             if own is not None and own.pid == file.pid:
                 old = own.base  # what git has compared
-            changes.append(Change(name, old, new))
+            changes.append(RefChange(name, old, new))
         for start in range(0, len(changes), CHANGES_MAX):
             await self._change(changes[start : start + CHANGES_MAX])
 

@@ -9,7 +9,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.forge import pkt_line
-from aspenfs.forge.ports import Change
+from aspenfs.forge.ports import RefChange
 from aspenfs.limits import KIB, MIB
 from aspenfs.runtime.forge.smart.exchange import Exchange
 
@@ -22,7 +22,7 @@ _COMMAND: Final = re.compile(rb"([0-9a-f]{40}) ([0-9a-f]{40}) ([^\n]{1,4096})")
 class Commands:
     """Filled by `read`; what was read before an error tells how to report it."""
 
-    changes: dict[bytes, Change] = field(default_factory=dict)
+    changes: dict[bytes, RefChange] = field(default_factory=dict)
     capabilities: frozenset[bytes] = frozenset()
     options: list[str] = field(default_factory=list)
     is_shallow: bool = False
@@ -46,7 +46,7 @@ class Commands:
         old, new = (None if value == pkt_line.NO_OBJECT else value for value in matched.group(1, 2))
         if matched[3] in self.changes:
             raise errors.InvalidArgument(f"the push names {matched[3]!r} twice")
-        self.changes[matched[3]] = Change(matched[3], old, new)
+        self.changes[matched[3]] = RefChange(matched[3], old, new)
 
     def _add_option(self, line: bytes) -> None:
         try:

@@ -12,7 +12,7 @@ from aspenfs.forge.changing import CHANGES_MAX, change_refs
 from aspenfs.forge.items import Pushed
 from aspenfs.forge.names import FOR, PATCHES, check_ref, shown
 from aspenfs.forge.packed import SYMBOLIC
-from aspenfs.forge.ports import Change, Who
+from aspenfs.forge.ports import RefChange, Who
 from aspenfs.forge.repository import Repository
 from aspenfs.forge.requirements import rules_of
 from aspenfs.runtime.forge.processes import Turns
@@ -128,7 +128,7 @@ class _Push:
         if self._results and self._has(b"atomic"):
             raise errors.NotPermitted("another ref of this atomic push was refused")
 
-    def _check(self, change: Change) -> None:
+    def _check(self, change: RefChange) -> None:
         repository, name = self._repository, check_ref(change.name)
         if name == b"HEAD" or (change.new is None and repository.refs.get(b"HEAD") == SYMBOLIC + name):
             raise errors.NotPermitted(
@@ -151,7 +151,7 @@ class _Push:
             if pack is not None:
                 await host.take_pack(self._repository, pack, copied_ns)
 
-    async def _change(self, changes: Sequence[Change]) -> None:
+    async def _change(self, changes: Sequence[RefChange]) -> None:
         """Tries one transaction for all; if it is refused, each ref gets its own answer."""
         forge, options = self._service.forge, self._commands.options
         try:
@@ -174,10 +174,10 @@ class _Push:
     def _has(self, capability: bytes) -> bool:
         return capability in self._commands.capabilities
 
-    def _undecided(self) -> list[Change]:
+    def _undecided(self) -> list[RefChange]:
         return [change for name, change in self._commands.changes.items() if name not in self._results]
 
-    def _refuse(self, changes: Iterable[Change], cause: object) -> None:
+    def _refuse(self, changes: Iterable[RefChange], cause: object) -> None:
         self._results.update(dict.fromkeys((change.name for change in changes), reason(cause)))
 
     # --- the answer ---
