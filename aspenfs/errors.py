@@ -42,6 +42,9 @@ it is logged with its traceback and answered with EIO.
         ├── SyncFailed      EIO     (fatal for the process)
         ├── Lost            EIO     (accepted work that never became durable)
         ├── Unavailable     EIO     (bytes that no node has that can be reached)
+        ├── BucketError             (of an object store)
+        │   ├── BucketUnavailable EIO     ├── BucketRefused     EIO
+        │   └── BucketFull      ENOSPC
         └── Closed          ESHUTDOWN
 """
 
@@ -383,6 +386,26 @@ class Unavailable(StorageError):
     """A chunk can be read neither here nor on any node that answers. Names it, and says what to do."""
 
     errno = _errno.EIO
+
+
+class BucketError(StorageError):
+    """A request to an object store failed. The message is "cause; next step"."""
+
+
+class BucketUnavailable(BucketError):
+    """The store is unreachable, slow or overloaded. `retry_after_s` is the pause that it asked for."""
+
+    def __init__(self, message: str, retry_after_s: float = 0.0) -> None:
+        super().__init__(message)
+        self.retry_after_s = retry_after_s
+
+
+class BucketRefused(BucketError):
+    """Credentials, permissions or the address are wrong: a retry does not help."""
+
+
+class BucketFull(BucketError):
+    errno = _errno.ENOSPC
 
 
 class Closed(StorageError):

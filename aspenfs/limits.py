@@ -31,6 +31,17 @@ BLOB_SEGMENT_BYTES = 64 * MIB  # the unit of collection; more files below it, lo
 BLOB_CACHE_BYTES = 32 * MIB  # verified chunks in memory: some 30 sequential readers
 BLOB_OPEN_FILES_MAX = 64  # handles of sealed segments kept open
 
+# --- requests to an object store ---
+BUCKET_PATIENCE_S = 30.0  # a request is retried for so long, which outlasts a restart of the store
+BUCKET_BYTES_PER_S_MIN = 128 * KIB  # a transfer that makes progress gets extra time at this rate
+BUCKET_RETRY_AFTER_S_MAX = 60.0  # one wrong header must not stop all requests for hours
+BUCKET_PUTS_MAX = 8  # uploads at once, each with a thread and a connection
+BUCKET_REQUESTS_MAX = 16  # other requests at once
+BUCKET_PAGE_NAMES = 1_000  # in one listing: the most that S3 returns
+BUCKET_ANSWER_BYTES_MAX = 64 * MIB  # of an object that is read without a length
+BUCKET_PROBE_S = 60.0  # between two checks of a store that works; providers charge for each
+CACHE_BYTES_MIN = 16 * MIB  # a smaller cache could not hold what is read ahead
+
 # --- log and state ---
 WAL_SEGMENT_BYTES = 64 * MIB
 WAL_FRAME_BYTES_MAX = 4 * MIB

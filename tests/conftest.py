@@ -12,6 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.mount.networks import without_mounts
+from tests.runtime.bucket.isolation import isolate_from_aws
 
 _CLONE_NEWNS: Final = 0x20000
 _HERE: Final = Path(__file__).parent
@@ -34,6 +35,7 @@ def _is_worker(config: pytest.Config) -> bool:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.option.loadscopereorder = False  # or xdist sorts the files by their number of tests
+    isolate_from_aws()
     # A shell starts a background job with SIGINT ignored, and the commands under test would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     # Some tests make a mount namespace. It would hold a copy of every mount of the other workers, and keep

@@ -47,6 +47,7 @@ from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.session import serve
 from aspenfs.kv.commands import Command
 from aspenfs.runtime.backup.writing import OnlineBackup
+from aspenfs.runtime.bucket.buckets import Buckets, s3_opener
 from aspenfs.runtime.chunks.durable import GroupSync
 from aspenfs.runtime.chunks.replicator import ChunkReplicator
 from aspenfs.runtime.consensus.clock_watch import ClockWatch
@@ -198,6 +199,9 @@ class Node:
         consensus, options = store.consensus, self.options
         self.peers = peers = LatePeers()
         self.blob_sync = GroupSync(self.blobs.sync, lambda: self.blobs.dirty)
+        self.buckets = Buckets(store, store.identity.cluster_id, s3_opener(path), upload=options.upload,
+                               cache_bytes=options.cache_bytes)  # fmt: skip
+        store.replaced.append(self.buckets.reload)
         self.garbage = Garbage(store)
         self.garbage.protect(store.ahead.needs_chunk)
         self.replicator = replicator = ChunkReplicator(

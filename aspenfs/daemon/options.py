@@ -20,6 +20,7 @@ from typing import Any, Literal, Self, get_args
 
 from aspenfs import errors
 from aspenfs.daemon.paths import state_directory
+from aspenfs.limits import CACHE_BYTES_MIN, MIB
 
 Atime = Literal["relatime", "noatime"]
 Consistency = Literal["open", "strict", "stale"]
@@ -63,6 +64,8 @@ class MountOptions:
     http_key: str | None = None  # and of the certificate's key
     unseal: str | None = None  # file with what opens the secrets at the start
     hooks: str = "/etc/aspenfs/hooks.toml"  # what hooks may do on this host
+    upload: Literal["behind", "through"] | None = None  # with an object store; None: the cluster's setting
+    cache_bytes: int | None = None  # likewise
     log_level: LogLevel = "info"
     listen: str | None = None  # HOST:PORT for other nodes; None: what the state directory says
     advertise: tuple[str, ...] = ()  # HOST:PORT at which they find this node; (): so too
@@ -215,6 +218,16 @@ def _microseconds(key: str, text: str) -> int:
     raise errors.InvalidArgument(f"option {key} is in microseconds, 0 to {SPIN_US_MAX}; not {text!r}")
 
 
+def _cache_bytes(key: str, text: str) -> int:
+    if found := re.fullmatch(r"([0-9]{1,18})(?:([KMGT])(?:iB)?)?", text):
+        count = int(found[1]) << 10 * " KMGT".index(found[2] or " ")
+        if CACHE_BYTES_MIN <= count < 1 << 63:
+            return count
+    raise errors.InvalidArgument(
+        f"option {key} is a size like 500M or 20G, at least {CACHE_BYTES_MIN // MIB}M; not {text!r}"
+    )
+
+
 def _mode_mask(key: str, text: str) -> int:
     if re.fullmatch(r"0*[0-7]{1,3}", text):
         return int(text, 8)
@@ -341,6 +354,8 @@ _VALUES: dict[str, tuple[str, Callable[[str, str], object]]] = {
     "http_key": ("http_key", _absolute),
     "unseal": ("unseal", _absolute),
     "hooks": ("hooks", _absolute),
+    "upload": ("upload", _choice(("behind", "through"))),
+    "cache_bytes": ("cache_bytes", _cache_bytes),
 }
 _LISTS = frozenset({"advertise"})  # of these each one counts, not the last
 

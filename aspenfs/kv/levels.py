@@ -19,6 +19,7 @@ FIRST_RELEASE: Final = "0.1.0"  # the only one that knows no other level
 SHARED_LOCKS: Final = 2  # flock and fcntl locks hold between the mounts of all members
 READ_LEASES: Final = 3  # followers read under a lease, and commits wait for them
 DELEGATIONS: Final = 3  # a node may hold inodes, and change them ahead of the log
+OBJECTS: Final = 3  # chunks may be in an object store, and on no node
 
 KNOWN: Final = DELEGATIONS  # the highest one that this release knows
 

@@ -1,0 +1,90 @@
+"""The row `c/chunks`: where the cluster keeps its chunks, and the keys that encrypt them there.
+
+    c/chunks  ->  msgpack map with the fields of `Settings`; `places` is a list of maps
+
+The row is not sealed, because files must be readable while the secrets are. It contains no credentials
+(`logins.py`). Without the row, all chunks are on the nodes' disks.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Final, Literal, Protocol
+
+import msgpack
+
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import EQUAL, Compare, Record, absent, compare_mod_revision, put
+from aspenfs.runtime.bucket.port import Address
+
+KEY: Final = b"c/chunks"
+LOCAL: Final = 0  # as a target: the disks of the nodes
+KEY_BYTES: Final = 32
+
+Upload = Literal["behind", "through"]
+
+
+class Rows(Protocol):
+    def get(self, key: bytes, /) -> Record | None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """A prefix that has held chunks. It is never removed from the settings, so no key is ever lost."""
+
+    id: int  # from 1
+    address: Address
+    owner: bytes  # the id of the only cluster that may add and delete objects
+    key: bytes = field(repr=False)
+    mark: str = ""  # random, also in the marker object: identifies the prefix under any address
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    places: Mapping[int, Place] = field(default_factory=dict)
+    target: int = LOCAL  # the place that all chunks move to
+    upload: Upload = "behind"
+    cache_bytes: int | None = None  # of each node; None: a quarter of its disk
+    keep_until_ns: int = 0  # no object is deleted before this wall-clock time, because a backup needs them
+
+
+def pack(settings: Settings) -> bytes:
+    places = [
+        {"id": one.id, "owner": one.owner, "key": one.key, "mark": one.mark, **one.address._asdict()}
+        for one in settings.places.values()
+    ]
+    fields = {
+        "places": places,
+        "target": settings.target,
+        "upload": settings.upload,
+        "cache_bytes": settings.cache_bytes,
+        "keep_until_ns": settings.keep_until_ns,
+    }
+    return bytes(msgpack.packb(fields))
+
+
+def unpack(value: bytes) -> Settings:
+    """Ignores unknown fields."""
+    row = msgpack.unpackb(value)
+    places = {}
+    for one in row["places"]:
+        address = Address(*(one[name] for name in Address._fields))
+        places[one["id"]] = Place(one["id"], address, one["owner"], one["key"], one["mark"])
+    return Settings(places, row["target"], row["upload"], row["cache_bytes"], row["keep_until_ns"])
+
+
+def read(rows: Rows) -> Settings:
+    row = rows.get(KEY)
+    return Settings() if row is None else unpack(row.value)
+
+
+def unchanged(rows: Rows) -> Compare:
+    """A condition that holds until the settings change."""
+    row = rows.get(KEY)
+    return absent(KEY) if row is None else compare_mod_revision(KEY, EQUAL, row.mod_revision)
+
+
+async def change(store: Store, edit: Callable[[Settings], Settings]) -> None:
+    """Commits the result of `edit`, which is called again after a concurrent change."""
+    while not (await store.txn([unchanged(store)], [put(KEY, pack(edit(read(store))))])).succeeded:
+        await store.barrier()
+    await store.committed()
