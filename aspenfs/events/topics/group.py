@@ -211,7 +211,8 @@ class Group:
         places, size = [], 0
         readers: dict[tuple[int, int], Iterator[tuple[int, int]]] = {}  # by the place that each reads next
         for lane, offset in islice(self._ready(), limit):
-            reader = readers[lane, offset + 1] = readers.pop((lane, offset), None) or keys(lane, offset)
+            reader = readers.pop((lane, offset), None) or keys(lane, offset)
+            readers[lane, offset + 1] = reader
             places.append((lane, offset))
             with suppress(StopIteration, errors.Corrupt):  # a lost message fails one consumer, not the group
                 size += next(reader)[1]
