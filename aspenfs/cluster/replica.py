@@ -173,6 +173,11 @@ class Replica:
         return self.proposals.size_bytes
 
     @property
+    def is_stalled(self) -> bool:
+        """Whether a write to the log waits for space. The owner must not empty the log meanwhile."""
+        return self._stalled is not None
+
+    @property
     def leaderless(self) -> bool:
         """Whether no leader has been known for longer than a proposal would wait."""
         return not self.raft.leader and self._now() - self._leader_seen_ns > self._timeout_ns

@@ -220,9 +220,9 @@ async def test_the_queue_is_bounded_in_number_bytes_and_age(store: HostStore, ot
         for _ in range(count):
             assert ahead.has_room
             ahead.accept([], [put(OTHER, bytes(size))])
-        assert not ahead.has_room
+        had_room = ahead.has_room
         await ahead.wait_for_room()
-        assert ahead.has_room
+        assert (had_room, ahead.has_room) == (False, True)
         await ahead.wait()
     store.cut = True
     write(store, b"a")

@@ -63,6 +63,7 @@ class StateReplacement:
         assert fetched.index >= self._engine.revision, "a state of the past"
         snapshot = Snapshot(fetched.index, fetched.term, stored_configuration(fetched.configuration))
         consensus, storage = self._consensus, self._storage
+        await self._wait_for_log_space()
         keeps_log = consensus.prepare_restore(snapshot)
         while keeps_log and consensus.persisted < fetched.index:
             self._pipeline.syncer.request()  # after a loss of power the log must still continue that state
@@ -79,6 +80,14 @@ class StateReplacement:
         self._consensus.wake()  # the replica may have messages to send and entries to sync
         for callback in self.replaced:
             callback()
+
+    async def _wait_for_log_space(self) -> None:
+        """The replica repeats a refused write at each tick, and its entries would not fit an emptied log."""
+        if self._replica.is_stalled:
+            logger.warning("the fetched state waits for space for the log: free some on its file system")
+        while self._replica.is_stalled:
+            self._health.check_not_stopped()
+            await trio.sleep(TICK_MS / 1000)
 
     def _switch_to(self, snapshot: Snapshot, *, keeps_log: bool) -> None:
         """Does not suspend, so readers see either the old state or the new one."""

@@ -67,7 +67,7 @@ class CommandWriter:
     async def execute(self, command: Command) -> object:
         """The result of a command other than a transaction. `DiskSpace` refuses none of these."""
         if self._replica.alone:
-            self._health.check_not_stopped()
+            self._health.check_sound()
             return self._accept(command, commands.encode(command), None)
         return await self._propose(command, commands.encode(command), (), None)
 
@@ -129,7 +129,7 @@ class CommandWriter:
     async def _wait_to_accept(self, operations: Sequence[Operation]) -> None:
         """Waits until the overlay has room. NoSpace, if only space on the disk would help."""
         while True:
-            self._health.check_not_stopped()
+            self._health.check_sound()
             if self._wal.short_of_space and not self._pipeline.is_running:
                 await self.probe_log_space()
                 self._pipeline.sync_now()

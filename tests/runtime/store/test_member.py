@@ -166,6 +166,37 @@ def test_a_log_that_is_kept_is_durable_before_the_state_is_replaced(
     trio.run(main)
 
 
+def test_entries_that_wait_for_space_are_not_written_into_the_log_that_a_fetched_state_has_emptied(
+    store: NodeStore, wire: Wire, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def refuse(*_: object) -> None:
+        raise errors.NoSpace("the log is full")
+
+    async def main() -> None:
+        store.replacement.suspend(MARKER)
+        async with running(store):
+            fetched = await fetch(store, wire)
+            monkeypatch.setattr(store.consensus, "write", refuse)
+            append(store, encoded_put(store, b"k/old"), commit=0)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(store.replacement.replace, fetched._replace(term=2))
+                await until(lambda: store.quarantine is None or "waits for space" in caplog.text)
+                monkeypatch.undo()
+            store.consensus.receive(1, [])
+            assert (store.condition, store.revision) == ("ok", 1)
+
+    trio.run(main)
+
+
+def test_a_node_that_is_alone_in_quarantine_refuses_writes(tmp_path: Path) -> None:
+    with closing(open_store(tmp_path)) as store:
+        store.replacement.suspend(MARKER)
+        with pytest.raises(errors.Diverged):
+            trio.run(store.txn, [], [put(b"k/a", b"")])
+        with pytest.raises(errors.Diverged):
+            trio.run(store.lease_grant, 1_000)
+
+
 def test_a_replacement_that_fails_halfway_stops_the_store_and_the_next_start_completes_it(
     store: NodeStore, wire: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
