@@ -53,9 +53,10 @@ class Loss:
 class Ahead:
     """All methods run in one thread. Others may read the public attributes, and add callbacks."""
 
-    def __init__(
-        self, engine: Engine, node: int, clock: Clock, event_factory: Callable[[], Signal], link: Link
-    ) -> None:
+    def __init__(self, engine: Engine, node: int, clock: Clock, event_factory: Callable[[], Signal],
+                 link: Link, are_chunks_refused: Callable[[], bool] = lambda: False) -> None:  # fmt: skip
+        """No life begins while `are_chunks_refused`: its first large write would be lost."""
+        self._are_chunks_refused = are_chunks_refused
         self._engine, self._node, self._clock, self._link = engine, node, clock, link
         self._event_factory, self._key = event_factory, writers.key_of(node)
         self._overlay = Overlay(engine.overlay)
@@ -87,7 +88,7 @@ class Ahead:
     @property
     def can_begin(self) -> bool:
         return (
-            not (self.lease or self._is_beginning or self._link.alone)
+            not (self.lease or self._is_beginning or self._link.alone or self._are_chunks_refused())
             and self._engine.level >= levels.DELEGATIONS
             and self._clock.monotonic_ns() >= self._rests_until_ns
         )

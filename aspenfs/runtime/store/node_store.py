@@ -75,7 +75,9 @@ class NodeStore:
         # Bound once: a wrapper would cost every write a second coroutine.
         self.txn, self.begin, self.compact = writer.txn, writer.begin, writer.compact
         self._link = NodeLink(self.consensus, writer)
-        self.ahead = Ahead(engine, self.node_id, clock, trio.Event, self._link)
+        self.ahead = Ahead(
+            engine, self.node_id, clock, trio.Event, self._link, lambda: writer.are_chunks_refused
+        )
         self.replaced.append(self.ahead.state_replaced)
         # Groups carry no compares, so work that was evaluated on a bad state must not reach other nodes.
         self.suspended.append(lambda: self.ahead.abandon(errors.Lost("this node's state was bad")))

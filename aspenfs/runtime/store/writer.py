@@ -12,7 +12,8 @@ from typing import Final
 
 import trio
 
-from aspenfs.errors import AspenError, NoQuorum, SyncFailed
+from aspenfs.errors import AspenError, NoQuorum, NoSpace, SyncFailed
+from aspenfs.filesystem import references
 from aspenfs.kv import commands
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
@@ -38,6 +39,7 @@ class CommandWriter:
         self._wal, self._engine, self._overlay, self._pipeline = wal, engine, engine.overlay, pipeline
         self._consensus, self._replica = pipeline.consensus, pipeline.consensus.replica
         self._health, self._space, self._before_propose = health, space, before_propose
+        self.are_chunks_refused = False  # no majority had space for the last chunks that this node named
         self._unsynced_bytes = 0  # appended since this writer last requested a sync
 
     async def txn(self, compares: Sequence[Compare], then: Sequence[Operation],
@@ -88,10 +90,7 @@ class CommandWriter:
             self._space.check(operations)
 
     async def prepare(self, operations: Sequence[Operation]) -> None:
-        if self._is_congested:
-            await self._wait_to_propose()
-        if self._before_propose is not None:
-            await self._before_propose(Command(commands.TXN, 0, None, ((), operations, ())))
+        await self._prepare(Command(commands.TXN, 0, None, ((), operations, ())))
 
     def submit(self, command: Command, encoded: bytes, done: Callable[[object], None]) -> None:
         """A node that was left alone proposes too: `Ahead` takes an applied group for a committed one."""
@@ -154,14 +153,23 @@ class CommandWriter:
         """The result of a command, once it is committed and this node has evaluated it."""
         self._health.check_sound()
         self._space.check(operations)
-        if self._is_congested:
-            await self._wait_to_propose()
-        if self._before_propose is not None:
-            await self._before_propose(command)
+        await self._prepare(command)
         result = await self._consensus.propose(command, encoded, origin)
         if isinstance(result, AspenError):
             raise result.with_traceback(None)
         return result
+
+    async def _prepare(self, command: Command) -> None:
+        if self._is_congested:
+            await self._wait_to_propose()
+        if self._before_propose is not None:
+            try:
+                await self._before_propose(command)
+            except NoSpace:
+                self.are_chunks_refused = True
+                raise
+            if self.are_chunks_refused and references.unguarded(command):
+                self.are_chunks_refused = False
 
     async def _wait_to_propose(self) -> None:
         """Waits until fewer bytes are in flight. NoQuorum after the time that a proposal may take."""
