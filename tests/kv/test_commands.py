@@ -53,6 +53,8 @@ ALL = [
     Command(commands.COMPACT, 1, None, (1_000,)),
     Command(commands.NOOP, 1, None, ()),
     Command(commands.CHECKPOINT, 1, None, ()),
+    Command(commands.LIFE, 1, None, (2, 7, 0)),
+    Command(commands.GROUP, 1, None, (2, 7, 0, 3, *TXN_BODY[:2])),
     Command(commands.LEVEL, 1, None, (levels.KNOWN,)),
 ]
 
@@ -99,6 +101,11 @@ def _packed(*fields: Any) -> bytes:
         _packed(1, commands.NOOP, 1, None, {}),
         _packed(1, commands.CHECKPOINT, 1, None, (1,)),
         _packed(1, commands.LEVEL, 1, None, ()),
+        _packed(1, commands.LIFE, 1, None, (2, 0, 0)),
+        _packed(1, commands.LIFE, 1, None, (-1, 7, 0)),
+        _packed(1, commands.GROUP, 1, None, (2, 7, 3, 3, (), ())),
+        _packed(1, commands.GROUP, 1, None, (2, 7, 0, 1, (7,), ())),
+        _packed(1, commands.GROUP, 1, None, (2, 7, 0, 1, (), ((2, b"\x00l"),))),
         _packed(1, commands.LEVEL, 1, None, (levels.FIRST,)),
         _packed(1, commands.NOOP, 1, None, ()) + b"\x00",
         _packed(1, commands.TXN, 1, None, ((), ())),

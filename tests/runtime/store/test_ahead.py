@@ -64,7 +64,9 @@ async def test_work_takes_effect_once_and_in_order_when_the_founder_stops(
 ) -> None:
     for number in range(60):
         write(store, bytes([number]))
-        await (cluster.stop(1) if number == 30 else trio.lowlevel.checkpoint())
+        await trio.lowlevel.checkpoint()
+        if number == 30:
+            await cluster.stop(1)
     await until(lambda: store.ahead.settled == 60)
     assert await value(cluster.stores[2]) == bytes(range(60))
 
