@@ -188,6 +188,7 @@ class Node:
         self.expiry = CacheExpiry(filesystem, notifier)
         self.store.replaced.append(self.filesystem.replaced)
         self.store.ahead.ended.append(lambda loss: filesystem.on_change(loss.events, own=False))
+        self.store.replaced.append(self.volume.delegations.state_replaced)
         self.store.suspended.append(self.volume.forget_ids)
         self.store.suspended.append(lambda: coherence.invalidate_all(filesystem.inodes.known))
         self.stop = trio.Event()

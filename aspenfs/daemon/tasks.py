@@ -6,6 +6,8 @@ from typing import Final
 
 import trio
 
+from aspenfs.kv.watch import Signal
+
 log = logging.getLogger(__name__)
 
 MOMENT_S: Final = 0.001
@@ -33,6 +35,10 @@ class Tasks:
 
     async def pause(self) -> None:
         await pause()
+
+    async def wait(self, signal: Signal, timeout_s: float) -> None:
+        with trio.move_on_after(timeout_s):
+            await signal.wait()
 
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
         assert self._nursery is not None, "run comes first"

@@ -28,6 +28,7 @@ from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import (
     EQUAL,
+    Compare,
     Edit,
     Operation,
     Record,
@@ -94,11 +95,18 @@ def without_set_ids(mode: int) -> int:
     return mode & ~(stat.S_ISUID | stat.S_ISGID if mode & stat.S_IXGRP else stat.S_ISUID)
 
 
+def _raising(inos: Sequence[int], atimes: Mapping[int, int]) -> tuple[list[Compare], list[Operation]]:
+    """The transaction that raises the access times of these inodes."""
+    compares = [exists(inode_key(ino)) for ino in inos]
+    return compares, [merge(inode_key(ino), max_(ATIME, atimes[ino])) for ino in inos]
+
+
 class AttributeOperations:
     """Changes of what stat(2) and getxattr(2) show, on one volume."""
 
-    def __init__(self, volume: Volume) -> None:
-        self.volume, self.store = volume, volume.store
+    def __init__(self, volume: Volume, invalidate: Callable[[int], None] = lambda _: None) -> None:
+        """`invalidate(ino)` drops an inode's attributes from the kernel's cache."""
+        self.volume, self.store, self._invalidate = volume, volume.store, invalidate
 
     def _row(self, ino: int) -> tuple[Record, Inode]:
         """Stale when a rename replaced it since the kernel looked: then that looks up again."""
@@ -116,8 +124,8 @@ class AttributeOperations:
                 raise errors.NotPermitted(f"inode {ino} is not that user's any more")
             timed = {"ctime": self.volume.now(), **change}
             operations = [merge(key, *edits_of(inode, timed)), *access_of(self.store, ino, inode, timed)]
-            result = await self.store.txn(
-                (compare_mod_revision(key, EQUAL, record.mod_revision),), operations, origin=self.volume
+            result = await self.volume.txn(
+                (compare_mod_revision(key, EQUAL, record.mod_revision),), operations
             )
             if result.succeeded:
                 return changed(inode, timed)
@@ -139,23 +147,25 @@ class AttributeOperations:
             edits = edits_of(inode, {"mode": mode, "ctime": self.volume.now()})
             operations = [merge(key, *edits), *([delete(xattr_key(ino, _CAPABILITY))] if held else [])]
             same = compare_mod_revision(key, EQUAL, record.mod_revision)
-            # The kernel did not make this change itself. Without the volume as its origin, it invalidates the
-            # attributes in this node's kernel, too.
-            if (await self.store.txn((same,), operations, origin=None)).succeeded:
+            if (await self.volume.txn((same,), operations)).succeeded:
+                self._invalidate(ino)  # the kernel did not request this change
                 return
         raise conflict("taking privileges away")
 
     async def record_reads(self, atimes: dict[int, int]) -> bool:
-        """Writes up to TXN_OPS_MAX access times that were kept in memory; nodes that are gone are passed
-        over. False if one went meanwhile: nothing is written then."""
+        """Writes up to TXN_OPS_MAX access times that were kept in memory; deleted inodes are skipped. False
+        if one was deleted meanwhile: the call must then be repeated.
+
+        Raising an access time commutes with a holder's work, so it needs no delegation. Only on inodes with
+        uncommitted work of this node does it take its place behind that work.
+        """
         inos = [ino for ino in atimes if self.store.get(inode_key(ino)) is not None]
-        if not inos:
-            return True
-        result = await self.volume.txn(
-            [exists(inode_key(ino)) for ino in inos],
-            [merge(inode_key(ino), max_(ATIME, atimes[ino])) for ino in inos],
-        )
-        return bool(result.succeeded)
+        behind = [ino for ino in inos if self.volume.delegations.is_under_way(ino)]
+        direct = [ino for ino in inos if ino not in behind]
+        for ino in behind:
+            if not (await self.volume.txn(*_raising([ino], atimes))).succeeded:
+                return False
+        return not direct or (await self.store.txn(*_raising(direct, atimes), origin=self.volume)).succeeded
 
     # --- extended attributes ---
 
@@ -227,11 +237,14 @@ class AttributeOperations:
 
     async def remove(self, ino: int, name: bytes) -> None:
         """NoAttribute."""
-        self.get(ino, name)
-        now = self.volume.now()
-        result = await self.volume.txn(
-            [exists(inode_key(ino)), exists(xattr_key(ino, name))],
-            [delete(xattr_key(ino, name)), merge(inode_key(ino), patch(CTIME, I64(now)))],
-        )
-        if not result.succeeded:
-            raise errors.NoAttribute(name)
+        if self.volume.delegations.has_nowsync_peers():
+            await self.volume.delegations.ask((ino,))
+        for _ in range(ATTEMPTS):
+            self.get(ino, name)
+            result = await self.volume.txn(
+                [exists(inode_key(ino)), exists(xattr_key(ino, name))],
+                [delete(xattr_key(ino, name)), merge(inode_key(ino), patch(CTIME, I64(self.volume.now())))],
+            )
+            if result.succeeded:
+                return
+        raise conflict("removexattr")

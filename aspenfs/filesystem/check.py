@@ -13,8 +13,9 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple, Protocol
 
-from aspenfs.filesystem import layout
+from aspenfs.filesystem import grants, layout, marks
 from aspenfs.filesystem.layout import Extent, Inode, dirent_key, inode_key, orphan_key
+from aspenfs.kv import writers
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import Operation, Record, add, delete, merge, patch, prefix_end, put
 
@@ -88,13 +89,16 @@ class Check:
         return len(self.table.ids)
 
     def problems(self) -> Iterator[Problem]:
-        has_unknown = False
+        has_unknown, last_id = False, self._number(layout.COUNTER_KEY)
         for key, record in self._rows(layout.INODE_PREFIX):
             if len(record.value) < layout.INODE.size or record.value[80] != layout.FORMAT:
                 yield Problem(repr(key), "not an inode of a known format", None)
                 has_unknown = True
                 continue
-            self.table.add(int.from_bytes(key[3:11], "big"), layout.unpack_inode(record.value).mode >> 12)
+            ino = int.from_bytes(key[3:11], "big")
+            self.table.add(ino, layout.unpack_inode(record.value).mode >> 12)
+            if layout.mark_of(record.value) > max(last_id, 0):
+                yield Problem(f"inode {ino}", "is marked for a future delegation", [marks.write(ino, 0)])
         if has_unknown:
             return  # the names and extents of such an inode would look stray, and a repair would delete them
         if not self.inodes and not any(True for _ in self._rows(layout.DIRENT_PREFIX)):
@@ -109,6 +113,7 @@ class Check:
         yield from self._attributes()
         yield from self._others()
         yield from self._blobs()
+        yield from self._grants()
         yield from self._totals()
 
     def _rows(self, prefix: bytes) -> Iterator[tuple[bytes, Record]]:
@@ -321,6 +326,14 @@ class Check:
             key = layout.BLOB_PREFIX + digest
             if self.state.get(key) is None:
                 yield Problem(f"blob {digest.hex()}", f"not counted, named {right} times", [_set(key, right)])
+
+    def _grants(self) -> Iterator[Problem]:
+        """A grant must end with its holder's life, or its inodes could not be taken by force."""
+        for key, record in self._rows(layout.GRANT_PREFIX):
+            is_whole = len(record.value) >= grants.ROW.size
+            writer = writers.find(self.state, grants.unpack(key, record).holder) if is_whole else None
+            if writer is None or writer.lease != record.lease:
+                yield Problem(f"grant {int.from_bytes(key[3:], 'big')}", "has no holder", [delete(key)])
 
     def _totals(self) -> Iterator[Problem]:
         usage = self._number(layout.USAGE_KEY)

@@ -1,6 +1,6 @@
 """How files/ lies in the store: keys and values, byte by byte (docs/design/key-layout.md).
 
-    f/i <id>            inode     struct INODE, then a symbolic link's target
+    f/i <id>            inode     struct INODE, whose last 6 bytes are the mark, then a symbolic link's target
     f/d <parent> name   dirent    child id u64, type u8 (mode >> 12)
     f/x <id> name       xattr     value
     f/e <id> <offset>   extent    kind u8; inline: the bytes; blob: length u32, offset in it u32, digest
@@ -10,6 +10,8 @@
                                   holds of orphans by rows, i64
     f/l <id> <host>     locks     what the host has locked of this file, and waits for (`lock_rows.py`)
     f/k <host>          kept      the host keeps its locks elsewhere (`lock_rows.py`)
+    f/g <number>        grant     the node that holds the inodes with this mark (`grants.py`)
+    f/w <host>          writer    how much of the node's accepted work is committed (`kv/writers.py`)
     f/b digest          blob      number of extents that name it, i64
     f/n                 counter   the last inode id handed out to a host, i64
     f/u                 usage     number of inodes, i64
@@ -36,6 +38,7 @@ HOLD_PREFIX: Final = b"f/h"
 SESSION_PREFIX: Final = b"f/s"
 LOCK_PREFIX: Final = b"f/l"
 KEPT_LOCKS_PREFIX: Final = b"f/k"
+GRANT_PREFIX: Final = b"f/g"
 BLOB_PREFIX: Final = b"f/b"
 COUNTER_KEY: Final = b"f/n"
 USAGE_KEY: Final = b"f/u"
@@ -51,7 +54,7 @@ EXTENT_BLOB: Final = 1
 NLINK, SIZE, ALLOCATED, ENTRIES, ATIME, MTIME, CTIME = range(0, 56, 8)
 MODE, UID, GID, RDEV = range(56, 72, 4)
 PARENT = 72
-FORMAT_AT, FLAGS = 80, 81
+FORMAT_AT, FLAGS, MARK = 80, 81, 82
 TARGET = INODE.size
 HAS_XATTRS: Final = 1
 DIRECTORY: Final = 0o4  # the type bits of a mode, shifted right by 12
@@ -140,6 +143,20 @@ def lock_key(ino: int, host: int) -> bytes:
 
 def kept_locks_key(host: int) -> bytes:
     return KEPT_LOCKS_PREFIX + host.to_bytes(8, "big")
+
+
+def grant_key(number: int) -> bytes:
+    return GRANT_PREFIX + number.to_bytes(8, "big")
+
+
+def mark_of(value: bytes) -> int:
+    """The mark in the row of an inode (`marks.py`)."""
+    return int.from_bytes(value[MARK:TARGET], "little")
+
+
+def is_same_but_for_upkeep(one: bytes, other: bytes) -> bool:
+    """Whether two rows of an inode differ at most in their access time and their mark."""
+    return one[MTIME:MARK] == other[MTIME:MARK] and one[:ATIME] == other[:ATIME]
 
 
 def unpack_inode(value: bytes) -> Inode:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.filesystem import acl
+from aspenfs.filesystem import acl, marks
 from aspenfs.filesystem.content import Content
 from aspenfs.filesystem.layout import (
     CTIME,
@@ -19,7 +19,6 @@ from aspenfs.filesystem.layout import (
     DIRENT_PREFIX,
     ENTRIES,
     FORMAT,
-    FORMAT_AT,
     GID,
     HAS_XATTRS,
     I64,
@@ -120,6 +119,16 @@ class Namespace:
         unpack = DIRENT.unpack
         return [Entry(key[11:], *unpack(record[0])) for key, record in found]
 
+    async def refresh(self, parent: int, name: bytes) -> None:
+        """Before a change of a name: applies the finished work of `nowsync` holders on its directory and its
+        inode. A refusal proposes nothing, so no compare would notice that it rests on old rows."""
+        delegations = self.volume.delegations
+        if delegations.has_nowsync_peers():
+            await delegations.ask((parent,))
+            record = self.store.get(dirent_key(parent, name[:NAME_BYTES_MAX]))
+            if record is not None:
+                await delegations.ask(DIRENT.unpack(record.value)[:1])
+
     # --- making ---
 
     async def make(
@@ -140,9 +149,10 @@ class Namespace:
         (mkdir(2), inode(7)).
         """
         ino = ino or await self.volume.new_id()
+        await self.refresh(parent, name)
         for _ in range(ATTEMPTS):
             inode, compares, then = self._making(parent, name, mode, uid, gid, rdev, target, ino)
-            result = await self.store.txn(compares, then, origin=self.volume)
+            result = await self.volume.txn(compares, then)
             if result.succeeded:
                 return ino, inode
         raise conflict("create")
@@ -188,7 +198,9 @@ class Namespace:
         key = inode_key(parent)
         above = self.volume.directory(parent)
         compares = (
-            [exists(key)] if self.store.alone else [_same(key, above, MODE), _same(key, above, FORMAT_AT)]
+            [exists(key)]
+            if self.store.alone
+            else [_same(key, above, MODE), marks.unchanged(self.store, parent)]
         )
         directory = mode >> 12 == DIRECTORY
         if above.mode & stat.S_ISGID:
@@ -239,6 +251,7 @@ class Namespace:
         NotPermitted, TooManyLinks, AlreadyExists."""
         check_name_length(name)
         key, name_key, parent_key = inode_key(ino), dirent_key(parent, name), inode_key(parent)
+        await self.refresh(parent, name)
         for _ in range(ATTEMPTS):
             record = self.store.get(key)
             if record is None:
@@ -278,6 +291,7 @@ class Namespace:
 
     async def unlink(self, parent: int, name: bytes) -> Removed:
         """Takes a name from a file. NotFound, IsADirectory."""
+        await self.refresh(parent, name)
         for _ in range(ATTEMPTS):
             ino, kind = self.find(parent, name)
             if kind == DIRECTORY:
@@ -292,6 +306,7 @@ class Namespace:
 
     async def rmdir(self, parent: int, name: bytes) -> Removed:
         """Removes an empty directory. NotFound, NotADirectory, DirectoryNotEmpty."""
+        await self.refresh(parent, name)
         for _ in range(ATTEMPTS):
             ino, kind = self.find(parent, name)
             if kind != DIRECTORY:

@@ -30,11 +30,13 @@ from aspenfs.filesystem.layout import (
     hold_prefix,
     inode_key,
     orphan_key,
+    session_key,
     unpack_inode,
 )
 from aspenfs.filesystem.session import HOLDS_A_STEP, Mounted, Session
 from aspenfs.filesystem.transaction import Transaction
 from aspenfs.filesystem.volume import Volume
+from aspenfs.kv.ahead import PROVISIONAL
 from aspenfs.kv.types import (
     EQUAL,
     GREATER,
@@ -102,7 +104,10 @@ class Orphans:
 
     def may_open(self, ino: int) -> bool:
         """Whether this node may open an inode without a name."""
-        return ino in self.openable
+        if ino in self.openable:
+            return True
+        row = self.store.get(orphan_key(ino))
+        return row is not None and row.create_revision >= PROVISIONAL  # noted when its unlink is applied
 
     def removed(self, ino: int) -> None:
         """Records an orphan that this mount made, by an unlink or with O_TMPFILE."""
@@ -147,7 +152,8 @@ class Orphans:
 
     def _rows(self) -> Iterator[tuple[int, Record]]:
         for key, row in self.store.scan(ORPHAN_PREFIX, prefix_end(ORPHAN_PREFIX)):
-            yield int.from_bytes(key[3:11], "big"), row
+            if row.create_revision < PROVISIONAL:
+                yield int.from_bytes(key[3:11], "big"), row
 
     # --- upkeep ---
 
@@ -226,7 +232,12 @@ class Orphans:
             return  # a node alone has already recorded every orphan
         if all(other.created > self.session.created for other in self.session.others()):
             left = [ino for ino, row in self._rows() if row.create_revision <= cared_for]
-            self.to_delete.update(dict.fromkeys(left))
+            self.to_delete.update(dict.fromkeys(ino for ino in left if not self._has_live_holder(ino)))
+
+    def _has_live_holder(self, ino: int) -> bool:
+        """Whether the inode is delegated to another node with a session, which will delete it itself."""
+        grant = self.volume.delegations.other_holder(ino)
+        return grant is not None and self.store.get(session_key(grant.holder)) is not None
 
     # --- deletion ---
 
@@ -241,7 +252,7 @@ class Orphans:
         while ready:
             change, batch = self._batch(ready, others)
             if batch:
-                if not change.then or await change.apply(self.volume):
+                if not change.then or await change.apply(self.volume, is_upkeep=True):
                     ended += len(batch)
                     for ino in batch:
                         self.to_delete.pop(ino, None)
@@ -252,7 +263,7 @@ class Orphans:
     def _is_free(self, ino: int, others: list[Mounted]) -> bool:
         """Whether no node holds the orphan, by this node's state. The transaction checks it again."""
         row = self.store.get(orphan_key(ino))
-        if row is None or self.is_open(ino) or ino in self.openable:
+        if row is None or row.create_revision >= PROVISIONAL or self.is_open(ino) or ino in self.openable:
             return row is None
         prefix = hold_prefix(ino)
         return not self.store.range(prefix, prefix_end(prefix), limit=1) and all(
@@ -315,7 +326,7 @@ class Orphans:
                 return 0
         await self.content.truncate(ino, 0)
         change, batch = self._batch([ino], others)
-        if not batch or not await change.apply(self.volume):
+        if not batch or not await change.apply(self.volume, is_upkeep=True):
             return 0
         self.to_delete.pop(ino, None)
         return 1

@@ -29,9 +29,9 @@ class Transaction:
         """Adds to the count of inodes."""
         self.then.append(merge(USAGE_KEY, add(0, inodes)))
 
-    async def apply(self, volume: Volume) -> bool:
+    async def apply(self, volume: Volume, *, is_upkeep: bool = False) -> bool:
         """False if a compare did not hold: nothing has happened then."""
-        succeeded = (await volume.txn(self.compares, self.then)).succeeded
+        succeeded = (await volume.txn(self.compares, self.then, is_upkeep=is_upkeep)).succeeded
         if succeeded:
             for references in self.references:
                 volume.unreference(references.lost())

@@ -6,10 +6,12 @@ others a compare fails, and the operation reads again. So nothing here takes a l
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Final, Protocol
 
 from aspenfs import errors, limits
 from aspenfs.filesystem import layout, references
+from aspenfs.filesystem.delegations import Delegations
 from aspenfs.filesystem.garbage import Garbage
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import (
@@ -25,7 +27,7 @@ from aspenfs.kv.types import (
     put,
 )
 from aspenfs.kv.watch import Signal
-from aspenfs.seams import Clock
+from aspenfs.seams import Clock, PeerRequests
 
 ATTEMPTS: Final = 64  # at a transaction whose compares fail, before Conflict
 
@@ -84,6 +86,9 @@ class Tasks(Protocol):
     async def pause(self) -> None:
         """Returns after a moment: about as long as the kernel takes from an answer to the next request."""
 
+    async def wait(self, signal: Signal, timeout_s: float) -> None:
+        """Returns when the signal is set or the time is over."""
+
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
         """Runs `work` at once, beside everything else. It says itself what went wrong."""
 
@@ -110,20 +115,24 @@ class Volume:
         tasks: Tasks | None = None,
         is_member: Callable[[int], bool] = _anybody,
         breathe: Callable[[], Awaitable[None]] = _no_pause,
+        peers: PeerRequests | None = None,
+        nowsync: bool = False,
     ) -> None:
         """`replicas`: the same chunks on other nodes. `is_member`: whether a node belongs to the cluster, as
         of what is applied here. `breathe` is awaited between the steps of long work, so that other tasks can
-        run."""
+        run. `peers`, `nowsync`: see `Delegations`."""
         self.store, self.blobs = store, blobs
         self.replicas: Replicas = replicas or NoReplicas()
         self.now, self.monotonic_ns = clock.time_ns, clock.monotonic_ns
         self.tasks, self.is_member, self.breathe = tasks, is_member, breathe
         self._next_id = self._last_id = 0
+        self._blocks: list[int] = []  # the last ids of blocks that are reserved and not begun
         # Files that this node has locks on -> the revision that made the session under which it has them.
         self.fences: dict[int, int] = {}
         # Chunks that were stored but that no accepted transaction names yet: they must not be collected.
         self.pinned: dict[bytes, int] = {}
         self.garbage = garbage or Garbage(store)
+        self.delegations = Delegations(self, peers, nowsync=nowsync)
 
     async def format(self, mode: int = 0o40755, uid: int = 0, gid: int = 0) -> None:
         """Makes the root directory if there is none."""
@@ -150,19 +159,31 @@ class Volume:
     async def new_id(self) -> int:
         """An inode id, unique for ever: hosts reserve blocks of them in the log (ADR 0004)."""
         while self._next_id >= self._last_id:
-            result = await self.store.txn(
-                [],
-                [merge(layout.COUNTER_KEY, add(0, limits.INODE_BLOCK)), get(layout.COUNTER_KEY)],
-                origin=self,
-            )
-            self._last_id = int.from_bytes(result.responses[1].value[:8], "little", signed=True)
-            self._next_id = self._last_id - limits.INODE_BLOCK
+            if self._blocks:
+                self._last_id = self._blocks.pop(0)
+                self._next_id = self._last_id - limits.INODE_BLOCK
+            else:
+                await self._reserve_ids()
         self._next_id += 1
+        is_half_used = self._last_id - self._next_id == limits.INODE_BLOCK // 2
+        if is_half_used and not self._blocks and self.tasks is not None and not self.store.alone:
+            self.tasks.spawn(self._reserve_ids_ahead)
         return self._next_id
 
+    async def _reserve_ids(self) -> None:
+        blocks = self._blocks  # `forget_ids` may replace the list meanwhile
+        reserve = [merge(layout.COUNTER_KEY, add(0, limits.INODE_BLOCK)), get(layout.COUNTER_KEY)]
+        result = await self.store.txn([], reserve, origin=self)
+        blocks.append(int.from_bytes(result.responses[1].value[:8], "little", signed=True))
+
+    async def _reserve_ids_ahead(self) -> None:
+        with suppress(errors.AspenError):  # the call that needs the block tries again, and reports the error
+            await self._reserve_ids()
+
     def forget_ids(self) -> None:
-        """Ids that were reserved are given up: the state that said so was a bad one."""
+        """Gives up the reserved ids, because the state that recorded them was damaged."""
         self._next_id = self._last_id = 0
+        self._blocks = []
 
     def inode(self, ino: int) -> layout.Inode:
         """NotFound if there is no such inode (any more)."""
@@ -184,18 +205,28 @@ class Volume:
             raise errors.NotADirectory(f"inode {ino}")
         return inode
 
-    def txn(self, compares: Sequence[Compare], then: Sequence[Operation]) -> Awaitable[TxnResult]:
-        """A transaction that observers know to be this mount's own."""
+    def txn(
+        self,
+        compares: Sequence[Compare],
+        then: Sequence[Operation],
+        fences: Sequence[Compare] = (),
+        *,
+        is_upkeep: bool = False,
+    ) -> Awaitable[TxnResult]:
+        """The only way to change inodes. Observers get the volume as the origin. In a cluster it may return
+        before the commit, and may fail although the compares hold (`Delegations.txn`)."""
+        if not self.store.alone:
+            return self.delegations.txn(compares, then, fences=fences, is_upkeep=is_upkeep)
         if self.replicas.shared:
             compares = [*compares, *references.guards(self.store, then)]
-        return self.store.txn(compares, then, origin=self)
+        return self.store.txn([*compares, *fences] if fences else compares, then, origin=self)
 
     async def write(self, ino: int, same: Compare, then: Sequence[Operation]) -> TxnResult:
         """A transaction that changes the bytes of a file. If this host has locks on it, they hold at that
         moment. LockLost: it was cut off, and others may have them."""
         if ino not in self.fences:
             return await self.txn((same,), then)
-        result = await self.txn((same, *self.fence(ino)), then)
+        result = await self.txn((same,), then, self.fence(ino))
         if not result.succeeded:
             self.fence(ino)
         return result

@@ -23,7 +23,8 @@ def _make(resources: Resources) -> Tree:
 def _essential() -> Sequence[bytes]:
     from aspenfs.filesystem import layout
 
-    return layout.SESSION_PREFIX, layout.HOLD_PREFIX, layout.ORPHAN_PREFIX, layout.LOCK_PREFIX
+    return (layout.SESSION_PREFIX, layout.HOLD_PREFIX, layout.ORPHAN_PREFIX, layout.LOCK_PREFIX,
+            layout.GRANT_PREFIX)  # fmt: skip
 
 
 async def _begin(resources: Resources, tree: FilesTree) -> None:
@@ -59,4 +60,5 @@ TREE: Final = TreeRecord(
     begin=_begin,
     run=_run,
     end=_end,
+    figures=lambda tree: tree.volume.delegations.figures(),
 )

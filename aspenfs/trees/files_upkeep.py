@@ -1,4 +1,4 @@
-"""What files/ does around a mount: its session, orphans, locks and access times.
+"""What files/ does around a mount: its session, delegations, orphans, locks and access times.
 
 `begin` before anything is served, `run` beside the mount, `end` after it. The node may become part of a
 cluster at any time, so all of it also runs on a node alone. Nothing here may end the mount: what fails is
@@ -19,7 +19,7 @@ from aspenfs.views.files import FilesTree
 log = logging.getLogger(__name__)
 
 PUBLISH_S: Final = 0.1  # locks that were taken while the node was alone
-ROUND_S: Final = 0.5  # orphans: see filesystem/orphans.py
+ROUND_S: Final = 0.5  # of orphans and of delegations
 REAP_S: Final = 0.5
 REAP_AGAIN_S: Final = 0.05  # while there are orphans to end
 ATIMES_S: Final = 2.0
@@ -30,10 +30,13 @@ STEP_MAX_S: Final = 5.0  # for each step of the end
 
 async def begin(resources: Resources, tree: FilesTree) -> None:
     """From now on other nodes know that this one may have files open."""
+    forced = partial(log.info, "node=%d did not answer a recall: its delegations are revoked")
+    tree.volume.delegations.recalls.on_force.append(forced)
     with trio.move_on_after(BEGIN_MAX_S) as waiting:
         try:
             await tree.orphans.round()
             await tree.locks.begin(by_kernel=not resources.has_network)
+            await tree.volume.delegations.round()
         except PASSING as error:
             log.warning("served without a session yet: %s", error)
     if waiting.cancelled_caught:
@@ -45,6 +48,7 @@ async def run(resources: Resources, tree: FilesTree) -> None:
     """Until cancelled."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(repeat, ROUND_S, tree.orphans.round)
+        nursery.start_soon(repeat, ROUND_S, tree.volume.delegations.round)
         nursery.start_soon(repeat, REAP_S, partial(_reap, tree))
         nursery.start_soon(repeat, ATIMES_S, tree.stats.flush_atimes)
         nursery.start_soon(repeat, TIDY_S, tree.locks.tidy)
@@ -71,6 +75,7 @@ async def end(resources: Resources, tree: FilesTree) -> None:
     orphans.unmounted()
     for work in (
         tree.gate.sync,
+        tree.volume.delegations.end,
         *(tree.locks.end, orphans.session.close),
         partial(_reap_all, tree),
     ):

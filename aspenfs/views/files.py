@@ -63,7 +63,7 @@ class FilesTree(Tree):
         self.gate = Gate(volume, self.writer, mount)
         self.orphans = Orphans(volume, self.content, self.is_open, mount.knows)
         self.locks = Locks(volume, self.orphans.session, self.gate.enter)
-        self.attributes = AttributeOperations(volume)
+        self.attributes = AttributeOperations(volume, mount.drop_attributes)
         self.stats = InodeStats(volume, self.attributes, keep_atime=atime)
         self.open_files = OpenFiles(volume, mount, usage, names=self.names, content=self.content,
                                     writer=self.writer, gate=self.gate, attributes=self.attributes,

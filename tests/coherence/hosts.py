@@ -25,6 +25,7 @@ from aspenfs.kv import commands
 from aspenfs.kv.ahead import Ahead
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
+from aspenfs.kv.levels import DELEGATIONS
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.state import Outcome
 from aspenfs.kv.store import Dedup, Observer
@@ -33,6 +34,7 @@ from aspenfs.kv.watch import Watcher
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
 from aspenfs.vfs.tree import Usage
 from aspenfs.views.files import FilesTree
+from tests.coherence.peers import HostPeers
 from tests.filesystem.volumes import MemoryBlobs
 from tests.vfs.mounts import TestMount
 from tests.views.subject import Mounted
@@ -364,6 +366,10 @@ class Beside:
     async def pause(self) -> None:
         await trio.sleep(0.001)
 
+    async def wait(self, signal: Any, timeout_s: float) -> None:
+        with trio.move_on_after(timeout_s):
+            await signal.wait()
+
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
         self.nursery.start_soon(work)
 
@@ -371,13 +377,15 @@ class Beside:
 class Host:
     """files/ mounted on one host, with its housekeeping, but no kernel: `mounted` drives it by paths."""
 
-    def __init__(self, hosts: "Hosts", node_id: int, delay_s: float = 0.002) -> None:
-        self.hosts = hosts
+    def __init__(self, hosts: "Hosts", node_id: int, delay_s: float = 0.002, mode: str = "") -> None:
+        """`mode`: wsync or nowsync for a host that takes delegations."""
+        self.hosts, self.mode, self.peers = hosts, mode, HostPeers(self)
         self.members: set[int] | None = None  # None: whoever asks
         self.scope = trio.CancelScope()
         self.store = hosts.store(node_id, delay_s)
         self.tasks = Beside()
-        self.volume = Volume(self.store, hosts.blobs, hosts.clock, tasks=self.tasks, is_member=self.is_member)
+        self.volume = Volume(self.store, hosts.blobs, hosts.clock, tasks=self.tasks, is_member=self.is_member,
+                             peers=self.peers if mode else None, nowsync=mode == "nowsync")  # fmt: skip
         self.mount = TestMount()
         self.tree = FilesTree(self.volume, lambda: Usage(4096, 100, 50, 0, 0), self.mount)
         self.shown = self.mount.show(self.tree)  # for a FileSystem
@@ -394,6 +402,9 @@ class Host:
         self.tree.orphans.recover()
         await self.tree.orphans.round()
         await self.tree.locks.begin(by_kernel=False)
+        if self.mode:
+            await self.store.require_level(DELEGATIONS)
+            await self.volume.delegations.round()
 
     async def _run(self, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
         with self.scope:
@@ -408,6 +419,7 @@ class Host:
             if self.rounds:
                 with suppress(errors.NoQuorum):
                     await self.tree.orphans.round()
+                    await self.volume.delegations.round()
                     await self.tree.reap()
                     if not self.store.alone:
                         await self.tree.locks.publish()
@@ -424,6 +436,7 @@ class Host:
 
     async def unmount(self) -> None:
         self.tree.orphans.unmounted()
+        await self.volume.delegations.end()
         await self.tree.orphans.session.close()
         await self.tree.reap()
         self.kill()
@@ -456,9 +469,9 @@ class Hosts:
         self.nursery.start_soon(store.pump)
         return store
 
-    async def host(self, node_id: int, delay_s: float = 0.002) -> Host:
+    async def host(self, node_id: int, delay_s: float = 0.002, mode: str = "") -> Host:
         """files/ mounted on one host more."""
-        host = Host(self, node_id, delay_s)
+        host = Host(self, node_id, delay_s, mode)
         await host.start()
         self.hosts.append(host)
         return host

@@ -11,7 +11,8 @@ from aspenfs import errors
 log = logging.getLogger(__name__)
 
 AFTER_FAILURE_S: Final = 30.0
-PASSING: Final = (errors.ClusterError, errors.StoreError, errors.NoSpace)  # it may work the next time
+# It may work the next time. Work that waits for accepted changes gets the last two if those are lost.
+PASSING: Final = (errors.ClusterError, errors.StoreError, errors.NoSpace, errors.Lost, errors.LockLost)
 
 
 async def repeat(period_s: float, work: Callable[[], Awaitable[float | None]]) -> None:

@@ -11,6 +11,7 @@ Changes are made by the leader; another node hands them on to it (`member.change
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple
 
 import msgpack
@@ -19,6 +20,7 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.membership import ChangeKind, ConfigurationChange, MemberChange
 from aspenfs.cluster.types import Configuration, NodeId
+from aspenfs.filesystem import recalls
 from aspenfs.kv import levels
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Compare, Event, Operation, compare_mod_revision, put
@@ -38,6 +40,7 @@ State = Literal["joining", "member", "removed"]
 Act = Literal["promote", "demote", "remove", "lead"]
 _EQUAL: Final = 1
 _STEP_DOWN_S: Final = 2.0
+_LEAVE_S: Final = 3.0
 
 
 class Member(NamedTuple):
@@ -236,8 +239,15 @@ class Members:
             await self.lead(heir)
             raise errors.NotLeader(leader=heir)
         if self.role(node) != "none":
+            await self._ask_to_leave(node)
             await self._change(ChangeKind.REMOVE, node)
         await self._write(node, state="removed", promote=False)
+
+    async def _ask_to_leave(self, node: int) -> None:
+        """Lets a node commit its accepted work while it is a member. A dead one is removed all the same."""
+        if self._requests is not None:
+            with suppress(errors.AspenError):
+                await self._requests.request(node, recalls.LEAVE, None, timeout_s=_LEAVE_S)
 
     async def lead(self, node: int) -> None:
         """Hands leadership over; returns when `node` leads. Busy when that does not happen in time."""

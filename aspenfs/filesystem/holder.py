@@ -1,0 +1,138 @@
+"""A holder's answers to the requests of other nodes (`recalls.py`).
+
+An answer waits for accepted work only, never for a call that is itself waiting for another node. So two nodes
+that recall from each other do not deadlock. The work of a request runs in a task of its own, and the answer
+is BUSY if it takes long: the other node can then tell a slow holder from one that hangs.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from aspenfs import errors, limits
+from aspenfs.filesystem import grants
+from aspenfs.filesystem.recalls import BUSY, COMMIT, DONE, FAILED, LEAVE, RECALL
+from aspenfs.seams import PeerRequests
+
+if TYPE_CHECKING:
+    from aspenfs.filesystem.delegations import Delegations
+    from aspenfs.filesystem.volume import Volume
+
+_COUNTED_INODES_MAX: Final = 10_000  # for which reads by other nodes are counted; then all counts start anew
+
+
+class Holder:
+    """`recalls` counts the recalls that this node has received."""
+
+    def __init__(self, volume: "Volume", delegations: "Delegations") -> None:
+        self._volume, self._store, self._delegations = volume, volume.store, delegations
+        self._own, self._policy = delegations.own, delegations.policy
+        self._reads: dict[int, int] = {}  # inode -> COMMIT requests in a row that found nothing to commit
+        self.recalls = 0
+
+    def register(self, peers: PeerRequests) -> None:
+        peers.handle(RECALL, self.answer_recall)
+        peers.handle(COMMIT, self.answer_commit)
+        peers.handle(LEAVE, self.answer_leave)
+
+    async def answer_recall(self, sender: int, body: Any) -> int:
+        """DONE when the inodes' release is committed, behind all work on them."""
+        number, inodes = _parse(body)
+        if not self._has(number):
+            return FAILED
+        self.recalls += 1
+        self._policy.note_contended(inodes)
+        use = self._own.open.get(number)
+        if use is not None:
+            use.recalls += 1
+            if use.recalls >= limits.GRANT_RECALLS_MAX:
+                self._own.close(number)
+                self._policy.back_off()
+        return await self._in_time(partial(self._release, number, inodes))
+
+    async def answer_commit(self, sender: int, body: Any) -> int:
+        """DONE when all work that this node has accepted on the inodes is committed."""
+        number, inodes = _parse(body)
+        if not self._has(number):
+            return FAILED
+        delegations, use = self._delegations, self._own.open.get(number)
+        if any(map(delegations.is_under_way, inodes)):
+            for ino in inodes:
+                self._reads.pop(ino, None)
+            return await self._in_time(partial(delegations.wait_all_committed, inodes))
+        if use is not None:
+            use.reads += 1
+            if use.reads >= limits.GRANT_READS_MAX:
+                self._own.close(number)
+                self.spawn(delegations.end_closed)
+            elif popular := self._count_reads(inodes):
+                self.spawn(partial(self._release, number, popular))
+        return DONE
+
+    async def answer_leave(self, sender: int, body: Any) -> int:
+        """This node is about to be removed: it commits its work while it still can, and accepts no more."""
+        self._policy.pause(limits.GRANT_IDLE_MS)
+        self._own.close_all()
+        await self._delegations.wait_committed()
+        return DONE
+
+    def _has(self, number: int) -> bool:
+        grant = grants.read(self._store, number)
+        return grant is not None and self._own.is_own(grant)
+
+    def _count_reads(self, inodes: Sequence[int]) -> list[int]:
+        """Counts a read of each inode; returns those that are read often enough to be released."""
+        reads = self._reads
+        if len(reads) > _COUNTED_INODES_MAX:
+            reads.clear()
+        for ino in inodes:
+            reads[ino] = reads.get(ino, 0) + 1
+        return [ino for ino in inodes if reads[ino] % limits.GRANT_READS_MAX == 0]
+
+    async def _release(self, number: int, inodes: Sequence[int]) -> None:
+        if number in self._own.open and len(inodes) <= limits.NEIGHBOURS_MAX:
+            with suppress(errors.NoSpace):  # a full disk still allows deletions, such as that of the grant
+                await self._delegations.release(number, inodes)
+                return
+        self._own.close(number)
+        await self._delegations.end_closed()
+
+    async def _in_time(self, work: Callable[[], Awaitable[None]]) -> int:
+        """Starts `work`, and returns the answer before the request times out. A node with no work to lose
+        does not ask for patience."""
+        tasks = self._volume.tasks
+        assert tasks is not None  # a volume with peers has tasks
+        answer, ended = BUSY, tasks.event()
+
+        async def run() -> None:
+            nonlocal answer
+            try:
+                await work()
+                answer = DONE
+            except errors.AspenError:
+                answer = FAILED
+            ended.set()
+
+        tasks.spawn(run)
+        await tasks.wait(ended, limits.RECALL_REQUEST_MS / 2000)
+        ahead = self._store.ahead
+        return FAILED if answer == BUSY and ahead.settled == ahead.position else answer
+
+    def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Runs work that nobody waits for. If it fails, a later round or request repeats it."""
+
+        async def run() -> None:
+            with suppress(errors.AspenError):
+                await work()
+
+        assert self._volume.tasks is not None  # a volume with peers has tasks
+        self._volume.tasks.spawn(run)
+
+
+def _parse(body: Any) -> tuple[int, Sequence[int]]:
+    """The number of a grant, and inodes. InvalidArgument."""
+    match body:
+        case (number, [*inodes]) if all(type(n) is int and 0 < n < 1 << 48 for n in (number, *inodes)):
+            return number, inodes
+    raise errors.InvalidArgument("a request about a delegation names a grant and a list of inodes")

@@ -1,0 +1,109 @@
+"""Marks: which inodes a transaction relies on, and the compares and operations on their marks.
+
+A mark is 48 bits in the row of an inode: the number of a grant (`grants.py`), or 0. It stands for all rows
+of that inode: its names (of a directory), extents, extended attributes and orphan row. Not here: when an
+inode is marked (`taking.py`).
+"""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from aspenfs.filesystem import layout
+from aspenfs.filesystem.layout import FORMAT_AT, INODE_PREFIX, MARK, TARGET, inode_key, mark_of
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import (
+    DELETE,
+    EQUAL,
+    MERGE,
+    PUT,
+    Compare,
+    Operation,
+    absent,
+    compare_field,
+    merge,
+    patch,
+    put,
+)
+
+_OF_AN_INODE: Final = frozenset(
+    (INODE_PREFIX, layout.DIRENT_PREFIX, layout.XATTR_PREFIX, layout.EXTENT_PREFIX, layout.ORPHAN_PREFIX)
+)
+_COUNTERS: Final = (layout.USAGE_KEY, layout.BLOB_PREFIX)
+
+
+class Footprint(NamedTuple):
+    """The inodes of a transaction that changes at least one."""
+
+    existing: list[int]  # those that it compares or changes, and does not create
+    created: list[int]
+    deleted: list[int]
+    is_coverable: bool  # besides these it only adds to counters
+    counts_chunks: bool
+
+
+def footprint(compares: Sequence[Compare], then: Sequence[Operation]) -> Footprint | None:
+    """None if the transaction changes no row of an inode. Only a new inode's row is ever put as a whole."""
+    inodes: dict[int, None] = {}
+    created: list[int] = []
+    deleted: list[int] = []
+    is_coverable, counts_chunks = True, False
+    for operation in then:
+        code, key = operation[0], operation[1]
+        kind = key[:3]
+        if kind in _OF_AN_INODE:
+            ino = int.from_bytes(key[3:11], "big")
+            inodes[ino] = None
+            if kind == INODE_PREFIX:
+                if code == PUT:
+                    created.append(ino)
+                elif code == DELETE:
+                    deleted.append(ino)
+        elif code != MERGE or kind not in _COUNTERS:
+            is_coverable = False
+        elif kind == layout.BLOB_PREFIX:
+            counts_chunks = True
+    if not inodes:
+        return None
+    for _, _, key, _ in compares:
+        if key[:3] in _OF_AN_INODE:
+            inodes[int.from_bytes(key[3:11], "big")] = None
+        else:
+            is_coverable = False
+    for ino in created:
+        del inodes[ino]
+    return Footprint(list(inodes), created, deleted, is_coverable, counts_chunks)
+
+
+def read(store: Store, ino: int) -> int:
+    """The mark of an inode; 0 if it has none or does not exist."""
+    row = store.get(INODE_PREFIX + ino.to_bytes(8, "big"))
+    return 0 if row is None else mark_of(row.value)
+
+
+def unchanged(store: Store, ino: int) -> Compare:
+    """Holds while an inode has its present mark and flags, which share one field, or is still absent."""
+    key = inode_key(ino)
+    row = store.get(key)
+    if row is None:
+        return absent(key)
+    field = int.from_bytes(row.value[FORMAT_AT:TARGET], "little", signed=True)
+    return compare_field(key, FORMAT_AT, EQUAL, field)
+
+
+def write(ino: int, number: int) -> Operation:
+    """Sets the mark of an inode. The transaction must compare that the inode exists."""
+    return merge(inode_key(ino), patch(MARK, _pack(number)))
+
+
+def stamped(then: Sequence[Operation], number: int) -> list[Operation]:
+    """The operations, with this mark in each inode that they create."""
+    return [
+        put(each[1], each[2][:MARK] + _pack(number) + each[2][TARGET:])
+        if each[0] == PUT and each[1].startswith(INODE_PREFIX)
+        else each
+        for each in then
+    ]
+
+
+def _pack(number: int) -> bytes:
+    return number.to_bytes(TARGET - MARK, "little")

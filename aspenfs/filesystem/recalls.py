@@ -1,0 +1,100 @@
+"""What a node does when it needs an inode that another node holds.
+
+It tries three things in turn (docs/design/delegations.md, "Recall"):
+
+1. A request to the holder: to release the inodes, or, for a read, to commit its work on them.
+2. A flag in the grant. It reaches a holder that still follows the log, which then ends the grant.
+3. Force: it revokes the holder's store lease. That is safe at any moment, but loses uncommitted work.
+
+Not here: the holder's answers (`holder.py`).
+"""
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from aspenfs import errors, limits
+from aspenfs.filesystem import grants
+from aspenfs.filesystem.grants import Grant
+from aspenfs.filesystem.layout import grant_key
+from aspenfs.kv import writers
+from aspenfs.kv.types import exists
+from aspenfs.seams import PeerRequests
+
+if TYPE_CHECKING:
+    from aspenfs.filesystem.volume import Volume
+
+# Requests. The body of the first two is the number of a grant and a list of inodes.
+RECALL: Final = "delegation.recall"
+COMMIT: Final = "delegation.commit"
+LEAVE: Final = "delegation.leave"
+# Answers.
+FAILED, BUSY, DONE = range(3)
+
+_POLL_MS: Final = 20
+
+
+class Recalls:
+    """This node's requests to holders. `revocations` counts its uses of force."""
+
+    def __init__(self, volume: "Volume", peers: PeerRequests | None) -> None:
+        self._volume, self._store, self._peers = volume, volume.store, peers
+        self.revocations = 0
+        self.on_force: list[Callable[[int], object]] = []  # called with the holder
+
+    async def demand(self, kind: str, grant: Grant, inodes: Sequence[int]) -> None:
+        """Returns when this node has applied the effect of RECALL or COMMIT, or the grant's end. NoQuorum."""
+        if grant.holder == self._store.node_id or not self._volume.is_member(grant.holder):
+            await grants.revoke(self._store, grant.lease)  # that life can commit nothing any more
+            return
+        answer = await self._ask(kind, grant, inodes)
+        if answer == DONE:
+            await self._store.barrier(inodes)
+            return
+        if self._peers is None or grant.holder not in self._peers.connected():
+            patience_ms = limits.RECALL_UNREACHABLE_MS
+        else:
+            patience_ms = limits.RECALL_SILENT_MS
+        if kind == COMMIT or answer == BUSY:
+            patience_ms *= 2  # a mere read, or a holder that is alive, is less reason to lose work
+        await self._store.txn([exists(grant_key(grant.number))], [grants.set_recalled(grant.number)])
+        if not await self._wait_ended(grant, patience_ms):
+            await self._force(grant)
+
+    async def _ask(self, kind: str, grant: Grant, inodes: Sequence[int]) -> int:
+        """The holder's last answer; FAILED if there is none."""
+        answer, body = FAILED, (grant.number, list(inodes))
+        if self._peers is not None:
+            for _ in range(limits.RECALL_REQUESTS_MAX):
+                try:
+                    timeout_s = limits.RECALL_REQUEST_MS / 1000
+                    answer = await self._peers.request(grant.holder, kind, body, timeout_s=timeout_s)
+                except errors.AspenError:
+                    return FAILED
+                if answer != BUSY:
+                    break
+        return answer
+
+    async def _wait_ended(self, grant: Grant, patience_ms: int) -> bool:
+        """False if the grant is still there, and its holder has committed nothing for `patience_ms`.
+
+        It counts polls, not time: a stall of this node or an election must not count against the holder.
+        """
+        tasks, key = self._volume.tasks, writers.key_of(grant.holder)
+        assert tasks is not None  # a volume in a cluster has tasks
+        writer, silent_ms = self._store.get(key), 0
+        for _ in range(limits.RECALL_WAIT_MS_MAX // _POLL_MS):
+            await self._store.barrier()
+            if grants.read(self._store, grant.number) is None:
+                return True
+            before, writer = writer, self._store.get(key)
+            silent_ms = silent_ms + _POLL_MS if writer == before else 0
+            if silent_ms > patience_ms:
+                break
+            await tasks.wait(tasks.event(), _POLL_MS / 1000)
+        return False
+
+    async def _force(self, grant: Grant) -> None:
+        await grants.revoke(self._store, grant.lease)
+        self.revocations += 1
+        for report in self.on_force:
+            report(grant.holder)

@@ -1,0 +1,107 @@
+"""Which inodes a node takes along with a change that it has to commit anyway.
+
+All of this is policy: a wrong choice costs a recall, never correctness. The aim is that a node which works
+on its own holds all that it changes, and that nodes which share inodes do not recall them back and forth.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
+from typing import Final
+
+from aspenfs.filesystem import grants
+from aspenfs.filesystem.grants import NS_PER_MS
+from aspenfs.filesystem.layout import DIRECTORY, DIRENT, DIRENT_PREFIX, inode_key, mark_of, unpack_inode
+from aspenfs.filesystem.marks import Footprint
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import DELETE, Operation, Record, prefix_end
+from aspenfs.limits import NEIGHBOURS_MAX, TAKE_BACKOFF_MS, TAKE_QUIET_MS
+
+_SERIES_NS: Final = 1000 * NS_PER_MS  # files that are taken within this time of each other form a series
+_SERIES_MIN: Final = 3  # files in a series, from which on neighbours are taken
+_BUSY_VERSION: Final = 4  # of an inode's row: it has seen more than create, write and rename
+
+
+class TakingPolicy:
+    """The choices of one node."""
+
+    def __init__(self, store: Store, monotonic_ns: Callable[[], int]) -> None:
+        self._store, self._now = store, monotonic_ns
+        self._contended: dict[int, int] = {}  # inode -> when it is quiet again
+        self._paused_until_ns = self._backoff_until_ns = self._series_until_ns = self._series = 0
+
+    def note_contended(self, inodes: Iterable[int]) -> None:
+        """Another node has changed these inodes, or is about to."""
+        contended, until_ns = self._contended, self._now() + TAKE_QUIET_MS * NS_PER_MS
+        for ino in inodes:
+            contended[ino] = until_ns
+
+    def forget_quiet(self) -> None:
+        now = self._now()
+        self._contended = {ino: until_ns for ino, until_ns in self._contended.items() if until_ns > now}
+
+    def pause(self, duration_ms: int = TAKE_QUIET_MS) -> None:
+        """Takes nothing for a while: another node needs inodes, and it is not known which."""
+        self._paused_until_ns = max(self._paused_until_ns, self._now() + duration_ms * NS_PER_MS)
+
+    def back_off(self) -> None:
+        """Other nodes recall file after file, as the consumers of a spool directory do. For a while, takes
+        only directories, and files that are changed again and again."""
+        self._backoff_until_ns = self._now() + TAKE_BACKOFF_MS * NS_PER_MS
+
+    @property
+    def takes_new_inodes(self) -> bool:
+        """Whether an inode that is created in a directory which this node does not hold gets a mark."""
+        return self._now() >= max(self._paused_until_ns, self._backoff_until_ns)
+
+    def choose(self, footprint: Footprint, then: Sequence[Operation]) -> list[int]:
+        """The existing inodes to take with this transaction, its own first."""
+        now = self._now()
+        if now < self._paused_until_ns:
+            return []
+        backs_off = now < self._backoff_until_ns
+        taken, file = list[int](), 0
+        for ino in footprint.existing:
+            row = None if ino in footprint.deleted else self._free_row(ino, now)
+            if row is None:
+                continue
+            if unpack_inode(row.value).mode >> 12 != DIRECTORY:
+                if backs_off and (row.version < _BUSY_VERSION or len(footprint.existing) > 1):
+                    continue
+                file = ino
+            taken.append(ino)
+        if file and not backs_off and all(self._contended.get(ino, 0) <= now for ino in footprint.existing):
+            self._series = self._series + 1 if now < self._series_until_ns else 1
+            self._series_until_ns = now + _SERIES_NS
+            if self._series >= _SERIES_MIN:
+                taken += self._neighbours(file, footprint, then, now)
+        return taken
+
+    def _free_row(self, ino: int, now: int) -> Record | None:
+        """The row of an inode that no node holds, and that no other node has changed lately."""
+        row = self._store.get(inode_key(ino)) if self._contended.get(ino, 0) <= now else None
+        return None if row is None or grants.read(self._store, mark_of(row.value)) else row
+
+    def _neighbours(self, file: int, footprint: Footprint, then: Sequence[Operation], now: int) -> list[int]:
+        """The inodes that rm -r or chmod -R will probably change next."""
+        found: dict[int, None] = {}
+        for ino in chain(self._next_names(then), self._created_with(file)):
+            row = None if ino in footprint.existing else self._free_row(ino, now)
+            if row is not None and unpack_inode(row.value).nlink:
+                found[ino] = None
+                if len(found) == NEIGHBOURS_MAX:
+                    break
+        return list(found)
+
+    def _next_names(self, then: Sequence[Operation]) -> Iterator[int]:
+        """The inodes of the names that follow a name which the transaction removes."""
+        for code, key, *_ in then:
+            if code == DELETE and key.startswith(DIRENT_PREFIX):
+                for _, row in self._store.range(key + b"\0", prefix_end(key[:11]), limit=NEIGHBOURS_MAX):
+                    yield DIRENT.unpack(row.value)[0]
+
+    @staticmethod
+    def _created_with(ino: int) -> range:
+        """Inodes with nearby ids: one node created them in a row, mostly in one tree. The windows are
+        aligned, so that a walk in any order takes each of them once."""
+        first = ino - ino % NEIGHBOURS_MAX
+        return range(first, first + NEIGHBOURS_MAX)
