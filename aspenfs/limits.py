@@ -85,9 +85,12 @@ INODE_BLOCK = 4_096  # inode ids a host reserves at a time
 
 # --- consensus ---
 TICK_MS = 50  # the core's unit of time
-NOTICE_MS = 12  # after which members have entries, and hear of commits, that nobody there waits for
 HEARTBEAT_TICKS = 2  # a leader's sign of life
 ELECTION_TICKS = 14  # silence after which a follower stands for election: 7 heartbeats; twice that at most
+READ_LEASE_MS = 500  # of a follower; commits wait so long for a holder that has died
+READ_LEASE_LATE_TICKS_MAX = 3  # at which a holder is a tick behind the majority; a single hiccup is forgiven
+READ_LEASE_PAUSE_TICKS = 200  # a holder that is late so often within this time has no lease for this time
+READ_PENDING_BYTES_MAX = 256 * KIB  # of unapplied entries that a read examines; it waits for more than that
 CLOCK_DRIFT_PPM_MAX = 1_000  # between two voters' clocks, as a lease supposes. ntpd slews one by 500 at most;
 # chronyd by up to 83,333. Until ClockWatch has noticed a wrong rate, a lease's margin covers 17,000.
 CLOCK_DOUBT_PPM = CLOCK_DRIFT_PPM_MAX // 2  # between the own clock and a voter's; beyond it no leases here
@@ -258,6 +261,7 @@ assert DIGEST_AGAIN_S <= DIGEST_PERIOD_S
 assert DIGEST_HURRY_BYTES < DIGEST_GROWTH_BYTES_MAX < SNAPSHOT_GROWTH_BYTES_MAX
 assert PROPOSAL_TIMEOUT_MS < 1000 * CHUNK_PIN_S / 4  # what a proposal names is there when it is applied
 assert HEARTBEAT_TICKS * 4 < ELECTION_TICKS
+assert READ_LEASE_MS + 2 * TICK_MS < ELECTION_TICKS * TICK_MS  # a transfer outlasts a dead holder's lease
 assert CLOCK_CLEAN_S <= CLOCK_SAMPLE_S * CLOCK_SAMPLES_MAX  # a clean interval is among what is kept
 assert TXN_BYTES_MAX + 16 < WAL_FRAME_BYTES_MAX < RAFT_INFLIGHT_BYTES_MAX
 assert WAL_FRAME_BYTES_MAX < PEER_FRAME_BYTES_MAX < PEER_REQUESTS_BYTES_MAX < PEER_QUEUE_BYTES_MAX

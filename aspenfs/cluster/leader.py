@@ -7,12 +7,13 @@ Inputs only record that an append is due; `end_turn` sends it. So a turn with ma
 one append to each member.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from operator import attrgetter
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.cluster.leases import LeaseTable
 from aspenfs.cluster.log import ENTRY_OVERHEAD_BYTES, LOST_ELSEWHERE, RaftLog
 from aspenfs.cluster.membership import Changer, ConfigurationChange
 from aspenfs.cluster.messages import Message, MessageType, Outbox
@@ -27,7 +28,6 @@ _PROBE: Final = ProgressState.PROBE
 _REPLICATE: Final = ProgressState.REPLICATE
 _NORMAL: Final = int(EntryKind.NORMAL)
 _CONFIGURATION: Final = int(EntryKind.CONFIGURATION)
-_DEFERRED_ENTRIES_MAX: Final = 1_000
 
 _match = attrgetter("match")
 _read_round = attrgetter("read_round")
@@ -45,8 +45,7 @@ class Leader:
         self.term_synced = term_synced  # false while the only voter's own vote is not on disk
         self.committed_in_term = False
         self.transferred_in_term = False  # a transfer was started, so no lease counts any more
-        self.deferred: Sequence[int] = ()  # see `defer`
-        self._batch_commits = False
+        self.leases = LeaseTable(members)
         self._node_id = outbox.sender
         self._members, self._outbox, self._limits = members, outbox, limits
         self._snapshot, self._step_down = snapshot, step_down
@@ -75,12 +74,16 @@ class Leader:
             self._on_heartbeat_response(message, progress)
         elif kind is MessageType.READ_INDEX:
             self.read_index(message.sender, message.context)
+        elif kind is MessageType.LEASE_RELEASE and message.sender in self.leases.holders:
+            self.leases.release(message.sender, message.index)
+            self._on_leases_ended()
         elif kind is MessageType.TRANSFER_LEADER:
             with suppress(errors.InvalidArgument):  # the sender sees that the leader stays
                 self.transfer(message.index)
 
     def tick(self) -> None:
         """Sends heartbeats; steps down if no quorum has answered for an election timeout (Raft §6.2)."""
+        self._tick_leases()
         self._heartbeat_elapsed += 1
         self._quorum_elapsed += 1
         if self._quorum_elapsed >= ELECTION_TICKS:
@@ -106,7 +109,7 @@ class Leader:
         """Sends the appends that are due, and starts one round for all reads of this turn."""
         if self._append_due:
             self._send_appends()
-        if self._leaving and self.log.committed >= self._leaving:
+        if self._leaving and self.log.committed >= self._leaving and not self.leases.holders:
             self._leave()
         elif self._reads.waiting and self.committed_in_term:
             self._start_round()
@@ -153,47 +156,14 @@ class Leader:
 
     # --- sending ---
 
-    def defer(self, nodes: Sequence[int]) -> None:
-        """Withholds appends from `nodes` until `flush_to` (ADR 0013).
-
-        From the first call on, a new commit index reaches any member only with entries or by `flush_to`.
-        """
-        self.deferred, self._batch_commits = nodes, True
-
-    def flush_to(self, nodes: Iterable[int] | None = None, *, commit: int | None = None) -> None:
-        """Sends an append to each of `nodes` (default: all) that lacks entries or the commit index."""
-        members = self._members.progress
-        last, commit = self.log.last_index, self.log.committed if commit is None else commit
-        for node in members if nodes is None else nodes:
-            progress = members.get(node)
-            if progress is not None and (progress.next <= last or progress.could_use_commit(commit)):
-                progress.wanted = self._append_due = True
-
-    def most_caught_up(self) -> list[int]:
-        """The other voters in state REPLICATE, highest match index first."""
-        voters = self._members.configuration.voters
-        ranked = [
-            (-progress.match, node)
-            for node, progress in self._members.progress.items()
-            if node != self._node_id and node in voters and progress.state is _REPLICATE
-        ]
-        return [node for _, node in sorted(ranked)]
-
     def _send_appends(self) -> None:
-        """Sends each member that is not deferred as many entries as flow control allows."""
+        """Sends each member as many entries as flow control allows."""
         self._append_due = False
         log = self.log
         for node, progress in self._members.progress.items():
-            if node == self._node_id or (
-                node in self.deferred
-                and progress.state is _REPLICATE
-                and not progress.wanted
-                and log.last_index - progress.next < _DEFERRED_ENTRIES_MAX
-            ):
+            if node == self._node_id:
                 continue
-            even_empty = progress.wanted or (
-                not self._batch_commits and progress.could_use_commit(log.committed)
-            )
+            even_empty = progress.wanted or progress.could_use_commit(log.committed)
             progress.wanted = False
             while not progress.is_paused and self._maybe_send_append(node, progress, even_empty):
                 even_empty = False
@@ -255,8 +225,8 @@ class Leader:
             self._maybe_commit()
         if progress.next <= log.last_index or progress.could_use_commit(log.committed):
             self._append_due = True
-        if message.sender == self._transferee and progress.match == log.last_index:
-            self._outbox.send(MessageType.TIMEOUT_NOW, self._transferee, self.term)
+        if message.sender == self._transferee:
+            self._maybe_hand_over()
 
     def _on_append_refused(self, message: Message, progress: Progress) -> None:
         hint = message.reject_hint
@@ -301,7 +271,7 @@ class Leader:
         return self.log.term_at(index) == self.term
 
     def _maybe_commit(self) -> None:
-        index = self._members.quorum_of(_match)
+        index = self.leases.limit(self._members.quorum_of(_match))
         if index > self.log.committed and self.can_commit_by_count(index):
             self.log.commit_to(index)
             self.committed_in_term = self._append_due = True
@@ -332,6 +302,26 @@ class Leader:
                 self._outbox.reads.append(ReadState(context, index))
             else:
                 self._outbox.send(MessageType.READ_INDEX_RESP, node, self.term, index=index, context=context)
+
+    # --- read leases ---
+
+    def _tick_leases(self) -> None:
+        count = len(self.leases.holders)
+        self.leases.tick(self._members.quorum_of(_match))
+        if len(self.leases.holders) < count:
+            self._on_leases_ended()
+        self._recall_leases()
+
+    def _recall_leases(self) -> None:
+        for node in self.leases.to_recall(all_holders=self.transferring):
+            self._outbox.send(MessageType.LEASE_RECALL, node, self.term)
+
+    def _on_leases_ended(self) -> None:
+        self._maybe_commit()
+        if self._transferee:
+            self._maybe_hand_over()
+        elif self._leaving:
+            self._append_due = True  # causes an `end_turn`
 
     # --- changes of the configuration ---
 
@@ -420,10 +410,15 @@ class Leader:
         self.transferred_in_term = True
         self._transferee, self._quorum_elapsed = to, 0
         progress = self._members.progress[to]
-        if progress.match == self.log.last_index:
-            self._outbox.send(MessageType.TIMEOUT_NOW, to, self.term)
-        else:
+        if progress.match < self.log.last_index:
             progress.wanted = self._append_due = True
+        self._recall_leases()
+        self._maybe_hand_over()
+
+    def _maybe_hand_over(self) -> None:
+        """Waits for the end of all read leases: the next leader commits without their holders."""
+        if self._members.progress[self._transferee].match == self.log.last_index and not self.leases.holders:
+            self._outbox.send(MessageType.TIMEOUT_NOW, self._transferee, self.term)
 
     def _abort_transfer(self) -> None:
         self._transferee = NOBODY
@@ -438,6 +433,7 @@ class Leader:
             self._reads = ReadRounds()  # the readers repeat their requests
             self._transferee = NOBODY
             self._leaving = self._append([(_NORMAL, b"")])
+            self._recall_leases()
 
     def _leave(self) -> None:
         """Steps down, and lets a voter with the whole log campaign at once."""

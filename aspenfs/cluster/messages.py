@@ -18,6 +18,10 @@ here: handling a message (`raft.py`), framing and links (`runtime/peers/`). Name
     TRANSFER_LEADER -> leader            index: the id of the node that shall lead
     TIMEOUT_NOW     leader -> follower   stand for election at once
     PROP, PROP_RESP `proposals.py`: entries whose index is the proposal's number; index, reject, reject_hint
+    LEASE           -> leader            index: the number of this request; only from feature level 3 on
+    LEASE_GRANT     leader -> asker      index as asked; commit; reject_hint: the duration in ms
+    LEASE_RECALL    leader -> holder     release the lease
+    LEASE_RELEASE   -> leader            index: no grant for a request up to this number is used any more
 
 The term of a PRE_VOTE, and of its grant, is the one that would follow; that of a refusal the refuser's own.
 
@@ -63,6 +67,10 @@ class MessageType(IntEnum):
     PROP = 14
     PROP_RESP = 15
     HELD = 16
+    LEASE = 17
+    LEASE_GRANT = 18
+    LEASE_RECALL = 19
+    LEASE_RELEASE = 20
 
 
 class Message(NamedTuple):

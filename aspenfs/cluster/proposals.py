@@ -34,39 +34,22 @@ class Proposal:
 
 
 class ProposalQueue:
-    """The proposals of all nodes that this leader has accepted and not yet appended to its log.
-
-    *Foreign* proposals come from other nodes. *Begun* ones come from `Replica.begin`: readers on other nodes
-    must see them even before their commit.
-    """
+    """The proposals of all nodes that this leader has accepted and not yet appended to its log."""
 
     def __init__(self, raft: Raft, send: Send, batch_bytes: int) -> None:
         self._raft, self._send, self._batch_bytes = raft, send, batch_bytes
         self._accepted: dict[int, int] = {}  # node -> its last accepted number in `_accepted_term`
         self._accepted_term = 0
         self._term = 0  # of the queued proposals
-        self._foreign_index = 0  # no foreign proposal is in the log after this index
-        self._begun_index = self._begun_term = 0  # nor a begun one after this
         self._clear()
 
     def _clear(self) -> None:
         self._entries: list[tuple[int, bytes]] = []
         self.size_bytes = 0  # 0 only if the queue is empty
-        self.has_begun = False
-        self.foreign_count = 0
 
     @property
     def is_full(self) -> bool:
         return self.size_bytes > PROPOSALS_BYTES_MAX
-
-    @property
-    def begun_index(self) -> int:
-        """The lowest index at which other nodes may read, whatever the commit index is."""
-        return self._begun_index if self._begun_term == self._raft.term else 0
-
-    def has_foreign_after(self, index: int) -> bool:
-        """Whether another node's proposal is in the queue, or may be in the log after `index`."""
-        return self.foreign_count > 0 or self._foreign_index > index
 
     def last_accepted(self, node: int) -> int:
         """The number of the last proposal of `node` that was accepted in this term, or 0."""
@@ -98,7 +81,6 @@ class ProposalQueue:
                 self._accepted, self._accepted_term = {}, raft.term
             self._accepted[node] = last
             self.add(payloads)
-            self.foreign_count += len(payloads)
         self._answer(message, last, redirect=raft.node_id if gap else 0)
 
     def _answer(self, request: Message, last: int, *, redirect: int) -> None:
@@ -110,14 +92,10 @@ class ProposalQueue:
     def add(self, payloads: Sequence[bytes]) -> None:
         if self._term != self._raft.term:
             self._clear()
-            self._term, self._foreign_index = self._raft.term, 0
+            self._term = self._raft.term
         for payload in payloads:
             self._entries.append((_PROPOSAL, payload))
             self.size_bytes += len(payload)
-
-    def mark_begun(self) -> None:
-        """Records that the last proposal added is a begun one."""
-        self.has_begun = True
 
     def append_batch(self, bytes_min: int = 0) -> None:
         """Moves one batch into the log, if at least `bytes_min` are queued and the leader admits it.
@@ -141,21 +119,6 @@ class ProposalQueue:
             return
         del entries[:count]
         self.size_bytes -= size
-        if self.foreign_count:
-            foreign = sum(HEADER.unpack_from(payload)[0] != raft.node_id for _, payload in batch)
-            if foreign:
-                self._foreign_index = raft.last_index
-                self.foreign_count -= foreign
-        if self.has_begun:
-            self._begun_index, self._begun_term = raft.last_index, raft.term
-            self.has_begun = bool(entries)
-
-    def append_begun(self) -> None:
-        """Appends batches until every begun proposal has an index, or the leader admits no more."""
-        before = None
-        while self.has_begun and self.size_bytes != before:
-            before = self.size_bytes
-            self.append_batch()
 
 
 def _starts_incarnation(number: int, last: int) -> bool:

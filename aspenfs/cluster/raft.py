@@ -68,6 +68,7 @@ class Raft:
         changes = log.configurations_between(applied, log.last_index)
         only_voter = configuration.voters == (node_id,) and not configuration.outgoing and not changes
         self._contact_elapsed = ELECTION_TICKS if fresh or only_voter else 0
+        self._inherits_leases = only_voter and not fresh  # it leads before those of its learners have ended
         # The commit index is not stored, but a leader appends a change of the configuration only when it
         # has applied the one before. So all but the last change in the log are committed. Without this, a
         # node that crashed could be elected by the majority of an outdated configuration.
@@ -85,6 +86,10 @@ class Raft:
     @property
     def last_index(self) -> int:
         return self.log.last_index
+
+    @property
+    def is_member(self) -> bool:
+        return self.node_id in self._members.progress
 
     def progress(self) -> dict[int, ProgressView]:
         """The progress of each member; empty unless this node leads."""
@@ -170,6 +175,8 @@ class Raft:
     def _reset(self, term: int) -> None:
         if term != self.term:
             self.term, self.vote = term, NOBODY
+        if self.leadership is not None and self.leadership.leases.holders:
+            self._contact_elapsed = 0  # their leases rest on this node's vote too
         self.leader, self.leadership = NOBODY, None
         self._election_elapsed = 0  # ticks since a leader's message or a granted vote
         self._election_timeout = ELECTION_TICKS + self._random(ELECTION_TICKS)
@@ -206,6 +213,9 @@ class Raft:
         self.leadership = Leader(self.term, self.log, self._members, self._outbox, self._limits,
                                  snapshot=self._offered_snapshot, step_down=self.become_follower,
                                  term_synced=term_synced, quietly=self._quietly)  # fmt: skip
+        if self._inherits_leases:
+            self._inherits_leases = False
+            self.leadership.leases.inherit()
 
     # --- elections ---
 

@@ -1,9 +1,9 @@
 """Replica: a Raft node with proposals that take effect once, linearizable reads, and a state machine.
 
-Belongs here: driving the core: carrying out each `Ready` in order, applying, scheduling appends, compacting.
-`Replica` owns a `ProposalTracker` and a `ProposalQueue` (`proposals.py`), a `ReadTracker` (`reads.py`) and an
-`AppendScheduler`. Disk, network and state machine come in through `Owner`, so the daemon and the simulator
-run the same code. Steps and their reasons: docs/design/cluster.md.
+Belongs here: driving the core: carrying out each `Ready` in order, applying, compacting.
+`Replica` owns a `ProposalTracker` and a `ProposalQueue` (`proposals.py`) and a `ReadTracker` (`reads.py`).
+Disk, network and state machine come in through `Owner`, so the daemon and the simulator run the same
+code. Steps and their reasons: docs/design/cluster.md.
 
 All methods run in one thread, and none suspends. Inputs are only recorded; `pump` acts on them. So one turn
 of the owner's loop may put in many proposals and messages for one write, and one message to each peer.
@@ -14,12 +14,11 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from aspenfs import errors
-from aspenfs.cluster.leader import Leader
 from aspenfs.cluster.membership import ConfigurationChange
 from aspenfs.cluster.messages import Message, MessageType, Ready
 from aspenfs.cluster.proposals import Proposal, ProposalQueue, ProposalTracker
 from aspenfs.cluster.raft import Raft
-from aspenfs.cluster.reads import Read, ReadTracker
+from aspenfs.cluster.reads import Read, ReadOwner, ReadTracker, Scope
 from aspenfs.cluster.types import (
     NS_PER_MS,
     Completions,
@@ -37,16 +36,11 @@ _CONFIGURATION: Final = int(EntryKind.CONFIGURATION)
 _LEADERLESS_WAIT_NS: Final = 2_000 * NS_PER_MS  # an election with a majority takes less
 _LOG_BYTES_MAX_ALONE: Final = 1 << 20
 _EARLY_WRITE_BYTES: Final = 256 << 10  # queued proposals that are worth a write during a sync
-_ACTIVE_TICKS: Final = 4  # after a member's last request
-_ALL_AT_ONCE_TICKS: Final = 20  # after a late commit
+_LEASE_MESSAGES: Final = frozenset((MessageType.LEASE, MessageType.LEASE_GRANT, MessageType.LEASE_RECALL))
 
 
-class Owner(Protocol):
-    """The disk, network, timer and state machine of a replica."""
-
-    @property
-    def revision(self) -> int:
-        """The index of the last entry that the state machine has evaluated."""
+class Owner(ReadOwner, Protocol):
+    """The disk, network and state machine of a replica."""
 
     def write(
         self, truncate_after: int | None, entries: Sequence[Entry], hard_state: HardState | None
@@ -58,8 +52,6 @@ class Owner(Protocol):
 
     def request_sync(self) -> None:
         """Makes all writes durable soon, then calls `Replica.synced`."""
-
-    def send(self, to: int, message: Message) -> None: ...
 
     def apply(self, entry: Entry, context: object) -> object:
         """Evaluates a NORMAL or PROPOSAL entry as revision `entry.index`, and returns its result.
@@ -74,69 +66,8 @@ class Owner(Protocol):
     def committed(self, index: int) -> None:
         """Records that all entries up to `index` are committed and evaluated; called once a batch."""
 
-    def remind(self) -> None:
-        """Calls `Replica.reminded` after NOTICE_MS."""
-
     def fetch_snapshot(self, snapshot: Snapshot, leader: int) -> None:
         """Fetches a state of at least that index, then calls `snapshot_installed` or `snapshot_failed`."""
-
-
-class AppendScheduler:
-    """Delays appends and commit notices to idle members, so that several share a message (ADR 0013).
-
-    Members with recent requests receive both at once, and enough other voters for a majority receive entries
-    at once. If that majority is late, no append is delayed for a while.
-    """
-
-    def __init__(self, raft: Raft, remind: Callable[[], None]) -> None:
-        self._raft, self._remind = raft, remind
-        self._ticks = self._all_at_once_until = 0
-        self._active: dict[int, int] = {}  # node -> the last tick at which its request counts
-        self._scheduled = (0, 0)  # last index and commit index at the last `schedule`
-        self._reminder: tuple[int, int] | None = None  # the same when the pending reminder was requested
-
-    def tick(self) -> None:
-        self._ticks += 1
-        self._active = {node: until for node, until in self._active.items() if until >= self._ticks}
-
-    def note_request(self, node: int) -> None:
-        self._active[node] = self._ticks + _ACTIVE_TICKS
-
-    def schedule(self, leader: Leader) -> None:
-        """Chooses the members to defer, if the log or the commit index has advanced."""
-        position = leader.log.last_index, leader.log.committed
-        if position == self._scheduled:
-            return
-        self._scheduled = position
-        configuration = self._raft.configuration
-        if self._ticks < self._all_at_once_until or configuration.outgoing:
-            leader.defer(())
-        else:
-            voters, ranked = configuration.voters, leader.most_caught_up()
-            idle = [node for node in ranked if node not in self._active]
-            needed = len(voters) // 2 + (self._raft.node_id not in voters) - (len(ranked) - len(idle))
-            leader.defer(idle[max(0, needed) :])
-        leader.flush_to(self._active)
-        if self._reminder is None:
-            self._reminder = position
-            self._remind()
-
-    def on_reminder(self) -> None:
-        """Releases the delayed appends and commit notices."""
-        leader, reminder = self._raft.leadership, self._reminder
-        self._reminder = None
-        if reminder is None or leader is None:
-            return
-        last, commit = reminder
-        if leader.log.committed < last:
-            self._all_at_once_until = self._ticks + _ALL_AT_ONCE_TICKS
-            leader.defer(())
-        leader.flush_to(leader.deferred)
-        leader.flush_to(commit=commit)
-        position = leader.log.last_index, leader.log.committed
-        if position != reminder:
-            self._reminder = position
-            self._remind()
 
 
 class Replica:
@@ -155,9 +86,8 @@ class Replica:
             raft, self.queue, owner.send, self._completions, incarnation=incarnation, batch_bytes=batch_bytes
         )
         self.reads = ReadTracker(
-            raft, self._completions, monotonic_ns, lambda: owner.revision, incarnation=incarnation
+            raft, owner, self._completions, monotonic_ns, self._is_keeping_up, incarnation=incarnation
         )
-        self._scheduler = AppendScheduler(raft, owner.remind)
         self._leader_seen_ns = monotonic_ns()
         self._written = self._synced = 0  # tickets
         self._after_sync: deque[tuple[int, Sequence[Message]]] = deque()  # by ticket
@@ -188,34 +118,6 @@ class Replica:
         """Calls `done` once: with this node's result of `command`, or NoQuorum, or OutcomeUnknown."""
         self.proposals.add(Proposal(command, context, done, self._now() + self._timeout_ns, repeatable))
 
-    def begin(self, command: bytes, context: object, done: Done) -> bool:
-        """Proposes `command` if its place in the log, and so its outcome, is certain now (ADR 0012).
-
-        Only evaluated entries and this node's own proposals precede it, and while this node leads, every
-        later read on another node sees it. If the leadership ends before the commit, it is proposed again
-        without these promises. It is written by the next `pump`, so later proposals can share its sync.
-
-        Returns False, and proposes nothing, unless this node leads under a lease, has evaluated all committed
-        entries, and no foreign or abandoned proposal is in flight.
-        """
-        leadership, proposals, queue = self.raft.leadership, self.proposals, self.queue
-        if (
-            proposals.unsent
-            or queue.foreign_count
-            or queue.is_full
-            or self._stalled is not None
-            or self.raft.suspended
-            or (leadership is not None and leadership.transferring)
-        ):
-            return False
-        self.keep_lease()
-        if not self.can_read() or queue.has_foreign_after(self._owner.revision) or proposals.abandoned_count:
-            return False
-        self.propose(command, context, done)
-        proposals.send_batch()
-        queue.mark_begun()
-        return True
-
     def accept(self, kind: int, data: bytes) -> Entry:
         """While `alone`: appends an entry that the owner has written and evaluates itself."""
         return self.raft.as_leader().append_alone(kind, data)
@@ -241,37 +143,34 @@ class Replica:
 
     # --- reads ---
 
-    def can_read(self) -> bool:
-        """Whether the local state includes every committed entry, which takes a lease or being alone.
+    def can_read(self, scope: Scope = None) -> bool:
+        """Whether the local state has every committed change of `scope`, which takes a lease or being alone.
 
         Check again after reading, if a pause in between could have outlasted the lease.
         """
         if self.alone:
             return self.raft.leadership is not None
-        return self.reads.has_lease() and self._owner.revision >= self.raft.commit
+        index = self.reads.index_under_lease(scope)
+        return index is not None and index <= self._owner.revision
 
-    def keep_lease(self) -> None:
-        """Has the lease renewed for a while. Call it for each read that relies on `can_read`."""
+    def keep_lease(self, scope: Scope = None) -> None:
+        """Has the lease obtained and renewed for a while. Call it once for each read, before `read`."""
         if not self.alone:
-            self.reads.keep_lease()
+            self.reads.keep_lease(scope)
 
-    def read(self, done: Done) -> None:
-        """Calls `done` with an index that was current after this call, once it is evaluated; or NoQuorum."""
-        self.reads.add(Read(done, self._now() + self._timeout_ns))
+    def read(self, done: Done, scope: Scope = None) -> None:
+        """Calls `done` with an evaluated index at which `scope` was current after this call; or NoQuorum."""
+        self.reads.add(Read(done, self._now() + self._timeout_ns), scope)
+
+    def _is_keeping_up(self) -> bool:
+        return self._stalled is None and self.installing is None and not self.raft.suspended
 
     def _on_read_index(self, request: Message) -> None:
         raft, node = self.raft, request.sender
-        self._scheduler.note_request(node)
-        if raft.leadership is not None:
-            raft.leadership.flush_to((node,))
-        self.queue.append_begun()
-        if self.queue.has_begun:
-            return  # the answer must cover a proposal that has no index yet; the sender repeats its request
         self.reads.keep_lease()
         if self.reads.has_lease():
-            index = max(raft.commit, self.queue.begun_index)
             self._owner.send(node, Message(MessageType.READ_INDEX_RESP, node, raft.node_id, raft.term,
-                                           index=index, context=request.context))  # fmt: skip
+                                           index=raft.commit, context=request.context))  # fmt: skip
         else:
             raft.step(request)
 
@@ -283,12 +182,13 @@ class Replica:
             raise self.raft.stopped.with_traceback(None)
         kind = message.type
         if kind == MessageType.PROP:
-            self._scheduler.note_request(message.sender)
             self.queue.receive(message)
         elif kind == MessageType.PROP_RESP:
             self.proposals.on_response(message)
         elif kind == MessageType.READ_INDEX:
             self._on_read_index(message)
+        elif kind in _LEASE_MESSAGES:
+            self.reads.on_lease_message(message)
         else:
             self.raft.step(message)
 
@@ -298,7 +198,6 @@ class Replica:
         self._expire()
         self.proposals.tick()
         self.reads.tick()
-        self._scheduler.tick()
         self.pump()
 
     def _expire(self) -> None:
@@ -315,11 +214,6 @@ class Replica:
         leader, voters = self.raft.leader, len(self.raft.configuration.voters)
         cause = f"leader {leader} does not get it through" if leader else "there is no leader"
         return errors.NoQuorum(f"no majority of {voters} voters has agreed in time: {cause}")
-
-    def reminded(self) -> None:
-        """The callback of `Owner.remind`."""
-        self._scheduler.on_reminder()
-        self.pump()
 
     def synced(self, ticket: int, index: int) -> None:
         """Records that the writes up to `ticket` are durable, and that they ended with entry `index`."""
@@ -367,6 +261,7 @@ class Replica:
         Their proposals may still be applied later. The node goes on voting and appending, and may lead.
         """
         self.raft.suspend()
+        self.reads.release_lease()
         self.proposals.fail_all(error)
         self.reads.fail_all(error)
         self._run_callbacks()
@@ -398,8 +293,6 @@ class Replica:
                 self.reads.start_round()
             if self._stalled is not None and not self._carry_out(self._stalled):
                 break
-            if raft.leadership is not None:
-                self._scheduler.schedule(raft.leadership)
             if not raft.has_ready:
                 break
             self._carry_out(raft.ready())
@@ -412,18 +305,20 @@ class Replica:
                 self._written = self._owner.write(ready.truncate_after, ready.entries, ready.hard_state)
             except errors.NoSpace:
                 self._stalled, self.alone = ready, False  # the retries need ticks
+                self.reads.release_lease()
                 return False
             self._stalled = None
             if ready.truncate_after is not None:
                 self._truncated.append((self._written, ready.truncate_after))
+        for state in ready.reads:  # first, so that a lease reaches a follower before its read index
+            self.reads.on_read_state(state)
         self._send(ready)
         if ready.snapshot is not None and self.installing is None:
             self.installing = ready.snapshot
+            self.reads.release_lease()
             self._owner.fetch_snapshot(ready.snapshot, self.raft.leader)
         if ready.committed:
             self._apply(ready.committed)
-        for state in ready.reads:
-            self.reads.on_read_state(state)
         self.reads.complete_applied()
         self._update_alone()
         return True
@@ -431,8 +326,6 @@ class Replica:
     def _send(self, ready: Ready) -> None:
         send = self._owner.send
         for message in ready.messages:
-            if message.type == MessageType.READ_INDEX_RESP:
-                message = message._replace(index=max(message.index, self.queue.begun_index))
             send(message.to, message)
         if self._written == self._synced and not ready.must_sync:
             for message in ready.messages_after_sync:

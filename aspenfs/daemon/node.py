@@ -394,9 +394,10 @@ class Node:
                 self.blobs.close()
 
     async def _finish(self) -> None:
-        """Ends the trees after the unmount, and hands leadership over."""
+        """Ends the trees after the unmount, returns the read lease, and hands leadership over."""
         await self.trees.end()
         try:
+            self.store.consensus.retire()
             await self.members.step_down()
         except errors.SyncFailed:
             raise  # nothing may be built upon what was written

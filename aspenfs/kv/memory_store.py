@@ -14,7 +14,7 @@ from aspenfs.kv.engine import Engine
 from aspenfs.kv.groups import Link
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.state import Outcome
-from aspenfs.kv.store import Dedup, Observer, Submission
+from aspenfs.kv.store import Dedup, Observer
 from aspenfs.kv.types import Compare, Operation, Record, TxnResult
 from aspenfs.kv.watch import Signal, Watcher
 from aspenfs.seams import Clock, Entropy
@@ -88,11 +88,6 @@ class MemoryStore:
         result = self._run(command, encoded, origin).result
         assert isinstance(result, TxnResult)
         return result
-
-    def begin(
-        self, compares: Sequence[Compare], then: Sequence[Operation], *, origin: object = None
-    ) -> Submission | None:
-        return None
 
     async def committed(self, revision: int | None = None) -> int:
         return await self.engine.committed(revision)

@@ -21,16 +21,6 @@ from aspenfs.kv.types import Compare, Operation, Record, TxnResult
 from aspenfs.kv.watch import Watcher
 
 
-class Submission(Protocol):
-    """A transaction whose position in the log, and so its result, is fixed before its commit."""
-
-    def flush(self) -> None:
-        """Replicates it now, without waiting for other transactions to share its sync."""
-
-    async def result(self) -> TxnResult:
-        """Waits until it is committed and applied here. NoQuorum, OutcomeUnknown, Closed."""
-
-
 class Store(Protocol):
     @property
     def node_id(self) -> int:
@@ -93,18 +83,6 @@ class Store(Protocol):
         On a node that may accept on its own it does not suspend: between reading state and the
         return of this call no other transaction comes in between. `dedup` makes a retry apply once
         and return the first result. `origin` is handed to local observers. TxnTooLarge, NoSpace.
-        """
-
-    def begin(self, compares: Sequence[Compare], then: Sequence[Operation], *,
-              origin: object = None) -> Submission | None:
-        """In a cluster: submits a transaction ahead of everything that other nodes propose.
-
-        This needs a leader whose reads are current, with no proposal of another node in flight. Otherwise,
-        and on a node alone, it returns None: use `txn`.
-
-        The local state decides the result. The caller must make sure that no transaction of this node in
-        flight changes the compared keys, and must name no chunks. Other nodes' barriers wait for it, and
-        reads see it once it is committed. Other transactions overtake it only if this node ceases to lead.
         """
 
     async def committed(self, revision: int | None = None) -> int:

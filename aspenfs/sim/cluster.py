@@ -145,7 +145,10 @@ class Cluster:
             process.deliver(sender, message)
 
     def first_applied(self, entry: Entry, events: Sequence[Event]) -> None:
-        """Records the changes of an entry when the first node applies it."""
+        """Records the changes of an entry when the first node applies it. No node may read without them."""
+        for one in self.running.values():
+            if one.revision < entry.index and one.replica.can_read() and one.affects(entry, None):
+                self.invariants.may_read(one.node, one.revision, entry.index, "any read under its lease")
         write = None
         if events:
             data = entry.data[16:] if entry.kind == 3 else entry.data

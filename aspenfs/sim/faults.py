@@ -67,8 +67,8 @@ class Faults:
         cluster.went_down = self._bring_back
 
     def start(self) -> None:
-        if UPGRADE in self.swarm.kinds:
-            self._releases = Releases(self.cluster, self._streams.stream("releases"))
+        is_mixed = UPGRADE in self.swarm.kinds
+        self._releases = Releases(self.cluster, self._streams.stream("releases"), is_mixed=is_mixed)
         for machine in list(self.cluster.machines.values()):
             self.cluster.start(machine.node)
         if self.swarm.kinds:

@@ -11,6 +11,7 @@ simulation.
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, cast
 
 from aspenfs.cluster.messages import CAMPAIGN_TRANSFER, Message, MessageType
@@ -21,7 +22,7 @@ from aspenfs.kv import commands, levels
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.state import Effect
 from aspenfs.kv.types import Event
-from aspenfs.limits import NOTICE_MS, TICK_MS
+from aspenfs.limits import TICK_MS
 from aspenfs.runtime.consensus.driver import Consensus
 from aspenfs.runtime.log.syncer import Syncer
 from aspenfs.runtime.log.wal import Wal
@@ -95,7 +96,7 @@ class Process(Consensus):
         super().__init__(wal, engine, cast(Applier, self.evaluated), cast(Syncer, self), self._stops,
                          [(applied, term_of(state))], configuration)  # fmt: skip
         self.run_inline = False
-        self.snapshot_wanted = self._fetch
+        self.snapshot_wanted.append(self._fetch)
         self.invariants.started(self.node, wal.first_index - 1, entries, hard_state_of(wal), applied,
                                 term_of(state), configuration,
                                 0 if machine.incarnation == 1 else machine.clock.monotonic_ns())  # fmt: skip
@@ -106,9 +107,8 @@ class Process(Consensus):
                                note_term=self.note_term)  # fmt: skip
         self._decided([entry for entry in entries if applied < entry.index <= engine.revision])
         self.raft = self._make_raft(configuration, tail)
-        self.replica = self.settings.make_replica(
-            self.raft, self, machine.clock.monotonic_ns, incarnation=machine.incarnation,
-            proposal_timeout_ms=self.settings.proposal_timeout_ms)  # fmt: skip
+        make = partial(self.settings.make_replica, proposal_timeout_ms=self.settings.proposal_timeout_ms)
+        self.start(self.raft, machine.clock.monotonic_ns, machine.incarnation, make)
         self.clocks = ClockExchange(self, machine, world)
         self.replica.reads.guard_lease(self.clocks.rates.leases_allowed)
         self._quietly = not tail and not configuration.learners
@@ -296,9 +296,6 @@ class Process(Consensus):
 
     def request_sync(self) -> None:
         self.request()
-
-    def remind(self) -> None:
-        self.scheduler.after(NOTICE_MS * MS, lambda: self.do(self.replica.reminded), "remind")
 
     def _sync_goes_on(self, number: int, ticket: int) -> None:
         machine = self.machine

@@ -21,17 +21,17 @@ _OLD: Final = 0.6  # of the machines, at first
 
 
 class Releases:
-    """Of a cluster in which machines are upgraded. In others all run the newest, and no level rises."""
+    """With `is_mixed`, some machines begin with an older release. Otherwise the level rises at once."""
 
-    def __init__(self, cluster: Cluster, rng: random.Random) -> None:
-        self._cluster = cluster
+    def __init__(self, cluster: Cluster, rng: random.Random, *, is_mixed: bool = True) -> None:
+        self._cluster, self._is_mixed = cluster, is_mixed
         for machine in cluster.machines.values():
             self.install(machine, rng)
         self._plan()
 
     def install(self, machine: Machine, rng: random.Random) -> None:
         """On a new machine: the newest release, or an older one."""
-        machine.knows_level = levels.FIRST if rng.random() < _OLD else levels.KNOWN
+        machine.knows_level = levels.FIRST if self._is_mixed and rng.random() < _OLD else levels.KNOWN
 
     def outdated(self) -> list[Machine]:
         machines = self._cluster.machines.values()
@@ -49,12 +49,13 @@ class Releases:
                 raise errors.PeerRefused(f"node {node} has an older release")
 
     def _plan(self) -> None:
-        self._cluster.scheduler.after(SECOND, self._look, "level")
+        self._cluster.scheduler.after(SECOND if self._is_mixed else SECOND // 10, self._look, "level")
 
     def _look(self) -> None:
         for process in self._cluster.processes():
             process.do(self._raise_level, process)
-        self._plan()
+        if all(one.engine.level < levels.KNOWN for one in self._cluster.processes()):
+            self._plan()
 
     def _raise_level(self, process: Process) -> None:
         if not process.replica.alone:

@@ -12,15 +12,16 @@ from typing import Any, Final, NamedTuple
 from aspenfs.cluster import reads
 from aspenfs.cluster.clock_rates import ClockRates
 from aspenfs.cluster.leader import Leader
+from aspenfs.cluster.leases import FollowerLease, LeaseTable
 from aspenfs.cluster.log import RaftLog
 from aspenfs.cluster.messages import Message, MessageType, Ready
 from aspenfs.cluster.progress import ProgressTracker
-from aspenfs.cluster.proposals import ProposalQueue
 from aspenfs.cluster.raft import Raft
 from aspenfs.cluster.replica import Replica
 from aspenfs.cluster.types import Entry, EntryKind, HardState, Role
 from aspenfs.kv import dedup, levels
 from aspenfs.kv.watch import Hub
+from aspenfs.limits import READ_LEASE_MS
 from aspenfs.runtime.consensus.driver import Consensus
 from aspenfs.runtime.state.readers import CONFIGURATION
 from aspenfs.sim import machine
@@ -35,7 +36,7 @@ Patch = tuple[Any, str, Any]  # (owner, name of its attribute, what is there mea
 
 _TROUBLE: Final = ("crash", "crash_in_effect", "blackout", "pause", "partition", "lossy", "reset", "transfer")
 _READERS: Final = Mix(clients=3, read=500, think_ns=30 * MS)
-_WRITERS: Final = Mix(clients=6, names=2, dedup=0.0, create=40, unlink=40, rename=40, think_ns=5 * MS)
+_STALE: Final = frozenset({"stale-read"})
 _MEMBERS: Final = ("add", "promote", "demote", "remove", "replace")
 
 
@@ -198,11 +199,29 @@ def _transfer_keeps_lease(self: Leader, to: int) -> None:
     self.transferred_in_term = False
 
 
-def _any_leader_reads(self: Replica) -> bool:
+def _transfer_forgets_holders(self: Leader, to: int) -> None:
+    holders, self.leases.holders = self.leases.holders, {}
+    try:
+        _right_transfer(self, to)
+    finally:
+        self.leases.holders = holders
+
+
+def _count_from_grant(self: FollowerLease, grant: Message) -> None:
+    if self._requested_ns is not None:
+        self._requested_ns = self._now()
+    _right_on_grant(self, grant)
+
+
+def _ignore_index(self: FollowerLease, grant: Message) -> None:
+    _right_on_grant(self, grant._replace(commit=0))
+
+
+def _any_leader_reads(self: Replica, scope: reads.Scope = None) -> bool:
     return self.raft.role is Role.LEADER
 
 
-def _anybody_reads(self: Replica) -> bool:
+def _anybody_reads(self: Replica, scope: reads.Scope = None) -> bool:
     return True
 
 
@@ -252,6 +271,7 @@ _right_ready = Raft.ready
 _right_propose_configuration = Leader.propose_configuration
 _right_accept = Replica.accept
 _right_transfer = Leader.transfer
+_right_on_grant = FollowerLease.on_grant
 _right_receive = Replica.receive
 _right_meta_at = Consensus.meta_at
 _right_apply = Consensus.apply
@@ -323,11 +343,19 @@ _ALL: Final = (
              [(machine, "DRIFT_PPM_MAX", 500_000), (ClockRates, "leases_allowed", _any_clock_will_do)],
              frozenset({"lease-conflict", "stale-read"}),
              kinds=("partition",), gap_ns=900 * MS, steps=10_000, mix=_READERS),
-    Sabotage("begin-behind-others", "a proposal has its place though others' are before it",
-             [(ProposalQueue, "has_foreign_after", lambda *_: False)],
-             frozenset({"begun-outcome"}), mix=_WRITERS),
-    Sabotage("begun-unseen", "readers elsewhere are answered without what has begun",
-             [(ProposalQueue, "begun_index", property(lambda self: 0))], frozenset({"begun-unseen"})),
+    Sabotage("read-lease-from-answer", "a follower counts its lease from the grant, not from its request",
+             [(FollowerLease, "on_grant", _count_from_grant)], _STALE, kinds=("pause", "partition")),
+    Sabotage("read-lease-outlives-leader", "a new leader commits while leases of its predecessor run",
+             [(reads.ReadTracker, "_grantable_ms", lambda _: READ_LEASE_MS)], _STALE, kinds=("partition",),
+             nodes=5, steps=8_000),
+    Sabotage("read-lease-through-transfer", "leadership is handed over while read leases run",
+             [(Leader, "transfer", _transfer_forgets_holders)], _STALE, kinds=("transfer", "pause")),
+    Sabotage("commit-without-holders", "a majority commits without the nodes that have leases",
+             [(LeaseTable, "limit", lambda _, index: index)], _STALE),
+    Sabotage("read-lease-before-index", "a lease is used before the index of its grant is applied",
+             [(FollowerLease, "on_grant", _ignore_index)], _STALE, kinds=("lossy", "reset")),
+    Sabotage("read-past-pending", "a holder ignores the entries that it has not applied",
+             [(reads.ReadTracker, "_last_affecting", lambda _, scope, revision, last: revision)], _STALE),
     Sabotage("propose-again-at-once", "a retry under a new leader, though the first try may yet be applied",
              [(Replica, "receive", _propose_again_at_once)],
              frozenset({"answers", "violation", "assertion"})),

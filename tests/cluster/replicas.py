@@ -1,12 +1,13 @@
 """Replicas over memory, driven by hand: messages arrive, disks sync and time passes when a test says so."""
 
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from aspenfs.cluster.messages import Message, MessageType
 from aspenfs.cluster.raft import Raft
+from aspenfs.cluster.reads import Scope
 from aspenfs.cluster.replica import Replica
-from aspenfs.cluster.types import Configuration, Entry, HardState, Role, Snapshot
+from aspenfs.cluster.types import Configuration, Entry, EntryKind, HardState, Role, Snapshot
 from aspenfs.errors import NoSpace
 from aspenfs.limits import ELECTION_TICKS, TICK_MS
 
@@ -18,7 +19,8 @@ class Node:
         self.node_id, self.cluster = node_id, cluster
         self.ticket = self.revision = 0
         self.applied: list[bytes] = []
-        self.sync_due = self.remind_due = False
+        self.sync_due = False
+        self.supports_read_leases = True
         self.syncs = True
         self.disk_full = False
         self.appends: Counter[int] = Counter()  # sent, by receiver
@@ -59,23 +61,33 @@ class Node:
 
     def committed(self, index: int) -> None: ...
 
-    def remind(self) -> None:
-        self.remind_due = True
+    def affects(self, entry: Entry, scope: Scope) -> bool:
+        """A scope is a set of first bytes of commands."""
+        return scope is None or entry.kind != EntryKind.PROPOSAL or entry.data[16] in scope
 
     def fetch_snapshot(self, snapshot: Snapshot, leader: int) -> None: ...
 
     # --- what a test does ---
 
+    def restart(self) -> None:
+        old = self.raft
+        raft = Raft(self.node_id, old.configuration, hard_state=HardState(old.term, old.vote),
+                    entries=old.log.slice(1, old.last_index, 1 << 30), base_index=0, base_term=0,
+                    applied=self.revision, random=lambda bound: self.node_id % bound)  # fmt: skip
+        self.replica = Replica(raft, self, lambda: self.cluster.now_ns, incarnation=2)
+
+    def read(self, scope: Scope = None) -> list[object]:
+        """As `NodeStore.barrier`; the list receives the result."""
+        results: list[object] = []
+        self.replica.keep_lease(scope)
+        self.replica.read(results.append, scope)
+        self.replica.pump()
+        return results
+
     def sync(self) -> None:
         if self.sync_due and self.syncs:
             self.sync_due = False
             self.replica.synced(self.ticket, self.raft.last_index)
-
-    def remember(self) -> None:
-        """The moment that it asked for has passed."""
-        if self.remind_due:
-            self.remind_due = False
-            self.replica.reminded()
 
     def propose(self, *data: bytes) -> list[object]:
         """What became of them, in the order in which it became known."""
@@ -87,12 +99,13 @@ class Node:
 
 
 class Replicas:
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, learners: tuple[int, ...] = ()) -> None:
         self.now_ns = 0
-        self.configuration = Configuration(tuple(range(1, count + 1)))
+        self.configuration = Configuration(tuple(range(1, count + 1)), learners=learners)
         self.sent: deque[Message] = deque()
         self.cut: set[int] = set()
-        self.nodes = {node: Node(node, self) for node in self.configuration.voters}
+        self.lost: Callable[[Message], object] = lambda _: False
+        self.nodes = {node: Node(node, self) for node in sorted(self.configuration.members)}
 
     def __getitem__(self, node: int) -> Node:
         return self.nodes[node]
@@ -102,7 +115,7 @@ class Replicas:
         while self.sent or any(node.sync_due and node.syncs for node in self.nodes.values()):
             while self.sent:
                 message = self.sent.popleft()
-                if not {message.to, message.sender} & self.cut:
+                if not {message.to, message.sender} & self.cut and not self.lost(message):
                     node = self.nodes[message.to]
                     node.replica.receive(message)
                     node.replica.pump()
@@ -126,17 +139,12 @@ class Replicas:
         return self.nodes[1]
 
     def rest(self) -> None:
-        for _ in range(3 * ELECTION_TICKS):
-            self.tick()
-            for node in self.nodes.values():
-                node.remember()
-            self.settle()
+        self.tick(3 * ELECTION_TICKS)
         self.lease()
 
     def lease(self) -> None:
         """For the leader: by a read of its own."""
-        self.nodes[1].replica.read(lambda index: None)
-        self.nodes[1].replica.pump()
+        self.nodes[1].read()
         self.settle()
         for node in self.nodes.values():
             node.appends.clear()

@@ -7,7 +7,7 @@ from aspenfs.cluster import proposals
 from aspenfs.cluster.messages import HEADER, INCARNATION_SHIFT, RESEND_TICKS, Message, MessageType
 from aspenfs.cluster.types import Entry, EntryKind, Snapshot
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS, RAFT_APPEND_BYTES_MAX
-from tests.cluster.replicas import Node, Replicas
+from tests.cluster.replicas import Replicas
 
 DIVERGED = errors.Diverged("the state is bad")
 
@@ -22,10 +22,6 @@ def cluster() -> Replicas:
 
 def kinds(results: list[object]) -> list[type]:
     return [type(result) for result in results]
-
-
-def begin(node: Node, command: bytes) -> bool:
-    return node.replica.begin(command, None, lambda _: None)
 
 
 # --- a full disk ---
@@ -46,7 +42,9 @@ def test_an_entry_commits_only_when_the_full_disk_has_room_again(cluster: Replic
 def test_entries_that_waited_for_disk_space_are_not_applied_to_a_suspended_state(cluster: Replicas) -> None:
     leader, follower = cluster[1], cluster[2]
     leader.propose(b"a")
+    cluster.lost = lambda message: message.type is MessageType.APP and not message.entries
     cluster.settle()
+    cluster.lost = lambda _: False
     follower.disk_full = True
     leader.propose(b"b")  # its append carries the commit of "a"
     cluster.settle()
@@ -92,21 +90,15 @@ def test_a_proposal_inside_a_fetched_state_does_not_hold_back_later_ones(cluster
     assert leader.applied == follower.applied == [b"a", b"b"]
 
 
-def test_begin_is_refused_until_an_abandoned_proposal_is_applied(cluster: Replicas) -> None:
+def test_an_abandoned_proposal_may_still_be_applied(cluster: Replicas) -> None:
     leader = cluster[1]
     leader.syncs = False
     results = leader.propose(b"a")
     cluster.now_ns += PROPOSAL_TIMEOUT_MS * 1_000_000
     cluster.tick()
-    cluster.lease()
-    assert kinds(results) == [errors.NoQuorum]
-    assert leader.replica.can_read()
-    assert not begin(leader, b"b")
     leader.syncs = True
     cluster.settle()
-    assert begin(leader, b"c")
-    cluster.tick()
-    assert (leader.applied, len(results), leader.replica.proposed_bytes) == ([b"a", b"c"], 1, 0)
+    assert (leader.applied, kinds(results), leader.replica.proposed_bytes) == ([b"a"], [errors.NoQuorum], 0)
 
 
 def test_a_stop_fails_each_waiting_caller_once(cluster: Replicas) -> None:

@@ -63,39 +63,6 @@ class Entry(NamedTuple):
     origin: object
 
 
-class HostSubmission:
-    """A `kv.store.Submission`: entry `index`, unless the leader was deposed meanwhile (`Hosts.depose`)."""
-
-    def __init__(self, store: "HostStore", index: int) -> None:
-        self.store, self.index = store, index
-        self.hurried = False
-        self.lost: Command | None = None  # and is to be proposed again
-        self.origin: object = None
-
-    def flush(self) -> None:
-        self.hurried = True
-
-    async def result(self) -> TxnResult:
-        store = self.store
-        while self.lost is None:
-            if store.revision >= self.index:
-                result = store.outcomes.pop(self.index).result
-                break
-            moved = store._moved
-            with trio.move_on_after(TIMEOUT_S) as waited:
-                await moved.wait()
-            if waited.cancelled_caught:
-                raise errors.NoQuorum("the entry did not come back in time")
-        else:
-            while store.paused:  # noqa: ASYNC110 – virtual time costs nothing
-                await trio.sleep(0.0005)
-            result = await store._run(self.lost, self.origin)
-        if isinstance(result, errors.AspenError):
-            raise result
-        assert isinstance(result, TxnResult)
-        return result
-
-
 class HostLink:
     """The `kv.groups.Link` of a HostStore."""
 
@@ -158,8 +125,6 @@ class HostStore:
         self.paused = False  # applies nothing: a slow host
         self.cut = False  # and reaches nobody: a partition
         self.belated: list[Entry] | None = None  # what is proposed while `cut`, and arrives afterwards
-        self.leads = False
-        self.begun: list[HostSubmission] = []
         self._moved = trio.Event()
 
     @property
@@ -252,37 +217,6 @@ class HostStore:
         result = await self._run(command, origin)
         assert isinstance(result, TxnResult)
         return result
-
-    def begin(
-        self, compares: Sequence[Compare], then: Sequence[Operation], *, origin: object = None
-    ) -> HostSubmission | None:
-        log = self.hosts.log
-        under_way = log[self.revision :]
-        if not self.leads or self.cut or any(entry.proposer != self.node_id for entry in under_way):
-            return None
-        _, encoded = self.engine.txn_command(compares, then)
-        log.append(Entry(commands.decode(encoded), self.node_id, origin))
-        index = len(log)
-        self.outcomes[index] = Outcome(None, (), ())
-        begun = HostSubmission(self, index)
-        self.begun.append(begun)
-        self.hosts.tell()
-        return begun
-
-    def depose(self) -> None:
-        """The next leader lacks the entries that no host has applied: they are proposed again."""
-        log = self.hosts.log
-        applied = max(host.store.revision for host in self.hosts.hosts)
-        for begun in self.begun:
-            if begun.index > applied:
-                entry = log[begun.index - 1]
-                begun.lost, begun.origin = entry.command, entry.origin
-                self.outcomes.pop(begun.index, None)
-        assert all(entry.proposer == self.node_id for entry in log[applied:])
-        del log[applied:]
-        self.leads = False
-        self._moved.set()
-        self._moved = trio.Event()
 
     async def _run(self, command: Command, origin: object = None, *, delayed: bool = True) -> Any:
         command = commands.decode(commands.encode(command))  # what travels is bytes

@@ -54,7 +54,7 @@ class StoreCluster:
         self.lives += 1
         store = NodeStore.open(directory, SystemClock(), self.entropy, incarnation=self.lives,
                                segment_bytes=1 << 22, **options)  # fmt: skip
-        store.consensus.network = Way(self, node)
+        store.consensus.connect(Way(self, node))
         scope, ended = trio.CancelScope(), trio.Event()
 
         async def run(task_status: Any) -> None:

@@ -1,7 +1,7 @@
 """Waiting: the background work for this node's calls of `receive`.
 
 One task announces waiting consumers to the leader (`waitlist.py`), and gives back the leases of calls that
-ended without them. Its regular barrier makes the leader send commits to this node without delay (ADR 0013).
+ended without them.
 """
 
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ from aspenfs.events.topics.waitlist import Waiter, Waitlist
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
 from aspenfs.seams import Clock
 
-_RENEW_NS: Final = 150_000_000  # below the 200 ms for which the leader counts a node as used
+_RENEW_NS: Final = 150_000_000  # between two announcements of the same waiters
 _VALID_NS: Final = 2 * _RENEW_NS  # of an announcement, so also of the last one of a node that fails
 _MARGIN_NS: Final = 20_000_000  # a waiter is unlisted so long before its deadline, so its lease is in time
 _LATE_NS: Final = 2 * PROPOSAL_TIMEOUT_MS * 1_000_000  # a lease may commit so long after its call has ended
@@ -71,9 +71,6 @@ class Waiting:
                 if now_ns() >= renew_ns:
                     renew_ns = now_ns() + _RENEW_NS
                     await self._give_back()
-                    if self._calls:
-                        with suppress(errors.AspenError):
-                            await self._store.barrier()
                 await self._host.wait(self._changed, max(0, renew_ns - now_ns()) / 1e9)
         finally:
             self._is_running = False

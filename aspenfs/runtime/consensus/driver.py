@@ -11,7 +11,7 @@ the loop replaces as a whole.
 import logging
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NoReturn, Protocol
+from typing import Any, Final, Protocol, cast
 
 import msgpack
 import outcome
@@ -22,14 +22,15 @@ from aspenfs.cluster.membership import read_configuration
 from aspenfs.cluster.messages import HEADER, Message
 from aspenfs.cluster.progress import ProgressView
 from aspenfs.cluster.raft import Raft
+from aspenfs.cluster.reads import Scope
 from aspenfs.cluster.replica import Replica
 from aspenfs.cluster.types import Configuration, Done, Entry, EntryKind, HardState, Role, Snapshot
-from aspenfs.kv import commands
+from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.state import Outcome, nothing_changed
-from aspenfs.kv.types import TxnResult
-from aspenfs.limits import NOTICE_MS, TICK_MS
+from aspenfs.limits import TICK_MS
+from aspenfs.runtime.consensus.pending import PendingEntries
 from aspenfs.runtime.log.syncer import Syncer
 from aspenfs.runtime.log.wal import Kind, Wal
 from aspenfs.runtime.state.applier import Applier
@@ -63,27 +64,6 @@ class _Alone:
         pass
 
 
-class _Submission:
-    """A `kv.store.Submission`."""
-
-    def __init__(self, flush: Callable[[], None]) -> None:
-        self.flush = flush
-        self._done = trio.Event()
-        self._result: object = None
-
-    def resolve(self, result: object) -> None:
-        self._result = result
-        self._done.set()
-
-    async def result(self) -> TxnResult:
-        await self._done.wait()
-        result = self._result
-        if isinstance(result, errors.AspenError):
-            raise result.with_traceback(None)
-        assert isinstance(result, TxnResult)
-        return result
-
-
 class Consensus:
     """Owner of this node's `Replica`. Made when the log and the state have been opened."""
 
@@ -96,21 +76,36 @@ class Consensus:
         self._terms: tuple[SinceIndex, ...] = tuple(terms) or ((0, 0),)
         self._configurations: tuple[SinceIndex, ...] = ((0, configuration),)
         self.ticket = 0  # of the last write; a sync covers the writes before its start
-        self.network: Network = _Alone()
+        self._network: Network = _Alone()
         self.replica: Replica
         self._waiting: trio.lowlevel.Task | None = None
         self._awake = False
-        # Called in the middle of applying, when the state is damaged where an entry would read it.
-        self.unreadable: Callable[[errors.Corrupt], object] = lambda _: None
-        self.snapshot_wanted: Callable[[Snapshot, int], object] = _no_snapshots
-        self.configuration_changed: list[Callable[[Configuration], object]] = []
+        # Observers. Those of `unreadable` may be called in the middle of applying an entry.
+        self.unreadable: Final[list[Callable[[errors.Corrupt], object]]] = []
+        self.snapshot_wanted: Final[list[Callable[[Snapshot, int], object]]] = []
+        self.configuration_changed: Final[list[Callable[[Configuration], object]]] = []
         self._sync_due = False  # at the end of this turn
-        self._reminder = trio.Event()
         self.run_inline = True  # no task runs, so `wake` pumps by itself
 
-    def start(self, raft: Raft, monotonic_ns: Callable[[], int], incarnation: int) -> Replica:
-        self.replica = Replica(raft, self, monotonic_ns, incarnation=incarnation)
+    def start(self, raft: Raft, monotonic_ns: Callable[[], int], incarnation: int,
+              make_replica: Callable[..., Replica] = Replica) -> Replica:  # fmt: skip
+        """Creates the replica, once the log is replayed."""
+        self._pending = PendingEntries(raft.node_id, self._engine.is_shown)
+        self.replica = make_replica(raft, self, monotonic_ns, incarnation=incarnation)
         return self.replica
+
+    def connect(self, network: Network) -> None:
+        """Sends over `network` from now on. A node has none until it listens for peers."""
+        self._network = network
+
+    def report_unreadable(self, error: errors.Corrupt) -> None:
+        """Notifies the observers that the state is damaged."""
+        for notify in self.unreadable:
+            notify(error)
+
+    def retire(self) -> None:
+        """Returns the read lease before this node stops, so that no commit waits for its end."""
+        self._guarded(self.replica.reads.retire)
 
     # --- tasks ---
 
@@ -120,7 +115,6 @@ class Consensus:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._pump)
-                nursery.start_soon(self._remind)
                 nursery.start_soon(self._tick)
         finally:
             self.run_inline = True
@@ -129,7 +123,7 @@ class Consensus:
         """Schedules a pump, which runs when all tasks that are ready have had their turn."""
         if self.run_inline:
             self.replica.pump()
-            self.network.flush()
+            self._network.flush()
         elif not self._awake:
             self._awake = True
             if self._waiting is not None:
@@ -145,13 +139,6 @@ class Consensus:
                 await trio.lowlevel.wait_task_rescheduled(self._not_waiting)
             self._awake = False
             self._guarded(self.replica.pump)
-
-    async def _remind(self) -> None:
-        while True:
-            await self._reminder.wait()
-            self._reminder = trio.Event()
-            await trio.sleep(NOTICE_MS / 1000)
-            self._guarded(self.replica.reminded)
 
     def _not_waiting(self, _: object) -> trio.lowlevel.Abort:
         self._waiting = None
@@ -173,7 +160,7 @@ class Consensus:
             self._failed(error)
             return
         # Send first: the other members' syncs end later than the local one.
-        self.network.flush()
+        self._network.flush()
         if self._sync_due:
             self._sync_due = False
             self._syncer.request()
@@ -214,13 +201,6 @@ class Consensus:
         return await self._answer(lambda resolve: self.replica.propose(
             encoded, (command, origin), resolve, repeatable=command.dedup is not None))  # fmt: skip
 
-    def begin_proposal(self, command: Command, encoded: bytes, origin: object) -> _Submission | None:
-        """A proposal whose outcome is settled at once; None if it can not be: `Replica.begin`."""
-        if self.run_inline:
-            return None
-        begun = _Submission(self.wake)
-        return begun if self.replica.begin(encoded, (command, origin), begun.resolve) else None
-
     def raise_level(self, known: Callable[[int], int]) -> bool:
         """Proposes the highest feature level that all members support; False if it is in effect already.
 
@@ -232,9 +212,9 @@ class Consensus:
         self.replica.propose_to_members(commands.encode(self._engine.level_command(level)))
         return True
 
-    async def read_index(self) -> int:
-        """An index that was current after the call began, and is evaluated here. NoQuorum."""
-        index = await self._answer(self.replica.read)
+    async def read_index(self, inodes: Scope = None) -> int:
+        """An evaluated index at which `inodes` were current after the call began. NoQuorum."""
+        index = await self._answer(lambda resolve: self.replica.read(resolve, inodes))
         if isinstance(index, errors.AspenError):
             raise index.with_traceback(None)
         assert isinstance(index, int)
@@ -268,6 +248,13 @@ class Consensus:
     def revision(self) -> int:
         return self._engine.revision
 
+    @property
+    def supports_read_leases(self) -> bool:
+        return self._engine.level >= levels.READ_LEASES
+
+    def affects(self, entry: Entry, scope: Scope) -> bool:
+        return self._pending.affects(entry, scope)
+
     def write(
         self, truncate_after: int | None, entries: Sequence[Entry], hard_state: HardState | None
     ) -> int:
@@ -291,29 +278,29 @@ class Consensus:
         self._sync_due = True
 
     def send(self, to: int, message: Message) -> None:
-        self.network.send(to, message)
+        self._network.send(to, message)
 
     def apply(self, entry: Entry, context: object) -> object:
-        data = entry.data
+        data, command = entry.data, self._pending.take(entry)
         if not data:
             self._accept(entry.index, nothing_changed(None))
             return None
         origin: object = None
-        if context is None:
+        if context is not None:
+            command, origin = cast("tuple[Command, object]", context)
+        elif command is None:
             try:
                 command = commands.decode(data[HEADER.size:] if entry.kind == EntryKind.PROPOSAL else data)
             except errors.InvalidArgument as error:  # alike on all nodes of any release: it changes nothing
                 logger.error("index=%d not a command: %s", entry.index, error)
                 self._accept(entry.index, nothing_changed(error))
                 return error
-        else:
-            command, origin = context  # type: ignore[misc]
         if command.kind == commands.CHECKPOINT:
             self._applier.checkpoint(entry.index)
         try:
             index, did = self._engine.submit(command, origin)
         except errors.Corrupt as error:
-            self.unreadable(error)
+            self.report_unreadable(error)
             raise
         assert index == entry.index, f"entry {entry.index} evaluated as {index}"
         self._applier.add(index, did.effects)
@@ -334,11 +321,10 @@ class Consensus:
     def committed(self, index: int) -> None:
         self._engine.committed_to(index)
 
-    def remind(self) -> None:
-        self._reminder.set()
-
     def fetch_snapshot(self, snapshot: Snapshot, leader: int) -> None:
-        self.snapshot_wanted(snapshot, leader)
+        assert self.snapshot_wanted, "nobody fetches snapshots here"
+        for fetch in self.snapshot_wanted:
+            fetch(snapshot, leader)
 
     # --- terms and configurations by index ---
 
@@ -368,6 +354,7 @@ class Consensus:
 
     def rebase(self, snapshot: Snapshot, *, keeps_log: bool) -> None:
         """Records that a snapshot has replaced the state; `keeps_log`: the log continues from it."""
+        self._pending.clear()
         later = tuple(change for change in self._terms if change[0] > snapshot.index)
         self._terms = ((snapshot.index, snapshot.term), *(later if keeps_log else ()))
         self._configurations = ((snapshot.index, snapshot.configuration),)
@@ -421,12 +408,16 @@ class Consensus:
 
     def status(self) -> dict[str, int | str]:
         raft = self.replica.raft
+        leases = raft.leadership.leases if raft.leadership else None
         return {
             "role": raft.role.name.lower().replace("_", "-"),
             "term": raft.term,
             "leader": raft.leader,
             "log_last": raft.last_index,
             "log_committed": raft.commit,
+            "read_lease_held": int(self.replica.reads.has_read_lease()),
+            "read_leases_granted": len(leases.holders) if leases else 0,
+            "read_leases_paused": sum(map(leases.is_paused, raft.configuration.members)) if leases else 0,
         }
 
 
@@ -449,7 +440,3 @@ def encode_configuration(configuration: Configuration) -> bytes:
 def decode_configuration(data: bytes) -> Configuration:
     """Corrupt bytes: ValueError, InvalidArgument."""
     return read_configuration(msgpack.unpackb(data))
-
-
-def _no_snapshots(snapshot: Snapshot, leader: int) -> NoReturn:
-    raise AssertionError("nobody fetches snapshots here")

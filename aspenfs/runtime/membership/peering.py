@@ -130,7 +130,7 @@ class Peering:
         network.set_level(self._store.level)
         await self._nursery.start(network.run, [settings.listen])
         self._peers.attach(network)
-        consensus.network = network
+        consensus.connect(network)
         consensus.configuration_changed.append(lambda _: certificates.stir())
         self.network, self.certificates, self.settings = network, certificates, settings
         logger.info("listening on=%s found at=%s", settings.listen, ",".join(settings.advertise))

@@ -33,7 +33,7 @@ class CatchingUp:
         self._asks = 0  # of sources of a node in quarantine
         self._recovering = trio.CancelScope()
         self.progress: Progress | None = None  # of the fetch under way
-        store.consensus.snapshot_wanted = self._want
+        store.consensus.snapshot_wanted.append(self._want)
         store.suspended.append(self._ask)
         if store.quarantine is not None:
             self._ask()

@@ -139,7 +139,7 @@ class Divergence:
         self._bad: Quarantine | None = None  # the quarantine that is about to begin
         self._found = trio.Event()
         self._damaged = trio.Event()  # set when `store.damage.rows` changes
-        store.consensus.unreadable = self._unreadable
+        store.consensus.unreadable.append(self._unreadable)
         store.damage.noticed.append(lambda: self._damaged.set())
         if store.damage.rows:  # found before the start
             self._damaged.set()

@@ -73,7 +73,7 @@ class NodeStore:
         self.suspended, self.replaced = self.replacement.suspended, self.replacement.replaced
         self._writer = writer = CommandWriter(storage.wal, engine, pipeline, health, space, before_propose)
         # Bound once: a wrapper would cost every write a second coroutine.
-        self.txn, self.begin, self.compact = writer.txn, writer.begin, writer.compact
+        self.txn, self.compact = writer.txn, writer.compact
         self._link = NodeLink(self.consensus, writer)
         self.ahead = Ahead(
             engine, self.node_id, clock, trio.Event, self._link, lambda: writer.are_chunks_refused
@@ -173,7 +173,7 @@ class NodeStore:
         if self._replica.alone:
             self.health.fail(error)
         else:
-            self.consensus.unreadable(error)
+            self.consensus.report_unreadable(error)
 
     # --- the Store port ---
 
@@ -249,13 +249,13 @@ class NodeStore:
         return await self.engine.committed(wanted)
 
     def is_current(self, inodes: Collection[int] | None = None) -> bool:
-        return self.health.is_sound and self._replica.can_read()
+        return self.health.is_sound and self._replica.can_read(inodes)
 
     async def barrier(self, inodes: Collection[int] | None = None) -> int:
         self.health.check_sound()
-        self._replica.keep_lease()
-        if not self._replica.can_read():
-            await self.consensus.read_index()
+        self._replica.keep_lease(inodes)
+        if not self._replica.can_read(inodes):
+            await self.consensus.read_index(inodes)
         return self.engine.revision
 
     def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:

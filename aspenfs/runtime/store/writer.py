@@ -17,7 +17,7 @@ from aspenfs.filesystem import references
 from aspenfs.kv import commands
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
-from aspenfs.kv.store import Dedup, Submission
+from aspenfs.kv.store import Dedup
 from aspenfs.kv.types import Compare, Operation, TxnResult
 from aspenfs.limits import OVERLAY_BYTES_MAX, PROPOSAL_TIMEOUT_MS, PROPOSALS_BYTES_MAX
 from aspenfs.runtime.log.wal import Kind, Wal
@@ -57,14 +57,6 @@ class CommandWriter:
             result = await self._propose(command, encoded, then, origin)
         assert type(result) is TxnResult
         return result
-
-    def begin(self, compares: Sequence[Compare], then: Sequence[Operation], *,
-              origin: object = None) -> Submission | None:  # fmt: skip
-        """See `Store.begin`."""
-        if self._replica.alone or not self._health.is_sound or self._space.is_refusing or self._is_congested:
-            return None
-        command, encoded = self._engine.txn_command(compares, then)
-        return self._consensus.begin_proposal(command, encoded, origin)
 
     async def execute(self, command: Command) -> object:
         """The result of a command other than a transaction. `DiskSpace` refuses none of these."""

@@ -194,7 +194,7 @@ def test_without_a_majority_it_is_refused_unless_what_is_here_is_enough(tmp_path
     async def test(node: Node) -> None:
         await applied(node)
 
-        async def barrier() -> int:
+        async def barrier(inodes: object = None) -> int:
             raise errors.NoQuorum("nobody answers")
 
         node.store.barrier = barrier  # type: ignore[method-assign]

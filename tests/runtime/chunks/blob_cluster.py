@@ -129,7 +129,7 @@ class LoggedStore(MemoryStore):
     def replay_floor(self) -> int:
         return self.engine.revision if self.floor is None else self.floor
 
-    async def barrier(self) -> int:
+    async def barrier(self, inodes: object = None) -> int:
         if self.lagging:
             raise errors.NoQuorum("no quorum")
         return self.engine.revision

@@ -71,7 +71,7 @@ class WatchedCluster(StoreCluster):
             del network.handlers[KIND]
         else:
             self.nursery.start_soon(watch.run)
-        consensus.network = network
+        consensus.connect(network)
         row = Row((f"127.0.0.1:{network.ports[0]}",), log_id=shown.name.log_id)
         self.parts[node] = Part(network, watch, clocks, row)
         for part in self.parts.values():

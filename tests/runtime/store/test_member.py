@@ -78,7 +78,6 @@ def test_a_second_leader_of_one_term_stops_the_store(store: NodeStore) -> None:
 
 
 def test_a_member_that_does_not_run_refuses_writes(store: NodeStore) -> None:
-    assert store.begin([], [put(b"k/a", b"")]) is None
     with pytest.raises(errors.NoQuorum, match="does not run"):
         trio.run(store.txn, [], [put(b"k/a", b"")])
 

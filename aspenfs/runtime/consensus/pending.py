@@ -1,0 +1,92 @@
+"""Which inodes the entries change that are in the log and not applied yet: a read of others need not wait.
+
+Belongs here: the inodes of a command, by its keys (`filesystem/layout.py`). Not here: the lease that makes
+the local log complete (`cluster/leases.py`). Entries are decoded when a read meets them, and only once.
+"""
+
+from collections.abc import Callable, Collection, Set
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.cluster.messages import HEADER
+from aspenfs.cluster.types import Entry, EntryKind
+from aspenfs.filesystem import layout
+from aspenfs.kv import commands, types
+from aspenfs.kv.commands import Command
+
+_FILES_START, _FILES_END = b"f/", b"f0"
+_GRANT_PREFIX: Final = b"f/g"
+_BY_INODE: Final = frozenset((
+    layout.INODE_PREFIX, layout.DIRENT_PREFIX, layout.XATTR_PREFIX, layout.EXTENT_PREFIX,
+    layout.ORPHAN_PREFIX, layout.HOLD_PREFIX, layout.LOCK_PREFIX,
+))  # fmt: skip
+_WITHOUT_KEYS: Final = frozenset(
+    (commands.LEASE_GRANT, commands.LEASE_KEEPALIVE, commands.COMPACT, commands.NOOP, commands.CHECKPOINT)
+)
+
+
+class _Decoded(NamedTuple):
+    entry: Entry
+    command: Command
+    inodes: Set[int] | None
+
+
+class PendingEntries:
+    def __init__(self, node_id: int, is_shown: Callable[[Command], bool]) -> None:
+        """`is_shown(command)`: it is a group of this node, which local reads show since it was accepted."""
+        self._node_id, self._is_shown = node_id, is_shown
+        self._decoded: dict[int, _Decoded] = {}  # by index
+
+    def affects(self, entry: Entry, inodes: Collection[int] | None) -> bool:
+        """Whether applying `entry` may change a local read of `inodes` (None: of any key)."""
+        if entry.kind != EntryKind.PROPOSAL:
+            return True
+        is_own = HEADER.unpack_from(entry.data)[0] == self._node_id
+        if inodes is None and not is_own:
+            return True
+        decoded = self._decoded.get(entry.index)
+        if decoded is None or decoded.entry is not entry:  # a new leader may have replaced it
+            try:
+                command = commands.decode(entry.data[HEADER.size :])
+            except errors.AspenError:
+                return True
+            decoded = self._decoded[entry.index] = _Decoded(entry, command, inodes_changed_by(command))
+        if is_own and self._is_shown(decoded.command):
+            return False
+        return inodes is None or decoded.inodes is None or not decoded.inodes.isdisjoint(inodes)
+
+    def take(self, entry: Entry) -> Command | None:
+        """Forgets an entry that is being applied; returns its command if that is decoded already."""
+        decoded = self._decoded.pop(entry.index, None)
+        return decoded.command if decoded is not None and decoded.entry is entry else None
+
+    def clear(self) -> None:
+        self._decoded.clear()
+
+
+def inodes_changed_by(command: Command) -> Set[int] | None:
+    """The inodes whose rows `command` may change; a name belongs to its directory.
+
+    None stands for all: the command may end a delegation, or its keys depend on the state.
+    """
+    if command.kind not in (commands.TXN, commands.GROUP):
+        return frozenset() if command.kind in _WITHOUT_KEYS else None
+    inodes = set()
+    for operation in commands.operations_of(command):
+        code, key = operation[:2]
+        if code in (types.GET, types.RANGE):
+            continue
+        if key[:3] == _GRANT_PREFIX or (code == types.DELETE_RANGE and _spans_inodes(key, operation[2])):
+            return None
+        if key[:3] in _BY_INODE:
+            inodes.add(int.from_bytes(key[3:11], "big"))
+    return inodes
+
+
+def _spans_inodes(start: bytes, end: bytes) -> bool:
+    """Whether [start, end) has keys of files/ beyond those of the inode that `start` names."""
+    if start >= _FILES_END or b"" != end <= _FILES_START:
+        return False
+    if start[:3] not in _BY_INODE or len(start) < 11:
+        return True
+    return not b"" != end <= (int.from_bytes(start[:11], "big") + 1).to_bytes(11, "big")
