@@ -20,7 +20,7 @@ from aspenfs.filesystem.marks import Footprint
 from aspenfs.filesystem.recalls import COMMIT, RECALL, Recalls
 from aspenfs.filesystem.taking import TakingPolicy
 from aspenfs.kv.ahead import Loss
-from aspenfs.kv.types import MOD_REVISION, Compare, Event, Operation, TxnResult
+from aspenfs.kv.types import Compare, Event, Operation, TxnResult
 from aspenfs.limits import TXN_OPS_MAX
 from aspenfs.seams import PeerRequests
 
@@ -36,7 +36,7 @@ class Gates:
 
     def __init__(self) -> None:
         self.closed = Counter[int]()  # inode -> proposals
-        self._in_doubt: list[tuple[int, Sequence[int]]] = []  # the last ticket at the failure, and the inodes
+        self._in_doubt: dict[int, int] = {}  # inode -> the last ticket at the time of the failure
         self._ticket = 0
 
     def close(self, inodes: Sequence[int]) -> int:
@@ -53,13 +53,14 @@ class Gates:
 
     def doubt(self, inodes: Sequence[int]) -> None:
         """A proposal has failed or was cancelled, and may still take effect: its gates stay closed."""
-        self.closed.update(inodes)
-        self._in_doubt.append((self._ticket, inodes))
+        self.closed.update(ino for ino in inodes if ino not in self._in_doubt)
+        self._in_doubt.update(dict.fromkeys(inodes, self._ticket))
 
     def decided(self, ticket: int) -> None:
         """A proposal is applied. A node's proposals apply in order, so earlier ones are decided too."""
-        while self._in_doubt and self._in_doubt[0][0] < ticket:
-            self.open(self._in_doubt.pop(0)[1])
+        for ino in [ino for ino, last in self._in_doubt.items() if last < ticket]:
+            del self._in_doubt[ino]
+            self.open((ino,))
 
 
 class Delegations:
@@ -72,7 +73,7 @@ class Delegations:
     def __init__(self, volume: "Volume", peers: PeerRequests | None, *, nowsync: bool) -> None:
         self._volume, self._store, self.nowsync = volume, volume.store, nowsync
         self.own = OwnGrants(volume, nowsync=nowsync)
-        self.policy = TakingPolicy(volume.store, volume.monotonic_ns)
+        self.policy = TakingPolicy(volume.store, volume.monotonic_ns, volume.fences)
         self.gates, self.recalls, self.holder = Gates(), Recalls(volume, peers), Holder(volume, self)
         self.on_loss: list[Callable[[Loss], object]] = []
         self._positions: dict[int, int] = {}  # inode -> the last accepted transaction that relies on it
@@ -116,6 +117,15 @@ class Delegations:
             self._observe()
             for grant, held in self._nowsync_holders(inodes).items():
                 await self.recalls.demand(COMMIT, grant, held)
+
+    async def ask_all(self) -> None:
+        """As `barrier`, for all inodes: for a backup. It skips silent holders, and forces none."""
+        await self._store.barrier()
+        if self.has_nowsync_peers():
+            self._observe()
+            for grant in {grant.holder: grant for grant in self._to_ask.values()}.values():
+                await self.recalls.request(COMMIT, grant, ())
+            await self._store.barrier()
 
     def _nowsync_holders(self, inodes: Iterable[int]) -> dict[Grant, list[int]]:
         found: dict[Grant, list[int]] = {}
@@ -212,9 +222,9 @@ class Delegations:
             await (
                 self.wait_committed() if self.nowsync and not is_upkeep else self.wait_all_committed(inodes)
             )
-            if self._is_overtaken(compares, inodes):
+            if marks.is_outdated(self._store, compares) or any(map(self.other_holder, inodes)):
                 return _OVERTAKEN
-            compares += [marks.unchanged(self._store, ino) for ino in inodes]
+            compares += marks.guards(self._store, compares, inodes)
             if self.own.current and not is_upkeep:
                 then = self._take_along(compares, then, footprint)
             try:
@@ -223,9 +233,19 @@ class Delegations:
                 self.gates.doubt(inodes)
                 raise
             self.gates.decided(ticket)
+            if len(inodes) == 1 and not is_upkeep and self.policy.note_result(inodes[0], result.succeeded):
+                await self._seize(inodes[0])
             return result
         finally:
             self.gates.open(inodes)
+
+    async def _seize(self, ino: int) -> None:
+        """Takes an inode whose changes keep losing against those of a faster node. This transaction compares
+        only the mark, so that node's changes do not make it fail."""
+        if self.own.current and self._store.get(layout.inode_key(ino)) and not self.other_holder(ino):
+            await self._propose(
+                [marks.unchanged(self._store, ino)], [marks.write(ino, self.own.use_current())]
+            )
 
     async def _demand(self, kind: str, inodes: Iterable[int]) -> None:
         """Sends a request to each other node that holds some of these inodes, and waits for its effect."""
@@ -235,16 +255,6 @@ class Delegations:
                 held.setdefault(grant, []).append(ino)
         for grant, some in held.items():
             await self.recalls.demand(kind, grant, some)
-
-    def _is_overtaken(self, compares: Sequence[Compare], inodes: Sequence[int]) -> bool:
-        """Whether another node has taken an inode during a wait, or a compared revision has changed, as a
-        provisional one does at its commit."""
-        for target, _, key, revision in compares:
-            if target == MOD_REVISION:
-                row = self._store.get(key)
-                if revision != (0 if row is None else row.mod_revision):
-                    return True
-        return any(map(self.other_holder, inodes))
 
     def _take_along(
         self, compares: list[Compare], then: Sequence[Operation], footprint: Footprint

@@ -10,7 +10,7 @@ some seconds of use, so that inodes which it no longer changes become free while
 import struct
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aspenfs import errors
@@ -68,7 +68,7 @@ class Use:
     is_used: bool = False  # since the last round
     first_ns: int | None = None
     last_ns: int = 0
-    recalls: int = 0
+    recalled: set[int] = field(default_factory=set)  # one inode of each recall
     reads: int = 0  # by other nodes, since its last use
 
     def note(self) -> None:

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from aspenfs.filesystem.delegations import Delegations
     from aspenfs.filesystem.volume import Volume
 
+_TURN_S: Final = 0.02  # an inode that was taken after conflicts is kept so long, for the change
 _COUNTED_INODES_MAX: Final = 10_000  # for which reads by other nodes are counted; then all counts start anew
 
 
@@ -42,21 +43,23 @@ class Holder:
         if not self._has(number):
             return FAILED
         self.recalls += 1
-        self._policy.note_contended(inodes)
+        self._policy.note_recalled(inodes)
         use = self._own.open.get(number)
         if use is not None:
-            use.recalls += 1
-            if use.recalls >= limits.GRANT_RECALLS_MAX:
+            use.recalled.update(inodes[:1])
+            if len(use.recalled) >= limits.GRANT_RECALLS_MAX:
                 self._own.close(number)
                 self._policy.back_off()
         return await self._in_time(partial(self._release, number, inodes))
 
     async def answer_commit(self, sender: int, body: Any) -> int:
-        """DONE when all work that this node has accepted on the inodes is committed."""
+        """DONE when all work that this node has accepted on the inodes (none: on any) is committed."""
         number, inodes = _parse(body)
         if not self._has(number):
             return FAILED
         delegations, use = self._delegations, self._own.open.get(number)
+        if not inodes:
+            return await self._in_time(delegations.wait_committed)
         if any(map(delegations.is_under_way, inodes)):
             for ino in inodes:
                 self._reads.pop(ino, None)
@@ -91,6 +94,10 @@ class Holder:
         return [ino for ino in inodes if reads[ino] % limits.GRANT_READS_MAX == 0]
 
     async def _release(self, number: int, inodes: Sequence[int]) -> None:
+        tasks = self._volume.tasks
+        if tasks is not None and any(map(self._policy.is_losing, inodes)):
+            await self._store.barrier(inodes)
+            await tasks.wait(tasks.event(), _TURN_S)
         if number in self._own.open and len(inodes) <= limits.NEIGHBOURS_MAX:
             with suppress(errors.NoSpace):  # a full disk still allows deletions, such as that of the grant
                 await self._delegations.release(number, inodes)

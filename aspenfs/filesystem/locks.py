@@ -291,8 +291,9 @@ class Locks:
         some = list(queue)
         try:
             await self._written(ino)
-            # All work, since a lock may protect other files. A loss is reported to descriptors, not here.
-            await self.store.ahead.drain()
+            if ino in self.volume.fences or self.volume.delegations.is_under_way(ino):
+                # All work, since a lock may protect other files. A loss is reported to descriptors, not here.
+                await self.store.ahead.drain()
             await self._commit(ino, some)
         except errors.AspenError as error:
             return _end(queue, some, error)

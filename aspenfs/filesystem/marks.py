@@ -14,7 +14,9 @@ from aspenfs.kv.store import Store
 from aspenfs.kv.types import (
     DELETE,
     EQUAL,
+    FIELD,
     MERGE,
+    MOD_REVISION,
     PUT,
     Compare,
     Operation,
@@ -88,6 +90,29 @@ def unchanged(store: Store, ino: int) -> Compare:
         return absent(key)
     field = int.from_bytes(row.value[FORMAT_AT:TARGET], "little", signed=True)
     return compare_field(key, FORMAT_AT, EQUAL, field)
+
+
+def guards(store: Store, compares: Sequence[Compare], inodes: Sequence[int]) -> list[Compare]:
+    """The further compares that fix the marks of these inodes. A compare of a row's revision does so too."""
+    fixed = {compare[2] for compare in compares if compare[0] == MOD_REVISION or _is_of_mark(compare)}
+    return [unchanged(store, ino) for ino in inodes if inode_key(ino) not in fixed]
+
+
+def is_outdated(store: Store, compares: Sequence[Compare]) -> bool:
+    """Whether a compared mark or revision has changed, as a provisional revision does at its commit."""
+    for compare in compares:
+        target, _, key, operand = compare
+        if target == MOD_REVISION:
+            row = store.get(key)
+            if operand != (0 if row is None else row.mod_revision):
+                return True
+        elif _is_of_mark(compare) and compare != unchanged(store, int.from_bytes(key[3:], "big")):
+            return True
+    return False
+
+
+def _is_of_mark(compare: Compare) -> bool:
+    return compare[0] == FIELD and compare[2].startswith(INODE_PREFIX) and compare[3][0] == FORMAT_AT
 
 
 def write(ino: int, number: int) -> Operation:

@@ -46,7 +46,7 @@ class Recalls:
         if grant.holder == self._store.node_id or not self._volume.is_member(grant.holder):
             await grants.revoke(self._store, grant.lease)  # that life can commit nothing any more
             return
-        answer = await self._ask(kind, grant, inodes)
+        answer = await self.request(kind, grant, inodes)
         if answer == DONE:
             await self._store.barrier(inodes)
             return
@@ -60,7 +60,7 @@ class Recalls:
         if not await self._wait_ended(grant, patience_ms):
             await self._force(grant)
 
-    async def _ask(self, kind: str, grant: Grant, inodes: Sequence[int]) -> int:
+    async def request(self, kind: str, grant: Grant, inodes: Sequence[int]) -> int:
         """The holder's last answer; FAILED if there is none."""
         answer, body = FAILED, (grant.number, list(inodes))
         if self._peers is not None:

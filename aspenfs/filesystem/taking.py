@@ -4,7 +4,7 @@ All of this is policy: a wrong choice costs a recall, never correctness. The aim
 on its own holds all that it changes, and that nodes which share inodes do not recall them back and forth.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final
 
@@ -19,25 +19,62 @@ from aspenfs.limits import NEIGHBOURS_MAX, TAKE_BACKOFF_MS, TAKE_QUIET_MS
 _SERIES_NS: Final = 1000 * NS_PER_MS  # files that are taken within this time of each other form a series
 _SERIES_MIN: Final = 3  # files in a series, from which on neighbours are taken
 _BUSY_VERSION: Final = 4  # of an inode's row: it has seen more than create, write and rename
+# Changes in a row by this node, with none by another, after which it does not wait for the quiet time. A
+# wrong guess costs one commit.
+_RUN_OF_FILE, _RUN_OF_DIRECTORY = 3, 16
+_YIELD_NS: Final = 250 * NS_PER_MS  # for a node that has recalled an inode to make its change
+_CONFLICTS_MAX: Final = 3  # failed changes of an inode in a row, after which it is taken at any rate
 
 
 class TakingPolicy:
     """The choices of one node."""
 
-    def __init__(self, store: Store, monotonic_ns: Callable[[], int]) -> None:
-        self._store, self._now = store, monotonic_ns
+    def __init__(self, store: Store, monotonic_ns: Callable[[], int], locked: Container[int]) -> None:
+        """`locked`: the files on which this node has locks."""
+        self._store, self._now, self._locked = store, monotonic_ns, locked
+        self._yields: dict[int, int] = {}  # recalled inode -> until when no run of changes takes it back
         self._contended: dict[int, int] = {}  # inode -> when it is quiet again
+        self._runs: dict[int, int] = {}  # of contended inodes: own changes since the last foreign one
+        self._conflicts: dict[int, int] = {}  # of contended inodes
         self._paused_until_ns = self._backoff_until_ns = self._series_until_ns = self._series = 0
 
     def note_contended(self, inodes: Iterable[int]) -> None:
-        """Another node has changed these inodes, or is about to."""
+        """Another node has changed these inodes."""
         contended, until_ns = self._contended, self._now() + TAKE_QUIET_MS * NS_PER_MS
         for ino in inodes:
             contended[ino] = until_ns
+            self._runs.pop(ino, None)
+
+    def note_recalled(self, inodes: Sequence[int]) -> None:
+        self.note_contended(inodes)
+        self._yields.update(dict.fromkeys(inodes, self._now() + _YIELD_NS))
+
+    def is_losing(self, ino: int) -> bool:
+        """Whether this node's last proposed changes of an inode failed because of other nodes' changes."""
+        return self._conflicts.get(ino, 0) >= _CONFLICTS_MAX
+
+    def note_result(self, ino: int, succeeded: bool) -> bool:
+        """Records how a proposed change of one inode has ended. True if the inode is to be taken now."""
+        conflicts = self._conflicts.pop(ino, 0) + 1
+        if succeeded or ino not in self._contended:
+            return False
+        self._conflicts[ino] = conflicts
+        return self.is_losing(ino) and self._now() >= self._paused_until_ns
+
+    def _count_change(self, ino: int) -> None:
+        """Ends the quiet time of an inode that only this node goes on changing."""
+        row = self._store.get(inode_key(ino))
+        if row is not None and (ino in self._locked or self._yields.get(ino, 0) <= self._now()):
+            self._runs[ino] = run = self._runs.get(ino, 0) + 1
+            if run >= (_RUN_OF_DIRECTORY if _is_directory(row) else _RUN_OF_FILE):
+                del self._contended[ino]
 
     def forget_quiet(self) -> None:
         now = self._now()
         self._contended = {ino: until_ns for ino, until_ns in self._contended.items() if until_ns > now}
+        self._yields = {ino: until_ns for ino, until_ns in self._yields.items() if until_ns > now}
+        self._runs = {ino: run for ino, run in self._runs.items() if ino in self._contended}
+        self._conflicts = {ino: count for ino, count in self._conflicts.items() if ino in self._contended}
 
     def pause(self, duration_ms: int = TAKE_QUIET_MS) -> None:
         """Takes nothing for a while: another node needs inodes, and it is not known which."""
@@ -61,10 +98,12 @@ class TakingPolicy:
         backs_off = now < self._backoff_until_ns
         taken, file = list[int](), 0
         for ino in footprint.existing:
+            if ino in self._contended:
+                self._count_change(ino)
             row = None if ino in footprint.deleted else self._free_row(ino, now)
             if row is None:
                 continue
-            if unpack_inode(row.value).mode >> 12 != DIRECTORY:
+            if not _is_directory(row):
                 if backs_off and (row.version < _BUSY_VERSION or len(footprint.existing) > 1):
                     continue
                 file = ino
@@ -105,3 +144,7 @@ class TakingPolicy:
         aligned, so that a walk in any order takes each of them once."""
         first = ino - ino % NEIGHBOURS_MAX
         return range(first, first + NEIGHBOURS_MAX)
+
+
+def _is_directory(row: Record) -> bool:
+    return unpack_inode(row.value).mode >> 12 == DIRECTORY

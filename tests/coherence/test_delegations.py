@@ -7,6 +7,7 @@ import trio
 
 from aspenfs import errors, limits
 from aspenfs.filesystem import grants, layout, marks
+from aspenfs.filesystem.lock_table import Lock
 from aspenfs.filesystem.recalls import COMMIT, RECALL
 from aspenfs.kv.types import add, merge, patch, put
 from tests.coherence.holding import QUIET_S, workers
@@ -269,5 +270,55 @@ def test_the_check_finds_and_mends_stray_grants_and_marks() -> None:
         assert sorted(problem.where for problem in problems) == ["grant 7", "grant 8", f"inode {d}"]
         for problem in problems:
             await a.store.txn([], problem.mend)
+
+    run(test)
+
+
+def test_a_host_that_takes_over_does_not_wait_for_the_quiet_time() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b, d = await workers(hosts)
+        file = await a.create(d, b"f", b"a")
+        await a.publish()
+        entries = len(hosts.log)
+        for _ in range(50):
+            await b.append(file, b"b")
+        for n in range(50):
+            await b.create(d, b"%d" % n)
+        assert len(hosts.log) - entries < 30
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_writes_under_a_lock_are_accepted_and_fenced(is_cut_off: bool) -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b, d = await workers(hosts, "wsync")
+        file, lock = await a.create(d, b"db"), Lock(0, 1, True, True, 0, 1 << 62, 1, 1, 0)
+        await a.tree.lock(file, lock, waits=False)
+        assert not a.delegations.is_under_way(file)
+        await a.append(file, b"page")
+        assert a.delegations.is_under_way(file)
+        if is_cut_off:
+            a.store.cut = True
+        else:
+            await a.tree.unlock(file, lock)
+            assert not a.delegations.is_under_way(file)
+        await b.tree.lock(file, lock, waits=True)
+        a.store.go_on()
+        await trio.sleep(15)
+        assert await b.read(file) == (b"" if is_cut_off else b"page")
+        assert [type(loss.error) for loss in a.losses] == [errors.LockLost] * is_cut_off
+
+    run(test)
+
+
+def test_a_backup_has_the_work_of_each_nowsync_holder_that_answers() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b, c, d = await workers(hosts, count=3)
+        file = await a.create(d, b"f")
+        c.store.cut = True
+        await b.delegations.ask_all()
+        assert b.volume.inode(file) == a.volume.inode(file)
+        assert b.delegations.recalls.revocations == 0
 
     run(test)

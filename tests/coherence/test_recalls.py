@@ -193,3 +193,28 @@ def test_a_holder_refuses_malformed_requests_and_foreign_grants(kind: str) -> No
         assert a.holds(d)
 
     run(test)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_fast_writer_does_not_starve_a_slow_one(seed: int) -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b, d = await workers(hosts, "wsync")
+        file = await a.create(d, b"log")
+        await a.publish()
+        a.store.delay, b.store.delay = lambda: 0.0002, lambda: 0.001
+
+        async def flood() -> None:
+            while True:
+                await a.append(file, b"a")
+                await trio.sleep(0.001)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(flood)
+            for _ in range(10):
+                await b.append(file, b"b")
+                await trio.sleep(0.01)
+            nursery.cancel_scope.cancel()
+        await b.publish()
+        assert (await a.read(file)).count(b"b") == 10
+
+    run(test, seed)

@@ -102,7 +102,7 @@ class OnlineBackup:
 
     async def _catch_up(self) -> None:
         """What was written anywhere before this call is in the state database afterwards."""
-        await self._store.barrier()
+        await self._source.volume.delegations.ask_all()
         revision = await self._store.committed()
         with trio.move_on_after(APPLIED_WITHIN_S):
             await self._store.applied(revision)
