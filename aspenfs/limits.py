@@ -135,6 +135,15 @@ CHUNK_FETCH_AHEAD_BYTES = 16 * MIB  # of a file, fetched behind a chunk that a r
 CHUNK_FETCH_AHEAD_MAX = 256  # and chunks
 CHUNK_FETCH_REQUESTS_MAX = 4  # for chunks that nobody waits for yet, at once
 CHUNK_MISSING_MAX = 64 * KIB  # known to be missing here, some 200 bytes each; a walk finds the others later
+OBJECT_BYTES = 8 * MIB  # an object is full with the chunk that reaches this size
+OBJECT_CHUNKS_MAX = TXN_OPS_MAX - 8  # in one object: one transaction registers them all
+OBJECT_UPLOADS_MAX = 4  # objects that a node uploads at once, each in memory
+OBJECT_QUEUE_MAX = 64 * KIB  # chunks or objects in each list of work, some 250 bytes each
+OBJECT_RANGE_BYTES = 4 * MIB  # read ahead by one request
+OBJECT_READS_MAX = 8  # such requests at once
+OBJECT_AHEAD_BYTES = 32 * MIB  # of a file, ahead of a sequential reader
+OBJECT_WAIT_S = 60  # a writer waits so long for an object store that takes nothing: enough for its restart
+OBJECT_GRACE_S = 300  # a chunk keeps its location so long after its last name went
 SNAPSHOT_AGE_MAX_S = 600  # a snapshot being sent pins pages of the state so long at most
 SNAPSHOT_IDLE_S_MAX = 60  # and is dropped when nobody has read from it for so long
 SNAPSHOTS_MAX = 2  # being sent at a time; who asks for more waits
@@ -250,6 +259,7 @@ assert 2 * SESSION_KEEPALIVE_MS < SESSION_TTL_MS
 assert 2 * LOCK_HOSTS_MAX + 2 <= TXN_OPS_MAX * 3 // 4  # the rest is for who waits in a circle
 assert LOCKS_MAX * 64 < VALUE_BYTES_MAX  # bytes of a lock in its row, at the most
 assert CHUNK_BYTES_MAX + 64 * KIB < PEER_REQUEST_BYTES_MAX
+assert OBJECT_GRACE_S >= 2 * CHUNK_PIN_S  # a location stands in for a pinned copy
 assert CHUNK_ASK_MAX * 64 <= 64 * KIB  # so much of a request is room for digests
 assert PEER_REQUEST_BYTES_MAX * CHUNK_PUSH_REQUESTS_MAX <= CHUNK_PUSH_BYTES_MAX
 assert SNAPSHOT_BLOCK_BYTES + 2 * VALUE_BYTES_MAX < PEER_REQUEST_BYTES_MAX  # a largest row fits

@@ -62,9 +62,9 @@ def verify(
             _clear(segments, segment, table)
 
 
-def walk(segments: SegmentSet, index: BlobIndex) -> Iterator[bytes]:
-    """The digest of each chunk."""
-    for number in sorted(segments.segments):
+def walk(segments: SegmentSet, index: BlobIndex, only: int | None) -> Iterator[bytes]:
+    """The digest of each chunk, of all segments or `only` one."""
+    for number in sorted(segments.segments) if only is None else (only,):
         segment = segments.segments.get(number)
         if segment is None:
             continue

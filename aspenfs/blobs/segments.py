@@ -39,6 +39,7 @@ class SegmentSet(SegmentFiles):
         super().__init__(disk, directory)
         self.segment_bytes = segment_bytes
         self.dropped_bytes = 0
+        self.total_bytes = 0  # of all segments
         self._current: Segment | None = None
         self._unsealed: dict[int, Segment] = {}  # the current one and full ones not yet sealed
         self._next_id = 1
@@ -76,6 +77,7 @@ class SegmentSet(SegmentFiles):
             segment.end = segment.synced = table.end
             segment.full = segment.sealed = True
             self.segments[number] = segment
+            self.total_bytes += segment.end
             yield segment, table
         if scanned:
             self._sync_directory(self._directory)
@@ -113,7 +115,15 @@ class SegmentSet(SegmentFiles):
                 segment.path, 0, f"this is segment {header.segment:08x}, renamed", "give it its name back"
             )
 
+    def note_read(self, location: int) -> None:
+        self.segments[location >> 32].used = self._next_id
+
     # --- appending ---
+
+    def resize(self, segment_bytes: int) -> None:
+        self.segment_bytes = segment_bytes
+        if self._current is not None and self._current.end > segment_bytes:
+            self._finish_current()
 
     def append_chunk(self, digest: bytes, data: bytes | bytearray | memoryview) -> int:
         """Into the page cache; the location. NoSpace leaves everything as it was."""
@@ -166,6 +176,7 @@ class SegmentSet(SegmentFiles):
                 self._finish_current()  # never append behind it
             raise write_error(segment.path, error) from error
         segment.table.end = segment.end = offset + fmt.record_size(length)
+        self.total_bytes += segment.end - offset
 
     def _begin(self) -> Segment:
         segment = Segment(self._next_id, self._path(fmt.segment_name(self._next_id)))
@@ -183,6 +194,7 @@ class SegmentSet(SegmentFiles):
         segment.synced = 0
         self._opened.append(segment)
         self.segments[segment.id] = segment
+        self.total_bytes += segment.end
         self._names_changed += 1
         self._finish_current()
         self._current = self._unsealed[segment.id] = segment
@@ -293,6 +305,7 @@ class SegmentSet(SegmentFiles):
         segment.file = None
         self._unlink(segment, with_table=True)
         del self.segments[segment.id]
+        self.total_bytes -= segment.end
         self._removed[segment.id] = (self._names_changed + 1, file)
         self._names_changed += 1
 

@@ -111,6 +111,14 @@ class BlobStore:
         """As `get`, whole, for who reads many chunks once: those that readers come back to stay cached."""
         return self._cache.get(digest) or self._read(digest)
 
+    def remember(self, digest: bytes, chunk: bytes) -> None:
+        """Keeps a verified chunk in memory for a while, whether it is on the disk or not."""
+        self._cache.add(digest, chunk)
+
+    def recall(self, digest: bytes) -> bytes | None:
+        """The chunk, if it is in memory."""
+        return self._cache.get(digest)
+
     def has(self, digest: bytes) -> bool:
         """Stored, and not known to be damaged."""
         return self._locate(digest) is not None
@@ -194,6 +202,7 @@ class BlobStore:
                 problem = problem or error
                 continue
             self._damaged.discard(location)
+            self._segments.note_read(location)
             return chunk
         raise problem or NotFound(f"chunk {digest.hex()}")
 
@@ -242,17 +251,31 @@ class BlobStore:
         """
         return verify(self._segments, self._index, self._damaged, quarantine=quarantine)
 
-    def digests(self) -> Iterator[bytes]:
+    def digests(self, segment: int | None = None) -> Iterator[bytes]:
         """The chunks that are here, one a step, read from their headers; some 3 µs each. Those put,
         moved or deleted meanwhile may be given or not, or twice; what has no readable header is left out."""
-        return walk(self._segments, self._index)
+        return walk(self._segments, self._index, segment)
+
+    def coldest_segments(self) -> list[int]:
+        """The sealed segments, beginning with the one that was read or written longest ago."""
+        sealed = [(one.used, one.id) for one in self._segments.segments.values() if one.sealed]
+        return [number for _, number in sorted(sealed)]
+
+    def resize_segments(self, segment_bytes: int) -> None:
+        """Sets the size of future segments."""
+        self._segments.resize(segment_bytes)
+
+    @property
+    def total_bytes(self) -> int:
+        """Of all segments, deleted chunks included."""
+        return self._segments.total_bytes
 
     def stats(self) -> BlobStats:
         segments = self._segments.segments.values()
         return BlobStats(
             chunks=len(self._index),
             live_bytes=sum(segment.live for segment in segments),
-            total_bytes=sum(segment.end for segment in segments),
+            total_bytes=self.total_bytes,
             segments=len(segments),
             damaged=len(self._damaged),
             dropped_bytes=self._segments.dropped_bytes,

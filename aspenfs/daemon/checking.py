@@ -9,6 +9,7 @@ that appends to it has verified it when it started.
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,7 +21,8 @@ from aspenfs.daemon.lock import ENDING_S, StateLock
 from aspenfs.daemon.paths import StateDirectory
 from aspenfs.filesystem.check import Check, ChunksOf, Scannable, unnamed_blobs
 from aspenfs.filesystem.damaged import Place, places, replacements
-from aspenfs.filesystem.layout import BLOB_PREFIX, named_digests
+from aspenfs.filesystem.layout import BLOB_PREFIX
+from aspenfs.filesystem.locations import has_chunks_of
 from aspenfs.filesystem.volume import NoReplicas, Replicas
 from aspenfs.kv.types import Record
 from aspenfs.runtime.control.command import Call
@@ -103,7 +105,7 @@ def _opened(path: Path, blobs: BlobStore) -> NodeStore:
         SystemClock(),
         SystemEntropy(),
         background=False,
-        verify_entry=lambda command: all(map(blobs.has, named_digests(command))),
+        verify_entry=partial(has_chunks_of, blobs.has),
     )
 
 

@@ -60,6 +60,8 @@ class GarbageCollection:
                 if step.needs_sync:
                     await trio.to_thread.run_sync(self.blobs.sync)
                 await trio.lowlevel.checkpoint()
+        except errors.Busy:  # the cache of an object store is compacting
+            return
         except errors.NoSpace as error:
             self.short_of_room(error)
             raise

@@ -34,7 +34,8 @@ from aspenfs.daemon.trees import Trees
 from aspenfs.daemon.troubles import Troubles
 from aspenfs.events.stream import notices
 from aspenfs.filesystem.garbage import Garbage
-from aspenfs.filesystem.layout import BLOB_PREFIX, named_digests
+from aspenfs.filesystem.layout import BLOB_PREFIX
+from aspenfs.filesystem.locations import has_chunks_of
 from aspenfs.filesystem.volume import Volume
 from aspenfs.fuse import handshake
 from aspenfs.fuse.handshake import Handshake
@@ -66,6 +67,7 @@ from aspenfs.runtime.membership.peering import LatePeers, Peering
 from aspenfs.runtime.membership.reports import Reports
 from aspenfs.runtime.membership.upgrades import Upgrades
 from aspenfs.runtime.methods.cluster import ClusterControl
+from aspenfs.runtime.objects.service import ESSENTIAL, Objects
 from aspenfs.runtime.peers import credentials
 from aspenfs.runtime.peers import settings as peer_settings
 from aspenfs.runtime.snapshots.server import SnapshotServer
@@ -108,12 +110,12 @@ class Node:
             disk=disk,
             pre_sync=[self._sync_blobs],
             pre_sync_due=lambda: self.blobs.dirty,
-            verify_entry=self._has_chunks_of,
+            verify_entry=partial(has_chunks_of, self.blobs.has),
             reserve=Reserve(directory.path),
             incarnation=incarnation.number,
             salvages=True,
             before_propose=self._before_propose,
-            essential=[prefix for record in records() for prefix in record.essential()],
+            essential=[*ESSENTIAL, *(prefix for record in records() for prefix in record.essential())],
         )
         if self.store.identity.name != options.name:
             raise errors.InvalidArgument(
@@ -132,6 +134,9 @@ class Node:
             is_member=self._is_member,
             breathe=trio.lowlevel.checkpoint,
         )
+        self.objects = Objects(self.buckets, self.replicator, self.peers, clock, SystemEntropy(),
+                               is_in_use=self._is_in_use, leads=lambda: self.store.consensus.leading,
+                               sync=self.blob_sync, disk_size=self._disk_size)  # fmt: skip
         self.trees = Trees(
             Resources(
                 store=self.store,
@@ -255,13 +260,17 @@ class Node:
     async def _before_propose(self, command: Command) -> None:
         await self.replicator.before_propose(command)
 
-    def _has_chunks_of(self, command: Command) -> bool:
-        return all(map(self.blobs.has, named_digests(command)))
+    def _is_in_use(self, digest: bytes) -> bool:
+        return digest in self.volume.pinned or self.store.ahead.needs_chunk(digest)
+
+    def _disk_size(self) -> tuple[int, int]:
+        disk = os.statvfs(self.directory.path)
+        return disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
 
     def _usage(self) -> Usage:
         disk = os.statvfs(self.directory.path)
         free = disk.f_bavail if self.store.space.refusal is None else 0  # the rest is reserved for deletes
-        return Usage(disk.f_frsize, disk.f_blocks, free, 0, 0)
+        return self.objects.usage(Usage(disk.f_frsize, disk.f_blocks, free, 0, 0))
 
     def status(self) -> Mapping[str, Any]:
         """The status document of cluster/ and `aspen status`."""
@@ -323,6 +332,7 @@ class Node:
                 await nursery.start(self.store.run)
                 await nursery.start(self.tasks.run)
                 await nursery.start(self.replicator.run)
+                await nursery.start(self.objects.run)
                 nursery.start_soon(self.damaged.run)
                 nursery.start_soon(self.clocks.run)
                 nursery.start_soon(self.reports.run)

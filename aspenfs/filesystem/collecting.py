@@ -5,10 +5,11 @@ The counts of references decide (`references.py`); which chunks to look at is no
 
 from itertools import islice
 
-from aspenfs.filesystem.layout import BLOB_PREFIX
+from aspenfs.filesystem.layout import BLOB_PREFIX, I64
+from aspenfs.filesystem.locations import location_in
 from aspenfs.filesystem.references import count_in
 from aspenfs.filesystem.volume import Volume
-from aspenfs.kv.types import EQUAL, compare_field, delete, prefix_end
+from aspenfs.kv.types import EQUAL, compare_value, delete, prefix_end
 
 
 class Collector:
@@ -51,12 +52,13 @@ class Collector:
                 candidates[digest] = noticed  # behind the others
             elif not count_in(row):
                 to_delete[digest] = noticed
-                if row is not None and replicas.removes_rows:
+                # A row with a location is left to the collection of objects.
+                if row is not None and replicas.removes_rows and location_in(row) is None:
                     rows.append(BLOB_PREFIX + digest)
         try:
             self.blobs.delete(list(to_delete))
             if rows:
-                compares = [compare_field(key, 0, EQUAL, 0) for key in rows]
+                compares = [compare_value(key, EQUAL, I64(0)) for key in rows]
                 if not (await volume.txn(compares, [delete(key) for key in rows])).succeeded:
                     candidates.update(to_delete)
         except BaseException:

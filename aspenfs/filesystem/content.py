@@ -27,6 +27,7 @@ from aspenfs.filesystem.layout import (
     unpack_extent,
     unpack_inode,
 )
+from aspenfs.filesystem.read_ahead import ReadAhead
 from aspenfs.filesystem.references import References
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
 from aspenfs.kv.keys import pack_u64
@@ -63,6 +64,7 @@ class Content:
 
     def __init__(self, volume: Volume) -> None:
         self.volume, self.store, self.blobs = volume, volume.store, volume.blobs
+        self._read_ahead = ReadAhead()
 
     # --- reading ---
 
@@ -107,8 +109,9 @@ class Content:
     async def read_through(
         self, ino: int, offset: int, size: int, problem: errors.Corrupt
     ) -> bytes | memoryview:
-        """As `read`, which failed with `problem`: what is not here comes from other nodes. Unavailable."""
-        if not self.volume.replicas.shared:
+        """As `read`, which failed with `problem`: fetches the missing chunks. Unavailable, BucketError."""
+        replicas = self.volume.replicas
+        if not replicas.shared and replicas.objects is None:
             raise problem
         chunks: dict[bytes, bytes] = {}  # kept until the end of this call: the disk may have no room
         for _ in range(ATTEMPTS):
@@ -119,11 +122,14 @@ class Content:
                 problem = error
             end = min(offset + size, file_size)
             wanted = self._absent(ino, offset, end)
-            ahead = self._absent(ino, end, min(end + CHUNK_FETCH_AHEAD_BYTES, file_size))
+            low, high = end, end + CHUNK_FETCH_AHEAD_BYTES
+            if replicas.objects is not None:
+                low, high = self._read_ahead.advance(ino, offset, end)
+            ahead = self._absent(ino, low, min(high, file_size))
             for at, digest in enumerate(wanted):
                 if not self.blobs.has(digest) and digest not in chunks:  # it may have come meanwhile
                     others = [*wanted[at + 1 :], *ahead]
-                    chunks[digest] = await self.volume.replicas.fetch(digest, others)
+                    chunks[digest] = await replicas.fetch(digest, others)
         raise problem
 
     def _absent(self, ino: int, start: int, end: int) -> list[bytes]:

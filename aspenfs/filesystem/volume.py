@@ -41,12 +41,36 @@ class Blobs(Protocol):
     def delete(self, digests: Sequence[bytes]) -> None: ...
 
 
+class ObjectTier(Protocol):
+    """The object stores of a cluster, as writers see them (docs/design/objects.md)."""
+
+    @property
+    def writes_through(self) -> bool:
+        """Whether a file counts as written only when its chunks are in the object store."""
+
+    async def wait_for_room(self) -> None:
+        """Waits while the cache is full of chunks that are not uploaded; else does not suspend. NoSpace."""
+
+    def track(self, ino: int, digests: Iterable[bytes]) -> None:
+        """Notes for `flush` that a file names these chunks now."""
+
+    async def flush(self, ino: int) -> None:
+        """Waits until the tracked chunks of a file are in the object store. BucketError."""
+
+    async def secure(self, digests: Sequence[bytes]) -> bool:
+        """The same for chunks that are about to get a name. False if the cluster uploads nothing."""
+
+
 class Replicas(Protocol):
     """The same chunks on other nodes, and what they mean here (docs/design/chunk-replication.md)."""
 
     @property
     def shared(self) -> bool:
         """Do other nodes collect what nothing names? Then who relies on a name compares the count."""
+
+    @property
+    def objects(self) -> ObjectTier | None:
+        """None unless the cluster has had an object store."""
 
     @property
     def may_collect(self) -> bool:
@@ -68,6 +92,7 @@ class NoReplicas:
     """A node that is alone."""
 
     shared, may_collect, removes_rows = False, True, True
+    objects = None
 
     def is_pinned(self, digest: bytes) -> bool:
         return False

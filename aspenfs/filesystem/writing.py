@@ -24,6 +24,7 @@ from aspenfs.filesystem.layout import (
     Inode,
     extent_key,
     inode_key,
+    named_by,
     unpack_inode,
 )
 from aspenfs.filesystem.references import References
@@ -204,6 +205,8 @@ class Writer:
             if result.succeeded:
                 if references.deltas:
                     self.volume.unreference(references.lost())
+                    if (objects := self.volume.replicas.objects) is not None and objects.writes_through:
+                        objects.track(ino, named_by(operations))
                 return starts
         raise conflict(f"write to inode {ino}")
 

@@ -17,6 +17,7 @@ from aspenfs.filesystem.orphans import Orphans
 from aspenfs.filesystem.ranges import Ranges
 from aspenfs.filesystem.volume import Volume
 from aspenfs.filesystem.writing import Writer
+from aspenfs.limits import INLINE_WRITE_BYTES_MAX
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import (
     FALLOC_KEEP_SIZE,
@@ -160,8 +161,8 @@ class OpenInode(OpenFile):
     """One open file description."""
 
     __slots__ = (
-        "appends", "direct_io", "errors_seen", "files", "flags", "ino", "times_lost", "unprivileged",
-        "writer",
+        "appends", "direct_io", "errors_seen", "files", "flags", "ino", "needs_flush", "times_lost",
+        "unprivileged", "writer",
     )  # fmt: skip
 
     def __init__(self, files: OpenFiles, ino: int, flags: int, *, unprivileged: bool) -> None:
@@ -171,6 +172,8 @@ class OpenInode(OpenFile):
         self.appends = bool(flags & os.O_APPEND)
         self.direct_io = must_append_whole(flags, files.store.alone)
         self.errors_seen = files.gate.error_count
+        objects = files.volume.replicas.objects
+        self.needs_flush = objects is not None and bool(flags & os.O_ACCMODE) and objects.writes_through
 
     async def read(self, offset: int, size: int) -> bytes:
         files = self.files
@@ -194,6 +197,9 @@ class OpenInode(OpenFile):
             self.check_locks()
         if unprivileged is None:
             unprivileged = self.unprivileged
+        objects = files.volume.replicas.objects
+        if objects is not None and offset + len(data) >= INLINE_WRITE_BYTES_MAX:  # else it makes no chunk
+            await objects.wait_for_room()
         if (self.direct_io or unprivileged) and not mapped:
             await files.before_write(ino, unprivileged)
         self._raise_failure()
@@ -292,10 +298,18 @@ class OpenInode(OpenFile):
 
     async def flush(self, thread: int = 0) -> None:
         self.files.closed(self)
+        if self.needs_flush:
+            await self._upload()
         await self.files.gate.enter(self.ino)
         self._raise_failure()
 
+    async def _upload(self) -> None:
+        """With upload=through, waits until the chunks that this node wrote are in the object store."""
+        if (objects := self.files.volume.replicas.objects) is not None:
+            await objects.flush(self.ino)
+
     async def sync(self, data_only: bool) -> None:
+        await self._upload()
         await self.files.gate.sync()
         self._raise_failure()
 

@@ -206,11 +206,11 @@ class Fetcher:
         self.fetched_chunks += 1
         if want.waiting:
             want.data = data
-        want.found, want.kept = True, self._keep(want.digest, data)
+        want.found, want.kept = True, self.keep(want.digest, data)
         self._end(want)
 
-    def _keep(self, digest: bytes, data: bytes) -> bool:
-        """False without room for it: who waits gets it all the same."""
+    def keep(self, digest: bytes, data: bytes) -> bool:
+        """Stores a verified chunk. False if there is no room for it."""
         try:
             if not self.has_room():
                 return False

@@ -5,7 +5,8 @@ only seconds later. Pins are kept in a few generations, so that they cost one se
 at a time. They are not written down: a node that has just started spares everything for so long.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Set
+from contextlib import contextmanager
 from typing import Final
 
 from aspenfs.limits import CHUNK_PIN_S, CHUNK_PINS_MAX
@@ -25,6 +26,7 @@ class Pins:
         self._began = now_ns()  # of the newest generation
         self._generations: list[set[bytes]] = [set() for _ in range(_PARTS + 1)]  # the newest first
         self._ended: set[bytes] = set()
+        self._recorded: set[bytes] | None = None
 
     def add(self, digest: bytes) -> bool:
         """False if there is no room for it: then nothing was promised."""
@@ -33,7 +35,18 @@ class Pins:
         if digest not in newest and len(self) >= self._most:
             return False
         newest.add(digest)
+        if self._recorded is not None:
+            self._recorded.add(digest)
         return True
+
+    @contextmanager
+    def recording(self) -> Iterator[Set[bytes]]:
+        """Collects the digests that are pinned meanwhile. For one caller at a time."""
+        self._recorded = set()
+        try:
+            yield self._recorded
+        finally:
+            self._recorded = None
 
     def __contains__(self, digest: bytes) -> bool:
         self._turn()

@@ -122,6 +122,11 @@ class Pusher:
         if chunk is None:
             self._begin(digest, len(data), data)
 
+    def forget(self, digest: bytes) -> None:
+        """Discards the confirmations of a chunk, whose holders may have evicted it since."""
+        if (chunk := self._chunks.pop(digest, None)) is not None:
+            self._release(chunk)
+
     async def ensure(self, digests: Sequence[bytes]) -> None:
         """Waits until a majority of each half of the voters has these chunks on disk, and spares them.
 

@@ -66,7 +66,9 @@ class Receiver:
         flags = bytearray()
         for digest in wire.digests_of(body):
             # Read, not looked up: who asks will rely on this copy as on one that it has just sent.
-            flags.append(self._pins.add(digest) and self._read(digest) is not None)
+            # A chunk from an object store may be in memory only.
+            is_here = self._pins.add(digest) and self._read(digest) is not None
+            flags.append(is_here and self._chunk_store.has(digest))
             await trio.lowlevel.checkpoint()
         if any(flags):
             await self._sync()  # it may be in the page cache only

@@ -18,6 +18,8 @@ import trio
 from aspenfs import errors
 from aspenfs.blobs.store import BlobStore
 from aspenfs.filesystem import references
+from aspenfs.filesystem.layout import BLOB_PREFIX
+from aspenfs.filesystem.locations import needs_disks
 from aspenfs.kv.store import Store
 from aspenfs.limits import CHUNK_MISSING_MAX
 from aspenfs.runtime.chunks.fetch import Fetcher
@@ -91,6 +93,14 @@ class Repair:
         self._missing[digest] = trio.current_time() + delay_s
         self._wake.set()
 
+    def forget(self, digest: bytes) -> None:
+        """This chunk is in an object store now."""
+        self._missing.pop(digest, None)
+        self._unavailable.pop(digest, None)
+
+    def _is_missing(self, digest: bytes) -> bool:
+        return not self._chunk_store.has(digest) and needs_disks(self._store.get(BLOB_PREFIX + digest))
+
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._for_ever, self._walk_on)
@@ -119,7 +129,7 @@ class Repair:
         if len(self._missing) < WALK_AHEAD:
             rows = references.rows(self._store, position, WALK_ROWS)
             for digest, count in rows:
-                if count > 0 and not self._chunk_store.has(digest):
+                if count > 0 and self._is_missing(digest):
                     self.miss(digest)
             if len(rows) == WALK_ROWS:
                 self._position = rows[-1][0]
@@ -140,9 +150,9 @@ class Repair:
         nowhere, no_room = await self._fetcher.fill(batch)
         for digest in batch:
             self._missing.pop(digest, None)
-        if nowhere:
-            logger.info("blobs=%d are on no node that is connected", len(nowhere))
-            self._unavailable.update(dict.fromkeys(nowhere))
+        if lost := list(filter(self._is_missing, nowhere)):  # the others were uploaded and evicted meanwhile
+            logger.info("blobs=%d are on no node that is connected", len(lost))
+            self._unavailable.update(dict.fromkeys(lost))
             self._retry_at = trio.current_time() + RETRY_S
         self._missing.update(dict.fromkeys(no_room, trio.current_time() + NO_ROOM_S))
         self._no_room = bool(no_room)
@@ -166,7 +176,7 @@ class Repair:
         for digest, at in self._missing.items():
             if at > now or len(batch) == BATCH:
                 break
-            if self._chunk_store.has(digest) or references.count(self._store, digest) <= 0:
+            if not self._is_missing(digest):
                 gone.append(digest)
             else:
                 batch.append(digest)

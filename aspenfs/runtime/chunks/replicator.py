@@ -5,18 +5,20 @@ proposes, and where observers hear of what was applied. While the node is alone 
 through. Which rules make the parts safe together is in docs/design/chunk-replication.md.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import trio
 
 from aspenfs.blobs.format import digest_of
 from aspenfs.blobs.store import BlobStore
 from aspenfs.cluster.types import Configuration, NodeId
-from aspenfs.errors import ClusterError, NoSpace
+from aspenfs.errors import ClusterError, Corrupt, NoSpace, NotFound, Unavailable
 from aspenfs.filesystem import references
 from aspenfs.filesystem.garbage import Garbage
+from aspenfs.filesystem.locations import location_in
+from aspenfs.filesystem.volume import ObjectTier
 from aspenfs.kv.commands import Command
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Event
@@ -52,6 +54,23 @@ class ReplicationStatus(NamedTuple):
     served_bytes: int
 
 
+class Remote(ObjectTier, Protocol):
+    """What the replicator needs of the object stores (`runtime/objects/tier.py`)."""
+
+    @property
+    def takes_replicas(self) -> bool:
+        """Whether the cache has room for chunks that other nodes have written."""
+
+    def added(self, digest: bytes, data: bytes, is_new: bool) -> None:
+        """A writer has put this chunk on this node. `is_new`: the disk did not have it."""
+
+    async def unlocated(self, digests: Sequence[bytes]) -> Sequence[bytes]:
+        """Leaves out the chunks that an object store keeps long enough for a proposal. NoQuorum."""
+
+    async def fetch(self, digest: bytes, ahead: Sequence[bytes]) -> bytes:
+        """As `Replicas.fetch`, from an object store or another node. Unavailable, BucketError."""
+
+
 class ChunkReplicator:
     """See the head of this file. All methods run in the loop's thread."""
 
@@ -76,6 +95,7 @@ class ChunkReplicator:
         self.receiver.serve(peers)
         peers.handle(wire.LACKS, self._lacks)
         self._peers = peers
+        self.objects: Remote | None = None
         self.get, self.has, self.delete = chunk_store.get, chunk_store.has, chunk_store.delete
 
     # --- the file system's: Blobs and Replicas ---
@@ -94,10 +114,12 @@ class ChunkReplicator:
         refusal = self._refusal()
         if refusal is not None:
             raise refusal.with_traceback(None)
-        if not self.shared:
-            return self.chunk_store.put(data)
         digest = digest_of(data)
         is_new = self.chunk_store.add(digest, data)
+        if self.objects is not None:
+            self.objects.added(digest, data, is_new)
+        if not self.shared:
+            return digest
         self.pins.add(digest)
         # What is named already needs no push: who names it again compares the count. And what was here,
         # but is not named, may be on the others too: they are asked before it is proposed.
@@ -117,7 +139,34 @@ class ChunkReplicator:
         return digest in self.pins
 
     async def fetch(self, digest: bytes, ahead: Sequence[bytes] = ()) -> bytes:
-        return await self.fetcher.fetch(digest, ahead)
+        return await (self.objects or self.fetcher).fetch(digest, ahead)
+
+    # --- the object tier's ---
+
+    def attach(self, objects: Remote) -> None:
+        self.objects = objects
+
+    async def copies(self, digests: Iterable[bytes]) -> dict[bytes, bytes]:
+        """Those of the chunks that this node or a connected one can read from its disk."""
+        found = {}
+        for digest in digests:
+            await trio.lowlevel.checkpoint()
+            try:
+                found[digest] = self.chunk_store.read(digest)
+            except (NotFound, Corrupt):
+                with suppress(Unavailable):
+                    found[digest] = await self.fetcher.fetch(digest)
+        return found
+
+    async def replicate(self, chunks: Mapping[bytes, bytes]) -> None:
+        """Returns when a majority has these verified chunks on disk, and pinned. NoQuorum, NoSpace."""
+        for digest, data in chunks.items():
+            self.pins.add(digest)
+            if not self.fetcher.keep(digest, data):
+                raise NoSpace(f"the disk of node {self.node} has no room for the chunks of the object store")
+            self.pusher.forget(digest)
+            await trio.lowlevel.checkpoint()
+        await self.pusher.ensure(list(chunks))
 
     # --- the store's ---
 
@@ -127,7 +176,16 @@ class ChunkReplicator:
         if self.shared:
             digests = references.unguarded(command)
             if digests:
-                await self.pusher.ensure(digests)
+                await (self._secure(self.objects, digests) if self.objects else self.pusher.ensure(digests))
+
+    async def _secure(self, objects: Remote, digests: Sequence[bytes]) -> None:
+        """The object store stands in for the majority if it has the chunks, or if the caches are full."""
+        digests = await objects.unlocated(digests)
+        try:
+            await self.pusher.ensure(digests)
+        except NoSpace:
+            if not await objects.secure(digests):
+                raise
 
     def observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
         """An observer of the store: what each applied change means for the chunks here."""
@@ -139,6 +197,8 @@ class ChunkReplicator:
                 continue
             if references.count_in(record) <= 0:
                 self._garbage.unnamed(digest)
+            elif location_in(record) is not None:
+                self.repair.forget(digest)
             elif not self.chunk_store.has(digest):
                 self.repair.miss(digest, DELAY_S)
 
@@ -182,10 +242,11 @@ class ChunkReplicator:
 
     def status(self) -> ReplicationStatus:
         pusher, fetcher, repair = self.pusher, self.fetcher, self.repair
+        waits_for_uploads = self.objects is not None and not self.objects.takes_replicas
         return ReplicationStatus(
             missing=repair.missing,
             unavailable=repair.unavailable,
-            waiting_for_room=repair.waiting_for_room,
+            waiting_for_room=0 if waits_for_uploads else repair.waiting_for_room,
             walked=repair.walked,
             repaired=repair.repaired,
             fetching=fetcher.under_way,
@@ -200,7 +261,7 @@ class ChunkReplicator:
     # --- the parts' ---
 
     def _has_room(self) -> bool:
-        return self._refusal() is None
+        return self._refusal() is None and (self.objects is None or self.objects.takes_replicas)
 
     def _is_busy(self) -> bool:
         return self._now() - max(self.pusher.active_ns, self.fetcher.active_ns) < _BUSY_NS

@@ -14,6 +14,7 @@ from aspenfs.kv import commands
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.state import nothing_changed
+from aspenfs.kv.types import Record
 from aspenfs.limits import OVERLAY_BYTES_MAX
 from aspenfs.runtime.log.format import segment_name
 from aspenfs.runtime.log.syncer import Syncer
@@ -21,7 +22,7 @@ from aspenfs.runtime.log.wal import Frame, Wal
 from aspenfs.runtime.state.applier import Applier
 from aspenfs.runtime.state.database import StateDb
 
-VerifyEntry = Callable[[Command], bool]
+VerifyEntry = Callable[[Command, Callable[[bytes], Record | None]], bool]  # with the rows before the entry
 
 _APPLY_AT_BYTES = OVERLAY_BYTES_MAX // 4
 _HELD_BYTES_MAX = 4 * OVERLAY_BYTES_MAX  # more is not kept in memory for want of disk
@@ -56,7 +57,7 @@ def replay(wal: Wal, directory: str, state: StateDb, engine: Engine, applier: Ap
             applier.add(frame.index, ())
             continue
         command = _decoded(frame)
-        if verify is not None and not verify(command):
+        if verify is not None and not verify(command, engine.get):
             if (frame.segment, frame.offset) < wal.synced_at_open:
                 cause = f"entry {frame.index} names blobs that are not here"
                 raise Corrupt(segment_name(frame.segment), frame.offset, cause, _ADVICE)

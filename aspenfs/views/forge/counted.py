@@ -34,7 +34,7 @@ class CountedChunks:
             try:
                 return bytes(volume.blobs.get(digest, offset, size))
             except errors.Corrupt:
-                if not volume.replicas.shared:
+                if not volume.replicas.shared and volume.replicas.objects is None:
                     raise
         return (await volume.replicas.fetch(digest))[offset : offset + size]
 
@@ -42,6 +42,11 @@ class CountedChunks:
         self, compares: Sequence[Compare], then: Sequence[Operation], named: Mapping[bytes, int]
     ) -> TxnResult:
         volume, counts = self._volume, References()
+        objects = volume.replicas.objects
+        if objects is not None and (new := [one for one in named if named[one] > 0 and one in volume.pinned]):
+            await objects.wait_for_room()
+            if objects.writes_through:
+                await objects.secure(new)
         for digest, delta in named.items():
             counts.change(digest, delta)
         operations = [*then, *counts.operations()]

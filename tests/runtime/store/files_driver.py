@@ -41,7 +41,7 @@ class Stack:
             FakeEntropy(),
             disk=disk,
             pre_sync=[self.blobs.sync],
-            verify_entry=lambda command: all(map(self.blobs.has, layout.named_digests(command))),
+            verify_entry=lambda command, _: all(map(self.blobs.has, layout.named_digests(command))),
             segment_bytes=WAL_SEGMENT_BYTES,
             background=False,
         )

@@ -96,7 +96,7 @@ def test_an_entry_whose_hook_failed_is_dropped_by_the_next_start_if_what_it_name
                 failing[0] = True
                 await _write_that_fails(store, b"f/b")
         store.close()
-        again = open_store(tmp_path, verify_entry=lambda command: b"f/b" not in commands.encode(command))
+        again = open_store(tmp_path, verify_entry=lambda command, _: b"f/b" not in commands.encode(command))
         assert again.get(b"f/a") is not None
         assert again.get(b"f/b") is None
         assert again.revision >= kept

@@ -282,10 +282,10 @@ def test_history_is_compacted_by_itself(tmp_path: Path) -> None:
     trio.run(main)
 
 
-def _names(value: bytes) -> Callable[[Command], bool]:
+def _names(value: bytes) -> Callable[[Command, object], bool]:
     """Says of transactions that put `value` that what they name is missing."""
 
-    def verify(command: Command) -> bool:
+    def verify(command: Command, _: object) -> bool:
         return command.kind != commands.TXN or all(one[2] != value for one in command.body[1])
 
     return verify

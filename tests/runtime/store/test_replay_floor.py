@@ -30,7 +30,7 @@ class Node:
             FakeEntropy(),
             disk=disk,
             pre_sync=[self.blobs.sync],
-            verify_entry=lambda command: all(map(self.blobs.has, layout.named_digests(command))),
+            verify_entry=lambda command, _: all(map(self.blobs.has, layout.named_digests(command))),
             background=False,
         )
         self.volume = Volume(self.store, self.blobs, clock)

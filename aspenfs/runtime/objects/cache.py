@@ -1,0 +1,134 @@
+"""The local chunk store as a cache: evicts chunks that have a location, a segment at a time.
+
+The segment that was read or written longest ago goes first. So eviction keeps nothing in memory for a chunk,
+and seldom copies. Why a pinned chunk may be evicted is explained in docs/design/objects.md.
+"""
+
+from collections.abc import Awaitable, Callable
+from itertools import islice
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.limits import BLOB_SEGMENT_BYTES, MIB, OBJECT_CHUNKS_MAX
+from aspenfs.runtime.chunks.replicator import ChunkReplicator
+from aspenfs.runtime.objects.catalog import Catalog
+
+IDLE_S: Final = 0.25
+BUSY_S: Final = 0.02
+_HEADROOM_BYTES_MAX: Final = 1024 * MIB  # eviction begins a quarter below the limit, or this much
+_SPARE_BYTES_MAX: Final = 1024 * MIB  # an eighth of the disk stays free for log and state, or this much
+_SQUEEZED_BYTES: Final = 16 * MIB  # a disk that is short of space shrinks the cache to no less
+_SEGMENTS_MIN: Final = 16  # in a full cache
+_REST_S: Final = 0.01  # times the number of segments: until one that yielded nothing is examined again
+
+DiskSize = Callable[[], tuple[int, int]]  # all bytes and free bytes of the state directory's file system
+
+
+class Cache:
+    """All methods belong to the loop's thread."""
+
+    def __init__(self, catalog: Catalog, replicator: ChunkReplicator, is_in_use: Callable[[bytes], bool],
+                 sync: Callable[[], Awaitable[None]], disk_size: DiskSize) -> None:  # fmt: skip
+        """`is_in_use`: whether a write on this node still needs a chunk."""
+        self._catalog, self._blobs, self._pins = catalog, replicator.chunk_store, replicator.pins
+        self._is_in_use, self._sync, self._disk_size = is_in_use, sync, disk_size
+        self._resting: dict[int, float] = {}  # segment -> when it is examined again
+        self._least_bytes = self._seen_bytes = self._synced_bytes = self._blobs.total_bytes
+        self.is_stuck = False  # the latest round found nothing that can be evicted now or soon
+        self.limit_bytes = self._low_bytes = self._ceiling_bytes = self.evicted_bytes = 0
+        self.measure()
+
+    @property
+    def is_full(self) -> bool:
+        return self._blobs.total_bytes > self._ceiling_bytes and bool(self._catalog.target)
+
+    @property
+    def is_overfull(self) -> bool:
+        """The limit for other nodes' chunks is higher: with equal caches, their writers stop first."""
+        return self._blobs.total_bytes > self._ceiling_bytes + (self.limit_bytes - self._low_bytes) // 2
+
+    def measure(self) -> None:
+        """Derives the thresholds from the settings and the free space."""
+        used, (disk, free) = self._blobs.total_bytes, self._disk_size()
+        if not self._catalog.target:
+            self._least_bytes = used
+            self._blobs.resize_segments(BLOB_SEGMENT_BYTES)
+            return
+        possible = max(_SQUEEZED_BYTES, used + free - min(disk // 8, _SPARE_BYTES_MAX))
+        self.limit_bytes = limit = min(self._catalog.buckets.settings.cache_bytes or disk // 4, possible)
+        headroom = min(limit // 4, _HEADROOM_BYTES_MAX)
+        self._low_bytes = limit - headroom
+        # A move begins far above the limit. Writers go on meanwhile, as long as the disk's use falls.
+        self._least_bytes = min(self._least_bytes, used)
+        self._ceiling_bytes = min(max(limit, self._least_bytes + headroom), possible)
+        self._blobs.resize_segments(min(BLOB_SEGMENT_BYTES, limit // _SEGMENTS_MIN))
+
+    async def step(self) -> float:
+        """One round; the seconds until the next."""
+        self.measure()
+        used = self._blobs.total_bytes
+        has_changed, self._seen_bytes = used != self._seen_bytes, used
+        if self._catalog.target and used > self._low_bytes:
+            try:
+                await self._shrink()
+            except errors.Busy:  # the collection of garbage is compacting
+                return BUSY_S
+            has_changed |= not self.is_stuck
+        elif abs(used - self._synced_bytes) > _HEADROOM_BYTES_MAX:
+            self._synced_bytes = used
+            await self._sync()  # reads cause no sync, and a segment holds a descriptor until it is synced
+        return BUSY_S if has_changed else IDLE_S
+
+    async def _shrink(self) -> None:
+        await self._sync()  # seals the full segments
+        await self._compact()
+        goal = self.evicted_bytes + min(self._blobs.total_bytes - self._low_bytes, _HEADROOM_BYTES_MAX)
+        segments, now = self._blobs.coldest_segments(), trio.current_time()
+        self._resting = {segment: until for segment, until in self._resting.items() if until > now}
+        has_hope = False
+        for segment in segments:
+            if self.evicted_bytes >= goal:
+                break
+            if segment in self._resting:
+                continue
+            if await self._evict_segment(segment):
+                has_hope, self.is_stuck = True, False
+            else:
+                self._resting[segment] = now + _REST_S * len(segments)
+        else:
+            self.is_stuck = not has_hope
+        await self._compact()
+
+    async def _evict_segment(self, segment: int) -> bool:
+        """Whether any of its chunks has a location."""
+        digests, has_located = self._blobs.digests(segment), False
+        while some := list(islice(digests, OBJECT_CHUNKS_MAX)):
+            located = [one for one in some if not self._is_in_use(one) and self._catalog.location(one)]
+            has_located |= bool(located)
+            if ready := [digest for digest in located if self._is_durable(digest)]:
+                await self._evict(ready)
+            await trio.lowlevel.checkpoint()
+        return has_located
+
+    def _is_durable(self, digest: bytes) -> bool:
+        """Whether the next start finds the chunk's location before it replays any entry."""
+        row = self._catalog.row(digest)
+        return row is not None and row.mod_revision <= self._catalog.store.replay_floor
+
+    async def _evict(self, digests: list[bytes]) -> None:
+        """Deletes the local copies of those chunks whose location outlasts every pin."""
+        catalog = self._catalog
+        with self._pins.recording() as pinned_since:
+            lasting = await catalog.lasting(digests)
+        for digest in lasting - pinned_since if catalog.target else ():
+            if not self._is_in_use(digest) and (location := catalog.location(digest)):
+                self._blobs.delete([digest])
+                self.evicted_bytes += location.length
+
+    async def _compact(self) -> None:
+        for step in self._blobs.collect():
+            if step.needs_sync:
+                await self._sync()
+            await trio.lowlevel.checkpoint()

@@ -1,0 +1,251 @@
+"""The leader's work on registered objects: deleting, repacking, and moving them to the target.
+
+A chunk keeps its location for OBJECT_GRACE_S after its last name went. Every step is a transaction that
+compares what it relies on, so a former leader, or one whose reads lag, does no harm. No progress is stored.
+Not here: objects without a row (`strays.py`), chunks without a location (`backlog.py`).
+"""
+
+import logging
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import islice, takewhile
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.filesystem.layout import BLOB_PREFIX, I64
+from aspenfs.filesystem.locations import LOCATION_AT, Location, location_in
+from aspenfs.filesystem.references import count_in
+from aspenfs.kv import types as kv
+from aspenfs.kv.types import Compare, Record
+from aspenfs.limits import OBJECT_GRACE_S, OBJECT_QUEUE_MAX, OBJECT_UPLOADS_MAX
+from aspenfs.runtime.bucket import settings
+from aspenfs.runtime.chunks.replicator import ChunkReplicator
+from aspenfs.runtime.objects import rows
+from aspenfs.runtime.objects.catalog import PAGE_PAUSE_S, PAGE_ROWS, PASSING, Catalog, points_at
+from aspenfs.runtime.objects.rows import Manifest
+from aspenfs.seams import Clock
+
+logger = logging.getLogger(__name__)
+
+_HOLDS: Final = rows.HOLDS, kv.prefix_end(rows.HOLDS)
+
+
+class ObjectCollector:
+    """All methods belong to the loop's thread."""
+
+    def __init__(
+        self, catalog: Catalog, replicator: ChunkReplicator, clock: Clock, leads: Callable[[], bool]
+    ) -> None:
+        self._catalog, self._store, self._buckets = catalog, catalog.store, catalog.buckets
+        self._replicator, self._clock, self._leads = replicator, clock, leads
+        self._revisions: deque[tuple[float, int]] = deque()  # samples of the last OBJECT_GRACE_S
+        self._horizon = 0  # a revision that is older than OBJECT_GRACE_S
+        self._due_at: dict[bytes, float] = {}  # by the key of a manifest, the earliest first
+        self._search_at: float | None = 0.0  # when all objects are examined
+        self._confirmed: set[int] = set()  # places whose owner was read for the current batch
+        self._lost: tuple[bytes, errors.Unavailable] | None = None  # an object that cannot be moved
+        self._error: errors.AspenError | None = None  # of the latest batch
+        self.deleted = self.rewritten = 0
+
+    @property
+    def failure(self) -> errors.AspenError | None:
+        return self._error or (self._lost[1] if self._lost else None)
+
+    # --- finding work ---
+
+    def reset(self) -> None:
+        """The target or the whole state has changed."""
+        self._due_at.clear()
+        self._search_at, self._lost, self._error = 0.0, None, None
+
+    def note(self, row: Record | None, previous: Record | None) -> None:
+        """Takes a change of a chunk's row."""
+        now, before = location_in(row), location_in(previous)
+        if before is not None and before != now:
+            self._examine_later(rows.manifest_key(before.place, before.object))
+        if now is not None and count_in(row) <= 0:
+            self._examine_later(rows.manifest_key(now.place, now.object))
+
+    def _examine_later(self, key: bytes) -> None:
+        due_at = trio.current_time() + OBJECT_GRACE_S * 1.05  # the horizon moves in steps
+        if len(self._due_at) < OBJECT_QUEUE_MAX:
+            self._due_at.setdefault(key, due_at)
+        elif self._search_at is None:
+            self._search_at = due_at
+
+    async def sample(self) -> None:
+        """Moves the horizon on. To be called every second or so, on every node."""
+        now = trio.current_time()
+        self._revisions.append((now, self._store.revision))
+        while self._revisions[0][0] <= now - OBJECT_GRACE_S:
+            self._horizon = self._revisions.popleft()[1]
+
+    async def step(self) -> None:
+        now = trio.current_time()
+        if not self._leads():
+            self.reset()
+            return
+        if self._search_at is not None and self._search_at <= now:
+            self._search_at = None
+            is_complete = False
+            try:
+                is_complete = await self._search()
+            finally:
+                if not is_complete:
+                    self._search_at = 0.0
+        while due := list(takewhile(lambda key: self._due_at[key] <= now, islice(self._due_at, PAGE_ROWS))):
+            if not await self._examine_all(due):
+                return
+
+    async def _search(self) -> bool:
+        """Examines all objects, first those that have to move. False if it was cut short."""
+        for place in sorted(self._buckets.settings.places, key=lambda place: place == self._catalog.target):
+            async for page in self._catalog.pages(rows.manifest_key(place)):
+                keys = [key for key, _ in page if place != self._catalog.target or key not in self._due_at]
+                if not await self._examine_all(keys):
+                    return False
+        return True
+
+    async def review_deferrals(self) -> None:
+        """Finds the empty objects that no backup needs any more."""
+        async for page in self._catalog.pages(rows.DEFERRALS):
+            for key, row in page:
+                if not self._is_kept(row):
+                    self._examine_later(rows.MANIFESTS + key[len(rows.DEFERRALS) :])
+
+    async def _examine_all(self, keys: Sequence[bytes]) -> bool:
+        """Several at a time. False if it was cut short."""
+        left = deque(keys)
+        failures: list[errors.AspenError] = []
+
+        async def work() -> None:
+            while left and not failures and self._leads():
+                key = left.popleft()
+                self._due_at.pop(key, None)
+                try:
+                    await self._examine(key)
+                except PASSING as error:
+                    failures.append(error.with_traceback(None))
+                    self._examine_later(key)
+                await trio.sleep(PAGE_PAUSE_S * OBJECT_UPLOADS_MAX)
+
+        self._confirmed.clear()
+        async with trio.open_nursery() as nursery:
+            for _ in range(OBJECT_UPLOADS_MAX):
+                nursery.start_soon(work)
+        if failures and self._error is None:
+            logger.info("the collection of objects waits: %s", failures[0])
+        self._error = failures[0] if failures else None
+        return not left and not failures
+
+    # --- one object ---
+
+    async def _examine(self, key: bytes) -> None:
+        catalog = self._catalog
+        if self._lost is not None and self._lost[0] == key:
+            self._lost = None
+        manifest = catalog.manifest(key)
+        if manifest is None:
+            return
+        await self._expire(manifest)
+        residents = catalog.residents(manifest)
+        if manifest.place != catalog.target:
+            await (self._rewrite if catalog.target else self._bring_home)(manifest, residents)
+            residents = catalog.residents(manifest)
+        elif residents and all(map(self._is_named, residents)):
+            if 2 * _bytes_of(residents) > _bytes_of(manifest.locations()) or not catalog.can_upload:
+                return
+            await self._rewrite(manifest, residents)  # the old object stays a while, for readers that lag
+        if residents or not await self._delete(manifest):
+            self._examine_later(key)
+
+    def _is_named(self, digest: bytes) -> bool:
+        return count_in(self._catalog.row(digest)) > 0
+
+    async def _expire(self, manifest: Manifest) -> None:
+        """Deletes the rows of the chunks whose grace period is over."""
+        keys = [
+            BLOB_PREFIX + digest
+            for digest in self._catalog.residents(manifest)
+            if (row := self._catalog.row(digest)) and not count_in(row) and row.mod_revision <= self._horizon
+        ]
+        if keys and not self._store.range(*_HOLDS, limit=1):
+            compares = [kv.range_empty(*_HOLDS), *map(self._catalog.unchanged, keys)]
+            await self._store.txn(compares, [kv.delete(key) for key in keys])
+
+    async def _gather(self, manifest: Manifest, wanted: dict[bytes, Location]) -> dict[bytes, bytes]:
+        """The chunks that can be had, in order: from the object, else from the disks."""
+        is_cached = all(map(self._replicator.has, wanted))  # then a move needs no answer from the old store
+        chunks = await self._replicator.copies(wanted) if is_cached else {}
+        if len(chunks) < len(wanted):
+            chunks |= await self._catalog.read(wanted)
+            chunks |= await self._replicator.copies([digest for digest in wanted if digest not in chunks])
+        if lost := sum(digest not in chunks and self._is_named(digest) for digest in wanted):
+            cause = f"{lost} chunks of {manifest.name} are missing or damaged: run `aspen check`"
+            self._lost = manifest.key, errors.Unavailable(cause)
+        return {digest: chunks[digest] for digest in wanted if digest in chunks}
+
+    async def _rewrite(self, manifest: Manifest, residents: dict[bytes, Location]) -> None:
+        """Copies the chunks into a new object at the target."""
+        while self._catalog.can_upload and (chunks := await self._gather(manifest, residents)):
+            if await self._catalog.write(chunks):
+                self.rewritten += 1
+                return
+
+    async def _bring_home(self, manifest: Manifest, residents: dict[bytes, Location]) -> None:
+        """Puts the named chunks on a majority's disks, then removes their locations."""
+        same_target = self._catalog.unchanged(settings.KEY)  # no node evicts while this holds
+        chunks = await self._gather(
+            manifest, {one: at for one, at in residents.items() if self._is_named(one)}
+        )
+        if chunks:
+            await self._replicator.replicate(chunks)
+            compares = [same_target, *(points_at(digest, manifest.id) for digest in chunks)]
+            await self._store.txn(
+                compares, [kv.merge(BLOB_PREFIX + one, kv.cut(LOCATION_AT)) for one in chunks]
+            )
+
+    def _is_kept(self, deferral: Record | None) -> bool:
+        """Whether a backup may need an empty object. Backups made after its deferral do not."""
+        until_ns = self._buckets.settings.keep_until_ns
+        if deferral is not None:
+            until_ns = min(until_ns, int.from_bytes(deferral.value, "little"))
+        return self._clock.time_ns() < until_ns
+
+    async def _delete(self, manifest: Manifest) -> bool:
+        """Deletes an empty object, or defers that. False if it has to be tried again."""
+        store, buckets, is_own = self._store, self._buckets, self._buckets.owns(manifest.place)
+        if store.range(*_HOLDS, limit=1):
+            return False
+        compares = [kv.exists(manifest.key), kv.range_empty(*_HOLDS), self._catalog.unchanged(settings.KEY)]
+        compares += [self._is_elsewhere(digest, manifest) for digest in manifest.locations()]
+        deferral = store.get(manifest.deferral_key)
+        if is_own and self._is_kept(deferral):
+            defer = kv.put(manifest.deferral_key, I64(buckets.settings.keep_until_ns))
+            return deferral is not None or (await store.txn(compares, [defer])).succeeded
+        if is_own and manifest.place not in self._confirmed:
+            await buckets.confirm(manifest.place)
+            self._confirmed.add(manifest.place)
+        # No row can come to point at an object again. So once this is durable, the object may go.
+        result = await store.txn(compares, [kv.put(manifest.deferral_key, I64(0))])
+        if not result.succeeded:
+            return False
+        await store.committed(result.revision)
+        if is_own:
+            await buckets.bucket(manifest.place).delete(manifest.name)
+            self.deleted += 1
+        await store.txn([kv.exists(manifest.key)], rows.removal(manifest))
+        return True
+
+    def _is_elsewhere(self, digest: bytes, manifest: Manifest) -> Compare:
+        """Holds only if the chunk's row does not point at this object."""
+        key, row = BLOB_PREFIX + digest, self._catalog.row(digest)
+        if location_in(row) is not None:
+            return points_at(digest, manifest.id, kv.NOT_EQUAL)
+        return kv.absent(key) if row is None else kv.compare_value(key, kv.EQUAL, row.value)
+
+
+def _bytes_of(chunks: dict[bytes, Location]) -> int:
+    return sum(location.length for location in chunks.values())

@@ -1,0 +1,163 @@
+"""Reads chunks from objects: for a reader that waits, and ahead of it.
+
+Adjacent chunks share a ranged request, and all readers of a chunk share its request. A chunk that was read
+ahead stays in memory until its reader arrives. That read misses the disk, and so moves the reader's window on
+(`filesystem/read_ahead.py`).
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import nullcontext, suppress
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.blobs.store import BlobStore
+from aspenfs.filesystem.locations import Location
+from aspenfs.limits import KIB, OBJECT_AHEAD_BYTES, OBJECT_RANGE_BYTES, OBJECT_READS_MAX
+from aspenfs.runtime.objects.catalog import Catalog
+from aspenfs.runtime.objects.rows import manifest_key
+
+UNREAD_S: Final = 5.0  # then a chunk that was read ahead goes to the disk
+_UNREAD_BYTES_MAX: Final = OBJECT_AHEAD_BYTES * 3 // 2
+_REQUESTED_MAX: Final = 4_096  # chunks; beyond it nothing is read ahead
+_GAP_BYTES_MAX: Final = 128 * KIB  # reading across such a gap is cheaper than another request
+_SMALL_BYTES: Final = 128 * KIB  # a chunk below it is taken for a whole file
+_OBJECTS_REMEMBERED: Final = 16
+
+
+class _Request:
+    def __init__(self, wanted: dict[bytes, Location]) -> None:
+        self.wanted = wanted
+        self.done = trio.Event()
+        self.chunks: dict[bytes, bytes] = {}
+        self.error: errors.BucketError | None = None
+
+
+class Reader:
+    """All methods belong to the loop's thread."""
+
+    def __init__(self, catalog: Catalog, blobs: BlobStore, keep: Callable[[bytes, bytes], object],
+                 nursery: trio.Nursery) -> None:  # fmt: skip
+        """`keep` stores a chunk on the disk if there is room."""
+        self._catalog, self._blobs, self._keep, self._nursery = catalog, blobs, keep, nursery
+        self._requests: dict[bytes, _Request] = {}
+        self._unread: OrderedDict[bytes, tuple[bytes, float]] = OrderedDict()  # with the time of arrival
+        self._unread_bytes = 0
+        self._missed: dict[bytes, Location] = {}  # by object: the latest chunk that a reader waited for
+        self._background = trio.CapacityLimiter(OBJECT_READS_MAX)
+        self.failure: errors.BucketError | None = None  # of the latest request
+        self._failed = b""  # a chunk of that request
+
+    async def read(self, digest: bytes, location: Location, ahead: Sequence[bytes]) -> bytes | None:
+        """None if the chunk is missing or damaged there. BucketError. The request outlives its caller."""
+        data = self._take(digest) or self._blobs.recall(digest)
+        if data is None and digest not in self._requests:
+            self._start({digest: location}, is_ahead=False)
+            ahead = [*ahead, *self._neighbours(location)]
+        self.read_ahead([other for other in ahead if other != digest])
+        if data is not None:
+            return data
+        request = self._requests[digest]
+        await request.done.wait()
+        if request.error is not None:
+            raise request.error.with_traceback(None)
+        self._take(digest)
+        return request.chunks.get(digest)
+
+    def read_ahead(self, digests: Sequence[bytes]) -> None:
+        wanted = {}
+        for digest in digests[: max(0, _REQUESTED_MAX - len(self._requests))]:
+            is_near = digest in self._requests or digest in self._unread or self._blobs.has(digest)
+            if not is_near and (location := self._catalog.location(digest)):
+                wanted[digest] = location
+        for run in _runs(wanted.items()):
+            self._start(run, is_ahead=True)
+
+    def _neighbours(self, location: Location) -> list[bytes]:
+        """Chunks that are likely to be read next, judging by a second miss in one object.
+
+        Small files that were written together are read together, in any order. Readers of packs and messages
+        pass no chunks to read ahead, but miss one chunk after the other.
+        """
+        before = self._missed.pop(location.object, None)
+        self._missed[location.object] = location
+        if len(self._missed) > _OBJECTS_REMEMBERED:
+            del self._missed[next(iter(self._missed))]
+        if before is None or not (
+            manifest := self._catalog.manifest(manifest_key(before.place, before.object))
+        ):
+            return []
+        is_sequential, is_small = _follows(before, location), location.length < _SMALL_BYTES
+        return [
+            digest
+            for digest, other in manifest.locations().items()
+            if (is_sequential and other.offset > location.offset)
+            or (is_small and other.length < _SMALL_BYTES)
+        ]
+
+    def _start(self, wanted: dict[bytes, Location], *, is_ahead: bool) -> None:
+        request = _Request(wanted)
+        self._requests.update(dict.fromkeys(wanted, request))
+        self._nursery.start_soon(self._perform, request, is_ahead)
+
+    async def _perform(self, request: _Request, is_ahead: bool) -> None:
+        earlier = self.failure
+        try:
+            async with self._background if is_ahead else nullcontext():
+                if self.failure is not None and self.failure is not earlier:
+                    raise self.failure  # or the timeouts of queued requests would add up
+                request.chunks = await self._catalog.read(request.wanted)
+            self.failure = None
+        except errors.BucketError as error:
+            request.error = self.failure = error.with_traceback(None)
+            self._failed = next(iter(request.wanted))
+        for digest in request.wanted:
+            del self._requests[digest]
+        for digest, data in request.chunks.items():
+            self._unread[digest] = data, trio.current_time()
+            self._unread_bytes += len(data)
+        request.done.set()
+        await self.spill()
+
+    async def probe(self) -> None:
+        """Repeats a read that has failed, so that `failure` ends with its cause."""
+        if self.failure is not None:
+            with suppress(errors.BucketError):
+                if location := self._catalog.location(self._failed):
+                    await self._catalog.read({self._failed: location})
+                self.failure = None
+
+    def _take(self, digest: bytes) -> bytes | None:
+        data, _ = self._unread.pop(digest, (b"", 0))
+        self._unread_bytes -= len(data)
+        return data or None
+
+    async def spill(self) -> None:
+        """Moves chunks to the disk whose reader has not come in time."""
+        while self._unread:
+            digest, (data, arrived) = next(iter(self._unread.items()))
+            if self._unread_bytes <= _UNREAD_BYTES_MAX and trio.current_time() < arrived + UNREAD_S:
+                return
+            self._take(digest)
+            self._keep(digest, data)
+            await trio.lowlevel.checkpoint()
+
+
+def _follows(before: Location, after: Location) -> bool:
+    return (
+        before.object == after.object and 0 <= after.offset - before.offset - before.length <= _GAP_BYTES_MAX
+    )
+
+
+def _runs(chunks: Iterable[tuple[bytes, Location]]) -> Iterator[dict[bytes, Location]]:
+    """Groups consecutive chunks that one request can read."""
+    run: list[tuple[bytes, Location]] = []
+    for digest, at in chunks:
+        if run and (not _follows(run[-1][1], at) or at.offset - run[0][1].offset >= OBJECT_RANGE_BYTES):
+            yield dict(run)
+            run = []
+        run.append((digest, at))
+    if run:
+        yield dict(run)

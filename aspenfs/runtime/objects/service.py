@@ -1,0 +1,179 @@
+"""Objects: the daemon's interface to chunks in object stores.
+
+Until the cluster has an object store it runs no task, observes no row, and imports none of the other parts.
+"""
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import trio
+
+from aspenfs import errors
+from aspenfs.filesystem.layout import BLOB_PREFIX
+from aspenfs.filesystem.locations import location_in
+from aspenfs.filesystem.references import count_in
+from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.types import put
+from aspenfs.limits import OBJECT_GRACE_S
+from aspenfs.runtime.bucket.buckets import Buckets
+from aspenfs.runtime.chunks.replicator import ChunkReplicator
+from aspenfs.runtime.machine.repeating import repeat
+from aspenfs.runtime.objects import rows
+from aspenfs.seams import Clock, Entropy, PeerRequests
+from aspenfs.vfs.tree import Usage
+
+if TYPE_CHECKING:
+    from aspenfs.runtime.objects.catalog import InThread
+    from aspenfs.runtime.objects.tier import Tier
+    from aspenfs.runtime.objects.verifying import Report
+
+ESSENTIAL: Final = (rows.KEYSPACE, BLOB_PREFIX)  # written on a full disk too: uploads are what frees it
+FREE_BYTES: Final = 1 << 50  # for df: an object store reports no capacity
+_RELEASE_S: Final = 2.0
+
+
+class Progress(NamedTuple):
+    """Of the named `chunks`, `moved` are at the target. `former_objects` are left at other places; some stay
+    for OBJECT_GRACE_S, or for a backup. `failure` is this node's; the leader does the moving."""
+
+    chunks: int
+    moved: int
+    former_objects: int
+    failure: str
+
+
+class Objects:
+    """All methods belong to the loop's thread."""
+
+    def __init__(self, buckets: Buckets, replicator: ChunkReplicator, peers: PeerRequests, clock: Clock,
+                 entropy: Entropy, *, is_in_use: Callable[[bytes], bool], leads: Callable[[], bool],
+                 sync: Callable[[], Awaitable[None]],
+                 disk_size: Callable[[], tuple[int, int]],
+                 in_thread: "InThread" = trio.to_thread.run_sync) -> None:  # fmt: skip
+        """`is_in_use`: whether a write on this node still needs a chunk. `sync` makes the chunk store
+        durable. `disk_size`: all bytes and free bytes of the state directory's file system."""
+        self._buckets, self._replicator, self._store = buckets, replicator, replicator.store
+        self._peers, self._clock, self._entropy, self._in_thread = peers, clock, entropy, in_thread
+        self._is_in_use, self._leads, self._sync, self._disk_size = is_in_use, leads, sync, disk_size
+        self._holds: set[int] = set()  # their leases
+        self.tier: Tier | None = None
+
+    async def run(self, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
+        """Until cancelled. SyncFailed ends it, and must end the node."""
+        async with trio.open_nursery() as nursery:
+
+            def follow_settings() -> None:
+                if self.tier is None and self._buckets.settings.places:
+                    self.tier = self._start(nursery)
+                if self.tier is not None:
+                    self.tier.reset()
+
+            self._buckets.changed.append(follow_settings)
+            try:
+                follow_settings()
+                task_status.started()
+                await trio.sleep_forever()
+            finally:
+                self._buckets.changed.remove(follow_settings)
+
+    def _start(self, nursery: trio.Nursery) -> "Tier":
+        from aspenfs.runtime.objects.catalog import Catalog
+        from aspenfs.runtime.objects.tier import Tier
+
+        replicator = self._replicator
+        catalog = Catalog(self._store, self._buckets, self._entropy, self._in_thread)
+        tier = Tier(catalog, replicator, self._peers, self._clock, nursery, is_in_use=self._is_in_use,
+                    leads=self._leads, sync=self._sync, disk_size=self._disk_size)  # fmt: skip
+        self._store.observe(tier.observe, (BLOB_PREFIX[:2],))
+        replicator.attach(tier)
+        nursery.start_soon(repeat, OBJECT_GRACE_S / 10, self._renew_holds)
+        return tier
+
+    # --- status ---
+
+    @property
+    def failure(self) -> errors.AspenError | None:
+        """Why uploads, reads or the collection of objects fail on this node at present."""
+        if (tier := self.tier) is None:
+            return None
+        return tier.uploader.failure or tier.reader.failure or tier.collector.failure
+
+    def figures(self) -> dict[str, int]:
+        """Names that end in _total count since the start of this process."""
+        if (tier := self.tier) is None:
+            return {}
+        count, size = self._totals()
+        return {
+            "objects": count,
+            "objects_bytes": size,
+            "objects_pending_chunks": len(tier.backlog),
+            "objects_queued_bytes": tier.uploader.queued_bytes,
+            "objects_cache_bytes": self._replicator.chunk_store.total_bytes,
+            "objects_cache_limit_bytes": tier.cache.limit_bytes,
+            "objects_cache_waits_total": tier.waits,
+            "objects_evicted_bytes_total": tier.cache.evicted_bytes,
+            "objects_uploads_total": tier.catalog.uploads,
+            "objects_uploaded_bytes_total": tier.catalog.uploaded_bytes,
+            "objects_downloads_total": tier.catalog.downloads,
+            "objects_downloaded_bytes_total": tier.catalog.downloaded_bytes,
+            "objects_rewritten_total": tier.collector.rewritten,
+            "objects_deleted_total": tier.collector.deleted,
+        }
+
+    def _totals(self) -> tuple[int, int]:
+        each = []
+        with suppress(errors.Diverged, errors.Corrupt):  # the status must work without the state
+            each = [rows.totals(self._store, place) for place in self._buckets.settings.places]
+        return sum(count for count, _ in each), sum(size for _, size in each)
+
+    def usage(self, disk: Usage) -> Usage:
+        """What df shows, given the usage of the state directory's disk."""
+        if self.tier is None or not self.tier.catalog.can_upload:
+            return disk
+        is_full = not disk.blocks_free or isinstance(self.tier.uploader.failure, errors.BucketFull)
+        free = 0 if is_full else FREE_BYTES // disk.block_bytes
+        return Usage(disk.block_bytes, -(-self._totals()[1] // disk.block_bytes) + free, free, 0, 0)
+
+    async def progress(self) -> Progress:
+        """Reads the row of every chunk, some 60,000 a second. NoQuorum."""
+        await self._store.barrier()
+        if self.tier is None:
+            return Progress(0, 0, 0, "")
+        target, chunks, moved = self._buckets.settings.target, 0, 0
+        async for page in self.tier.catalog.pages(BLOB_PREFIX):
+            named = [location_in(row) for _, row in page if count_in(row) > 0]
+            chunks += len(named)
+            moved += sum((at.place if at else 0) == target for at in named)
+        former = self._totals()[0] - rows.totals(self._store, target)[0]
+        return Progress(chunks, moved, former, str(self.failure or ""))
+
+    # --- checks and backups ---
+
+    async def verify(self, report: "Report", *, read: bool) -> int:
+        """See `Verification`; the number of objects."""
+        if self.tier is None:
+            return 0
+        from aspenfs.runtime.objects.verifying import Verification
+
+        return await Verification(self.tier.catalog, self._replicator, report, read=read).run()
+
+    @asynccontextmanager
+    async def holding(self) -> AsyncIterator[None]:
+        """Meanwhile no location expires and no object is deleted, whichever node leads. NoQuorum."""
+        if self.tier is None:
+            yield
+            return
+        lease = await self._store.lease_grant(OBJECT_GRACE_S * 1000)
+        self._holds.add(lease)
+        try:
+            await self._store.txn([], [put(rows.HOLDS + pack_u64(lease), b"", lease)])
+            yield
+        finally:
+            self._holds.remove(lease)
+            with trio.move_on_after(_RELEASE_S, shield=True), suppress(errors.AspenError):  # or it expires
+                await self._store.lease_revoke(lease)
+
+    async def _renew_holds(self) -> None:
+        for lease in list(self._holds):
+            await self._store.lease_keepalive(lease)

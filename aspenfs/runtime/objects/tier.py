@@ -1,0 +1,206 @@
+"""The object tier of a node: connects the parts of this room, and decides who waits for an object store.
+
+It implements the file system's `ObjectTier` and the replicator's `Remote`. Writers wait only for a full
+cache, and with upload=through at close(2) and fsync(2). Readers wait only for chunks that are not cached.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.filesystem import references
+from aspenfs.filesystem.locations import Location, location_in
+from aspenfs.kv.types import Event
+from aspenfs.limits import OBJECT_CHUNKS_MAX, OBJECT_GRACE_S, OBJECT_WAIT_S
+from aspenfs.runtime.chunks.replicator import ChunkReplicator
+from aspenfs.runtime.machine.repeating import repeat
+from aspenfs.runtime.objects import rows, strays
+from aspenfs.runtime.objects.backlog import Backlog
+from aspenfs.runtime.objects.cache import IDLE_S, Cache, DiskSize
+from aspenfs.runtime.objects.catalog import Catalog
+from aspenfs.runtime.objects.collecting import ObjectCollector
+from aspenfs.runtime.objects.reading import Reader
+from aspenfs.runtime.objects.uploading import POLL_S, Uploader
+from aspenfs.seams import Clock, PeerRequests
+
+logger = logging.getLogger(__name__)
+
+PERIOD_S: Final = 1.0
+SWEEP_S: Final = 6 * 3600.0
+HEDGE_S: Final = 1.0  # a reader waits so long for the object store before the other nodes' caches are tried
+
+
+class Tier:
+    """All methods belong to the loop's thread."""
+
+    def __init__(self, catalog: Catalog, replicator: ChunkReplicator, peers: PeerRequests, clock: Clock,
+                 nursery: trio.Nursery, *, is_in_use: Callable[[bytes], bool], leads: Callable[[], bool],
+                 sync: Callable[[], Awaitable[None]], disk_size: DiskSize) -> None:  # fmt: skip
+        """Starts its tasks in `nursery`. `Objects` describes the options."""
+        self.catalog, self._replicator = catalog, replicator
+        self.cache = Cache(
+            catalog, replicator, lambda one: is_in_use(one) or one in self.uploader, sync, disk_size
+        )
+        self._clock, self._is_in_use, self._leads = clock, is_in_use, leads
+        self.uploader = Uploader(catalog, replicator.chunk_store, self._is_wanted, clock.monotonic_ns)
+        self.reader = Reader(catalog, replicator.chunk_store, self._keep, nursery)
+        self.backlog = Backlog(catalog, self.uploader, replicator, peers, leads)
+        self.collector = ObjectCollector(catalog, replicator, clock, leads)
+        self._unstored: dict[int, dict[bytes, None]] = {}  # by inode, in the order of the writes
+        self._inodes: dict[bytes, set[int]] = {}  # the inverse
+        self._to_sweep: set[int] = set()  # the targets since the last sweep
+        self.waits = 0  # of writers, for a full cache
+        nursery.start_soon(self.uploader.run)
+        nursery.start_soon(repeat, IDLE_S, self.cache.step)
+        nursery.start_soon(repeat, 3 * OBJECT_GRACE_S, self._sweep)
+        for step in (self.backlog.step, self.collector.step, self.collector.sample, self.reader.spill):
+            nursery.start_soon(repeat, PERIOD_S, step)
+        nursery.start_soon(repeat, 5 * PERIOD_S, self.reader.probe)
+
+    def reset(self) -> None:
+        """The settings or the whole state have changed."""
+        self.cache.measure()
+        self.backlog.reset()
+        self.collector.reset()
+        self._to_sweep.add(self.catalog.target)
+
+    def observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        for key, row, previous in events:
+            if digest := references.digest_of(key):
+                self.backlog.note(digest, row)
+                self.collector.note(row, previous)
+                if digest in self._inodes and (
+                    location_in(row) != location_in(previous) or not self._is_unstored(digest)
+                ):
+                    self._untrack(digest)
+
+    # --- writing ---
+
+    def _is_wanted(self, digest: bytes) -> bool:
+        """A pinned chunk is uploaded even without a name: the nodes can evict it only then."""
+        is_named = references.count_in(self.catalog.row(digest)) > 0
+        return is_named or self._is_in_use(digest) or self._replicator.is_pinned(digest)
+
+    def added(self, digest: bytes, data: bytes, is_new: bool) -> None:
+        # Even with a location: the writer may be restoring a file whose object was lost.
+        if self.catalog.can_upload:
+            self.uploader.add(digest, data, again=is_new)
+
+    async def unlocated(self, digests: Sequence[bytes]) -> Sequence[bytes]:
+        located = [digest for digest in digests if self.catalog.location(digest)]
+        lasting = await self.catalog.lasting(located) if located else set()
+        return [digest for digest in digests if digest not in lasting]
+
+    @property
+    def takes_replicas(self) -> bool:
+        return not (self.cache.is_overfull and self.catalog.can_upload)
+
+    def _must_wait(self) -> bool:
+        if not self.cache.is_full:
+            return self.uploader.is_congested
+        can_shrink = not (self.cache.is_stuck and self.uploader.is_idle and not self.backlog)
+        return can_shrink and self.catalog.can_upload
+
+    async def wait_for_room(self) -> None:
+        if not self._must_wait():
+            return
+        self.waits += 1
+        uploader, cache = self.uploader, self.cache
+        progress, earlier = (cache.evicted_bytes, self.catalog.uploads), uploader.failure
+        with trio.move_on_after(OBJECT_WAIT_S):
+            while self._must_wait() and not (cache.is_stuck and uploader.was_refused_since(earlier)):
+                if cache.is_stuck:
+                    uploader.hurry()
+                await trio.sleep(POLL_S)
+        if self._must_wait() and progress == (cache.evicted_bytes, self.catalog.uploads):
+            cause = uploader.failure or "`aspen status` says why"
+            raise errors.NoSpace(f"the cache is full of chunks that the object store has not taken: {cause}")
+
+    async def secure(self, digests: Sequence[bytes]) -> bool:
+        return await self.uploader.secure(digests)
+
+    @property
+    def writes_through(self) -> bool:
+        return self.catalog.buckets.settings.upload == "through" and self.catalog.can_upload
+
+    def track(self, ino: int, digests: Iterable[bytes]) -> None:
+        for digest in filter(self._is_unstored, digests):
+            self._unstored.setdefault(ino, {})[digest] = None
+            self._inodes.setdefault(digest, set()).add(ino)
+
+    def _is_unstored(self, digest: bytes) -> bool:
+        row = self.catalog.row(digest)
+        is_needed = references.count_in(row) > 0 or self._is_in_use(digest)
+        return is_needed and (location_in(row) is None or digest in self.uploader)
+
+    def _untrack(self, digest: bytes) -> None:
+        for ino in self._inodes.pop(digest, ()):
+            del self._unstored[ino][digest]
+            if not self._unstored[ino]:
+                del self._unstored[ino]
+
+    async def flush(self, ino: int) -> None:
+        digests = list(self._unstored.get(ino, ()))
+        for at in range(0, len(digests), OBJECT_CHUNKS_MAX):
+            some = digests[at : at + OBJECT_CHUNKS_MAX]
+            await self.uploader.wait_while(self._is_unstored, some)
+            for digest in some:
+                self._untrack(digest)
+
+    # --- reading ---
+
+    def _keep(self, digest: bytes, data: bytes) -> None:
+        if not self.cache.is_full:
+            self._replicator.fetcher.keep(digest, data)
+
+    async def fetch(self, digest: bytes, ahead: Sequence[bytes]) -> bytes:
+        catalog = self.catalog
+        while True:
+            location = catalog.location(digest)
+            try:
+                if location is not None:
+                    return await self._fetch_located(digest, location, ahead)
+                self.reader.read_ahead(ahead)
+                on_disks = [other for other in ahead if catalog.location(other) is None]
+                return await self._replicator.fetcher.fetch(digest, on_disks)
+            except errors.Unavailable:
+                with suppress(errors.ClusterError):
+                    await catalog.store.barrier()  # the chunk may have moved, and this node's rows lag
+                if catalog.location(digest) == location:
+                    raise
+
+    async def _fetch_located(self, digest: bytes, location: Location, ahead: Sequence[bytes]) -> bytes:
+        data = None
+        with trio.move_on_after(HEDGE_S), suppress(errors.BucketError):
+            data = await self.reader.read(digest, location, ahead)
+        if data is None:
+            with trio.move_on_after(2 * HEDGE_S), suppress(errors.Unavailable):
+                data = await self._replicator.fetcher.fetch(digest)
+        data = data or await self.reader.read(digest, location, ())
+        if data is None:
+            raise errors.Unavailable(
+                f"chunk {digest.hex()} is missing or damaged in {self.catalog.url(location.place)}/"
+                f"{rows.name_of(location.object)}: run `aspen check`"
+            )
+        self._keep(digest, data)
+        self._replicator.chunk_store.remember(digest, data)
+        return data
+
+    # --- upkeep ---
+
+    async def _sweep(self) -> float | None:
+        """Deletes strays, also at a place that a move has emptied since the last sweep."""
+        if not self._leads():
+            return None
+        await self.collector.review_deferrals()
+        places, self._to_sweep = {*self._to_sweep, *self.catalog.places_in_use()}, {self.catalog.target}
+        for place in filter(self.catalog.buckets.owns, sorted(places)):
+            try:
+                await strays.sweep(self.catalog, place, self._clock.time_ns())
+            except errors.BucketError as error:
+                logger.info("objects without a row are left for the next sweep: %s", error)
+        return SWEEP_S

@@ -1,0 +1,224 @@
+"""Packs the chunks of this node's disk into objects, in the order in which they were written.
+
+An object leaves when it is full, when a writer waits for one of its chunks, or after LINGER_S. The queue is
+in memory only: what a node forgets, the leader finds (`backlog.py`).
+"""
+
+import logging
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.blobs.store import BlobStore
+from aspenfs.limits import (
+    CHUNK_FACTS_MAX,
+    OBJECT_BYTES,
+    OBJECT_CHUNKS_MAX,
+    OBJECT_QUEUE_MAX,
+    OBJECT_UPLOADS_MAX,
+    OBJECT_WAIT_S,
+)
+from aspenfs.runtime.chunks.push import FRESH_NS
+from aspenfs.runtime.objects.catalog import PASSING, Catalog
+
+logger = logging.getLogger(__name__)
+
+LINGER_S: Final = 1.0
+RETRY_S: Final = 1.0  # after a failure; the bucket has retried with its own pauses before
+POLL_S: Final = 0.02
+_HELD_BYTES_MAX: Final = 2 * OBJECT_BYTES  # of queued chunks in memory; the others are read from the disk
+
+
+class Uploader:
+    """All methods belong to the loop's thread."""
+
+    def __init__(self, catalog: Catalog, blobs: BlobStore, is_wanted: Callable[[bytes], bool],
+                 now_ns: Callable[[], int]) -> None:  # fmt: skip
+        """`is_wanted`: whether a chunk is named, or may still get a name."""
+        self._catalog, self._blobs, self._is_wanted, self._now = catalog, blobs, is_wanted, now_ns
+        self._queue: OrderedDict[bytes, tuple[int, float]] = OrderedDict()  # length, when it is due
+        self._urgent: set[bytes] = set()  # queued, and waited for
+        self._sending: set[bytes] = set()
+        self._again: set[bytes] = set()
+        self._held: dict[bytes, bytes] = {}
+        self._held_bytes = 0
+        self._secured_ns: OrderedDict[bytes, int] = OrderedDict()  # when a chunk's grace period began
+        self._wake, self._ended = trio.Event(), trio.Event()
+        self._succeeded_at = -math.inf
+        self.queued_bytes = 0
+        self.failure: errors.AspenError | None = None  # of the latest upload
+
+    def __contains__(self, digest: bytes) -> bool:
+        return digest in self._queue or digest in self._sending
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._queue and not self._sending
+
+    @property
+    def is_congested(self) -> bool:
+        return len(self._queue) >= OBJECT_QUEUE_MAX
+
+    def add(self, digest: bytes, data: bytes | None = None, *, again: bool = False) -> None:
+        """Queues a chunk of this disk, unless the queue is full. `again`: even if it is at the target."""
+        if digest in self or self.is_congested:
+            return
+        if self._catalog.is_at_target(digest):
+            if not again:
+                return
+            self._again.add(digest)
+        self._enqueue(digest, self._blobs.length(digest) if data is None else len(data))
+        if data is not None and self._held_bytes + len(data) <= _HELD_BYTES_MAX:
+            self._held[digest] = data
+            self._held_bytes += len(data)
+
+    def _enqueue(self, digest: bytes, length: int) -> None:
+        self._queue[digest] = length, trio.current_time() + LINGER_S
+        self.queued_bytes += length
+        if len(self._queue) == 1 or self._is_due():
+            self._wake.set()
+
+    # --- waiting ---
+
+    async def secure(self, digests: Sequence[bytes]) -> bool:
+        """Waits until the chunks are at the target, and stay long enough to get a name. See `wait_while`."""
+        return await self.wait_while(self._is_insecure, digests)
+
+    async def wait_while(self, is_lacking: Callable[[bytes], bool], digests: Sequence[bytes]) -> bool:
+        """Uploads or renews chunks until none of them `is_lacking`. False if the target takes no uploads.
+
+        BucketFull and BucketRefused are raised after the next attempt, any other failure after OBJECT_WAIT_S
+        without a successful upload.
+        """
+        began, earlier = trio.current_time(), self.failure
+        while lacking := list(filter(is_lacking, digests)):
+            if not self._catalog.can_upload:
+                return False
+            if any(digest in self for digest in lacking):
+                began = max(began, self._succeeded_at)
+            if self.was_refused_since(earlier) or trio.current_time() > began + OBJECT_WAIT_S:
+                late = errors.BucketUnavailable(
+                    f"{len(lacking)} chunks are not uploaded after {OBJECT_WAIT_S} s"
+                )
+                raise (self.failure or late).with_traceback(None)
+            stored = [digest for digest in lacking if not self._demand(digest)][:OBJECT_CHUNKS_MAX]
+            if stored and await self._catalog.renew(stored):
+                self._note_secured(stored)
+            else:
+                with trio.move_on_after(RETRY_S):
+                    await self._ended.wait()
+        return True
+
+    def was_refused_since(self, earlier: errors.AspenError | None) -> bool:
+        """Whether an upload after the failure `earlier` has failed in a way that waiting will not cure."""
+        failure = self.failure
+        return failure is not earlier and isinstance(failure, (errors.BucketFull, errors.BucketRefused))
+
+    def hurry(self) -> None:
+        """Ends the lingering of the queued chunks."""
+        if self._queue:
+            self._demand(next(reversed(self._queue)))
+
+    def _demand(self, digest: bytes) -> bool:
+        """Has a chunk uploaded without lingering, if this disk has it. False if it is at the target."""
+        if digest not in self._sending and digest not in self._urgent:
+            if digest not in self._queue and self._catalog.is_at_target(digest):
+                return False
+            if digest not in self._queue and self._blobs.has(digest):
+                self._enqueue(digest, self._blobs.length(digest))
+            if digest in self._queue:
+                self._urgent.add(digest)
+                self._wake.set()
+        return True
+
+    def _is_insecure(self, digest: bytes) -> bool:
+        return digest not in self._secured_ns or self._now() - self._secured_ns[digest] > FRESH_NS
+
+    def _note_secured(self, digests: Sequence[bytes]) -> None:
+        for digest in digests:
+            self._secured_ns[digest] = self._now()
+            self._secured_ns.move_to_end(digest)
+        while len(self._secured_ns) > CHUNK_FACTS_MAX:
+            self._secured_ns.popitem(last=False)
+
+    # --- sending ---
+
+    async def run(self) -> None:
+        slots = trio.Semaphore(OBJECT_UPLOADS_MAX)
+        async with trio.open_nursery() as nursery:
+            while True:
+                await slots.acquire()
+                while not self._is_due():
+                    self._wake = trio.Event()
+                    with trio.move_on_at(self._due_at()):
+                        await self._wake.wait()
+                nursery.start_soon(self._send, *self._take(), slots)
+
+    def _due_at(self) -> float:
+        return next(iter(self._queue.values()))[1] if self._queue else math.inf
+
+    def _is_due(self) -> bool:
+        is_full = self.queued_bytes >= OBJECT_BYTES or len(self._queue) >= OBJECT_CHUNKS_MAX
+        return is_full or bool(self._urgent) or trio.current_time() >= self._due_at()
+
+    def _take(self) -> tuple[dict[bytes, int], set[bytes]]:
+        """The chunks of the next object with their lengths, and those of them that are waited for."""
+        batch: dict[bytes, int] = {}
+        size = 0
+        while self._queue and size < OBJECT_BYTES and len(batch) < OBJECT_CHUNKS_MAX:
+            digest, (length, _) = self._queue.popitem(last=False)
+            batch[digest] = length
+            size += length
+        self.queued_bytes -= size
+        self._sending.update(batch)
+        urgent = self._urgent.intersection(batch)
+        self._urgent -= urgent
+        return batch, urgent
+
+    async def _send(self, batch: dict[bytes, int], urgent: set[bytes], slots: trio.Semaphore) -> None:
+        is_done = False
+        try:
+            chunks = await self._load(batch, urgent)
+            digests = list(chunks)
+            is_done = not chunks or await self._catalog.write(chunks)
+            if is_done and digests:
+                self._note_secured(digests)
+                self._succeeded_at, self.failure = trio.current_time(), None
+        except PASSING as error:
+            if self.failure is None:
+                logger.info("uploads wait: %s", error)
+            self.failure = error.with_traceback(None)  # the frames hold the object's bytes
+            await trio.sleep(RETRY_S)
+        self._sending.difference_update(batch)
+        if is_done:
+            self._again.difference_update(batch)
+        else:
+            for digest in reversed(batch):
+                self._enqueue(digest, batch[digest])
+                self._queue.move_to_end(digest, last=False)
+        if self.is_idle:
+            self.failure = None
+        slots.release()
+        self._ended.set()
+        self._ended = trio.Event()
+
+    async def _load(self, batch: dict[bytes, int], urgent: set[bytes]) -> dict[bytes, bytes]:
+        """The bytes of those chunks that still have to be uploaded, and can be read."""
+        catalog, chunks = self._catalog, {}
+        for digest in batch:
+            data = self._held.pop(digest, b"")
+            self._held_bytes -= len(data)
+            if not catalog.can_upload or (catalog.is_at_target(digest) and digest not in self._again):
+                continue
+            if digest in urgent or self._is_wanted(digest):
+                if not data:
+                    await trio.lowlevel.checkpoint()
+                try:
+                    chunks[digest] = data or self._blobs.read(digest)
+                except (errors.NotFound, errors.StorageError) as error:
+                    logger.info("chunk=%s is not uploaded from this disk: %s", digest.hex(), error)
+        return chunks
