@@ -11,7 +11,7 @@ import trio
 from aspenfs import errors
 from aspenfs.blobs.store import BlobStore
 from aspenfs.filesystem.check import Check
-from aspenfs.kv import levels
+from aspenfs.kv import levels, writers
 from aspenfs.kv.types import put
 from aspenfs.runtime.backup.format import FILE_HEAD
 from aspenfs.runtime.backup.restoring import Restored, restore
@@ -97,6 +97,7 @@ def test_the_feature_level_stays_and_an_earlier_release_refuses_the_file(tmp_pat
 
     async def raised(node: Node) -> None:
         await node.store.require_level(levels.KNOWN)
+        await node.store._writer.execute(node.store.engine.life_command(OTHER_NODE, 0))
         taken_there.append((await taken(backup_of(node, tmp_path / "old")))[0])
 
     on_a_node(tmp_path / "old", raised)
@@ -106,6 +107,7 @@ def test_the_feature_level_stays_and_an_earlier_release_refuses_the_file(tmp_pat
 
     async def test(node: Node) -> None:
         assert node.store.level == levels.KNOWN
+        assert writers.find(node.store, OTHER_NODE) is None, "no life outlasts its cluster"
 
     on(tmp_path / "new", test)
 
