@@ -202,6 +202,9 @@ REPORT_PROBLEM_BYTES_MAX = 2 * KIB  # of a cause, and of an advice
 WALL_CLOCKS_APART_S = 10  # between two members; beyond it one of them is called wrong
 
 # --- what is shown of the cluster ---
+LOSSES_MAX = 5  # of accepted changes, that the status lists; the log has all
+LOST_PATHS_MAX = 100  # that are named for one loss
+LOST_INODES_MAX = 65_536  # whose next fsync reports a loss; some 100 bytes each
 EVENTS_MAX = 400  # in cluster/events, some 100 bytes each; then the older half goes, and the log has all
 
 # --- control socket ---

@@ -31,15 +31,18 @@ from aspenfs.cli.unanswered import explain, is_locked
 from aspenfs.daemon import installed
 from aspenfs.daemon.paths import StateDirectory
 from aspenfs.fuse import mounts
+from aspenfs.runtime.encoding.shown import loss_text
 from aspenfs.runtime.membership.cluster_view import Problem
 
 _FREE_SHARE_MIN: Final = 0.05  # of the disk under the state directory
 _TIMEOUT_S: Final = 10.0  # unless --timeout is given: who asks for the status has trouble already
 _MEMBERS_SHOWN: Final = 9  # on the first screen
+_PATHS_SHOWN: Final = 3  # of each loss, on the first screen
 _HEAD: Final = ("NAME", "ROLE", "STATE", "LAG", "RELEASE", "ADDRESS")
 
 
-@click.command(epilog=f"""\b
+@click.command(
+    epilog=f"""\b
 Examples:
   aspen status
   aspen status --verbose
@@ -51,7 +54,8 @@ With --json: {{"running", "healthy", "problems": [{{"cause", "advice"}}], "state
 
 {EXIT_CODES_HELP}
 Here 1 means: it runs, and there is a problem.
-""")
+"""
+)
 @click.option("-v", "--verbose", is_flag=True, help="Everything that the node tells, with all figures.")
 @json_option
 @click.pass_context
@@ -78,6 +82,7 @@ def status(context: click.Context, verbose: bool, as_json: bool) -> None:
         _print_verdict(running, problems)
         if daemon is not None:
             _print_node(daemon, serving)
+            _print_losses(daemon.get("losses", ()), verbose)
             if verbose:
                 print_figures(daemon)
                 print_members(daemon.get("members", ()), indent="  ")
@@ -141,6 +146,16 @@ def _print_node(daemon: Mapping[str, Any], serving: str) -> None:
     if upgrade := daemon.get("upgrade"):
         click.echo(f"  to upgrade: {', '.join(upgrade['members'])}; until then "
                    f"{'; '.join(upgrade['until_then'])}")  # fmt: skip
+
+
+def _print_losses(losses: Sequence[Mapping[str, Any]], verbose: bool) -> None:
+    for loss in losses:
+        click.echo(f"  {loss['time'][:19]}Z {loss_text(loss['count'])}: {loss['cause']}")
+        shown = loss["paths"] if verbose else loss["paths"][:_PATHS_SHOWN]
+        for path in shown:
+            click.echo(f"    {path}")
+        if len(shown) < len(loss["paths"]):
+            click.echo("    and more: aspen status --verbose")
 
 
 def _print_members(rows: Sequence[Mapping[str, Any]], serving: str) -> None:

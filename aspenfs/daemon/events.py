@@ -62,10 +62,14 @@ class Events:
         now = _view(self._status())
         if self._last is not None:
             for text in differences(self._last, now):
-                if len(self.kept) == EVENTS_MAX:
-                    del self.kept[:EVENTS_MAX // 2]
-                self.kept.append(Event(self._time_ns(), text))
+                self.note(text)
         self._last = now
+
+    def note(self, text: str) -> None:
+        """Adds an event that has just happened."""
+        if len(self.kept) == EVENTS_MAX:
+            del self.kept[: EVENTS_MAX // 2]
+        self.kept.append(Event(self._time_ns(), text))
 
 
 def _view(status: Mapping[str, Any]) -> View:

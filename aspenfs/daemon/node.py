@@ -25,6 +25,7 @@ from aspenfs.daemon.cluster_status import BlobFacts, ClusterFacts, StateFacts, d
 from aspenfs.daemon.damaged import DamagedRows
 from aspenfs.daemon.events import Events
 from aspenfs.daemon.garbage import GarbageCollection
+from aspenfs.daemon.losses import Losses
 from aspenfs.daemon.options import MountOptions
 from aspenfs.daemon.paths import StateDirectory
 from aspenfs.daemon.ready import Report
@@ -129,6 +130,8 @@ class Node:
             self.replicator,
             clock,
             replicas=self.replicator,
+            peers=self.peers,
+            nowsync=options.nowsync,
             garbage=self.garbage,
             tasks=self.tasks,
             is_member=self._is_member,
@@ -198,6 +201,7 @@ class Node:
         self.store.suspended.append(lambda: coherence.invalidate_all(filesystem.inodes.known))
         self.stop = trio.Event()
         self.events = Events(self._cluster_view, clock.time_ns)
+        self.losses = Losses(self.volume, self.tasks, directory.path, self.events.note)
 
     def _make_cluster_parts(self, disk: RealDisk, incarnation: identity.Incarnation) -> None:
         """The parts that deal with other nodes, whether there are any or not."""
@@ -240,7 +244,8 @@ class Node:
         self.troubles = Troubles(path, store, self.blobs, self.members, self.peering, clock,
                                  self._blob_facts, damaged=self.damaged,
                                  has_network=self.has_network,
-                                 of_trees=lambda: self.trees.problems())  # fmt: skip
+                                 of_trees=lambda: [*self.losses.problems(),
+                                                   *self.trees.problems()])  # fmt: skip
         self.reports = Reports(peers, clock, self.troubles, installed.release())
         self.catching_up = CatchingUp(store, peers, path)
         self.snapshots = SnapshotServer(store.state, entropy, disk.free_bytes,
@@ -272,8 +277,8 @@ class Node:
         free = disk.f_bavail if self.store.space.refusal is None else 0  # the rest is reserved for deletes
         return self.objects.usage(Usage(disk.f_frsize, disk.f_blocks, free, 0, 0))
 
-    def status(self) -> Mapping[str, Any]:
-        """The status document of cluster/ and `aspen status`."""
+    def status(self, *, with_paths: bool = False) -> Mapping[str, Any]:
+        """The status document of cluster/ and, `with_paths` of lost changes, of `aspen status`."""
         status = describe(
             self.options,
             self.store,
@@ -284,7 +289,7 @@ class Node:
             self._cluster_facts(),
             self.trees.figures(),
         )
-        return {**status, "events": self.events.told()}
+        return {**status, "losses": self.losses.rows(with_paths=with_paths), "events": self.events.told()}
 
     def _cluster_facts(self) -> ClusterFacts:
         return ClusterFacts(self.store.node_id, self.members, self.lags, self.store.consensus, self.peering,
@@ -354,7 +359,7 @@ class Node:
                             **cluster.handlers}  # fmt: skip
                 control = ControlServer(
                     self.store,
-                    self.status,
+                    partial(self.status, with_paths=True),
                     {method: ControlCommand(handler) for method, handler in handlers.items()},
                     *self.trees.control(),
                     release=installed.release(),
@@ -362,6 +367,7 @@ class Node:
                 await nursery.start(partial(control.serve, str(self.directory.control_socket)))
                 await self._formatted()
                 self.store.observe(self.filesystem.observe, self.filesystem.keyspaces)
+                self.losses.begin()
                 await self.trees.begin()
                 log.info("state is open revision=%d", self.store.revision)
                 if options.subtree != "/":
@@ -406,6 +412,7 @@ class Node:
     async def _finish(self) -> None:
         """Ends the trees after the unmount, returns the read lease, and hands leadership over."""
         await self.trees.end()
+        self.losses.end()
         try:
             self.store.consensus.retire()
             await self.members.step_down()
@@ -431,7 +438,10 @@ class Node:
 
     async def _sync(self, call: Call) -> int:
         """`aspen sync`: access times too, then all that was accepted is committed; the revision."""
-        await self.filesystem.sync()
+        try:
+            await self.filesystem.sync()
+        finally:
+            self.losses.raise_unreported()
         await self.store.ahead.wait()
         return await self.store.committed()
 

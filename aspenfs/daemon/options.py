@@ -47,6 +47,7 @@ class MountOptions:
     read_only: bool = False
     acl: bool = False  # POSIX access control lists
     sync: bool = False  # every change waits until it is committed
+    wsync: bool = True  # in a cluster, close(2) and changes of names wait until they are committed
     dev: bool = False
     suid: bool = False
     exec: bool = True
@@ -70,6 +71,11 @@ class MountOptions:
     listen: str | None = None  # HOST:PORT for other nodes; None: what the state directory says
     advertise: tuple[str, ...] = ()  # HOST:PORT at which they find this node; (): so too
     fsname: str  # the first column of df(1); NAME[:/subtree] unless chosen
+
+    @property
+    def nowsync(self) -> bool:
+        """Whether `nowsync` is in effect: `sync` overrides it."""
+        return not (self.wsync or self.sync)
 
     def at(self, mountpoint: str) -> Self:
         """The same, with the mountpoint as resolved."""
@@ -314,6 +320,8 @@ _SWITCHES: dict[str, tuple[str, object]] = {
     "sync": ("sync", True),
     "dirsync": ("sync", True),  # and more than that
     "async": ("sync", False),
+    "wsync": ("wsync", True),
+    "nowsync": ("wsync", False),
     "dev": ("dev", True),
     "nodev": ("dev", False),
     "suid": ("suid", True),

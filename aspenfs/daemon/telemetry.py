@@ -65,6 +65,7 @@ def describe(
         "pid": os.getpid(),
         "mountpoint": options.mountpoint,
         "subtree": options.subtree,
+        "wsync": not options.nowsync,
         "health": {"ok": not problems, **(problems[0] if problems else {})},
         "problems": problems,
         "state": state,

@@ -1,8 +1,10 @@
 """Joins consecutive WRITE requests of a file into one transaction, on a node with others.
 
-The kernel splits a cached write at the end of a page, and sends the second part after the reply to the first.
-If each part of an append were a transaction, another node's append could land between them. So the first part
-is answered from a *run* in memory, which the second part completes.
+A WRITE is answered from a *run* in memory, which the next ones extend, in two cases:
+
+- The kernel splits a cached write at the end of a page, and sends the second part after the reply to the
+  first. If each part of an append were a transaction, another node's append could land between them.
+- A *stream* of small writes would cost every node a transaction for each, and be stored in small chunks.
 
 A file has one run at a time, so the writers of one node never conflict with each other. Not here: what a
 write does to a file (`writing.py`), and which calls end a run (`views/files_gate.py`).
@@ -16,20 +18,22 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.filesystem.volume import Tasks
 from aspenfs.filesystem.writing import Writer
-from aspenfs.kv.watch import Signal
 from aspenfs.limits import CHUNK_BYTES_MAX, FILE_BYTES_MAX
 
 PAGE_BYTES: Final = 4096  # the kernel's
-PAUSES_MAX: Final = 10  # of about a millisecond, for which a run stays open
+PAUSES_MAX: Final = 10  # of about a millisecond, for which the second part of an append is awaited
+STREAM_WRITES: Final = 8  # consecutive writes before a stream: small files stay in the log, without chunks
+STREAM_S: Final = 0.025  # for which the run of a stream stays open
 
 
 class _Run:
     """Consecutive bytes of a file. For an append, `start` and `end` are only what the kernel assumes."""
 
-    __slots__ = ("appends", "end", "ino", "is_answered", "is_open", "parts", "start", "written")
+    __slots__ = ("appends", "due", "end", "ino", "is_answered", "is_open", "parts", "start", "written")
 
-    def __init__(self, ino: int, start: int, appends: bool, written: Signal) -> None:
-        self.ino, self.start, self.end, self.appends, self.written = ino, start, start, appends, written
+    def __init__(self, ino: int, start: int, appends: bool, tasks: Tasks) -> None:
+        self.ino, self.start, self.end, self.appends = ino, start, start, appends
+        self.due, self.written = tasks.event(), tasks.event()
         self.parts: list[bytes] = []
         self.is_open = True  # its transaction has not begun
         self.is_answered = False  # the WRITE of some part has returned
@@ -39,7 +43,7 @@ class _Run:
         return self.is_open and offset == self.end and appends == self.appends and fits
 
 
-def may_be_split(offset: int, size: int) -> bool:
+def _may_be_split(offset: int, size: int) -> bool:
     """Whether a WRITE from the page cache may be the first part of a larger write(2)."""
     return offset % PAGE_BYTES != 0 and (offset + size) % PAGE_BYTES == 0
 
@@ -54,39 +58,64 @@ class Joiner:
                  invalidate: Callable[[int], None]) -> None:  # fmt: skip
         self._writer, self._on_failure, self._invalidate = writer, on_failure, invalidate
         self.runs: Final[dict[int, _Run]] = {}  # by inode
+        self._streaks: dict[int, tuple[int, int]] = {}  # inode -> end and number of its consecutive writes
 
-    async def write(
-        self, tasks: Tasks, ino: int, offset: int, data: bytes, *, appends: bool, expects_more: bool
-    ) -> None:
-        """Writes `data` at `offset`, or at the end of the file if it `appends`. With `expects_more` it
-        returns before the transaction. TooLarge, and the errors of `Writer.write`."""
+    async def write(self, tasks: Tasks, ino: int, offset: int, data: bytes, *, appends: bool, cached: bool,
+                    may_defer: bool) -> None:  # fmt: skip
+        """Writes `data` at `offset`, or at the end of the file if it `appends`. `cached`: it comes through
+        the kernel's pages. `may_defer`: it may return before its transaction. TooLarge, NoSpace, Stale."""
         if offset + len(data) > FILE_BYTES_MAX:
             raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
         while (run := self.runs.get(ino)) is not None and not run.can_take(offset, len(data), appends):
             await (self._write(run) if run.is_open else run.written.wait())
         if run is None:
-            run = self.runs[ino] = _Run(ino, offset, appends, tasks.event())
+            run = self.runs[ino] = _Run(ino, offset, appends, tasks)
         run.parts.append(data)
         run.end += len(data)
-        if not expects_more:
+        is_splittable = appends and cached  # never a stream, whose runs may end after any WRITE
+        expects_more = _may_be_split(offset, len(data)) if is_splittable else self._extend_streak(run, offset)
+        if not (may_defer and expects_more):
             await self._write(run)
         elif not run.is_answered:
             run.is_answered = True
-            tasks.spawn(partial(self._expire, tasks, run))
+            tasks.spawn(partial(self._expire, tasks, run, is_splittable))
+
+    def _extend_streak(self, run: _Run, offset: int) -> bool:
+        """Counts the write at `offset`. True if it is part of a stream in a held file, and more fits."""
+        end, count = self._streaks.get(run.ino, (0, 0))
+        count = count + 1 if offset == end else 1
+        self._streaks[run.ino] = run.end, count
+        if count <= STREAM_WRITES or run.end - run.start >= CHUNK_BYTES_MAX:
+            return False
+        return run.is_answered or self._writer.volume.delegations.holds(run.ino)
+
+    def forget(self, ino: int) -> None:
+        """Ends the file's stream."""
+        self._streaks.pop(ino, None)
 
     async def finish(self, ino: int) -> None:
         """Returns when the store shows all writes to a file that have returned, or they have failed."""
         run = self.runs.get(ino)
         if run is not None and run.is_answered:
+            self.forget(ino)
+            run.due.set()  # its own task writes it, because the caller may be cancelled
             await run.written.wait()
 
-    async def _expire(self, tasks: Tasks, run: _Run) -> None:
-        for _ in range(PAUSES_MAX):
-            await tasks.pause()
-            if not run.is_open:
-                return
-        with suppress(errors.AspenError):  # `on_failure` has got it
-            await self._write(run)
+    def drop_all(self) -> None:
+        """Gives up the runs whose transaction has not begun. The caller reports that."""
+        for run in [run for run in self.runs.values() if run.is_open]:
+            self._end(run, None)
+
+    async def _expire(self, tasks: Tasks, run: _Run, is_split: bool) -> None:
+        if is_split:
+            for _ in range(PAUSES_MAX):  # not a deadline: a stall of the daemon must not tear the append
+                if run.is_open:
+                    await tasks.pause()
+        else:
+            await tasks.wait(run.due, STREAM_S)
+        if run.is_open:
+            with suppress(errors.AspenError):  # `on_failure` has got it
+                await self._write(run)
 
     async def _write(self, run: _Run) -> None:
         run.is_open = False
@@ -97,9 +126,14 @@ class Joiner:
             failure = error
             raise
         finally:
-            del self.runs[run.ino]
             if start is None and run.is_answered:
                 self._on_failure(run.ino, failure or errors.Lost(f"a write to inode {run.ino} was given up"))
-            if start != run.start:
-                self._invalidate(run.ino)
-            run.written.set()
+            self._end(run, start)
+
+    def _end(self, run: _Run, written_at: int | None) -> None:
+        run.is_open = False
+        del self.runs[run.ino]
+        if written_at != run.start:
+            self._invalidate(run.ino)
+        run.due.set()
+        run.written.set()

@@ -35,7 +35,7 @@ _PASSING: Final = (errors.ClusterError, errors.StoreError, errors.NoSpace)
 class Locks:
     """The locks of one mount. `written(ino)` returns when this node's writes to a file are committed."""
 
-    def __init__(self, volume: Volume, session: Session, written: Callable[[int], Awaitable[None]]) -> None:
+    def __init__(self, volume: Volume, session: Session, written: Callable[[int], Awaitable[object]]) -> None:
         self.volume, self.store, self.session, self._written = volume, volume.store, session, written
         self._queues: dict[int, list[LockChange]] = {}
         self._waiting: dict[int, list[LockRequest]] = {}

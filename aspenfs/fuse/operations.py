@@ -340,7 +340,7 @@ class Operations(pyfuse3.Operations):
         await self.fs.release(fh)
 
     # --- directories ---
-    # They have no handles. Where the kernel does open them, their inode takes a handle's place.
+    # A handle serves only fsync(2): positions in a listing are the same for all readers.
 
     @errors_to_errno
     async def opendir(self, inode: int, ctx: Any) -> int:
@@ -351,11 +351,11 @@ class Operations(pyfuse3.Operations):
             coherence.omit_opendir()
             raise errors.NotImplementedHere("opendir")
         request = tap.unique()
-        await self.fs.directories.opendir(inode)
+        fh = await self.fs.directories.opendir(inode)
         if coherence.keeps_listings():
             fresh = self.listed.is_fresh(inode) and coherence.listing_is_kept(inode)
             tap.patch(request, OPEN_FLAGS_AT, FOPEN_CACHE_DIR | (FOPEN_KEEP_CACHE if fresh else 0))
-        return inode
+        return fh
 
     @errors_to_errno
     async def readdir(self, fh: int, start_id: int, token: Any) -> None:
@@ -399,11 +399,12 @@ class Operations(pyfuse3.Operations):
 
     @errors_to_errno
     async def fsyncdir(self, fh: int, datasync: bool) -> None:
-        await self.fs.sync()
+        directory = self.fs.directories.opened(tap.header().inode, fh)
+        await (self.fs.sync() if directory is None else directory.sync(datasync))
 
     @errors_to_errno
     async def releasedir(self, fh: int) -> None:
-        pass
+        self.fs.directories.release(fh)
 
     # --- the rest ---
 

@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 def _make(resources: Resources) -> Tree:
     from aspenfs.views.files import FilesTree
 
-    return FilesTree(resources.volume, resources.usage, resources.mount, atime=resources.atime)
+    return FilesTree(
+        resources.volume, resources.usage, resources.mount, atime=resources.atime, sync=resources.sync
+    )
 
 
 def _essential() -> Sequence[bytes]:

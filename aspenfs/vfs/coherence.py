@@ -14,7 +14,7 @@ timeouts and invalidates everything.
 Belongs here: timeouts, and which invalidations are needed. Not here: sending them (`fuse/notifier.py`).
 """
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from itertools import chain
 from typing import Final, NamedTuple, Protocol
 
@@ -177,20 +177,37 @@ class Coherence:
     # --- waiting for other nodes ---
 
     async def barrier(self) -> None:
-        """Before a name is looked up or a file is opened: returns when this node shows all that was committed
-        anywhere before the call. NoQuorum."""
+        """Returns when this node shows all that was committed anywhere before the call. NoQuorum."""
         if self.mode != STALE:
             await self.store.barrier()
+
+    # The same for one request, through the tree's `ReadGate` if it has one.
+
+    async def before_read(self, tree: Tree, ino: int) -> None:
+        if self.mode != STALE:
+            await (tree.read_gate.before_read(ino) if tree.read_gate else self.store.barrier())
+
+    async def before_lookup(self, tree: Tree, parent: int, name: bytes) -> None:
+        if self.mode != STALE:
+            await (tree.read_gate.before_lookup(parent, name) if tree.read_gate else self.store.barrier())
+
+    async def before_listing(self, tree: Tree, ino: int) -> None:
+        if self.mode != STALE:
+            await (tree.read_gate.before_listing(ino) if tree.read_gate else self.store.barrier())
+
+    async def before_entries(self, tree: Tree, parent: int, names: Collection[bytes]) -> None:
+        if self.mode != STALE and tree.read_gate:
+            await tree.read_gate.before_entries(parent, names)
 
     @property
     def cut_off(self) -> bool:
         """Whether a barrier would most probably wait in vain."""
         return self.mode != STALE and self.store.leaderless
 
-    async def strict_barrier(self) -> None:
+    async def strict_barrier(self, tree: Tree, ino: int) -> None:
         """Before any other request: a barrier in mode `strict`."""
         if self.mode == STRICT:
-            await self.store.barrier()
+            await self.before_read(tree, ino)
 
     async def catch_up_since(self, revision: int) -> bool:
         """Waits for a barrier after an operation was refused at `revision`. True if more has been committed

@@ -10,7 +10,7 @@ from aspenfs import errors
 from aspenfs.vfs.coherence import CacheTimeouts, Coherence
 from aspenfs.vfs.inodes import ROOT_INODE, Inodes
 from aspenfs.vfs.listings import Listings
-from aspenfs.vfs.tree import Attr, Tree
+from aspenfs.vfs.tree import Attr, OpenFile, Tree
 
 HELD_NAMES_A_STEP: Final = 128
 
@@ -22,11 +22,25 @@ class Directories:
                  page_bytes: int) -> None:  # fmt: skip
         self.inodes, self.coherence = inodes, coherence
         self.listings, self._breathe = Listings(breathe, page_bytes=page_bytes), breathe
+        self._handles: dict[int, OpenFile | None] = {}
+        self._last_handle = 0
 
-    async def opendir(self, inode: int) -> None:
-        """Waits for a barrier, so that the listing shows everything committed before the call."""
-        if self.inodes.locate(inode)[0].shows_store:
-            await self.coherence.barrier()
+    async def opendir(self, inode: int) -> int:
+        """Waits for a barrier, so that the listing shows every finished change. Returns a handle, never 0."""
+        tree, ino = self.inodes.locate(inode)
+        if tree.shows_store:
+            await self.coherence.before_listing(tree, ino)
+        self._last_handle += 1
+        self._handles[self._last_handle] = tree.open_directory(ino)
+        return self._last_handle
+
+    def opened(self, inode: int, fh: int) -> OpenFile | None:
+        """As `Tree.open_directory`. `fh` is 0 if the kernel has opened the directory without OPENDIR."""
+        tree, ino = self.inodes.locate(inode)
+        return self._handles.get(fh) or tree.open_directory(ino)
+
+    def release(self, fh: int) -> None:
+        self._handles.pop(fh, None)
 
     async def names(self, inode: int, position: int, limit: int) -> Sequence[tuple[bytes, int]]:
         """Up to `limit` names after `position`, without . and .., see `Listings.after`."""
@@ -54,6 +68,7 @@ class Directories:
             below = [await self.inodes.walk(tree, ino, name) for name in names]
             timeouts = self.coherence.timeouts
             return [(self.inodes.inode_of(tree, attr.ino), timeouts(tree), attr) for tree, attr in below]
+        await self.coherence.before_entries(tree, ino, names)
         base, attributes = self.inodes.numbers[id(tree)], await tree.lookup_all(ino, names)
         if not tree.shows_store:
             return [

@@ -92,7 +92,7 @@ class FileSystem:
             if self.coherence.cut_off and (kept := await self._lookup_local(tree, ino, name)):
                 return kept
             try:
-                await self.coherence.barrier()
+                await self.coherence.before_lookup(tree, ino, name)
             except errors.AspenError:
                 if kept := await self._lookup_local(tree, ino, name):
                     return kept
@@ -178,10 +178,10 @@ class FileSystem:
         if self.inodes.doubtful:
             await self._confirm(inode)
         if tree.shows_store:
-            await self.coherence.strict_barrier()
+            await self.coherence.strict_barrier(tree, ino)
         attr = await tree.getattr_by(ino, caller)
         if tree.shows_store and self.asks_anew(attr.mode):
-            await self.coherence.barrier()
+            await self.coherence.before_listing(tree, ino)
             attr = await tree.getattr_by(ino, caller)
         return self.inodes.timeouts(tree, ino), attr
 
@@ -270,13 +270,13 @@ class FileSystem:
     async def getxattr(self, inode: int, name: bytes) -> bytes:
         tree, ino = self.inodes.locate(inode)
         await self._confirm(inode)
-        await self.coherence.strict_barrier()
+        await self.coherence.strict_barrier(tree, ino)
         return await tree.getxattr(ino, name)
 
     async def listxattr(self, inode: int) -> Sequence[bytes]:
         tree, ino = self.inodes.locate(inode)
         await self._confirm(inode)
-        await self.coherence.strict_barrier()
+        await self.coherence.strict_barrier(tree, ino)
         return await tree.listxattr(ino)
 
     async def setxattr(self, inode: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
@@ -293,7 +293,7 @@ class FileSystem:
         """The last item: whether the kernel's pages of the file are right."""
         tree, ino = self.inodes.locate(inode)
         if tree.shows_store:
-            await self.coherence.barrier()
+            await self.coherence.before_read(tree, ino)
             self.inodes.doubtful.discard(inode)
             if self.coherence.kernel.is_pending(inode):
                 await self.coherence.wait_invalidated(inode)

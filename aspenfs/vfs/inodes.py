@@ -6,7 +6,7 @@ a tree as its root instead. Number 1 is always the root.
 
 Lookup counts (fuse(4), FUSE_FORGET): each reply that carries an entry (lookup, mknod, mkdir, symlink, link,
 create, readdirplus) counts the inode up, FORGET counts it down. `Tree.forgotten` is called when the count is
-0 and no handle is open. Directories have no handles: the kernel does not forget one that somebody has open.
+0 and no handle is open. Open directories are not counted: the kernel does not forget them.
 """
 
 import stat
@@ -73,9 +73,6 @@ class _TreeMount(Mount):
 
     def drop_attributes(self, ino: int) -> None:
         self._coherence.kernel.drop_attributes(self.inode_of(ino))
-
-    def invalidate_entry(self, parent: int, name: bytes) -> None:
-        self._coherence.entry_changed(self.inode_of(parent), name, None)
 
     async def write_back(self, ino: int, start: int, end: int) -> None:
         await self._coherence.kernel.write_back(self.inode_of(ino), start, end)

@@ -31,9 +31,6 @@ class Mount:
     def drop_attributes(self, ino: int) -> None:
         """Drops the kernel's attributes of an inode before it returns."""
 
-    def invalidate_entry(self, parent: int, name: bytes) -> None:
-        """Drops a name from the kernel's cache, so that the kernel looks it up again."""
-
     async def write_back(self, ino: int, start: int, end: int) -> None:
         """Returns when the pages of [start, end) that programs have changed through mappings were written."""
 

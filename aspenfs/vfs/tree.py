@@ -177,6 +177,23 @@ class OpenFile:
         """The last descriptor is closed. Errors reach nobody."""
 
 
+class ReadGate(Protocol):
+    """Barriers for single inodes of a tree. Each returns when this node shows the changes of these inodes
+    that were finished on any node before the call. NoQuorum."""
+
+    async def before_read(self, ino: int) -> None:
+        """For the attributes and the content of an inode."""
+
+    async def before_lookup(self, parent: int, name: bytes) -> None:
+        """For a name and the inode that it leads to."""
+
+    async def before_listing(self, ino: int) -> None:
+        """For the names in a directory."""
+
+    async def before_entries(self, parent: int, names: Collection[bytes]) -> None:
+        """After `before_listing`: for the inodes of these names."""
+
+
 class Tree:
     """A mountable tree. A subclass overrides what it can do; by default changes are refused with EROFS."""
 
@@ -184,6 +201,7 @@ class Tree:
     root: int = 1  # the number of its root directory
     keyspaces: Collection[bytes] = ()  # of two bytes, whose changes concern the tree
     shows_store = True  # it shows what is in the store, so requests may have to wait for a barrier
+    read_gate: ReadGate | None = None  # None: a barrier waits for the whole store
     writable = False
     # For how long the kernel may keep answers on a node alone, in seconds. With other nodes it is a second at
     # most.
@@ -247,6 +265,10 @@ class Tree:
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         """`flags` of open(2), with O_TRUNC: the kernel leaves truncation to us."""
         raise errors.NotFound(ino)
+
+    def open_directory(self, ino: int) -> OpenFile | None:
+        """An object whose `sync` serves fsync(2) of this open directory. None: that syncs all trees."""
+        return None
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
         """Up to `limit` names in a directory, without . and .., and the `behind` of the next call; None: no
@@ -380,7 +402,7 @@ class Tree:
     # --- life ---
 
     async def sync(self) -> None:
-        """syncfs(2), fsyncdir: returns when everything accepted before the call is committed."""
+        """`aspen sync`: returns when everything accepted before the call is committed."""
 
     def forgotten(self, ino: int) -> None:
         """The kernel has forgotten the inode, and no handle is open: what the tree keeps for it may go."""

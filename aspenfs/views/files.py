@@ -29,9 +29,9 @@ from aspenfs.kv.watch import Signal
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.permissions import check_change, check_found, check_owner, in_group
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
-from aspenfs.views.files_gate import Gate
+from aspenfs.views.files_gate import Descriptor, Gate
 from aspenfs.views.files_listing import Listing
-from aspenfs.views.files_open import OpenFiles
+from aspenfs.views.files_open import OpenFiles, closes_later
 from aspenfs.views.files_stat import InodeStats
 
 INODES_MAX: Final = (1 << 48) - 1
@@ -54,15 +54,18 @@ class FilesTree(Tree):
         mount: Mount | None = None,
         *,
         atime: bool = True,
+        sync: bool = False,
     ) -> None:
+        """`atime` and `sync` are the mount options."""
         self.volume, self.store, self.usage = volume, volume.store, usage
         self.mount = mount = mount or Mount()
         self.content = Content(volume)
         self.names = Namespace(volume, self.content, self.is_open, mount.knows)
         self.writer = Writer(volume, self.content)
-        self.gate = Gate(volume, self.writer, mount)
+        self.gate = Gate(volume, self.writer, mount, waits_always=sync)
+        self.read_gate = self.gate
         self.orphans = Orphans(volume, self.content, self.is_open, mount.knows)
-        self.locks = Locks(volume, self.orphans.session, self.gate.enter)
+        self.locks = Locks(volume, self.orphans.session, lambda _: self.gate.enter())
         self.attributes = AttributeOperations(volume, mount.drop_attributes)
         self.stats = InodeStats(volume, self.attributes, keep_atime=atime)
         self.open_files = OpenFiles(volume, mount, usage, names=self.names, content=self.content,
@@ -80,8 +83,10 @@ class FilesTree(Tree):
     # --- reading ---
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
-        await self.gate.enter()
-        return self.stats.current(self.names.find(parent, name)[0])
+        ino, _ = self.names.find(parent, name)
+        if await self.gate.enter(ino):
+            ino, _ = self.names.find(parent, name)
+        return self.stats.current(ino)
 
     async def getattr(self, ino: int) -> Attr:
         await self.gate.enter(ino)
@@ -104,6 +109,9 @@ class FilesTree(Tree):
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         return await self.open_files.open(ino, flags, caller)
+
+    def open_directory(self, ino: int) -> OpenFile:
+        return Descriptor(self.gate, ino)
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
         return self.listing.list_names(ino, behind, limit)
@@ -134,6 +142,10 @@ class FilesTree(Tree):
         if deleted is not None:
             return self.stats.change_deleted(ino, wanted)
         size, change = wanted.size, _changes(wanted)
+        # tar and cp -p set owner, mode and times between their last write and close(2).
+        is_writing = (ino, caller.pid) in self.open_files.writers and self.volume.delegations.is_under_way(
+            ino
+        )
         inode = None
         # Owner first, size, then times and mode, which also undo what a size change did to the times.
         if size is not None:
@@ -145,6 +157,7 @@ class FilesTree(Tree):
         if change or size is None:  # chown(path, -1, -1) changes ctime alone
             inode = await self.attributes.change(ino, change, owner)
         self.stats.on_setattr(ino, wanted)
+        await self.gate.leave(ino, close_follows=is_writing and size is None)
         return self.stats.current(ino) if inode is None else self.stats.after_change(ino, inode)
 
     async def create(
@@ -156,7 +169,7 @@ class FilesTree(Tree):
             except errors.AlreadyExists:
                 if flags & os.O_EXCL:
                     raise
-            await self.mount.barrier()  # the file is opened: show the writes that other nodes have closed
+            await self.gate.before_lookup(parent, name)  # an open shows what other nodes have closed
             try:
                 found = self.stats.current(self.names.find(parent, name)[0])
             except errors.NotFound:
@@ -174,16 +187,19 @@ class FilesTree(Tree):
     async def _create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
     ) -> tuple[Attr, OpenFile]:
+        await self.gate.enter()
         ino = await self.volume.new_id()
         handle = self.open_files.new_handle(ino, flags, caller)  # first: another node may unlink it at once
         try:
             _, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid, ino=ino)
+            await self.gate.leave(ino, close_follows=closes_later(flags))
         except BaseException:
             self.open_files.released(handle)
             raise
         return self.stats.after_change(ino, inode), handle
 
     async def make_unnamed(self, parent: int, mode: int, flags: int, caller: Caller) -> tuple[Attr, OpenFile]:
+        await self.gate.enter()
         ino = await self.volume.new_id()
         handle = self.open_files.new_handle(ino, flags, caller)
         try:
@@ -198,17 +214,20 @@ class FilesTree(Tree):
         return self.stats.after_change(ino, inode), handle
 
     async def mknod(self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller) -> Attr:
-        ino, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid, rdev)
-        return self.stats.after_change(ino, inode)
+        return await self._make(parent, name, mode, caller, rdev=rdev)
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
-        mode = stat.S_IFDIR | mode & 0o7777
-        ino, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid)
-        return self.stats.after_change(ino, inode)
+        return await self._make(parent, name, stat.S_IFDIR | mode & 0o7777, caller)
 
     async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Attr:
-        mode = stat.S_IFLNK | 0o777
-        ino, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid, 0, target)
+        return await self._make(parent, name, stat.S_IFLNK | 0o777, caller, target=target)
+
+    async def _make(
+        self, parent: int, name: bytes, mode: int, caller: Caller, *, rdev: int = 0, target: bytes = b""
+    ) -> Attr:
+        await self.gate.enter()
+        ino, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid, rdev, target)
+        await self.gate.leave(parent)
         return self.stats.after_change(ino, inode)
 
     async def link(self, ino: int, parent: int, name: bytes) -> Attr:
@@ -217,15 +236,18 @@ class FilesTree(Tree):
         if ino in self.open_files.unnamed:
             self.open_files.unnamed.discard(ino)
             self.orphans.over(ino)
+        await self.gate.leave(parent)
         return self.stats.after_change(ino, inode)
 
     async def unlink(self, parent: int, name: bytes) -> None:
         await self.gate.enter()
         self._removed(await self.names.unlink(parent, name))
+        await self.gate.leave(parent)
 
     async def rmdir(self, parent: int, name: bytes) -> None:
         await self.gate.enter()
         self._removed(await self.names.rmdir(parent, name))
+        await self.gate.leave(parent)
 
     async def rename(
         self,
@@ -241,6 +263,7 @@ class FilesTree(Tree):
         removed = await rename(self.names, parent, name, new_parent, new_name, flags, owner)
         if removed is not None:
             self._removed(removed)
+        await self.gate.leave(parent)
 
     def _removed(self, removed: Removed) -> None:
         ino, inode, gone = removed
@@ -256,6 +279,8 @@ class FilesTree(Tree):
             if record is None and previous is not None:
                 ino = int.from_bytes(key[3:11], "big")
                 self.stats.on_row_deleted(ino, previous, kernel_knows=self.mount.knows(ino))
+            elif previous is None and not own:  # its deletion may have been lost
+                self.stats.forget(int.from_bytes(key[3:11], "big"))
         elif kind == layout.ORPHAN_PREFIX or kind == layout.SESSION_PREFIX:
             self.orphans.on_change(event)
         if kind == layout.LOCK_PREFIX or kind == layout.SESSION_PREFIX:
@@ -303,6 +328,7 @@ class FilesTree(Tree):
         await self.gate.enter()
         keeps_group = self._check_acl_change(ino, name, caller)
         await self.attributes.set(ino, name, value, keeps_group=keeps_group)
+        await self.gate.leave(ino)
 
     def _check_acl_change(self, ino: int, name: bytes, caller: Caller | None) -> bool:
         """Raises NotPermitted as for a change of mode. Returns whether the set-group-ID bit stays."""
@@ -320,6 +346,7 @@ class FilesTree(Tree):
         except errors.NoAttribute:
             if not name.startswith(b"system."):
                 raise  # removing an access control list that does not exist succeeds
+        await self.gate.leave(ino)
 
     # --- life ---
 

@@ -1,57 +1,168 @@
 """The gate that each operation of files/ passes: what it waits for, and which late errors it reports.
 
-The rules are in docs/design/writes.md. Not here: the operations themselves (`files.py`, `files_open.py`).
+Under a delegation a change is accepted at once and committed later (`filesystem/delegations.py`). The gate
+decides which calls wait for that commit, by the table in docs/design/writes.md. Without a delegation the
+transaction itself has waited, and nothing is left to wait for.
+
+Not here: the operations (`files.py`, `files_open.py`), and reporting to the operator (`daemon/losses.py`).
 """
 
+from collections.abc import Collection
+
 from aspenfs import errors
-from aspenfs.filesystem.joining import Joiner, may_be_split
+from aspenfs.filesystem import layout
+from aspenfs.filesystem.joining import Joiner
 from aspenfs.filesystem.volume import Volume
 from aspenfs.filesystem.writing import Writer
+from aspenfs.kv.ahead import Loss
+from aspenfs.limits import LOST_INODES_MAX
 from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.tree import OpenFile
 
 
 class Gate:
-    """The gate of one mount. On a node alone only `sync` suspends."""
+    """The gate of one mount; a `vfs.tree.ReadGate`. On a node alone only `sync` suspends.
 
-    def __init__(self, volume: Volume, writer: Writer, mount: Mount) -> None:
+    `waits_always`: the mount option `sync`."""
+
+    def __init__(self, volume: Volume, writer: Writer, mount: Mount, *, waits_always: bool) -> None:
         self._volume, self._store, self._writer, self._mount = volume, volume.store, writer, mount
-        self._joiner = Joiner(writer, self._fail, mount.invalidate_data)
-        self.error_count = 0  # of changes that failed after they had returned
-        self._errors: dict[int, tuple[int, errors.AspenError]] = {}  # open inode -> its last error, numbered
+        self._delegations, self._waits_always = volume.delegations, waits_always
+        self._joiner = Joiner(writer, self._on_failure, mount.invalidate_data)
+        self.error_count = 0  # failures of changes that had returned; it numbers them
+        self._errors: dict[int, tuple[int, errors.AspenError]] = {}  # by open inode; 0 stands for all
+        self._unreported: dict[int, None] = {}  # inodes with a loss that no call has reported, oldest first
+        self._delegations.on_loss.append(self._on_loss)
 
-    async def enter(self, ino: int | None = None) -> None:
-        """Before an operation: returns when the store shows the writes that have returned. A read of one
-        inode names it. A change names none, so that it cannot overtake a write."""
-        if runs := self._joiner.runs:
-            for each in list(runs) if ino is None else (ino,):
-                await self._joiner.finish(each)
+    # --- the changes of other nodes ---
 
-    async def write(self, ino: int, offset: int, data: bytes, *, appends: bool, cached: bool) -> None:
-        """One WRITE request. `cached`: it comes through the kernel's pages."""
+    async def before_read(self, ino: int) -> None:
+        await self._delegations.barrier((ino,))
+
+    async def before_lookup(self, parent: int, name: bytes) -> None:
+        if self._store.alone:
+            await self._store.barrier()
+            return
+        key = layout.dirent_key(parent, name)
+        # The first barrier may bring another inode. One that the second brings has come during this call.
+        for _ in range(2):
+            row = self._store.get(key)
+            if row is None:  # even with `wsync`, a new file is open before its commit
+                await self._delegations.barrier((parent,), every_holder=True)
+            else:
+                await self._delegations.barrier((parent, layout.DIRENT.unpack(row.value)[0]))
+            if self._store.get(key) == row:
+                return
+
+    async def before_listing(self, ino: int) -> None:
+        await self._store.barrier()  # for all inodes: a listing carries the attributes of its entries
+        if self._delegations.other_holder(ino):
+            await self._delegations.barrier((ino,), every_holder=True)
+
+    async def before_entries(self, parent: int, names: Collection[bytes]) -> None:
+        if self._delegations.has_nowsync_peers():
+            rows = (self._store.get(layout.dirent_key(parent, name)) for name in names)
+            await self._delegations.ask([layout.DIRENT.unpack(row.value)[0] for row in rows if row])
+
+    # --- the changes of this node ---
+
+    async def enter(self, ino: int | None = None) -> bool:
+        """Before an operation: returns when the store shows the writes that have returned. False if it did
+        not suspend. A read names its inode. A change names none, so that it cannot overtake any write."""
+        runs = self._joiner.runs
+        if not runs:
+            return False
+        for each in list(runs) if ino is None else (ino,):
+            await self._joiner.finish(each)
+        return True
+
+    async def leave(self, ino: int, *, close_follows: bool = False) -> None:
+        """After a change of an inode or of a name in it: waits for the commit if the mount's mode says so.
+
+        `close_follows`: the caller has yet to close the file, and close(2) can wait instead. Lost; NoQuorum:
+        the change may still take effect."""
+        if self._delegations.is_under_way(ino) and not self._returns_early(close_follows):
+            await self._delegations.wait_committed(ino)
+
+    def _returns_early(self, close_follows: bool) -> bool:
+        if self._waits_always:
+            return False
+        return self._delegations.nowsync or (close_follows and self._mount.sends_flush)
+
+    async def write(
+        self, ino: int, offset: int, data: bytes, *, appends: bool, cached: bool, mapped: bool
+    ) -> None:
+        """One WRITE request. `cached`: it comes through the kernel's pages; `mapped`: from a mapping."""
         tasks = self._volume.tasks
         if tasks is None or (self._store.alone and not self._joiner.runs):
             await self._writer.write(ino, None if appends else offset, data)
             return
-        more = self._mount.sends_flush and appends and cached and may_be_split(offset, len(data))
-        await self._joiner.write(tasks, ino, offset, data, appends=appends, expects_more=more)
+        if self._delegations.nowsync:  # a loss must leave a prefix of the changes of all files
+            for other in [each for each in self._joiner.runs if each != ino]:
+                await self._joiner.finish(other)
+        # Without FLUSH, close(2) would return while bytes are still in a run. It does not follow a mapping.
+        may_defer = self._mount.sends_flush and not (self._waits_always or mapped)
+        await self._joiner.write(
+            tasks, ino, offset, data, appends=appends, cached=cached, may_defer=may_defer
+        )
+        await self.leave(ino, close_follows=True)
 
     async def sync(self) -> None:
-        """Returns when all changes that have returned are committed."""
+        """Returns when all changes that have returned on this mount are committed. Errors as in `leave`."""
         await self.enter()
+        await self._delegations.wait_committed()
         await self._store.committed()
 
     # --- errors of changes that have returned ---
 
-    def _fail(self, ino: int, error: errors.AspenError) -> None:
+    def _on_failure(self, ino: int, error: errors.AspenError) -> None:
         self.error_count += 1
         self._errors[ino] = self.error_count, error
 
-    def check(self, ino: int, since: int) -> None:
-        """Raises the last error of an open inode, if it came after `error_count` was `since`."""
-        number, error = self._errors.get(ino, (0, None))
-        if error is not None and number > since:
-            raise error.with_traceback(None)
+    def _on_loss(self, loss: Loss) -> None:
+        self._joiner.drop_all()  # their bytes would land after a gap
+        self._on_failure(0, loss.error)
+        if self._delegations.nowsync:
+            keys = (event.key for event in loss.events if event.key.startswith(layout.INODE_PREFIX))
+            inodes = [*self._unreported, *(int.from_bytes(key[3:], "big") for key in keys)]
+            self._unreported = dict.fromkeys(inodes[-LOST_INODES_MAX:])
+
+    def take_error(self, ino: int, since: int, *, syncs: bool) -> errors.AspenError | None:
+        """The error that a descriptor has to report; `since`: the `error_count` when it last asked or was
+        opened. A descriptor that `syncs` also gets an earlier loss of its inode that no call has reported,
+        because programs open a directory after a rename in order to sync it."""
+        if syncs and ino in self._unreported:
+            since = 0
+        for key in (0, ino):
+            number, error = self._errors.get(key, (0, None))
+            if error is not None and number > since:
+                self._unreported.pop(ino, None)
+                return error.with_traceback(None)
+        return None
 
     def forget(self, ino: int) -> None:
-        """Drops the error of an inode that is no longer open."""
+        """Drops what is kept for an inode that is no longer open."""
+        self._joiner.forget(ino)
         self._errors.pop(ino, None)
+
+
+class Descriptor(OpenFile):
+    """An open file or directory. It reports each error of a change that had returned once."""
+
+    __slots__ = ("errors_seen", "gate", "ino")
+
+    def __init__(self, gate: Gate, ino: int) -> None:
+        self.gate, self.ino, self.errors_seen = gate, ino, gate.error_count
+
+    def raise_late_error(self, *, syncs: bool = False) -> None:
+        gate, since = self.gate, self.errors_seen
+        if syncs or since != gate.error_count:
+            self.errors_seen = gate.error_count
+            if error := gate.take_error(self.ino, since, syncs=syncs):
+                raise error
+
+    async def sync(self, data_only: bool) -> None:
+        try:
+            await self.gate.sync()
+        finally:  # a loss during the wait counts as reported
+            self.raise_late_error(syncs=True)

@@ -29,13 +29,19 @@ from aspenfs.vfs.tree import (
     is_write_back,
     must_append_whole,
 )
-from aspenfs.views.files_gate import Gate
+from aspenfs.views.files_gate import Descriptor, Gate
 from aspenfs.views.files_stat import InodeStats
 
 REFUSED_NS: Final = 10**9  # the kernel tries again at once, but its LOOKUP may have to wait
 REFUSED_MAX: Final = 1000
 
 _NO_NAME: Final = layout.I64(0)  # how the value of an inode begins when its nlink is 0
+
+
+def closes_later(flags: int) -> bool:
+    """Whether close(2) may wait in place of an open(2) with these flags that creates or truncates a file.
+    O_EXCL takes a lock, which must outlast this node. A read-only file may get no FLUSH."""
+    return bool(flags & os.O_ACCMODE) and not flags & (os.O_EXCL | os.O_DSYNC)
 
 
 class OpenFiles:
@@ -72,6 +78,7 @@ class OpenFiles:
                 await self.gate.enter()
                 await self.content.truncate(ino, 0)
                 await self.attributes.drop_privileges(ino, set_ids=caller.uid != 0)
+                await self.gate.leave(ino, close_follows=closes_later(flags))
         except BaseException:
             self.released(handle)
             raise
@@ -157,27 +164,26 @@ class OpenFiles:
             raise errors.NoSpace(f"{length} bytes are more than the disk of the state directory has")
 
 
-class OpenInode(OpenFile):
+class OpenInode(Descriptor):
     """One open file description."""
 
     __slots__ = (
-        "appends", "direct_io", "errors_seen", "files", "flags", "ino", "needs_flush", "times_lost",
-        "unprivileged", "writer",
+        "appends", "direct_io", "files", "flags", "needs_flush", "times_lost", "unprivileged", "writer"
     )  # fmt: skip
 
     def __init__(self, files: OpenFiles, ino: int, flags: int, *, unprivileged: bool) -> None:
-        self.files, self.ino, self.flags, self.unprivileged = files, ino, flags, unprivileged
+        Descriptor.__init__(self, files.gate, ino)
+        self.files, self.flags, self.unprivileged = files, flags, unprivileged
         self.times_lost = files.locks.times_lost
         self.writer: tuple[int, int] | None = None  # in `OpenFiles.writers`
         self.appends = bool(flags & os.O_APPEND)
         self.direct_io = must_append_whole(flags, files.store.alone)
-        self.errors_seen = files.gate.error_count
         objects = files.volume.replicas.objects
         self.needs_flush = objects is not None and bool(flags & os.O_ACCMODE) and objects.writes_through
 
     async def read(self, offset: int, size: int) -> bytes:
         files = self.files
-        await files.gate.enter(self.ino)
+        await self.gate.enter(self.ino)
         try:
             inode = files.volume.inode(self.ino)
             try:
@@ -195,6 +201,8 @@ class OpenInode(OpenFile):
         files, ino = self.files, self.ino
         if files.locks.lost:
             self.check_locks()
+        if not mapped:  # an error would drop the page, and reach no program
+            self.raise_late_error()
         if unprivileged is None:
             unprivileged = self.unprivileged
         objects = files.volume.replicas.objects
@@ -202,9 +210,10 @@ class OpenInode(OpenFile):
             await objects.wait_for_room()
         if (self.direct_io or unprivileged) and not mapped:
             await files.before_write(ino, unprivileged)
-        self._raise_failure()
         appends = self.appends and not await self._is_write_back(offset, len(data), mapped)
-        await files.gate.write(ino, offset, data, appends=appends, cached=not self.direct_io)
+        await self.gate.write(
+            ino, offset, data, appends=appends, cached=not self.direct_io, mapped=bool(mapped)
+        )
         return len(data)
 
     def check_locks(self) -> None:
@@ -219,7 +228,7 @@ class OpenInode(OpenFile):
     async def _is_write_back(self, offset: int, size: int, mapped: bool | None) -> bool:
         """Whether a write brings pages of a mapping. These keep their offset, even if the handle appends."""
         if mapped is None and self.flags & os.O_ACCMODE == os.O_RDWR:
-            await self.files.gate.enter(self.ino)
+            await self.gate.enter(self.ino)
             return is_write_back(self.flags, offset, size, self.files.size_of(self.ino))
         return bool(mapped)
 
@@ -238,7 +247,7 @@ class OpenInode(OpenFile):
 
     async def seek(self, offset: int, whence: int) -> int:
         files, ino, ranges = self.files, self.ino, self.files.ranges
-        await self.files.gate.enter(self.ino)
+        await self.gate.enter(self.ino)
         size = files.size_of(ino)
         if offset >= size:
             raise errors.NoDevice(f"inode {ino} ends at {size}")
@@ -262,7 +271,7 @@ class OpenInode(OpenFile):
         if self.ino not in self.files.mappable:
             return False
         await self.files.mount.write_back(self.ino, start, end)
-        await self.files.gate.enter(self.ino)
+        await self.gate.enter(self.ino)
         return True
 
     async def copy(
@@ -280,28 +289,25 @@ class OpenInode(OpenFile):
     async def before_change(self, unprivileged: bool) -> None:
         """Before bytes are changed by another call than write(2)."""
         self.check_locks()
-        await self.files.gate.enter()
-        self._raise_failure()
+        await self.gate.enter()
+        self.raise_late_error()
         await self.files.before_write(self.ino, unprivileged)
 
     async def after_change(self) -> None:
-        """Makes such a change durable under O_SYNC or O_DSYNC: the kernel sends no FSYNC for it."""
+        """After such a change. Under O_SYNC and O_DSYNC the kernel sends no FSYNC for it."""
         if self.flags & os.O_DSYNC:
-            await self.files.store.committed()
-
-    def _raise_failure(self) -> None:
-        """Raises the error of writes that failed after they had returned, once for each open file."""
-        gate, since = self.files.gate, self.errors_seen
-        if since != gate.error_count:
-            self.errors_seen = gate.error_count
-            gate.check(self.ino, since)
+            await self.sync(True)
+        await self.gate.leave(self.ino, close_follows=True)
 
     async def flush(self, thread: int = 0) -> None:
         self.files.closed(self)
-        if self.needs_flush:
-            await self._upload()
-        await self.files.gate.enter(self.ino)
-        self._raise_failure()
+        try:
+            await self.gate.enter(self.ino)
+            if self.needs_flush:
+                await self._upload()
+            await self.gate.leave(self.ino)
+        finally:  # a loss during the wait counts as reported
+            self.raise_late_error()
 
     async def _upload(self) -> None:
         """With upload=through, waits until the chunks that this node wrote are in the object store."""
@@ -309,10 +315,10 @@ class OpenInode(OpenFile):
             await objects.flush(self.ino)
 
     async def sync(self, data_only: bool) -> None:
+        await self.gate.enter(self.ino)
         await self._upload()
-        await self.files.gate.sync()
-        self._raise_failure()
+        await super().sync(data_only)
 
     async def release(self) -> None:
-        await self.files.gate.enter(self.ino)
+        await self.gate.enter(self.ino)
         self.files.released(self)

@@ -2,7 +2,7 @@
 
 import os
 import stat
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 
 import pytest
 import trio
@@ -36,9 +36,9 @@ class Mount:
         self.barriers = 0
         barrier = host.store.barrier
 
-        async def counted() -> int:
+        async def counted(inodes: Collection[int] | None = None) -> int:
             self.barriers += 1
-            return await barrier()
+            return await barrier(inodes)
 
         host.store.barrier = counted  # type: ignore[method-assign]
         host.store.observe(self._observe)

@@ -10,7 +10,7 @@ import trio
 from aspenfs import errors
 from aspenfs.filesystem import acl
 from aspenfs.limits import FILE_BYTES_MAX, MIB
-from aspenfs.vfs.tree import SetAttr
+from aspenfs.vfs.tree import OpenFile, SetAttr
 from aspenfs.views.files_open import OpenInode
 from tests.coherence.hosts import Host, Hosts, run, together
 from tests.filesystem.volumes import CALLER
@@ -32,7 +32,7 @@ async def create(host: Host, name: bytes = b"f", flags: int = CREATE) -> tuple[i
     return attr.ino, file
 
 
-async def close(file: OpenInode) -> None:
+async def close(file: OpenFile) -> None:
     try:
         await file.flush()
     finally:

@@ -17,7 +17,6 @@ class TestMount(Mount):
         self._sends_flush: bool | None = None
         self.known: set[int] = set()
         self.invalidated: list[int] = []  # files whose data was
-        self.invalidated_entries: list[bytes] = []
         self._real: Mount | None = None
 
     def show(self, tree: Tree) -> Callable[[Mount], Tree]:
@@ -46,11 +45,6 @@ class TestMount(Mount):
         self.invalidated.append(ino)
         if self._real is not None:
             self._real.invalidate_data(ino)
-
-    def invalidate_entry(self, parent: int, name: bytes) -> None:
-        self.invalidated_entries.append(name)
-        if self._real is not None:
-            self._real.invalidate_entry(parent, name)
 
     async def write_back(self, ino: int, start: int, end: int) -> None:
         if self._real is not None:

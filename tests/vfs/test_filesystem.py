@@ -104,6 +104,7 @@ def test_names_and_opens_wait_for_the_barrier() -> None:
                 waits.append(None)
                 return 0
 
+        setup.tree.read_gate = None  # as in the other trees
         fs = FileSystem([setup.shown], 1, Coherence(Store()))
         files, _, _ = await fs.lookup(ROOT_INODE, b"files")
         _, _, _, inode, _, _ = await fs.create(files, b"f", 0o644, 2, CALLER)

@@ -18,3 +18,10 @@ def for_readers(row: Mapping[str, Any]) -> dict[str, Any]:
     since = utc(since_ns) if since_ns else None
     return {**told, "addresses": list(row["addresses"]), "topology": row.get("topology"), "since": since,
             "cause": row["cause"], "release": row.get("release") or None}  # fmt: skip
+
+
+def loss_text(count: int | None) -> str:
+    """The first words about a loss of `count` changes; None: the number is not known."""
+    return (
+        "changes may have been lost in files/" if count is None else f"changes were lost in files/ ({count})"
+    )
