@@ -181,8 +181,11 @@ class Delegations:
         inodes = footprint.existing
         mark = self._cover(footprint, then)
         if mark and not (store.ahead.has_room and store.is_current(inodes)):
+            before = self._predecessor(inodes, is_upkeep=is_upkeep)
             await store.ahead.wait_for_room()
             await store.barrier(inodes)
+            if 0 < before <= store.ahead.settled:
+                await store.ahead.wait(before)  # raises if it was lost meanwhile
             mark = self._cover(footprint, then) if store.is_current(inodes) else 0
         if not mark:
             return await self._commit([*compares, *fences], then, footprint, is_upkeep=is_upkeep)
@@ -194,6 +197,18 @@ class Delegations:
             for ino in inodes + footprint.created:
                 self._positions[ino] = position
         return result
+
+    def _predecessor(self, inodes: Sequence[int], *, is_upkeep: bool) -> int:
+        """The position of the uncommitted work that a change must follow, and fail with; 0 if there is none.
+
+        With `nowsync` that is all work, so that a loss leaves a prefix of the changes that have returned.
+        """
+        ahead = self._store.ahead
+        if self.nowsync and not is_upkeep:
+            position = ahead.position
+        else:
+            position = max((self._positions.get(ino, 0) for ino in inodes), default=0)
+        return position if position > ahead.settled else 0
 
     def _cover(self, footprint: Footprint, then: Sequence[Operation]) -> int:
         """The mark of one of its inodes if the transaction is covered, else 0. Notes the use of grants."""
@@ -217,11 +232,9 @@ class Delegations:
         inodes = footprint.existing
         ticket = self.gates.close(inodes)
         try:
+            if before := self._predecessor(inodes, is_upkeep=is_upkeep):
+                await self._store.ahead.wait(before)
             await self._demand(RECALL, inodes)
-            # With `nowsync` it must not overtake any change that has returned: a loss leaves a prefix.
-            await (
-                self.wait_committed() if self.nowsync and not is_upkeep else self.wait_all_committed(inodes)
-            )
             if marks.is_outdated(self._store, compares) or any(map(self.other_holder, inodes)):
                 return _OVERTAKEN
             compares += marks.guards(self._store, compares, inodes)

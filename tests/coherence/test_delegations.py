@@ -46,6 +46,7 @@ def test_a_change_that_is_not_covered_comes_behind_accepted_work() -> None:
         a, _, d = await workers(hosts)
         one, two = await a.mkdir(b"one", d), await a.mkdir(b"two", d)
         await a.mkdir(b"replaced", two)
+        await a.publish()
         unrelated = await a.mkdir(b"unrelated")
         await a.rename(d, b"one", two, b"replaced")
         assert not a.delegations.is_under_way(unrelated)
@@ -175,6 +176,7 @@ def test_an_orphan_may_be_opened_and_is_not_deleted_before_its_unlink_is_committ
         a.tree.orphans.state_replaced()
         assert a.tree.orphans.may_open(file)
         assert await a.tree.reap() == 0
+        assert a.delegations.is_under_way(file)
         await trio.sleep(3)
         assert a.volume.inode_count() == 2
 

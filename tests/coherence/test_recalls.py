@@ -218,3 +218,23 @@ def test_a_fast_writer_does_not_starve_a_slow_one(seed: int) -> None:
         assert (await a.read(file)).count(b"b") == 10
 
     run(test, seed)
+
+
+def test_a_rename_that_waits_while_the_data_is_lost_fails() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b, d = await workers(hosts)
+        draft = await a.create(d, b"draft")
+        await a.publish()
+        await a.append(draft, b"data")
+        a.store.paused = True
+        await b.store.lease_revoke(a.store.ahead.lease)
+
+        async def wake() -> None:
+            await trio.sleep(1)
+            a.store.go_on()
+
+        renamed, _ = await together(partial(a.rename, d, b"draft", d, b"final"), wake)
+        assert isinstance(renamed, errors.Lost)
+        assert await b.listing(d) == [b"draft"]
+
+    run(test)
