@@ -161,7 +161,8 @@ class ChunkReplicator:
     async def replicate(self, chunks: Mapping[bytes, bytes]) -> None:
         """Returns when a majority has these verified chunks on disk, and pinned. NoQuorum, NoSpace."""
         for digest, data in chunks.items():
-            self.pins.add(digest)
+            if self.shared:
+                self.pins.add(digest)
             if not self.fetcher.keep(digest, data):
                 raise NoSpace(f"the disk of node {self.node} has no room for the chunks of the object store")
             self.pusher.forget(digest)

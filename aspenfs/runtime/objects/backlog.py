@@ -43,7 +43,7 @@ class Backlog:
         return len(self._due_at)
 
     def reset(self) -> None:
-        """The target or the whole state has changed."""
+        """The settings or the whole state have changed."""
         self._due_at.clear()
         self._must_search = True
 

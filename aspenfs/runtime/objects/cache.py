@@ -5,6 +5,7 @@ and seldom copies. Why a pinned chunk may be evicted is explained in docs/design
 """
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from itertools import islice
 from typing import Final
 
@@ -128,7 +129,8 @@ class Cache:
                 self.evicted_bytes += location.length
 
     async def _compact(self) -> None:
-        for step in self._blobs.collect():
-            if step.needs_sync:
-                await self._sync()
-            await trio.lowlevel.checkpoint()
+        with suppress(errors.NoSpace):  # eviction must go on: an emptied segment is freed without copying
+            for step in self._blobs.collect():
+                if step.needs_sync:
+                    await self._sync()
+                await trio.lowlevel.checkpoint()

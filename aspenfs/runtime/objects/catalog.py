@@ -125,6 +125,7 @@ class Catalog:
 
         False if the target or the fence has changed meanwhile. BucketError, and the errors of a transaction.
         """
+        await self.store.barrier()  # without a majority, each attempt would leave a stray
         if not self.can_upload:
             return False
         place, fence = self.target, self.unchanged(rows.FENCE)

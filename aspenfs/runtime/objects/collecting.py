@@ -45,6 +45,7 @@ class ObjectCollector:
         self._due_at: dict[bytes, float] = {}  # by the key of a manifest, the earliest first
         self._search_at: float | None = 0.0  # when all objects are examined
         self._confirmed: set[int] = set()  # places whose owner was read for the current batch
+        self._undeletable: dict[int, errors.BucketError] = {}  # by place, in the latest batch
         self._lost: tuple[bytes, errors.Unavailable] | None = None  # an object that cannot be moved
         self._error: errors.AspenError | None = None  # of the latest batch
         self.deleted = self.rewritten = 0
@@ -56,7 +57,7 @@ class ObjectCollector:
     # --- finding work ---
 
     def reset(self) -> None:
-        """The target or the whole state has changed."""
+        """The settings or the whole state have changed."""
         self._due_at.clear()
         self._search_at, self._lost, self._error = 0.0, None, None
 
@@ -132,12 +133,14 @@ class ObjectCollector:
                 await trio.sleep(PAGE_PAUSE_S * OBJECT_UPLOADS_MAX)
 
         self._confirmed.clear()
+        self._undeletable.clear()
         async with trio.open_nursery() as nursery:
             for _ in range(OBJECT_UPLOADS_MAX):
                 nursery.start_soon(work)
-        if failures and self._error is None:
-            logger.info("the collection of objects waits: %s", failures[0])
-        self._error = failures[0] if failures else None
+        failure = next(iter([*failures, *self._undeletable.values()]), None)
+        if failure is not None and self._error is None:
+            logger.info("the collection of objects waits: %s", failure)
+        self._error = failure
         return not left and not failures
 
     # --- one object ---
@@ -158,8 +161,12 @@ class ObjectCollector:
             if 2 * _bytes_of(residents) > _bytes_of(manifest.locations()) or not catalog.can_upload:
                 return
             await self._rewrite(manifest, residents)  # the old object stays a while, for readers that lag
-        if residents or not await self._delete(manifest):
-            self._examine_later(key)
+        try:
+            if not residents and manifest.place not in self._undeletable and await self._delete(manifest):
+                return
+        except errors.BucketError as error:  # a store that only allows reading must not stop a move
+            self._undeletable[manifest.place] = error.with_traceback(None)
+        self._examine_later(key)
 
     def _is_named(self, digest: bytes) -> bool:
         return count_in(self._catalog.row(digest)) > 0
@@ -176,9 +183,8 @@ class ObjectCollector:
             await self._store.txn(compares, [kv.delete(key) for key in keys])
 
     async def _gather(self, manifest: Manifest, wanted: dict[bytes, Location]) -> dict[bytes, bytes]:
-        """The chunks that can be had, in order: from the object, else from the disks."""
-        is_cached = all(map(self._replicator.has, wanted))  # then a move needs no answer from the old store
-        chunks = await self._replicator.copies(wanted) if is_cached else {}
+        """The chunks that can be had, in order: from this disk, from the object, or from other nodes."""
+        chunks = await self._replicator.copies(filter(self._replicator.has, wanted))
         if len(chunks) < len(wanted):
             chunks |= await self._catalog.read(wanted)
             chunks |= await self._replicator.copies([digest for digest in wanted if digest not in chunks])

@@ -16,6 +16,7 @@ from aspenfs.filesystem.references import count_in
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import put
 from aspenfs.limits import OBJECT_GRACE_S
+from aspenfs.runtime.bucket import settings
 from aspenfs.runtime.bucket.buckets import Buckets
 from aspenfs.runtime.chunks.replicator import ChunkReplicator
 from aspenfs.runtime.machine.repeating import repeat
@@ -41,6 +42,7 @@ class Progress(NamedTuple):
     moved: int
     former_objects: int
     failure: str
+    left: int = 0  # not moved, without those written since the settings changed: reaches 0 under load too
 
 
 class Objects:
@@ -136,17 +138,22 @@ class Objects:
         return Usage(disk.block_bytes, -(-self._totals()[1] // disk.block_bytes) + free, free, 0, 0)
 
     async def progress(self) -> Progress:
-        """Reads the row of every chunk, some 60,000 a second. NoQuorum."""
+        """Reads the row of every chunk, with pauses. NoQuorum."""
         await self._store.barrier()
         if self.tier is None:
             return Progress(0, 0, 0, "")
-        target, chunks, moved = self._buckets.settings.target, 0, 0
+        target, row = self._buckets.settings.target, self._store.get(settings.KEY)
+        since = 0 if row is None else row.mod_revision
+        chunks = moved = left = 0
         async for page in self.tier.catalog.pages(BLOB_PREFIX):
-            named = [location_in(row) for _, row in page if count_in(row) > 0]
-            chunks += len(named)
-            moved += sum((at.place if at else 0) == target for at in named)
+            for row in (row for _, row in page if count_in(row) > 0):
+                location = location_in(row)
+                is_moved = (location.place if location else settings.LOCAL) == target
+                chunks += 1
+                moved += is_moved
+                left += not is_moved and row.create_revision <= since
         former = self._totals()[0] - rows.totals(self._store, target)[0]
-        return Progress(chunks, moved, former, str(self.failure or ""))
+        return Progress(chunks, moved, former, str(self.failure or ""), left)
 
     # --- checks and backups ---
 

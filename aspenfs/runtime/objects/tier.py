@@ -175,8 +175,9 @@ class Tier:
 
     async def _fetch_located(self, digest: bytes, location: Location, ahead: Sequence[bytes]) -> bytes:
         data = None
-        with trio.move_on_after(HEDGE_S), suppress(errors.BucketError):
-            data = await self.reader.read(digest, location, ahead)
+        if self.reader.failure is None:
+            with trio.move_on_after(HEDGE_S), suppress(errors.BucketError):
+                data = await self.reader.read(digest, location, ahead)
         if data is None:
             with trio.move_on_after(2 * HEDGE_S), suppress(errors.Unavailable):
                 data = await self._replicator.fetcher.fetch(digest)

@@ -142,7 +142,8 @@ async def test_chunks_move_to_a_store_to_another_and_back_across_failures():
         pieces = chunks(130)
         await s[1].create(b"f", *pieces)
         await s.connect()
-        assert (await s[2].objects.progress())[:2] == (130, 0)
+        await s[2].create(b"g", chunk(999))
+        assert await s[2].objects.progress() == (131, 0, 0, "", 130)
         await moved(s[2])
         assert sorted(pieces[:100], key=s.location) == pieces[:100]
         await until(lambda: all(node.blobs.total_bytes < CACHE_BYTES for node in s))
@@ -189,4 +190,30 @@ async def test_a_lost_object_does_not_stop_the_move_of_the_others():
         assert "missing or damaged" in progress.failure
         await s.remove(b"f")
         await later()
-        assert await s[1].objects.progress() == (1, 1, 0, "")
+        assert await s[1].objects.progress() == (1, 1, 0, "", 0)
+
+
+@virtual
+async def test_cached_chunks_move_away_from_a_store_that_is_gone():
+    async with site() as s:
+        for number in range(9):
+            await s[1].create(b"f%d" % number, chunk(number))
+            await trio.sleep(2)
+        s.bucket.failure = errors.BucketUnavailable("gone")
+        await s.change(target=0)
+        await trio.sleep(3)
+        assert await s[1].objects.progress() == (9, 9, 9, "gone", 0)
+
+
+@virtual
+async def test_work_that_finds_no_room_in_memory_is_found_by_a_search(monkeypatch):
+    for module in "backlog", "collecting":
+        monkeypatch.setattr(f"aspenfs.runtime.objects.{module}.OBJECT_QUEUE_MAX", 0)
+    async with site(3) as s:
+        await trio.sleep(2)
+        await s[2].create(b"f", chunk(1))
+        s.kill(s[2])
+        await until(s.names)
+        await s.remove(b"f")
+        await later()
+        assert not s.names()

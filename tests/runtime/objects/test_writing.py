@@ -195,3 +195,24 @@ async def test_writing_the_bytes_of_a_lost_object_again_restores_them():
         del s.bucket.objects[s.names()[0]]
         await s.store(g=[chunk(1)])
         assert await s[1].read(b"f") == chunk(1)
+
+
+@virtual
+async def test_a_node_without_a_majority_uploads_nothing():
+    async with site() as s:
+        await s[1].create(b"f", chunk(1))
+        s[1].store.lagging = True
+        await trio.sleep(5)
+        assert not s.names()
+
+
+@virtual
+async def test_a_chunk_that_is_pinned_during_the_barrier_is_not_evicted():
+    async with site() as s:
+
+        async def barrier():
+            s[1].replicator.pins.add(digest_of(LARGE[0]))
+
+        s[1].store.barrier = barrier
+        await s[1].create(b"f", *LARGE)
+        assert [s[1].has(piece) for piece in LARGE[:2]] == [True, False]

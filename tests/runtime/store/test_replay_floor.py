@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -9,8 +10,11 @@ import trio
 from aspenfs.blobs.store import BlobStore
 from aspenfs.filesystem import layout
 from aspenfs.filesystem.collecting import Collector
+from aspenfs.filesystem.locations import has_chunks_of
 from aspenfs.filesystem.volume import Volume
+from aspenfs.kv.types import add, merge
 from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.objects.rows import Manifest, registration
 from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.vfs.tree import Usage
 from aspenfs.views.files import FilesTree
@@ -30,7 +34,7 @@ class Node:
             FakeEntropy(),
             disk=disk,
             pre_sync=[self.blobs.sync],
-            verify_entry=lambda command, _: all(map(self.blobs.has, layout.named_digests(command))),
+            verify_entry=partial(has_chunks_of, self.blobs.has),
             background=False,
         )
         self.volume = Volume(self.store, self.blobs, clock)
@@ -69,6 +73,20 @@ def test_a_node_killed_after_collecting_garbage_starts_again(tmp_path: Path) -> 
         with opened(tmp_path) as again:
             assert again.tree.content.read(1, 0, 1, 0) == b""
             assert again.volume.inode_count() == 1
+
+    trio.run(test)
+
+
+def test_an_entry_that_names_an_evicted_chunk_is_replayed(tmp_path: Path) -> None:
+    async def test() -> None:
+        node, digest = Node(tmp_path), bytes(32)
+        await node.store.txn([], registration(Manifest.of_chunks(1, bytes(16), [(digest, b"evicted")])))
+        await node.store.txn([], [merge(layout.BLOB_PREFIX + digest, add(0, 1))])
+        revision = await node.store.committed()
+        node.die()
+        with opened(tmp_path) as again:
+            assert again.store.revision >= revision
+            assert next(again.store.scan(layout.BLOB_PREFIX, b"f/c"))[1].value[:8] == layout.I64(1)
 
     trio.run(test)
 
