@@ -12,6 +12,7 @@ say what is left to do, and `tidy` of any node goes on.
 
 import json
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from itertools import islice, takewhile
 from typing import Any, Final
@@ -179,13 +180,21 @@ class TokenRows:
         await self.change(found, replace(found.token, uses=SPENT))  # it can have no more children
         while children := self._storage.names(f"child/{found.id}/", limit=_BATCH):
             for child in children:
-                entry = await self._storage.get(f"id/{child}")
-                if entry is None:
-                    await self._storage.commit({f"child/{found.id}/{child}": None})
-                    continue
-                known = Found(child, Token(**json.loads(entry.value)), entry.revision)
-                await self.change(known, replace(known.token, parent=""))
+                await self._orphan(found.id, child)
         await self._finish(await self._remove([found.id]))
+
+    async def _orphan(self, parent: str, child: str) -> None:
+        """Retries by itself: the parent is spent already, so the client cannot repeat its request."""
+        for _ in range(ATTEMPTS):
+            entry = await self._storage.get(f"id/{child}")
+            if entry is None:
+                await self._storage.commit({f"child/{parent}/{child}": None})
+                return
+            known = Found(child, Token(**json.loads(entry.value)), entry.revision)
+            with suppress(errors.Conflict):
+                await self.change(known, replace(known.token, parent=""))
+                return
+        raise errors.Conflict("a child of this token is used by too many at once")
 
     async def _remove(self, ids: Sequence[str], due_ns: int = 0) -> list[tuple[str, str]]:
         """Ends these alone; (ID, accessor) of each that there was. With `due_ns` only what has expired by
