@@ -102,10 +102,8 @@ def _type_of(value: Value) -> str:
 
 
 def seal(value: Value, key: bytes, path: str, iv: bytes) -> Sealed:
-    """The empty text stays as it is, for that is how SOPS has it."""
+    """Not for the empty text, which SOPS leaves in clear."""
     data = bytes_of(value)
-    if not data:
-        return Sealed("")
     sealed = AESGCM(key).encrypt(iv, data, path.encode("utf-8", "surrogateescape"))
     parts = (sealed[:-_TAG_BYTES], iv, sealed[-_TAG_BYTES:])
     encoded = [base64.b64encode(part).decode() for part in parts]

@@ -5,7 +5,6 @@ within bounds: a small file can expand to more than any memory holds.
 """
 
 import base64
-import binascii
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
@@ -78,7 +77,7 @@ def value_of(event: ScalarEvent) -> Value:
     if kind == "binary":
         try:
             return base64.b64decode("".join(text.split()), validate=True).decode("utf-8", "surrogateescape")
-        except binascii.Error:
+        except ValueError:
             return text
     if event.implicit[0] or kind in ("int", "float", "bool", "null", "timestamp"):
         return scalars.plain(text)

@@ -4,15 +4,18 @@ import codecs
 import json
 import time
 import tracemalloc
+from dataclasses import replace
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.secrets.sops import creation, formats
+from aspenfs.secrets.sops import creation, formats, keys
+from aspenfs.secrets.sops.metadata import MasterKey
 from aspenfs.secrets.sops.selection import Selection
-from tests.secrets.sops.sealing import RECIPIENTS, opened, original, sealed
+from tests.secrets.sops.sealing import CLOCK, ENTROPY, RECIPIENTS, opened, original, sealed
 
 PLAIN = "# note\na: one\nb:\n  - 2\n"
 
@@ -62,6 +65,8 @@ def test_what_an_alias_stands_for_is_encrypted_in_its_place() -> None:
 @pytest.mark.parametrize(
     ("format", "plain", "cause"),
     [
+        ("json", '{"a" "hunter2"}', "line 1: no JSON: a colon is missing"),
+        ("ini", '[s]\na = """hunter2""" b\n', "line 2: the value of 'a': something follows its quotes"),
         ("yaml", "", "an empty file"),
         ("yaml", "- a\n", "line 1: a list at the top"),
         ("yaml", "hunter2\n", "line 1: a single value"),
@@ -224,3 +229,44 @@ def test_any_text_comes_back_from_encryption_or_is_refused(plain: str, format: s
 def test_any_bytes_are_no_encrypted_file(data: bytes, format: str) -> None:
     with pytest.raises(errors.InvalidArgument):
         opened(data, format)
+
+
+@pytest.mark.parametrize(
+    ("format", "plain", "data"),
+    [
+        ("dotenv", "a=1\n  \nb=\n", {"a": "1", "b": ""}),
+        ("yaml", "a: 2024-02-30\n", {"a": "2024-02-30"}),
+        ("yaml", "a: !!binary no*base64\n", {"a": "no*base64"}),
+        ("yaml", "a: !!binary ä\n", {"a": "ä"}),
+        ("yaml", "a: &a []\nb: *a\n", {"a": [], "b": []}),
+    ],
+)
+def test_odd_values_come_back(format: str, plain: Any, data: Any) -> None:
+    assert opened(sealed(plain, format), format).data == data
+
+
+def test_metadata_may_come_first_in_braces() -> None:
+    fields = json.loads(sealed('{"a": "one"}', "json"))
+    moved = json.dumps({"sops": fields["sops"], "a": fields["a"]}).encode()
+    assert json.loads(opened(moved, "yaml").plain) == {"a": "one"}
+
+
+def test_a_comment_that_the_original_made_an_item_of_a_list_is_no_value() -> None:
+    encrypted = original(b"a:\n  # note\n  - one\n", "encrypt", "yaml", "--age", RECIPIENTS[0])
+    assert opened(encrypted).data == {"a": ["one"]}
+
+
+def test_a_repeated_name_is_not_silently_dropped() -> None:
+    with pytest.raises(errors.InvalidArgument, match="twice"):
+        _ = opened(sealed("a=1\na=2\n", "dotenv"), "dotenv").data
+
+
+def test_a_key_of_another_kind_is_refused_with_its_cause() -> None:
+    found = opened(sealed(PLAIN))
+    metadata = replace(found.metadata, groups=[[MasterKey("pgp", {"fp": "AB", "enc": "wrapped"})]])
+    with pytest.raises(errors.AccessDenied):
+        keys.data_key(metadata, [])
+    with pytest.raises(errors.InvalidArgument, match="5 bytes"):
+        keys.data_key(metadata, [], lambda _: b"short")
+    with pytest.raises(errors.NotSupported, match="age recipients only"):
+        found.rotated(metadata, ENTROPY, CLOCK)
