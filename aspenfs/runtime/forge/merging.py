@@ -78,6 +78,7 @@ async def _git(
 
 def _printed(command: str, output: Output) -> str:
     if output.code:
-        kind = errors.NoSpace if "space" in output.stderr else errors.Unavailable
+        is_full = "No space left" in output.stderr or "Out of diskspace" in output.stderr
+        kind = errors.NoSpace if is_full else errors.Unavailable
         raise kind(f"nothing was merged: git {command} failed on this host: {output.stderr.strip()[-500:]!r}")
     return os.fsdecode(output.stdout).strip()

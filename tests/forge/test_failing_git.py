@@ -1,0 +1,76 @@
+"""A git that fails on this host is not mistaken for a fault of the repository or of the user."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.runtime.forge import merging, mirroring
+from aspenfs.runtime.forge.bounded import run_bounded
+from aspenfs.runtime.forge.copies import run_git
+from aspenfs.runtime.forge.scratch import Scratch
+from tests.forge.hosted import in_trio
+
+FULL = "echo 'fatal: No space left on device' >&2; exit 128"
+
+
+@pytest.fixture
+def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    def write(script: str) -> None:
+        (tmp_path / "git").write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / "git").chmod(0o755 if script else 0o644)
+
+    monkeypatch.setenv("PATH", str(tmp_path))
+    return write
+
+
+def merge(directory: Any) -> Any:
+    return merging._merged_tree(directory, "a", "b")
+
+
+@pytest.mark.parametrize(
+    ("script", "call", "error", "cause"),
+    [
+        (FULL, merge, errors.NoSpace, "nothing was merged"),
+        ("echo 'fatal: cannot read /workspace/a' >&2; exit 128", merge, errors.Unavailable, "nothing was"),
+        ("exit 129", merge, errors.NotSupported, "2.38 or newer"),
+        ("", merge, errors.Overloaded, "cannot start git"),
+        (FULL, lambda path: run_bounded(["git"], path, 0), errors.NoSpace, "no room"),
+        (FULL, lambda path: Scratch(path).git("repack"), errors.NoSpace, "room"),
+        (
+            "exec /bin/sleep 100",
+            lambda path: mirroring._git(path, "fetch", timeout_s=0),
+            errors.Unavailable,
+            "did not end",
+        ),
+        ("echo two refs", lambda path: mirroring._git(path, "ls-remote"), errors.TooLarge, "list of refs"),
+    ],
+)
+@in_trio
+async def test_the_error_names_the_cause(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    install: Any,
+    script: str,
+    call: Any,
+    error: type[Exception],
+    cause: str,
+) -> None:
+    monkeypatch.setattr(mirroring, "LISTING_BYTES_MAX", 4)
+    install(script)
+    with pytest.raises(error, match=cause):
+        await call(tmp_path)
+
+
+@in_trio
+async def test_a_killed_verifier_has_verified_nothing(tmp_path: Path, install: Any) -> None:
+    install("kill -KILL $$")
+    assert "more memory" in (await run_bounded(["git"], tmp_path, 0))[0]
+
+
+@in_trio
+async def test_the_findings_of_fsck_come_from_both_outputs(tmp_path: Path, install: Any) -> None:
+    install("echo missing; echo broken >&2; exit 2")
+    code, printed = await run_git(tmp_path, "fsck")
+    assert (code, printed.split()) == (2, ["missing", "broken"])
