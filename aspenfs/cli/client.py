@@ -246,8 +246,8 @@ class Client:
             except PermissionError:
                 raise errors.AccessDenied(
                     f"{self.path}: only root and the user who runs the daemon may use it") from None
-            except TimeoutError:
-                raise self._silent() from None
+            except BlockingIOError:  # a unix socket with a full backlog refuses at once, despite the timeout
+                raise errors.Unreachable(f"the daemon at {self.path} accepts no connections") from None
             except OSError as error:
                 raise errors.Unreachable(f"{self.path}: {error.strerror or error}") from None
             with contextlib.suppress(_Lost):  # a daemon that refuses says so and closes, without reading

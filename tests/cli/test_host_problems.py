@@ -1,0 +1,307 @@
+"""Commands on a host that lacks something, or where a node belongs to another user."""
+
+import errno
+import os
+import pwd
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.cli import (
+    backup,
+    forge_remotes,
+    git_remote,
+    install_system,
+    mount,
+    secrets_sops_files,
+    status,
+    unanswered,
+)
+from aspenfs.cli.client import Client
+from aspenfs.cli.founding import refuse_inhabited
+from aspenfs.cli.output import Failure
+from aspenfs.daemon import ready
+from aspenfs.daemon.paths import StateDirectory
+from aspenfs.forge.remotes import read_listing
+from aspenfs.fuse import mounts
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.machine.system import SystemEntropy
+from tests.cli.calling import REFUSED, Aspen
+from tests.runtime.controlled import short_directory
+
+STRANGER = 54_321  # has no entry in /etc/passwd
+
+
+def failing(code: int) -> Any:
+    def fail(*arguments: Any, **options: Any) -> None:
+        raise OSError(code, os.strerror(code), "/some/file")
+
+    return fail
+
+
+def replace_os(monkeypatch: pytest.MonkeyPatch, module: Any, **functions: Any) -> None:
+    """For `module` alone."""
+    monkeypatch.setattr(module, "os", SimpleNamespace(**vars(os) | functions))
+
+
+@pytest.fixture
+def mountpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """A plain directory that the mount table lists as root's mount on connection 77."""
+    path = tmp_path / "mnt"
+    (path / "cluster").mkdir(parents=True)
+    (path / "cluster/status").touch()
+    (tmp_path / "mountinfo").write_text(f"9 1 0:77 / {path} rw - fuse.aspen aspen:c rw,user_id=0\n")
+    monkeypatch.setattr(mounts, "MOUNTINFO", tmp_path / "mountinfo")
+    return path
+
+
+@pytest.mark.parametrize(
+    ("uid", "owner", "printed"),
+    [
+        (0, STRANGER, f"one of uid {STRANGER} runs"),
+        (0, 1, f"one of {pwd.getpwuid(1).pw_name} runs"),
+        (0, None, "one of another user runs"),
+        (STRANGER, 0, "mnt/cluster/status"),
+    ],
+)
+@pytest.mark.usefixtures("mountpoint")
+def test_status_points_to_the_node_of_another_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, uid: int, owner: Any, printed: str
+) -> None:
+    replace_os(monkeypatch, unanswered, geteuid=lambda: uid)
+    monkeypatch.setattr(unanswered, "running_nodes", lambda: [tmp_path / "hidden"])
+    if owner is not None:
+        monkeypatch.setattr(unanswered, "_owner", lambda _: owner)
+    assert printed in str(unanswered.explain(StateDirectory(tmp_path)))
+
+
+def test_status_suggests_sudo_if_only_root_has_a_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replace_os(monkeypatch, unanswered, geteuid=lambda: STRANGER)
+    monkeypatch.setattr(unanswered, "running_nodes", list)
+    monkeypatch.setattr(unanswered, "ROOT_STATE_DIR", tmp_path)
+    assert unanswered.explain(StateDirectory(tmp_path / "own")).advice == "sudo aspen status"
+
+
+def test_status_suggests_the_mountpoint_of_the_killed_daemon(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mountpoint: Any
+) -> None:
+    directory = StateDirectory(tmp_path / "state")
+    directory.path.mkdir()
+    identity.create(directory.path, "c", SystemEntropy())
+    directory.lock.write_text("77")
+    monkeypatch.setattr(unanswered, "is_locked", lambda _: False)  # /proc/locks has other tests' locks
+    assert str(mountpoint) in unanswered.explain(directory).advice
+
+
+def test_status_tells_a_stopped_daemon_from_a_silent_one(tmp_path: Path) -> None:
+    with subprocess.Popen(["sh", "-c", "kill -STOP $$"]) as child:
+        try:
+            os.waitid(os.P_PID, child.pid, os.WSTOPPED)
+            assert f"kill -CONT {child.pid}" in unanswered._silent(StateDirectory(tmp_path), child.pid).advice
+        finally:
+            child.kill()
+    assert "does not answer" in unanswered._silent(StateDirectory(tmp_path), child.pid).cause
+
+
+def test_status_reports_a_hung_mount_and_a_nearly_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mounts, "probe", lambda _: mounts.State.HUNG)
+    replace_os(monkeypatch, status, statvfs=lambda _: SimpleNamespace(f_bavail=1, f_blocks=999, f_frsize=512))
+    hung, full = status._problems(StateDirectory(tmp_path), {"mountpoint": "/m"})
+    assert "umount -l /m" in hung.advice
+    assert "nearly full" in full.cause
+
+
+@pytest.fixture
+def run_mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Any:
+    """Runs mount.aspen up to the start of the daemon; its exit code and its messages."""
+    (tmp_path / "mnt").mkdir(exist_ok=True)
+    (tmp_path / "link").symlink_to("mnt")
+    monkeypatch.setattr(mount, "FUSE_DEVICE", os.devnull)
+    monkeypatch.setattr(mount, "_start_daemon", lambda *_: None)
+
+    def run(*options: Any) -> Any:
+        code = mount.main(["c", str(tmp_path / "link"), "-o", f"create,state_dir={tmp_path}/state", *options])
+        return code, capsys.readouterr().err
+
+    return run
+
+
+def test_a_verbose_mount_names_the_resolved_mountpoint(tmp_path: Path, run_mount: Any) -> None:
+    code, printed = run_mount("-v")
+    assert code == 0, printed
+    assert printed.endswith(f"mounted on {tmp_path}/mnt\n")
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "code", "printed"),
+    [
+        ("cli.mount.FUSE_DEVICE", "/", 2, "cannot be opened: Is a directory"),
+        ("cli.mount._start_daemon", failing(errno.EMFILE), 2, "Too many open files"),
+        ("fuse.mounts.recover_stale", failing(errno.EPERM), 32, "cannot be removed"),
+        ("fuse.mounts.probe", lambda _: mounts.State.HUNG, 32, "umount -l"),
+    ],
+)
+def test_mount_ends_with_the_cause_and_the_code_of_mount_8(
+    monkeypatch: pytest.MonkeyPatch, run_mount: Any, name: str, value: Any, code: int, printed: str
+) -> None:
+    monkeypatch.setattr(f"aspenfs.{name}", value)
+    found, text = run_mount()
+    assert found == code
+    assert printed in text
+
+
+def test_a_user_learns_what_root_must_change_before_a_mount(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_mount: Any
+) -> None:
+    replace_os(monkeypatch, mount, geteuid=lambda: STRANGER)
+    monkeypatch.setattr(mount, "FUSE_CONFIGURATION", os.devnull)
+    assert "user_allow_other" in run_mount("-o", "allow_other")[1]
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(Exception, match="fusermount3 is missing"):
+        mount._check_fuse()
+    replace_os(monkeypatch, mount, open=failing(errno.EACCES))
+    with pytest.raises(Exception, match="chmod 666"):
+        mount._check_fuse()
+
+
+def test_a_ready_daemon_without_a_mount_is_a_failure(tmp_path: Path) -> None:
+    with pytest.raises(Exception, match="the daemon was ready, but"):
+        mount._check_mounted(str(tmp_path), tmp_path / "log")
+
+
+def test_a_long_log_is_put_aside_at_the_start(tmp_path: Path) -> None:
+    with open(tmp_path / "log", "wb") as log:
+        size = log.truncate(1 << 30)
+    os.close(mount._open_log(tmp_path / "log"))
+    assert {path.name: path.stat().st_size for path in tmp_path.iterdir()} == {"log": 0, "log.1": size}
+
+
+def test_init_leaves_a_damaged_identity_alone(tmp_path: Path) -> None:
+    identity.create(tmp_path, "c", SystemEntropy())
+    (tmp_path / identity.FILE_NAME).write_text("damaged")
+    with pytest.raises(Failure, match=identity.FILE_NAME):
+        refuse_inhabited(StateDirectory(tmp_path), "/m", joining=False)
+
+
+def test_a_daemon_with_a_full_backlog_is_reported_as_present() -> None:
+    with short_directory() as directory, ExitStack() as stack:
+        path = str(directory / "ctl.sock")
+        listener, first = (stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(2))
+        listener.bind(path)
+        listener.listen(0)
+        first.connect(path)
+        with pytest.raises(errors.Unreachable, match="accepts no connections"), Client(path) as client:
+            client.call("status")
+
+
+def test_a_backup_replaces_no_file_where_there_are_no_hard_links(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replace_os(monkeypatch, backup, link=failing(errno.EPERM))
+    with pytest.raises(Failure), backup._written(str(tmp_path / "b"), False):
+        (tmp_path / "b").write_text("came meanwhile")
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["came meanwhile"]
+
+
+def test_a_failed_write_of_a_sops_file_leaves_the_old_one_and_no_draft(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "f").write_text("old")
+    replace_os(monkeypatch, secrets_sops_files, fsync=failing(errno.ENOSPC))
+    with pytest.raises(OSError, match="No space"):
+        secrets_sops_files.write_file(tmp_path / "f", b"new")
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["old"]
+
+
+def test_no_directory_counts_as_memory_unless_it_is_writable(monkeypatch: pytest.MonkeyPatch) -> None:
+    replace_os(monkeypatch, secrets_sops_files, access=lambda *_: False)
+    assert secrets_sops_files.memory_directory({}) is None
+
+
+def test_an_installed_editor_replaces_a_missing_setting_but_not_a_broken_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "vi").touch(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert secrets_sops_files.editor({}) == ["vi"]
+    with pytest.raises(errors.InvalidArgument, match="EDITOR: No closing"):
+        secrets_sops_files.editor({"EDITOR": "'vi"})
+
+
+def test_an_import_tells_a_failing_git_from_a_missing_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for cause in ("could not fetch public", "has no git"):
+        with pytest.raises(Failure, match=cause):
+            forge_remotes._fetch(str(tmp_path), str(tmp_path / "none"), "public", read_listing(b""))
+        monkeypatch.setenv("PATH", str(tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "line", "code", "printed"),
+    [
+        (["--help"], "", 0, "git clone aspen://"),
+        ([], "", 2, "git clone aspen://"),
+        (["origin", "aspen://r"], "capabilities\n\n", 0, "connect\n"),
+        (["origin", "aspen://r"], "connect git-upload-archive\n", 1, "is not offered"),
+    ],
+)
+def test_the_remote_helper_answers_without_a_daemon(
+    tmp_path: Path, arguments: Any, line: str, code: int, printed: str
+) -> None:
+    command = [sys.executable, "-c", "from aspenfs.cli.git_remote import main; main()", *arguments]
+    environment = {**os.environ, "ASPEN_STATE_DIR": str(tmp_path)}
+    done = subprocess.run(command, input=line, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == code
+    assert printed in done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(("code", "printed"), [(errno.EPIPE, "^1$"), (errno.ECONNRESET, "aspen status")])
+def test_the_remote_helper_tells_a_lost_daemon_from_an_ended_git(
+    monkeypatch: pytest.MonkeyPatch, code: int, printed: str
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["git-remote-aspen", "origin", "aspen://r"])
+    monkeypatch.setattr(git_remote, "_serve", failing(code))
+    with pytest.raises(SystemExit, match=printed):
+        git_remote.main()
+
+
+def test_install_system_suggests_sudo(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(install_system, "_install", failing(errno.EACCES))
+    assert "sudo " in Aspen(tmp_path)(f"install-system --root {tmp_path}", REFUSED)
+
+
+def test_an_interrupted_mount_stops_its_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    waiting = Mock(side_effect=KeyboardInterrupt)
+    monkeypatch.setattr(ready, "await_report", waiting)
+    monkeypatch.setattr(mount, "_daemon_command", lambda: ["/bin/sleep", "100"])
+    monkeypatch.setattr(mount, "_daemon_environment", lambda _: {})
+    with pytest.raises(Exception, match="the daemon was stopped"):
+        mount._start_daemon(Mock(), StateDirectory(tmp_path))
+    with open(waiting.call_args.args[0], "rb", buffering=0) as report:
+        os.set_blocking(report.fileno(), False)
+        assert report.read() == b""  # no process holds the other end
+
+
+def test_a_user_learns_how_root_frees_a_killed_daemon(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mountpoint: Any
+) -> None:
+    monkeypatch.setattr(mount, "holder_pid", lambda _: 7)
+    monkeypatch.setattr(mount, "_ends", lambda *_: False)
+    monkeypatch.setattr(mounts, "abort", failing(errno.EPERM))
+    monkeypatch.setattr(mounts, "probe", Mock(side_effect=[mounts.State.SERVED, mounts.State.HUNG]))
+    mount.free_dying(str(mountpoint), StateDirectory(tmp_path))  # a mount that answers is not aborted
+    with pytest.raises(Exception, match="connections/77/abort"):
+        mount.free_dying(str(mountpoint), StateDirectory(tmp_path))

@@ -1,0 +1,52 @@
+"""Which failures end an import, and which cost one secret."""
+
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.cli.output import Failure
+from aspenfs.cli.secrets_import import Import
+from aspenfs.cli.secrets_source import Refused, Source
+from aspenfs.cli.secrets_taking import FAILED, Here, Taking
+
+
+def importing(failure: Any) -> Any:
+    """The notes of an import whose mount cannot be made."""
+    run = Import(Mock(spec=[]), Mock(mount=Mock(side_effect=failure)), Mock())
+    run._mount("app", {"type": "kv"})
+    assert run.counts == {"mounts": {FAILED: 1}}
+    return str(run.notes)
+
+
+def test_a_refusal_is_noted_with_its_text_and_an_odd_answer_without() -> None:
+    assert "path in use" in importing(errors.InvalidArgument("path in use"))
+    assert "hunter2" not in importing(ValueError("hunter2"))
+
+
+def test_a_full_disk_ends_the_import() -> None:
+    with pytest.raises(errors.NoSpace):
+        importing(errors.NoSpace())
+
+
+def test_a_sealed_source_ends_the_import_and_plain_http_gets_a_warning(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pool = Mock(request=Mock(return_value=Mock(status=503, data=b"{}")))
+    monkeypatch.setattr("urllib3.HTTPConnectionPool", Mock(return_value=pool))
+    with pytest.raises(Failure, match="is sealed"):
+        Source("http://vault.invalid", "token", None).read("sys/mounts")
+    assert "the network sees token and secrets" in capsys.readouterr().err
+
+
+def test_a_mount_of_another_type_and_a_deleted_version_are_not_taken() -> None:
+    answer = {"errors": [], "data": {"app/": {"type": "pki"}}}
+    here = Here(lambda: Mock(call=Mock(return_value=Mock(result=answer))))
+    taking = Taking(Mock(object=Mock(return_value={"data": None})), here, overwrites=True, looks_only=False)
+    assert taking.mount("app", "kv", "").outcome == FAILED
+    with pytest.raises(Refused, match="deleted there meanwhile"):
+        list(taking._parts("app", "a", [1]))
+    answer["errors"] = ["refused here"]
+    with pytest.raises(errors.InvalidArgument, match="refused here"):
+        here("update", "app/a")
