@@ -107,7 +107,7 @@ class KVTree(Tree):
             raise errors.LoopDetected(inode.key)
         self.space.content(inode)  # Stale, if it went unseen
         if flags & os.O_TRUNC:
-            await truncate(self.space, inode, 0)
+            await truncate(self.space, inode)
         return KVFile(self.space, inode, flags, self.mount)
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:

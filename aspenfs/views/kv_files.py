@@ -51,11 +51,9 @@ def _edited(record: Record, edits: Sequence[Edit]) -> Record:
     return record._replace(value=value, attributes=attributes)
 
 
-async def truncate(space: KeySpace, inode: FileInode, size: int) -> None:
-    """TooLarge."""
-    if size > VALUE_BYTES_MAX:
-        raise errors.TooLarge(f"a value has at most {VALUE_BYTES_MAX} bytes")
-    await edit(space, inode, cut(size), set_attributes(stamp(space.clock.time_ns())))
+async def truncate(space: KeySpace, inode: FileInode) -> None:
+    """Empties the value, for O_TRUNC."""
+    await edit(space, inode, cut(0), set_attributes(stamp(space.clock.time_ns())))
 
 
 class KVFile(OpenFile):

@@ -69,7 +69,5 @@ def _skip(store: Store, scan: Iterator[tuple[bytes, Record]], target: bytes,
         item = next(scan, None)
         if item is None or item[0] >= target:
             return scan, item
-    if target >= end:
-        return scan, None
     scan = store.scan(target, end)
     return scan, next(scan, None)
