@@ -2,6 +2,7 @@
 
 import random
 import tracemalloc
+import zlib
 from pathlib import Path
 
 import pytest
@@ -142,3 +143,30 @@ async def test_a_failure_of_git_is_not_shown_as_an_empty_diff(team: Team, tmp_pa
     without_tree = await team.store_object(b"commit", commit_of(b"not stored")[0].content)
     with pytest.raises(errors.Unavailable, match="failed"):
         await History(team.repository, Copies(tmp_path)).diff(without_tree.encode(), team.first.encode())
+
+
+@in_team
+async def test_a_large_directory_and_a_long_blame_are_complete(team: Team, tmp_path: Path) -> None:
+    files = {b"%04d" % number: b"" for number in range(1100)} | {b"long": b"line\n" * 2100}
+    shown, head = History(team.repository, Copies(tmp_path)), await team.commit(files=files)
+    commit = await shown.commit(head.encode())
+    assert (await shown.entries(commit.tree)).keys() == files.keys()
+    assert await shown.blame(commit, b"long") == [(commit.id, b"line")] * 2100
+
+
+@in_team
+async def test_an_oversized_commit_is_not_parsed(
+    team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.forge.history.PARSED_BYTES_MAX", 1000)
+    head = await team.commit(message=b"oversized" * 200)
+    with pytest.raises(errors.TooLarge, match="clone the repository"):
+        await History(team.repository, Copies(tmp_path)).commit(head.encode())
+
+
+@in_team
+async def test_digits_that_a_commit_shares_with_a_file_mean_the_commit(team: Team, tmp_path: Path) -> None:
+    twin = bytes.fromhex(team.first[:20].ljust(40, "0"))
+    await team.repository.add_loose(twin, Bytes(zlib.compress(b"blob 0\0")), 1)
+    first = team.first.encode()
+    assert await History(team.repository, Copies(tmp_path)).expand(first[:12]) == first

@@ -1,13 +1,23 @@
 """Changes of repositories, issues and patches that exceed a limit or contradict the state."""
 
+from pathlib import Path
+from typing import Any
+
 import pytest
 
 from aspenfs import errors
+from aspenfs.forge import policy_file
 from aspenfs.forge.changing import RefChange, change_refs
 from aspenfs.forge.items import APPROVE
 from aspenfs.forge.policy import CHECKS_MAX
 from aspenfs.forge.ports import Who
+from aspenfs.forge.reading import name_of
 from aspenfs.forge.tracker import LABELS_MAX, REVIEWS_MAX
+from aspenfs.runtime.forge import pack_reader
+from aspenfs.runtime.forge.indexing import DiskFile, index_pack
+from tests.forge.forges import Bytes
+from tests.forge.hosted import Hosted, in_trio
+from tests.forge.packs import commit_of, entry, pack_of
 from tests.forge.teams import ADMIN, ANN, BOB, CI, FOR_MAIN, MAIN, Team, in_team
 
 
@@ -74,3 +84,107 @@ async def test_a_change_that_is_always_overtaken_gives_up(team: Team) -> None:
     with pytest.raises(errors.Conflict, match="try again"):
         await team.forge.rename("r", "s", ADMIN)
     assert team.forge.names() == ["r"]
+
+
+@pytest.mark.parametrize(
+    ("limit_name", "cause"),
+    [
+        ("ancestry.WALKED_COMMITS_MAX", "push them in steps"),
+        ("changing.TXN_OPS_MAX", "push fewer"),
+        ("proposing.REVISIONS_MAX", "close it and push again"),
+    ],
+)
+@in_team
+async def test_a_revision_beyond_a_limit_leaves_the_patch_as_it_was(
+    team: Team, monkeypatch: pytest.MonkeyPatch, limit_name: str, cause: str
+) -> None:
+    head = await team.propose()
+    monkeypatch.setattr(f"aspenfs.forge.{limit_name}", 1)
+    with pytest.raises(errors.AspenError, match=cause):
+        await team.push(FOR_MAIN, await team.commit(head))
+    assert team.tracker.item(1).head == head
+
+
+@in_team
+async def test_a_policy_is_bounded_as_a_file_and_as_a_row(
+    team: Team, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(errors.TooLarge):
+        policy_file.parse("#" * (policy_file.FILE_BYTES_MAX + 1))
+    monkeypatch.setattr("aspenfs.forge.policy.SETTINGS_BYTES_MAX", 10)
+    with pytest.raises(errors.InvalidArgument, match="name groups"):
+        await team.forge.change("r", ADMIN, readers=["ann"])
+
+
+@in_trio
+async def test_objects_are_found_when_not_all_indexes_fit_in_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.forge.repository.INDEX_BYTES_MAX", 1)
+    hosted, commits = await Hosted(tmp_path).create(), [commit_of(b"%d" % number) for number in range(3)]
+    for objects in commits:
+        await hosted.take(pack_of(*objects))
+    for objects in commits:
+        assert [await hosted.repository.read(name_of(one)) for one in objects] == objects
+    assert len(hosted.repository._indexes) == 1
+
+
+@in_trio
+async def test_a_pack_that_inflates_beyond_the_limit_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.runtime.forge.indexing.INFLATED_BYTES_MAX", 0)
+    (tmp_path / "pack").write_bytes(pack_of(*commit_of(bytes(4 << 20))))
+    with DiskFile(tmp_path / "pack") as file, pytest.raises(errors.Corrupt, match="inflate to"):
+        await index_pack(file, tmp_path)
+
+
+@in_team
+async def test_an_object_whose_file_has_shrunk_is_not_stored(team: Team) -> None:
+    source = Bytes(bytes(100_000))
+    source.size += 1
+    with pytest.raises(errors.Corrupt, match="shrank"):
+        await team.repository.add_loose(bytes(20), source, 1)
+    assert await team.repository.find(bytes(20)) is None
+
+
+@in_team
+async def test_no_patch_is_opened_in_a_repository_that_is_deleted_meanwhile(team: Team) -> None:
+    head = await team.commit(team.first)
+    team.store.overtaking = lambda: team.forge.delete("r", ADMIN)
+    with pytest.raises(errors.Stale, match="was deleted"):
+        await team.push(FOR_MAIN, head)
+
+
+@in_team
+async def test_a_merge_gives_up_if_its_branch_keeps_moving(
+    team: Team, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.forge.tracker.MERGE_ATTEMPTS_MAX", 1)
+    await team.propose()
+    other = await team.commit(team.first)
+    team.store.overtaking = lambda: team.push(MAIN, other)
+    with pytest.raises(errors.Conflict, match="try again"):
+        await team.tracker.merge(1, BOB)
+    assert (team.ref(MAIN), team.tracker.item(1).state) == (other, "open")
+
+
+@pytest.mark.parametrize(
+    ("packed", "cause"),
+    [(entry(3, b"longer", size=1), "size that it states"), (entry(7, b"\xff" * 9, bytes(20)), "all bounds")],
+    ids=["blob", "delta"],
+)
+def test_a_host_without_git_refuses_false_sizes(tmp_path: Path, packed: Any, cause: str) -> None:
+    (tmp_path / "pack").write_bytes(pack_of(packed))
+    with pytest.raises(ValueError, match=cause):
+        pack_reader.main("index", str(tmp_path / "pack"), str(tmp_path / "index"))
+
+
+@in_trio
+async def test_many_stored_objects_in_another_order_make_no_second_pack(tmp_path: Path) -> None:
+    hosted = await Hosted(tmp_path).create()
+    objects = [one for count in range(30) for one in commit_of(b"%d" % count)]
+    await hosted.push("main", objects)
+    await hosted.take(pack_of(*reversed(objects)))
+    assert len(hosted.packs()) == 1
+    assert (await hosted.repository.rely_on([*map(name_of, objects), bytes(20)]))[1] == [bytes(20)]

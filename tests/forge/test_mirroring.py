@@ -10,6 +10,7 @@ from aspenfs import errors
 from aspenfs.forge import remotes
 from aspenfs.runtime.forge import mirroring
 from aspenfs.runtime.forge.mirroring import Mirror
+from aspenfs.runtime.forge.processes import capture_git
 from tests.forge.gits import commit, git, make
 from tests.forge.hosted import Hosted, in_trio
 
@@ -136,3 +137,21 @@ async def test_a_slow_transfer_does_not_build_on_what_gc_has_dropped_meanwhile(
     await hosted.fsck()
     monkeypatch.setattr(mirroring, "_git", run_git)
     assert not (await update(hosted, source)).error
+
+
+@in_trio
+async def test_a_mirror_that_is_stopped_during_its_fetch_changes_no_ref(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def stop_first(*arguments: Any, **options: Any) -> Any:
+        await mirroring.save(hosted.repository, None)
+        return await capture_git(*arguments, **options)
+
+    hosted = await Hosted(tmp_path).create()
+    await mirroring.save(
+        hosted.repository, Mirror(str(make(tmp_path / "source")), hosted.forge.store.node_id)
+    )
+    monkeypatch.setattr(mirroring, "capture_git", stop_first)
+    await mirroring.update(hosted.forge, hosted.host, hosted.repository)
+    assert hosted.repository.refs.get(b"refs/heads/main") is None
+    assert mirroring.find(hosted.repository) is None

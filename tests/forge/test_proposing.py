@@ -149,3 +149,9 @@ async def test_an_admin_deletes_the_refs_of_a_closed_patch_for_good(team: Team) 
     with pytest.raises(errors.InvalidArgument, match="were deleted"):
         await reopen()
     assert not team.ref(ref)
+
+
+@in_team
+async def test_a_push_of_the_same_head_changes_the_description(team: Team) -> None:
+    await team.push(FOR_MAIN, await team.propose(), ANN, "description=better")
+    assert team.tracker.body(1).strip() == "better"

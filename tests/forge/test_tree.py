@@ -241,3 +241,34 @@ async def test_drafts_and_open_files_of_a_user_are_bounded(team: Team, tmp_path:
         await paths.open("r/.1")
     await files[0].release()
     await paths.open("r/.1")
+
+
+@in_team
+async def test_many_branches_are_all_listed_and_their_heads_up_to_a_limit(
+    team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.views.forge.revisions.LISTED_COMMITS_MAX", 5)
+    paths, names = Paths(team, tmp_path), [f"b{number:02}" for number in range(40)]
+    for name in names:
+        await team.push(f"refs/heads/{name}", await team.commit())
+    assert sorted(await paths.listdir("r/branches")) == [*names, "main"]
+    assert len(await paths.listdir("r/commits")) == 5
+
+
+@in_team
+async def test_echo_sets_a_label_and_an_unknown_word_merges_nothing(team: Team, tmp_path: Path) -> None:
+    paths = Paths(team, tmp_path)
+    await team.propose()
+    await paths.create("r/patches/1-work/labels/bug", b"\n")
+    file = await paths.open("r/patches/1-work/ctl", os.O_WRONLY | os.O_TRUNC)
+    with pytest.raises(errors.InvalidArgument, match="write one of"):
+        await file.write(0, b"perhaps\n")
+    await file.release()
+    assert (list(team.tracker.item(1).labels), team.ref(MAIN)) == (["bug"], team.first)
+
+
+@in_team
+async def test_df_and_getfattr_work_at_the_top(team: Team, tmp_path: Path) -> None:
+    tree = Paths(team, tmp_path).tree
+    assert (await tree.statfs()).blocks == 100
+    assert await tree.listxattr(tree.root) == []

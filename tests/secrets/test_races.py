@@ -17,7 +17,9 @@ from aspenfs.secrets.storage import SealedStorage
 from tests.kv.subject import FakeClock, FakeEntropy
 from tests.secrets.cores import Secrets
 from tests.secrets.engines import Bench, ask, bench, run
+from tests.secrets.kv.test_imports import METADATA, VALUES
 from tests.secrets.sops.sealing import RECIPIENTS
+from tests.secrets.transit.api import b64, vault_backup
 
 
 class Late(SealedStorage):
@@ -115,6 +117,8 @@ class Contested(MemoryStore):
     [
         ("update secret/data/a", {"data": {"b": 2}}),
         ("delete secret/metadata/a", {}),
+        ("update secret/import/new", {"metadata": METADATA, "data": VALUES}),
+        ("update transit/restore/new", {"backup": vault_backup("new", b64(bytes(32)))}),
         ("update sys/mounts/new", {"type": "kv"}),
         ("update sys/openers/a", {"recipient": RECIPIENTS[0]}),
         ("update auth/token/create", {"ttl": "1m"}),

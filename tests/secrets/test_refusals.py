@@ -12,6 +12,8 @@ from tests.secrets.cores import Secrets
 from tests.secrets.engines import run
 
 ROLE = "auth/approle/role/r"
+CA = {"common_name": "Root", "key_type": "ec"}
+HUGE_KEY = f"-----BEGIN PRIVATE KEY-----\n{'A' * 20_000}\n-----END PRIVATE KEY-----\n"
 UNSUPPORTED = [
     "read sys/unseal", "read sys/openers/a", "patch sys/mounts/secret", "read sys/audit-hash/file",
     "read sys/leases/renew", "read sys/wrapping/unwrap", "read auth/token/revoke", f"patch {ROLE}",
@@ -23,6 +25,7 @@ ABSENT = [
     "read auth/token/roles/none", "list auth/unix/none", "read auth/approle/none", f"read {ROLE}/none",
     "read auth/approle/role/none", "read auth/approle/role/none/role-id", f"update {ROLE}/secret-id/none",
     "read secret/a", "read secret/subkeys/none", "patch secret/metadata/none", "read keys/none", "list keys",
+    "list pki/certs",
 ]  # fmt: skip
 INVALID = [
     ("sys/policies/acl/root", {"policy": 'path "a" { capabilities = ["read"] }'}, "cannot update 'root'"),
@@ -54,6 +57,9 @@ INVALID = [
     ("secret/config", {"max_versions": -1}, "less than 0"),
     ("keys", {"value": "x"}, "needs a name"),
     ("transit/restore/a/b", {"backup": "x"}, "cannot be paths"),
+    ("pki/root/generate/internal", {**CA, "permitted_uri_domains": "ä"}, "permitted_uri_domains"),
+    ("pki/root/generate/internal", {**CA, "uri_sans": "spiffe://ä"}, "alternative name"),
+    ("pki/keys/import", {"pem_bundle": HUGE_KEY}, "too large"),
 ]
 CASES = [
     *((line, {}, errors.NotSupported, "unsupported operation") for line in UNSUPPORTED),

@@ -11,8 +11,10 @@ from aspenfs import errors
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.secrets.auth.tokens import Tokens
 from aspenfs.secrets.request import Identity, Response
+from tests.forge.hosted import in_trio
 from tests.kv.subject import FakeClock
 from tests.secrets.auth.storages import Slow, Stops
+from tests.secrets.cores import Secrets
 from tests.secrets.engines import Bench, ask, bench, run
 
 
@@ -582,3 +584,15 @@ def test_a_chosen_id_is_given_once() -> None:
             await at.make(id="mine")
 
     run(main)
+
+
+@in_trio
+async def test_a_role_that_only_forbids_policies_passes_on_those_of_the_parent() -> None:
+    secrets = await Secrets().init()
+    await secrets("update", "auth/token/roles/r", {"disallowed_policies": ["root"]})
+    parent = await secrets.token('path "auth/token/create/r" { capabilities = ["update"] }')
+    own = (await secrets("update", "auth/token/lookup", {"token": parent})).data or {}
+    made = (await secrets("update", "auth/token/create/r", token=parent)).auth or {}
+    assert set(made["policies"]) == {"default", *own["policies"]}
+    with pytest.raises(errors.InvalidArgument, match="disallowed"):
+        await secrets("update", "auth/token/create/r", token=secrets.root_token)

@@ -13,6 +13,7 @@ from cryptography.x509.oid import NameOID
 from aspenfs import errors
 from aspenfs.secrets.pki import der
 from aspenfs.secrets.pki.lifetime import moment_s
+from tests.forge.hosted import in_trio
 from tests.secrets.engines import run
 from tests.secrets.pki.place import Place, certificate, csr
 
@@ -283,3 +284,14 @@ def test_urls_stand_in_certificates_with_their_templates_filled() -> None:
 @pytest.mark.parametrize("text", ["2030-01-31T12:00:00Z", "2030-01-31T13:00:00+01:00", " 2030-01-31T12:00 "])
 def test_moments_are_read_as_rfc_3339(text: str) -> None:
     assert moment_s(text, "not_after") == 1_896_091_200
+
+
+@in_trio
+async def test_a_common_name_may_be_a_person_only_if_the_role_needs_no_host() -> None:
+    place, data = Place(), {"common_name": "Jürgen Müller", "exclude_cn_from_sans": True}
+    await place.with_root()
+    await place.role("people", allow_any_name=True, enforce_hostnames=False)
+    issued = await place.write("issue/people", **data)
+    assert certificate(issued["certificate"]).subject.rfc4514_string() == "CN=Jürgen Müller"
+    with pytest.raises(errors.InvalidArgument, match="not allowed"):
+        await place.write("issue/web", **data)

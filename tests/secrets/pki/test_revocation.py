@@ -12,6 +12,7 @@ from aspenfs.secrets.pki import Pki, revocation
 from aspenfs.secrets.pki.authority import key_identifier, signer_id
 from aspenfs.secrets.pki.mount import serial_path
 from aspenfs.secrets.storage import Entry, SealedStorage
+from tests.forge.hosted import in_trio
 from tests.secrets.engines import run
 from tests.secrets.pki.place import Place, certificate
 
@@ -354,3 +355,19 @@ def test_tidy_removes_issuers_that_expired_long_ago_but_not_the_default() -> Non
         assert list(await place.issuer_ids()) == ["Example Root"]
 
     run(main)
+
+
+@in_trio
+async def test_a_revocation_after_2049_keeps_its_century() -> None:
+    place = Place()
+    place.pass_s(40 * 365 * 86_400)
+    await place.with_root()
+    issued = await place.write("issue/web", common_name="a.example.com")
+    revoked = await place.write("revoke", serial_number=issued["serial_number"])
+    [listed] = x509.load_der_x509_crl(await place.body("crl"))
+    assert listed.revocation_date_utc.timestamp() == revoked["revocation_time"]
+
+
+@in_trio
+async def test_rotating_delta_crls_warns_if_they_are_off() -> None:
+    assert "enable_delta" in (await Place().ask("read", "crl/rotate-delta")).warnings[0]

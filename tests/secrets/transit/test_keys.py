@@ -4,6 +4,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.secrets.request import DONE
+from tests.forge.hosted import in_trio
 from tests.secrets.engines import ask, run
 from tests.secrets.transit.api import ALL, ENCRYPTING, SIGNING, Api, b64
 
@@ -393,3 +394,10 @@ def test_no_key_is_shown_in_a_repr() -> None:
             assert repr(version.hmac_key)[2:-1] not in shown
 
     run(main)
+
+
+@in_trio
+async def test_ml_dsa_takes_its_size_as_a_parameter_set() -> None:
+    api = Api()
+    await api("keys/k", type="ml-dsa", parameter_set="65")
+    assert (await api.read("keys/k"))["type"] == "ml-dsa-65"
