@@ -1,6 +1,8 @@
 """kv/: what its files and directories are in the store, and the other way round."""
 
+import os
 import stat
+from unittest.mock import patch
 
 import pytest
 
@@ -245,7 +247,10 @@ def test_revision_version_and_lease_are_attributes() -> None:
         await kv.store.txn([], [put(b"k/f", b"2", lease)])
         assert await tree.getxattr(ino, b"user.aspen.lease") == str(lease).encode()
         assert set(await tree.listxattr(ino)) == {
-            b"user.aspen.revision", b"user.aspen.version", b"user.aspen.lease"}
+            b"user.aspen.revision",
+            b"user.aspen.version",
+            b"user.aspen.lease",
+        }
         await kv.mounted.append(b"f", b"3")
         after = kv.store.get(b"k/f")
         assert after is not None
@@ -364,12 +369,25 @@ def test_directory_of_too_many_bytes_is_exdev() -> None:
 
 def test_directory_takes_its_own_key_along() -> None:
     async def test(kv: KVSetup) -> None:
-        await kv.store.txn([], [put(b"k/a", b"own"), put(b"k/a/", b"empty"), put(b"k/a/b/c", b"deep"),
-                                put(b"k/a-b", b"other"), put(b"k/ab", b"other")])
+        await kv.store.txn(
+            [],
+            [
+                put(b"k/a", b"own"),
+                put(b"k/a/", b"empty"),
+                put(b"k/a/b/c", b"deep"),
+                put(b"k/a-b", b"other"),
+                put(b"k/ab", b"other"),
+            ],
+        )
         file = await kv.mounted.open(b"a/%value")
         await kv.mounted.rename(b"a", b"z")
-        assert kv.keys() == {b"z": b"own", b"z/": b"empty", b"z/b/c": b"deep",
-                             b"a-b": b"other", b"ab": b"other"}
+        assert kv.keys() == {
+            b"z": b"own",
+            b"z/": b"empty",
+            b"z/b/c": b"deep",
+            b"a-b": b"other",
+            b"ab": b"other",
+        }
         await file.write(0, b"OWN")
         assert kv.keys()[b"z"] == b"OWN"
 
@@ -431,5 +449,39 @@ def test_new_file_gets_no_id_that_an_unlinked_one_still_has() -> None:
         again = (await at.stat(b"b")).ino
         assert again not in (victim, mover)
         assert (await kv.tree.getattr(victim)).nlink == 0
+
+    run(test)
+
+
+def test_a_synchronous_write_fails_if_its_commit_does() -> None:
+    async def test(kv: KVSetup) -> None:
+        await kv.mounted.create(b"a")
+        file = await kv.mounted.open(b"a", os.O_WRONLY | os.O_SYNC)
+        with patch.object(kv.store, "committed", side_effect=errors.NoSpace()), pytest.raises(errors.NoSpace):
+            await file.write(0, b"x")
+
+    run(test)
+
+
+def test_the_first_piece_of_a_long_name_is_a_directory_that_ends_with_its_key() -> None:
+    async def test(kv: KVSetup) -> None:
+        key = b"k/" + b"a" * 400
+        await kv.store.txn([], [put(key, b"")])
+        [(name, attr)] = await kv.mounted.entries()
+        await kv.store.txn([], [delete(key)])
+        with pytest.raises(errors.NotFound):
+            await kv.mounted.tree.getattr(attr.ino)
+        with pytest.raises(errors.InvalidArgument, match="only be a directory"):
+            await kv.mounted.symlink(b"target", name)
+
+    run(test)
+
+
+def test_a_removed_working_directory_does_not_list_its_successor() -> None:
+    async def test(kv: KVSetup) -> None:
+        ino = (await kv.mounted.mkdir(b"a")).ino
+        await kv.mounted.rmdir(b"a")
+        await kv.store.txn([], [put(b"k/a/b", b"")])
+        assert kv.mounted.tree.list_names(ino, None, 9) == ([], None)
 
     run(test)

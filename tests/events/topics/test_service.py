@@ -310,3 +310,46 @@ async def test_a_member_receives_one_batch_of_bytes_from_all_partitions(node: No
     for _ in range(9):
         await topics.publish("t", [LARGE])
     assert len(await topics.receive("t", "g", 100, member=await topics.join("t", "g", "m"))) == 4
+
+
+@alone
+async def test_more_waiters_than_one_publish_serves_each_get_a_message(node: Node, topics: Topics) -> None:
+    await topics.create("t")
+    await topics.create_group("t", "g")
+    consumers = [(await node.consumer())[0] for _ in range(20)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("aspenfs.events.topics.waitlist._SERVED_MAX", 4)
+        await topics.publish("t", [Message(b"")] * 20)
+        await trio.sleep(1)
+    assert sorted(one.message.offset for [one] in consumers) == list(range(20))
+
+
+@alone
+async def test_many_abandoned_uploads_are_removed_in_steps(node: Node, topics: Topics) -> None:
+    await topics.create("t")
+    for number in range(100):
+        await topics.upload("t", b"%d" % number)
+    await node.after(rows.DAY_MS)
+    assert not any(node.chunks.counts.values())
+
+
+@alone
+async def test_every_producer_learns_that_the_store_refuses(node: Node, topics: Topics) -> None:
+    async def refuse(*_: Any) -> None:
+        await trio.lowlevel.checkpoint()
+        raise errors.TxnTooLarge("refused")
+
+    async def publish() -> None:
+        with pytest.raises(errors.TxnTooLarge):
+            await topics.publish("t", [Message(b"")])
+
+    await topics.create("t")
+    node.chunks.txn = refuse
+    async with trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(publish)
+    del node.chunks.txn
+    await topics.publish("t", [Message(b"next")])
+    assert [one.inline for one in topics.read("t", 0, 0, 9)] == [b"next"]
+    with pytest.raises(errors.NotFound, match="partitions 0 to 0"):
+        topics.read("t", 1, 0)

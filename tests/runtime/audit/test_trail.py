@@ -7,6 +7,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -17,7 +18,9 @@ from aspenfs.limits import KIB
 from aspenfs.runtime.audit.trail import AuditTrail, files
 from aspenfs.secrets.audit import Access, Heads
 from aspenfs.secrets.audit_chain import Link, Verifier
+from tests.forge.hosted import in_trio
 from tests.kv.subject import FakeClock, FakeEntropy
+from tests.runtime.store_cluster import until
 
 FILE_BYTES = 300 * KIB
 
@@ -293,3 +296,24 @@ def test_a_torn_record_is_refused_and_leaves_the_chain_whole(place: Place, error
     record(trail, "after")
     assert [one["path"] for one in place.records() if "path" in one] == ["before", "after"]
     assert place.findings(trail.head.link) == []
+
+
+@in_trio
+async def test_a_full_file_is_synced_and_closed_and_the_head_waits_for_a_quorum(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.runtime.audit.trail.SYNC_S", 0)
+    monkeypatch.setattr("aspenfs.runtime.audit.trail.HEAD_S", 3600)
+    write = AsyncMock(side_effect=[errors.NoQuorum(), None])
+    monkeypatch.setattr(place.heads, "write", write)
+    trail = place.open()
+    while len(files(place.directory)) < 2:
+        record(trail, "a" * 1000)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(trail.run)
+        await until(lambda: trail.synced == trail.head)
+        nursery.cancel_scope.cancel()
+    assert not trail._replaced
+    for _ in range(3):
+        await trail.publish()
+    assert [call.args for call in write.await_args_list] == [(trail.head,)] * 2

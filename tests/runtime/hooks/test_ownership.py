@@ -335,3 +335,19 @@ async def test_files_refuse_other_users_and_drafts_never_displace_a_hook(scene: 
         with pytest.raises(error):
             await files.rename(b"draft1", b"h.toml", flags, owner)
     assert (len(files.names()), scene.registry.text("h")) == (DRAFTS_MAX + 1, TEXT)
+
+
+@staged
+async def test_a_pause_stops_an_owner_that_would_win_every_race(scene: Scene) -> None:
+    store, owner_key = scene.registry.store, rows.key(rows.OWNER, "h")
+    txn, owned = store.txn, rows.unchanged(owner_key, store.get(owner_key))
+    progress = put(rows.key(rows.PROGRESS, "h"), scene.registry.progress("h").encode())
+
+    async def overtaken(*parts: Any) -> Any:
+        await txn([owned], [progress])
+        return await txn(*parts)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(store, "txn", overtaken)
+        await scene.registry.pause("h", True)
+    assert scene.registry.progress("h").paused

@@ -302,3 +302,25 @@ def test_certificates_are_listed_for_their_owner_only() -> None:
         assert await root.names("pki/roles/web/csr") == []
 
     as_root(main)
+
+
+def test_empty_directories_are_bounded_and_a_secret_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main(root: User) -> None:
+        await root.mkdir("secret/a")
+        with pytest.raises(errors.NoSpace):
+            await root.mkdir("secret/b")
+        await root.write("secret/a/x")
+        await root.mkdir("secret/b")
+
+    monkeypatch.setattr("aspenfs.views.secrets.kv.EMPTY_MAX", 1)
+    as_root(main)
+
+
+def test_a_rule_for_one_secret_opens_no_directory_below_its_name() -> None:
+    async def main(root: User) -> None:
+        await root.api("update", "secret/data/a/b/c", {"data": {}})
+        user = await root.other({"secret/data/a": "read"})
+        with pytest.raises((errors.AccessDenied, errors.NotFound)):
+            await user.stat("secret/a/b")
+
+    as_root(main)

@@ -1,0 +1,57 @@
+"""`aspen status` and `aspen check` still answer when the state does not."""
+
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from aspenfs import errors
+from aspenfs.blobs.store import BlobStore
+from aspenfs.daemon import telemetry
+from aspenfs.daemon.checking import OnlineCheck
+from aspenfs.forge import checking
+from aspenfs.runtime.state.database import StateDb
+from aspenfs.trees import cluster_stream
+from aspenfs.views.hook_files import HookFiles
+from tests.daemon.test_checking_offline import check
+from tests.runtime.backup.backed_up import applied, on_a_node
+
+
+def damaged(*arguments: Any, **options: Any) -> None:
+    raise errors.Corrupt("data.mdb", 0, "a page is damaged", "restore it")
+
+
+def test_figures_and_hooks_are_left_out() -> None:
+    store = Mock(get=damaged, range=damaged)
+    assert checking.figures(store) == cluster_stream.figures(Mock(store=store)) == {}
+    assert telemetry._stored(Mock(inode_count=damaged)) == {}
+    assert not HookFiles(Mock(names=damaged), int, 0, 0).names()
+
+
+@pytest.mark.parametrize(
+    ("kind", "method", "part"), [(BlobStore, "open", "blobs"), (StateDb, "verify", "state")]
+)
+def test_an_offline_check_reports_the_part_and_changes_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: Any, method: str, part: Any
+) -> None:
+    on_a_node(tmp_path, applied)
+    with monkeypatch.context() as patch:
+        patch.setattr(kind, method, damaged)
+        assert [finding.part for finding in check(tmp_path, repair=False)] == [part]
+    assert check(tmp_path, repair=False) == []
+
+
+def test_an_online_check_reports_a_state_that_is_damaged_or_stands_still() -> None:
+    async def stand_still(revision: Any) -> None:
+        await trio.sleep_forever()
+
+    store, call = Mock(committed=AsyncMock(), applied=AsyncMock(), state=Mock(verify=damaged)), AsyncMock()
+    assert trio.run(OnlineCheck(store, Mock())._check, call)["keys"] == 0
+    assert call.item.await_args.args[0][:2] == ["state", "data.mdb"]
+    store.damage.note.assert_called_once()
+    store.applied = stand_still
+    with pytest.raises(errors.Busy, match="does not follow the log"):
+        trio.run(OnlineCheck(store, Mock())._check, call, clock=MockClock(autojump_threshold=0))

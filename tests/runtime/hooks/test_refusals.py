@@ -1,0 +1,97 @@
+"""Why a node cannot run a hook, or take a forwarded event."""
+
+import socket
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import trio
+from trio.testing import MockClock, wait_all_tasks_blocked
+
+from aspenfs import errors
+from aspenfs.events.hooks.declaration import Forward
+from aspenfs.runtime.hooks import forward, handlers, inlet, program, webhook
+from tests.forge.hosted import in_trio
+from tests.secrets.cores import Secrets
+
+
+@in_trio
+async def test_a_missing_secret_and_a_sealed_one_have_their_own_advice() -> None:
+    secrets = await Secrets().init()
+    subject = handlers.Handlers(Mock(status=lambda: {"mountpoint": "/m"}), secrets.core, Mock())
+    hook = Mock(handler=Forward("secret/a"))
+    with pytest.raises(errors.NotPermitted, match="aspen secrets put secret/a"):
+        await subject.prepare(hook, forward.Link())
+    await secrets("update", "sys/seal")
+    with pytest.raises(errors.NotPermitted, match="not open"):
+        await subject.prepare(hook, forward.Link())
+
+
+@pytest.mark.parametrize("text", ["whsec_*", "whsec_ä"])
+def test_a_signing_secret_that_is_not_base64_is_refused(text: str) -> None:
+    with pytest.raises(errors.NotPermitted):
+        webhook.signing_key(text)
+
+
+def test_a_delivery_without_an_answer_counts_as_failed() -> None:
+    async def hang(_: object) -> Any:
+        await trio.sleep_forever()
+
+    clock = MockClock(autojump_threshold=0)
+    assert (
+        "timeout of 5 s"
+        in trio.run(handlers._within, 5, hang, Mock(), clock=clock).error
+    )
+
+
+def test_a_daemon_that_is_not_root_runs_no_program_as_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(program, "os", SimpleNamespace(geteuid=lambda: 54_321))
+    with pytest.raises(errors.NotPermitted, match="cannot become 'root'"):
+        program.account_for("/bin/true", "root")
+
+
+def test_a_failed_lookup_names_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(webhook, "socket", Mock(getaddrinfo=Mock(side_effect=socket.gaierror(-2, "unknown"))))
+    with pytest.raises(errors.NotPermitted, match="receiver: unknown"):
+        webhook.resolve(Mock(host="receiver"), Mock(), "hooks.toml")
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"forward": forward.VERSION + 1}, errors.NotSupported),
+        ({}, errors.ProtocolError),
+        ({"series": "s", "event": "{"}, errors.ProtocolError),
+        ({"series": "s", "event": "[]"}, errors.AspenError),
+    ],
+)
+def test_what_is_no_forwarded_event_is_refused(fields: Any, error: type[Exception]) -> None:
+    with pytest.raises(error):
+        inlet._read({"forward": forward.VERSION, **fields})
+
+
+@in_trio
+async def test_a_ticket_needs_certificates_and_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    subject = inlet.Inlet(Mock(store=Secrets().store, directory=tmp_path), Mock(), "c")
+    for cause in ("no certificates yet", "revoke one"):
+        with pytest.raises(errors.AspenError, match=cause):
+            await subject.create("a", "t", [], 60)
+        monkeypatch.setattr(inlet, "TICKETS_MAX", 0)
+
+
+def test_the_oldest_silent_connection_makes_room_for_a_new_one() -> None:
+    async def main() -> None:
+        subject, ended = inlet.Inlet(Mock(), Mock(), "c"), {}
+
+        async def connect(number: int) -> None:
+            ended[number] = await subject._meet(Mock(handshake=trio.sleep_forever))
+
+        async with trio.open_nursery() as nursery:
+            for number in range(inlet.STRANGERS_MAX + 1):
+                nursery.start_soon(connect, number)
+                await wait_all_tasks_blocked()
+            assert ended == {0: b""}
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))

@@ -1,0 +1,37 @@
+"""Events whose type does not follow from the changed row alone."""
+
+from typing import Any
+
+import trio
+
+from aspenfs.events.stream.selection import Selection
+from aspenfs.events.stream.stream import Stream
+from aspenfs.trees import forge_events, secrets_events
+from tests.forge.hosted import in_trio
+from tests.forge.teams import ANN, Team, in_team
+from tests.kv.subject import FakeClock
+from tests.secrets.cores import Secrets
+
+
+async def types_of(change: Any, store: Any, decoder: Any) -> Any:
+    stream = Stream(store, FakeClock(), "c", [decoder], trio.lowlevel.checkpoint)
+    start = await stream.join()
+    await change
+    return [event.type for event in (await stream.read(start, Selection())).events]
+
+
+@in_trio
+async def test_removing_a_secret_with_its_versions_is_one_event() -> None:
+    secrets = await Secrets().init()
+    await secrets("update", "secret/data/a", {"data": {}})
+    removal = secrets("delete", "secret/metadata/a")
+    assert await types_of(removal, secrets.store, secrets_events.decoder(secrets.core)) == ["secrets.delete"]
+
+
+@in_team
+async def test_a_comment_on_a_patch_is_an_event_of_patches(team: Team) -> None:
+    await team.propose()
+    [found] = await types_of(
+        team.tracker.add_comment(1, ANN, "a"), team.store, forge_events.decoder(team.store)
+    )
+    assert found.startswith("forge.patch.")
