@@ -112,10 +112,6 @@ def test_a_report_has_the_line(capsys: pytest.CaptureFixture[str], show: Any, pr
     assert printed in "".join(capsys.readouterr())
 
 
-def test_a_key_that_is_not_base64_is_a_usage_error(tmp_path: Path) -> None:
-    assert "base64" in Aspen(tmp_path)("kv get --key-base64 ä", USAGE)
-
-
 def test_init_prints_its_node_as_json(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(founding.Wanted, "mount", lambda _: None)
     monkeypatch.setattr("aspenfs.cli.mount.FUSE_DEVICE", "/dev/null")

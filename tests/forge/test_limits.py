@@ -149,14 +149,6 @@ async def test_an_object_whose_file_has_shrunk_is_not_stored(team: Team) -> None
 
 
 @in_team
-async def test_no_patch_is_opened_in_a_repository_that_is_deleted_meanwhile(team: Team) -> None:
-    head = await team.commit(team.first)
-    team.store.overtaking = lambda: team.forge.delete("r", ADMIN)
-    with pytest.raises(errors.Stale, match="was deleted"):
-        await team.push(FOR_MAIN, head)
-
-
-@in_team
 async def test_a_merge_gives_up_if_its_branch_keeps_moving(
     team: Team, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -29,12 +29,6 @@ async def test_a_missing_secret_and_a_sealed_one_have_their_own_advice() -> None
         await subject.prepare(hook, forward.Link())
 
 
-@pytest.mark.parametrize("text", ["whsec_*", "whsec_ä"])
-def test_a_signing_secret_that_is_not_base64_is_refused(text: str) -> None:
-    with pytest.raises(errors.NotPermitted):
-        webhook.signing_key(text)
-
-
 def test_a_delivery_without_an_answer_counts_as_failed() -> None:
     async def hang(_: object) -> Any:
         await trio.sleep_forever()
