@@ -317,3 +317,4 @@ async def test_a_full_file_is_synced_and_closed_and_the_head_waits_for_a_quorum(
     for _ in range(3):
         await trail.publish()
     assert [call.args for call in write.await_args_list] == [(trail.head,)] * 2
+    os.close(trail._file)
