@@ -37,7 +37,7 @@ class Gate:
     # --- the changes of other nodes ---
 
     async def before_read(self, ino: int) -> None:
-        await self._delegations.barrier((ino,))
+        await (self._store.barrier() if self._store.alone else self._delegations.barrier((ino,)))
 
     async def before_lookup(self, parent: int, name: bytes) -> None:
         if self._store.alone:
@@ -46,12 +46,12 @@ class Gate:
         key = layout.dirent_key(parent, name)
         # The first barrier may bring another inode. One that the second brings has come during this call.
         for _ in range(2):
-            row = self._store.get(key)
+            row, revision = self._store.get(key), self._store.revision
             if row is None:  # even with `wsync`, a new file is open before its commit
                 await self._delegations.barrier((parent,), every_holder=True)
             else:
                 await self._delegations.barrier((parent, layout.DIRENT.unpack(row.value)[0]))
-            if self._store.get(key) == row:
+            if self._store.revision == revision or self._store.get(key) == row:
                 return
 
     async def before_listing(self, ino: int) -> None:

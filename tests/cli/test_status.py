@@ -245,3 +245,19 @@ def test_verbose_figures_of_any_shape_take_one_line_each(directory: Path) -> Non
         output = status(directory, "--verbose", code=HEALTHY).output
     assert "  0.123\n" in output
     assert "  db2 3, db3 0\n" in output
+
+
+def test_losses_are_listed_with_their_first_paths(directory: Path) -> None:
+    time, paths = "2030-01-02T03:04:05.000000000Z", [f"files/{number}" for number in range(5)]
+    losses = [
+        {"time": time, "count": None, "cause": "killed", "paths": []},
+        {"time": time, "count": 7, "cause": "revoked", "paths": paths},
+    ]
+    with Daemon(directory / "ctl.sock", lambda: {"losses": losses}):
+        assert status(directory, code=HEALTHY).output.splitlines()[2:] == [
+            "  2030-01-02T03:04:05Z changes may have been lost in files/: killed",
+            "  2030-01-02T03:04:05Z changes were lost in files/ (7): revoked",
+            *(f"    {path}" for path in paths[:3]),
+            "    and more: aspen status --verbose",
+        ]
+        assert status(directory, "--verbose", code=HEALTHY).output.count("files/4") == 1

@@ -290,3 +290,8 @@ def test_metrics_are_served_on_loopback_only() -> None:
     assert parse("metrics=127.0.0.1:9420").metrics == "127.0.0.1:9420"
     with pytest.raises(errors.InvalidArgument, match=r"option metrics: .* loopback"):
         parse("metrics=0.0.0.0:9420")
+
+
+def test_the_last_of_wsync_and_nowsync_counts_and_sync_overrides_both() -> None:
+    assert MountOptions.from_json(parse("wsync,nowsync").to_json()).nowsync
+    assert not any(parse(words).nowsync for words in ("", "nowsync,wsync", "sync,nowsync", "nowsync,dirsync"))
