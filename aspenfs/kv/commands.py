@@ -6,6 +6,7 @@ here: what a command does (`apply.py`). Byte by byte: `docs/design/store.md`.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgpack
@@ -91,6 +92,19 @@ def decode(data: bytes | bytearray | memoryview) -> Command:
     except errors.AspenError as error:
         raise errors.InvalidArgument(f"malformed command: {error}") from error
     return command
+
+
+def peek_group(data: bytes, start: int) -> Command | None:
+    """A GROUP that this node has encoded at `start`, with node and lease only as its body; None for other
+    kinds. Unlike `decode`, its cost does not grow with the group."""
+    head = msgpack.Unpacker(max_buffer_size=_GROUP_HEAD_BYTES)
+    head.feed(data[start : start + _GROUP_HEAD_BYTES])
+    with suppress(ValueError, msgpack.UnpackException):
+        head.read_array_header()
+        if (head.unpack(), head.unpack()) == (FORMAT, GROUP):
+            time_ns, dedup, _ = head.unpack(), head.unpack(), head.read_array_header()
+            return Command(GROUP, time_ns, dedup, (head.unpack(), head.unpack()))
+    return None
 
 
 class _Newer(errors.InvalidArgument):

@@ -182,3 +182,11 @@ def test_a_transaction_of_the_largest_value_fits_and_one_byte_more_than_the_boun
 def test_a_bad_bound_of_a_range_is_refused(bound: Any, cause: str) -> None:
     with pytest.raises(errors.AspenError, match=cause):
         decode(encode(Command(commands.TXN, 1, None, ((), (delete_range(b"k/", bound),), ()))))
+
+
+def test_the_head_of_a_group_is_read_without_its_operations() -> None:
+    most = (1 << 63) - 1
+    group = Command(commands.GROUP, most, None, (most, most, 0, 1, *TXN_BODY[:2]))
+    assert commands.peek_group(b"xy" + encode(group), 2) == group._replace(body=(most, most))
+    for other in (encode(Command(commands.TXN, 1, None, TXN_BODY)), b"\xc1", b""):
+        assert commands.peek_group(other, 0) is None

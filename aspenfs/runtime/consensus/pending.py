@@ -36,14 +36,20 @@ class PendingEntries:
         """`is_shown(command)`: it is a group of this node, which local reads show since it was accepted."""
         self._node_id, self._is_shown = node_id, is_shown
         self._decoded: dict[int, _Decoded] = {}  # by index
+        self._shown: dict[int, Entry] = {}  # never decoded; one whose life ends meanwhile changes nothing
 
     def affects(self, entry: Entry, inodes: Collection[int] | None) -> bool:
         """Whether applying `entry` may change a local read of `inodes` (None: of any key)."""
+        if self._shown.get(entry.index) is entry:
+            return False
         if entry.kind != EntryKind.PROPOSAL:
             return True
         is_own = HEADER.unpack_from(entry.data)[0] == self._node_id
         if inodes is None and not is_own:
             return True
+        if is_own and (group := commands.peek_group(entry.data, HEADER.size)) and self._is_shown(group):
+            self._shown[entry.index] = entry
+            return False
         decoded = self._decoded.get(entry.index)
         if decoded is None or decoded.entry is not entry:  # a new leader may have replaced it
             try:
@@ -51,17 +57,17 @@ class PendingEntries:
             except errors.AspenError:
                 return True
             decoded = self._decoded[entry.index] = _Decoded(entry, command, inodes_changed_by(command))
-        if is_own and self._is_shown(decoded.command):
-            return False
         return inodes is None or decoded.inodes is None or not decoded.inodes.isdisjoint(inodes)
 
     def take(self, entry: Entry) -> Command | None:
         """Forgets an entry that is being applied; returns its command if that is decoded already."""
+        self._shown.pop(entry.index, None)
         decoded = self._decoded.pop(entry.index, None)
         return decoded.command if decoded is not None and decoded.entry is entry else None
 
     def clear(self) -> None:
         self._decoded.clear()
+        self._shown.clear()
 
 
 def inodes_changed_by(command: Command) -> Set[int] | None:

@@ -49,7 +49,8 @@ def test_the_keys_of_a_command_name_its_inodes(command: Command, inodes: set[int
     ("node", "is_shown", "affects"), [(1, True, False), (1, False, True), (2, True, True)]
 )
 def test_only_own_work_that_reads_show_already_is_exempt(node: int, is_shown: bool, affects: bool) -> None:
-    pending, entry = PendingEntries(1, lambda _: is_shown), proposal(node, txn(delete(b"f/i" + SEVEN)))
+    group = Command(commands.GROUP, 1, None, (node, 1, 0, 1, (), (delete(b"f/i" + SEVEN),)))
+    pending, entry = PendingEntries(1, lambda _: is_shown), proposal(node, group)
     assert pending.affects(entry, None) is pending.affects(entry, [6, 7]) is affects
     assert not pending.affects(entry, [8])
 
