@@ -102,14 +102,14 @@ CLOCK_CLEAN_S = 60  # so long a clock must have run well before leases rest upon
 CLOCK_LEAP_MS = 1  # boot time ahead of running time by so much at once: the machine slept
 PROPOSAL_TIMEOUT_MS = 10_000  # a proposal or read that has no majority by then fails with NoQuorum
 PROPOSALS_BYTES_MAX = 64 * MIB  # proposed here and not yet resolved; beyond it writers wait
-AHEAD_TXNS_MAX = 1_024  # accepted ahead of the log and not applied; beyond it writers wait
+AHEAD_TXNS_MAX = 2_048  # accepted ahead of the log and not applied; beyond it writers wait
 AHEAD_BYTES_MAX = 16 * MIB  # and their bytes, with those of the chunks that they name
 AHEAD_AGE_MS_MAX = 1_000  # and the age of the oldest: it bounds the span of work that can be lost
 AHEAD_NO_SPACE_MS = 3_000  # such work is lost when a majority has had no space for its chunks for so long
 AHEAD_STALL_MS = 120_000  # or when they fail otherwise for so long, while the cluster has a leader
 AHEAD_REST_MS = 60_000  # after either, the node accepts nothing ahead of the log for so long
 GROUP_DELAY_MS = 25  # an accepted transaction that no caller waits for is proposed after so long
-GROUP_TXNS = 128  # or when so many are unsent
+GROUP_INTERVAL_MS = 100  # but not sooner after the last group: each costs every node a sync
 GROUP_OPS_MAX = 1_024  # in one group; evaluating them takes some 5 ms
 GROUP_BYTES = 512 * KIB  # of one group, unless its only transaction is larger
 RAFT_APPEND_BYTES_MAX = 1 * MIB  # entries in one append message, or one entry that is larger
@@ -280,7 +280,7 @@ assert TXN_BYTES_MAX + 16 < WAL_FRAME_BYTES_MAX < RAFT_INFLIGHT_BYTES_MAX
 assert WAL_FRAME_BYTES_MAX < PEER_FRAME_BYTES_MAX < PEER_REQUESTS_BYTES_MAX < PEER_QUEUE_BYTES_MAX
 assert RAFT_INFLIGHT_BYTES_MAX < PEER_QUEUE_BYTES_MAX  # flow control acts first
 assert TXN_OPS_MAX <= GROUP_OPS_MAX < 1 << 16  # a record's ordinal
-assert GROUP_DELAY_MS < AHEAD_AGE_MS_MAX < AHEAD_NO_SPACE_MS < PROPOSAL_TIMEOUT_MS
+assert GROUP_INTERVAL_MS < AHEAD_AGE_MS_MAX < AHEAD_NO_SPACE_MS < PROPOSAL_TIMEOUT_MS
 assert RAFT_APPEND_ENTRIES_MAX < PEER_ITEMS_MAX
 assert 3 * PEER_PING_MS < PEER_IDLE_MS
 assert LISTING_STEP_NAMES <= LISTING_STRETCH_NAMES_MAX <= LISTING_NAMES_MAX // 2  # two side by side

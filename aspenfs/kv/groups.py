@@ -80,6 +80,8 @@ class GroupQueue:
         self._unsent: deque[Accepted] = deque()  # the end of `_queue`
         self._size_bytes = self._chunk_bytes = 0  # of `_queue`
         self._due = 0  # transactions up to this position are sent without delay
+        self._delayed_weight = 0  # accepted since the last group was formed
+        self._not_before_ns = 0  # for the next group that is not due
         self._in_flight = self._stalled_ns = 0
         self._must_repeat = self._is_closed = False
 
@@ -100,7 +102,11 @@ class GroupQueue:
         self._chunk_bytes += accepted.chunk_bytes
         for key in accepted.counters:
             self.counters[key] = self.counters.get(key, 0) + 1
-        if len(self._unsent) >= limits.GROUP_TXNS or self._chunk_bytes >= limits.AHEAD_BYTES_MAX // 4:
+        self._delayed_weight += accepted.weight
+        if (
+            self._delayed_weight > limits.GROUP_OPS_MAX - limits.TXN_OPS_MAX
+            or self._size_bytes + self._chunk_bytes >= limits.AHEAD_BYTES_MAX // 4
+        ):
             self.flush(accepted.position)
         elif len(self._unsent) == 1:
             self._wake.set()
@@ -148,6 +154,9 @@ class GroupQueue:
             elif (delay_ns := self._delay_ns(self._unsent[0])) > 0:
                 await self._link.wait(wake, delay_ns / 1e9)
             else:
+                # All that is unsent goes now, even if it takes several groups.
+                self._due, self._delayed_weight = self._unsent[-1].position, 0
+                self._not_before_ns = self._clock.monotonic_ns() + limits.GROUP_INTERVAL_MS * _NS_PER_MS
                 await self._send(self._take_batch())
                 if self._unsent:
                     await self._link.wait(wake, 0)  # other tasks run between two groups
@@ -162,7 +171,8 @@ class GroupQueue:
     def _delay_ns(self, first: Accepted) -> int:
         if first.position <= self._due:
             return 0
-        return first.accepted_ns + limits.GROUP_DELAY_MS * _NS_PER_MS - self._clock.monotonic_ns()
+        at_ns = max(first.accepted_ns + limits.GROUP_DELAY_MS * _NS_PER_MS, self._not_before_ns)
+        return at_ns - self._clock.monotonic_ns()
 
     def _take_batch(self) -> list[Accepted]:
         """The next transactions that fit into one group, at least one."""

@@ -80,6 +80,14 @@ async def test_a_caller_that_waits_is_not_delayed(store: HostStore, other: HostS
 
 
 @with_a_life
+async def test_steady_work_makes_one_group_an_interval(store: HostStore, other: HostStore) -> None:
+    for _ in range(50):
+        write(store, b"a")
+        await trio.sleep(limits.GROUP_INTERVAL_MS / 10_000)
+    assert store.ahead.group_count == 5
+
+
+@with_a_life
 async def test_a_refused_transaction_leaves_no_trace(store: HostStore, other: HostStore) -> None:
     assert not store.ahead.accept([exists(KEY)], [put(KEY, b"")]).succeeded
     assert not write(store, b"a", [exists(OTHER)]).succeeded
