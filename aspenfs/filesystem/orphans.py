@@ -40,6 +40,7 @@ from aspenfs.kv.ahead import PROVISIONAL
 from aspenfs.kv.types import (
     EQUAL,
     GREATER,
+    Compare,
     Event,
     Record,
     compare_field,
@@ -55,7 +56,7 @@ from aspenfs.kv.types import (
 
 GRACE_ROUNDS: Final = 2  # during which an orphan may be opened by its old name
 CARE_ROUNDS: Final = 20  # between two searches for abandoned orphans
-BATCH: Final = 24  # orphans that one transaction ends: three compares and two to four operations each
+BATCH: Final = 39  # orphans that one transaction ends: as many as fit with three operations each
 
 
 class Orphans:
@@ -246,9 +247,11 @@ class Orphans:
         others, ended = self.session.others(), 0
         looked_at = list(islice(self.to_delete, most))
         ready = [ino for ino in looked_at if self._is_free(ino, others)]
-        if len(ready) < most < len(self.to_delete):  # orphans in use move to the end of the queue
+        if len(ready) < most < len(self.to_delete):
+            # Orphans in use move to the end. The others stay in the order in which they become free.
             for ino in looked_at:
-                self.to_delete[ino] = self.to_delete.pop(ino)
+                if self.store.alone or self.is_open(ino) or self._is_held(ino):
+                    self.to_delete[ino] = self.to_delete.pop(ino)
         while ready:
             change, batch = self._batch(ready, others)
             if batch:
@@ -265,11 +268,12 @@ class Orphans:
         row = self.store.get(orphan_key(ino))
         if row is None or row.create_revision >= PROVISIONAL or self.is_open(ino) or ino in self.openable:
             return row is None
-        prefix = hold_prefix(ino)
-        return not self.store.range(prefix, prefix_end(prefix), limit=1) and all(
-            other.acknowledged >= row.create_revision or other.created > row.create_revision
-            for other in others
-        )
+        at = row.create_revision
+        is_acknowledged = all(other.acknowledged >= at or other.created > at for other in others)
+        return is_acknowledged and not self._is_held(ino)
+
+    def _is_held(self, ino: int) -> bool:
+        return bool(self.store.range(hold_prefix(ino), hold_prefix(ino + 1), limit=1))
 
     def _batch(self, ready: list[int], others: list[Mounted]) -> tuple[Transaction, list[int]]:
         """Takes as many from `ready` as one transaction can end; none if the first is too large for one."""
@@ -292,7 +296,7 @@ class Orphans:
             full = extents > EXTENTS_A_STEP or inline_bytes > INLINE_BYTES_A_STEP
             if batch and (full or len(change.then) + len(operations) + 3 > OPS_ROOM):
                 break
-            self._condition(change, ino, record, row)
+            change.compares.append(compare_mod_revision(inode_key(ino), EQUAL, record.mod_revision))
             change.destroy(ino, inode, operations)
             change.references.append(references)
             change.then.append(delete(orphan_key(ino)))
@@ -300,17 +304,16 @@ class Orphans:
             batch.append(ready.pop(0))
         if change.references:
             change.count(-len(change.references))
+            change.compares += self._not_held(batch)
         _acknowledged(change, others, revision)
         return change, batch
 
-    @staticmethod
-    def _condition(change: Transaction, ino: int, record: Record, row: Record) -> None:
-        prefix = hold_prefix(ino)
-        change.compares += (
-            compare_mod_revision(inode_key(ino), EQUAL, record.mod_revision),
-            compare_value(orphan_key(ino), EQUAL, row.value),
-            range_empty(prefix, prefix_end(prefix)),
-        )
+    def _not_held(self, inos: list[int]) -> list[Compare]:
+        """Compares that no row holds these orphans: a single one, unless an inode between them is held."""
+        start, end = hold_prefix(min(inos)), hold_prefix(max(inos) + 1)
+        if not self.store.range(start, end, limit=1):
+            return [range_empty(start, end)]
+        return [range_empty(hold_prefix(ino), hold_prefix(ino + 1)) for ino in inos]
 
     async def _empty(self, ino: int, others: list[Mounted]) -> int:
         """Deletes an orphan in several transactions. After the first one, no node can hold it."""
@@ -319,7 +322,11 @@ class Orphans:
             return 0
         if row.value == ORPHAN_LIVE:
             change = Transaction()
-            self._condition(change, ino, record, row)
+            change.compares += (
+                compare_mod_revision(inode_key(ino), EQUAL, record.mod_revision),
+                compare_value(orphan_key(ino), EQUAL, ORPHAN_LIVE),
+                *self._not_held([ino]),
+            )
             _acknowledged(change, others, row.create_revision)
             change.then.append(put(orphan_key(ino), ORPHAN_GOING))
             if not await change.apply(self.volume):
