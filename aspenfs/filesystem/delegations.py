@@ -186,7 +186,9 @@ class Delegations:
             await store.barrier(inodes)
             if 0 < before <= store.ahead.settled:
                 await store.ahead.wait(before)  # raises if it was lost meanwhile
-            mark = self._cover(footprint, then) if store.is_current(inodes) else 0
+            # Even without a lease, the barrier shows that the grant was valid during this call. Force since
+            # then is a loss, as it would be a moment later.
+            mark = self._cover(footprint, then)
         if not mark:
             return await self._commit([*compares, *fences], then, footprint, is_upkeep=is_upkeep)
         if footprint.created:

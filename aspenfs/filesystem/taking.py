@@ -36,6 +36,7 @@ class TakingPolicy:
         self._contended: dict[int, int] = {}  # inode -> when it is quiet again
         self._runs: dict[int, int] = {}  # of contended inodes: own changes since the last foreign one
         self._conflicts: dict[int, int] = {}  # of contended inodes
+        self._backoff_ns = 0
         self._paused_until_ns = self._backoff_until_ns = self._series_until_ns = self._series = 0
 
     def note_contended(self, inodes: Iterable[int]) -> None:
@@ -82,8 +83,12 @@ class TakingPolicy:
 
     def back_off(self) -> None:
         """Other nodes recall file after file, as the consumers of a spool directory do. For a while, takes
-        only directories, and files that are changed again and again."""
-        self._backoff_until_ns = self._now() + TAKE_BACKOFF_MS * NS_PER_MS
+        only directories, and files that are changed again and again. The time doubles while that recurs."""
+        now, first_ns = self._now(), TAKE_BACKOFF_MS * NS_PER_MS
+        if now >= self._backoff_until_ns:
+            recurs = now < self._backoff_until_ns + self._backoff_ns
+            self._backoff_ns = min(2 * self._backoff_ns, 8 * first_ns) if recurs else first_ns
+            self._backoff_until_ns = now + self._backoff_ns
 
     @property
     def takes_new_inodes(self) -> bool:

@@ -324,3 +324,30 @@ def test_a_backup_has_the_work_of_each_nowsync_holder_that_answers() -> None:
         assert b.delegations.recalls.revocations == 0
 
     run(test)
+
+
+def test_a_holder_without_a_read_lease_pays_a_barrier_and_no_commit() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, d = await workers(hosts, count=1)
+        a.store.is_current = lambda inodes: False
+        assert a.delegations.is_under_way(await a.create(d, b"f"))
+        a.store.cut = True
+        with pytest.raises(errors.NoQuorum):
+            await a.create(d, b"g")
+
+    run(test)
+
+
+def test_an_open_orphan_in_the_middle_of_a_removed_tree_stays_and_delays_no_other() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b, d = await workers(hosts)
+        files = [await a.create(d, b"%d" % n, b"data") for n in range(100)]
+        await a.publish()
+        await b.host.mounted.open(b"d/5")
+        for n in range(100):
+            await a.tree.unlink(d, b"%d" % n)
+        await trio.sleep(4)
+        assert a.volume.inode_count() == 3
+        assert await b.read(files[5]) == b"data"
+
+    run(test)
