@@ -151,7 +151,7 @@ class Forge:
         repository = self.find(name)
         repository.settings.check_admin(who, "change its policy")
         settings = await self._set(repository, who, policy_file.parse(text), expected)
-        await self.store.committed()
+        await self.store.committed(self.store.revision)
         return settings
 
     async def _set(

@@ -73,7 +73,7 @@ class Tracker(Ledger):
             build(plan)
             if not plan.operations or (await self.store.txn(plan.compares, plan.operations)).succeeded:
                 break
-        await self.store.committed()
+        await self.store.committed(self.store.revision)
 
     def _check_reader(self, who: Who, *, named: bool = True) -> None:
         self.repository.settings.check_exists()
@@ -324,7 +324,7 @@ class Tracker(Ledger):
             except errors.Stale:
                 self._check_reader(who)
                 continue
-            await self.store.committed()
+            await self.store.committed(self.store.revision)
             return self.item(number)
         raise errors.Conflict(f"the branch moved {MERGE_ATTEMPTS_MAX} times during the merge: try again")
 

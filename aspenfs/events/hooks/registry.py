@@ -101,7 +101,7 @@ class Registry:
         # The cursor goes in the same transaction, so a declared hook always has one.
         gone.append(delete(rows.key(FOLLOWERS, rows.follower(name))))
         await self.store.txn([], gone + [delete_range(*rows.span(kind, name)) for kind in (HISTORY, DEAD)])
-        await self.store.committed()
+        await self.store.committed(self.store.revision)
 
     async def pause(self, name: str, paused: bool) -> None:
         await self._change(name, lambda now: replace(now, paused=paused))
@@ -151,7 +151,7 @@ class Registry:
             else:
                 done = await self.stream.acknowledge(rows.follower(name), cursor, same, then)
             if done:
-                await self.store.committed()
+                await self.store.committed(self.store.revision)
                 return before
             await self.store.txn(same[:1], stop)  # else a hook with a backlog could win every round
         raise errors.Busy(f"the hook {name} changes all the time: try again")

@@ -151,7 +151,7 @@ class Topics(Catalog):
                 row = self.store.get(key)
                 value = row.value if row else rows.UPLOAD_HEAD.pack(0, 0)
                 if value.startswith(head) and value.endswith(digest):
-                    await self.store.committed()
+                    await self.store.committed(self.store.revision)
                     return upload
                 if rows.UPLOAD_HEAD.unpack_from(value) != (0, offset):
                     raise errors.NotFound("no upload ends at that offset: publish the message again")
@@ -238,7 +238,8 @@ class Topics(Catalog):
             await self.store.barrier()
             return None
         if found := self._owned(state, lanes, member, limit):
-            await self.store.committed()  # a node alone shows messages before they are durable
+            # A node alone shows messages before they are durable.
+            await self.store.committed(self.store.revision)
             return found
         return None if await self._wait(topic, group, deadline_ns) else []
 
@@ -270,7 +271,8 @@ class Topics(Catalog):
         try:
             found = await self._await_leases(waiter, deadline_ns)
             if found:
-                await self.store.committed()  # a node alone shows leases before they are durable
+                # A node alone shows leases before they are durable.
+                await self.store.committed(self.store.revision)
         except BaseException:
             self._consumers.abandon(waiter)
             raise

@@ -85,14 +85,14 @@ class Inlet:
         await self._store.require_level(2)
         if not (await self._store.txn([absent(key)], [put(key, msgpack.packb(row))])).succeeded:
             raise errors.AlreadyExists(f"there is a ticket called {name}: revoke it, or choose another name")
-        await self._store.committed()
+        await self._store.committed(self._store.revision)
         return forward.Ticket(tuple(map(str, found)), tuple(map(ca.der, bundle)), private + certificate)
 
     async def revoke(self, name: str) -> None:
         key = rows.key(TICKET, name)
         if not (await self._store.txn([exists(key)], [delete(key)])).succeeded:
             raise errors.NotFound(f"no ticket is called {name!r}: see `aspen hook ticket list`")
-        await self._store.committed()
+        await self._store.committed(self._store.revision)
 
     async def _own_places(self) -> list[str]:
         if not (listen := (await self._handlers.allowance()).listen):

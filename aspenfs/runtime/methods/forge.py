@@ -31,7 +31,7 @@ def forge_commands(service: Service) -> Mapping[str, Command]:
 
     async def create(call: Call) -> Mapping[str, Any]:
         repository = await forge.create(call.params["name"], who(call.uid), **_settings(call))
-        await forge.store.committed()
+        await forge.store.committed(forge.store.revision)
         return shown(service, repository)
 
     async def list_(call: Call) -> list[Mapping[str, Any]]:
@@ -46,18 +46,18 @@ def forge_commands(service: Service) -> Mapping[str, Command]:
     async def change(call: Call) -> Mapping[str, Any]:
         repository = await found(call)
         await forge.change(call.params["name"], who(call.uid), **_settings(call))
-        await forge.store.committed()
+        await forge.store.committed(forge.store.revision)
         return shown(service, repository)
 
     async def rename(call: Call) -> None:
         await found(call)
         await forge.rename(call.params["name"], call.params["new_name"], who(call.uid))
-        await forge.store.committed()
+        await forge.store.committed(forge.store.revision)
 
     async def delete(call: Call) -> None:
         await found(call)
         await forge.delete(call.params["name"], who(call.uid))
-        await forge.store.committed()
+        await forge.store.committed(forge.store.revision)
 
     async def gc(call: Call) -> Mapping[str, Any]:
         repository = await found(call)
@@ -68,13 +68,13 @@ def forge_commands(service: Service) -> Mapping[str, Command]:
             dropped = await collect(
                 repository, copies.directory, forge.clock, keep_s, force=bool(call.params.get("force"))
             )
-        await forge.store.committed()
+        await forge.store.committed(forge.store.revision)
         return {**shown(service, repository), "dropped": dropped}
 
     async def mirror(call: Call) -> Mapping[str, Any]:
         repository = await _set_mirror(service, call)
         await mirroring.update(forge, service.host, repository)
-        await forge.store.committed()
+        await forge.store.committed(forge.store.revision)
         return shown(service, repository)
 
     async def fsck(call: Call) -> Mapping[str, Any]:

@@ -297,7 +297,7 @@ class _Keys:
         start, end = _range(call.params)
         begin = _number(call.params, "from_revision", 0)
         if not begin:
-            begin = await self._store.committed() + 1
+            begin = await self._store.committed(self._store.revision) + 1
         await call.item({"revision": begin - 1, "events": [], "last": True})
         return Follower(_Changes(self._store, start, end), (begin, 0))
 
@@ -361,19 +361,19 @@ class _Leases:
         ttl_ms = _number(call.params, "ttl_ms")
         lease = await self._store.lease_grant(ttl_ms, _number(call.params, "lease", 0))
         call.accepted()
-        await self._store.committed()
+        await self._store.committed(self._store.revision)
         return {"lease": lease, "ttl_ms": ttl_ms}
 
     async def keepalive(self, call: Call) -> Any:
         ttl_ms = await self._store.lease_keepalive(_number(call.params, "lease"))
         call.accepted()
-        await self._store.committed()
+        await self._store.committed(self._store.revision)
         return {"ttl_ms": ttl_ms}
 
     async def revoke(self, call: Call) -> Any:
         await self._store.lease_revoke(_number(call.params, "lease"))
         call.accepted()
-        await self._store.committed()
+        await self._store.committed(self._store.revision)
         return {}
 
     async def list(self, call: Call) -> Any:

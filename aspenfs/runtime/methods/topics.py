@@ -107,7 +107,7 @@ class _Methods:
             del readers  # they must not walk the state across an await
             left_s = deadline - trio.current_time()
             if messages or left_s <= 0:
-                await self._store.committed()
+                await self._store.committed(self._store.revision)
                 return list(map(_wire, messages))
             await self._topics.changed(topic, left_s)
 

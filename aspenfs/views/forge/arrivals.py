@@ -165,7 +165,7 @@ class Arrivals:
                 log.info("refused uid=%d path=%r: %s", self._user.uid, os.fsdecode(new_path), error)
             raise
         if is_stored and file.is_synced:
-            await self.area.forge.store.committed()
+            await self.area.forge.store.committed(self.area.forge.store.revision)
         return is_stored
 
     async def _store(self, file: LocalFile, path: bytes, new_path: bytes) -> bool:

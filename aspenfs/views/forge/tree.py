@@ -136,7 +136,7 @@ class ForgeTree(Tree):
         return node.attr(ino)
 
     async def sync(self) -> None:
-        await self.forge.store.committed()
+        await self.forge.store.committed(self.forge.store.revision)
 
     # --- names ---
 

@@ -78,7 +78,8 @@ class Window(OpenFile):
         del self._text[:dropped]
         self._start += dropped
         if data:
-            await self._catalog.store.committed()  # a node alone shows messages before they are durable
+            # A node alone shows messages before they are durable.
+            await self._catalog.store.committed(self._catalog.store.revision)
         return data
 
     def opened(self) -> "Window":

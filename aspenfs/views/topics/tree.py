@@ -168,7 +168,8 @@ class TopicsTree(Tree):
                 return Text(self._text(place))
             case Kind.MESSAGE:
                 payload = Payload(self.topics, self._chunks, self._message(place))
-                await self.topics.store.committed()  # a node alone shows messages before they are durable
+                # A node alone shows messages before they are durable.
+                await self.topics.store.committed(self.topics.store.revision)
                 return payload
             case Kind.NEXT:
                 return Next(self.topics, self._chunks, place)

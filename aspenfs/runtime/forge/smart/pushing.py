@@ -156,7 +156,7 @@ class _Push:
         forge, options = self._service.forge, self._commands.options
         try:
             changed = await change_refs(self._repository, changes, self._who, forge.clock.time_ns(), options)
-            await forge.store.committed()
+            await forge.store.committed(forge.store.revision)
         except _UNCERTAIN as error:
             self._refuse(changes, f"{error}; `git ls-remote` shows whether the ref has changed")
             raise
