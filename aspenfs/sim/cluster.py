@@ -14,6 +14,7 @@ from aspenfs.errors import Corrupt, NoSpace, StorageError
 from aspenfs.kv.types import Event
 from aspenfs.sim.disk import SimulatedCrash
 from aspenfs.sim.invariants import Invariants, Violation
+from aspenfs.sim.lease_checks import LeaseChecks
 from aspenfs.sim.machine import Machine
 from aspenfs.sim.network import Network
 from aspenfs.sim.process import Process
@@ -34,6 +35,7 @@ class Cluster:
         self.network = Network(self.scheduler, streams, self._deliver, settings.quality)
         self.machines: dict[int, Machine] = {}
         self.running: dict[int, Process] = {}  # by node, paused ones included
+        self._lease_checks = LeaseChecks(self.running, self.scheduler, self.invariants)
         self.genesis = Configuration(tuple(range(1, voters + 1)))
         self.invariants.configurations[0] = self.genesis
         self.log: dict[int, LogChange] = {}  # by revision: what was evaluated first
@@ -135,6 +137,7 @@ class Cluster:
         for other in self.processes():
             if other.raft.term < term and other.replica.reads.has_lease():
                 self.invariants.conflict(other.node, other.raft.term, node, term)
+        self._lease_checks.elected(self.running[node])
         self.trace(f"node {node} leads in term {term}")
 
     def _deliver(self, to: int, sender: int, message: Message) -> None:
@@ -143,12 +146,11 @@ class Cluster:
             if self._sink is not None:
                 self._sink(self._stamped(f"{sender} -> {to} {shown(message)}"))
             process.deliver(sender, message)
+            self._lease_checks.delivered(process, message)
 
     def first_applied(self, entry: Entry, events: Sequence[Event]) -> None:
-        """Records the changes of an entry when the first node applies it. No node may read without them."""
-        for one in self.running.values():
-            if one.revision < entry.index and one.replica.can_read() and one.affects(entry, None):
-                self.invariants.may_read(one.node, one.revision, entry.index, "any read under its lease")
+        """Records the changes of an entry when the first node applies it."""
+        self._lease_checks.first_applied(entry)
         write = None
         if events:
             data = entry.data[16:] if entry.kind == 3 else entry.data

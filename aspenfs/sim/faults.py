@@ -217,6 +217,18 @@ class Faults:
         lasts = self._later(rng, 100 * MS, 8 * SECOND, lambda: self.cluster.network.unblock(links))
         return f"{shape} of {nodes} around {one} for {lasts} ms"
 
+    def _strand(self, rng: random.Random) -> str:
+        """Cuts off the leader together with the holder of a read lease: a rare shape for `_partition`."""
+        leader = self.cluster.leader()
+        holders = [one.node for one in self.cluster.processes() if one.replica.reads.has_read_lease()]
+        if leader is None or not holders:
+            return ""
+        pair = [leader.node, rng.choice(holders)]
+        links = network.halves(list(self.cluster.machines), pair)
+        self.cluster.network.block(links)
+        lasts = self._later(rng, SECOND, 4 * SECOND, lambda: self.cluster.network.unblock(links))
+        return f"nodes {pair} for {lasts} ms"
+
     def _slow(self, rng: random.Random) -> str:
         nodes = list(self.cluster.machines)
         one = rng.choice(nodes)

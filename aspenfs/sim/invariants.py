@@ -433,6 +433,9 @@ class Invariants:
         """A client was told of this revision."""
         self.acknowledged = max(self.acknowledged, revision)
 
+    def lease_outlives(self, node: int, what: str) -> None:
+        self._wrong("lease-conflict", f"the read lease of node {node} outlives {what}")
+
     def may_read(self, node: int, revision: int, at_call: int, how: str) -> None:
         """`node` answers a linearizable read at `revision`; `at_call` had been acknowledged before it."""
         if revision < at_call:

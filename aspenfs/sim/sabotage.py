@@ -36,7 +36,8 @@ Patch = tuple[Any, str, Any]  # (owner, name of its attribute, what is there mea
 
 _TROUBLE: Final = ("crash", "crash_in_effect", "blackout", "pause", "partition", "lossy", "reset", "transfer")
 _READERS: Final = Mix(clients=3, read=500, think_ns=30 * MS)
-_STALE: Final = frozenset({"stale-read"})
+_HOLDERS: Final = Mix(clients=8, read=150, think_ns=40 * MS)
+_STALE: Final = frozenset({"lease-conflict", "stale-read"})
 _MEMBERS: Final = ("add", "promote", "demote", "remove", "replace")
 
 
@@ -344,16 +345,16 @@ _ALL: Final = (
              frozenset({"lease-conflict", "stale-read"}),
              kinds=("partition",), gap_ns=900 * MS, steps=10_000, mix=_READERS),
     Sabotage("read-lease-from-answer", "a follower counts its lease from the grant, not from its request",
-             [(FollowerLease, "on_grant", _count_from_grant)], _STALE, kinds=("pause", "partition")),
+             [(FollowerLease, "on_grant", _count_from_grant)], _STALE, kinds=("slow",), mix=_HOLDERS),
     Sabotage("read-lease-outlives-leader", "a new leader commits while leases of its predecessor run",
-             [(reads.ReadTracker, "_grantable_ms", lambda _: READ_LEASE_MS)], _STALE, kinds=("partition",),
-             nodes=5, steps=8_000),
+             [(reads.ReadTracker, "_grantable_ms", lambda _: READ_LEASE_MS)], _STALE, kinds=("strand",),
+             gap_ns=900 * MS, nodes=5, steps=8_000, mix=_HOLDERS),
     Sabotage("read-lease-through-transfer", "leadership is handed over while read leases run",
-             [(Leader, "transfer", _transfer_forgets_holders)], _STALE, kinds=("transfer", "pause")),
+             [(Leader, "transfer", _transfer_forgets_holders)], _STALE, kinds=("transfer",), mix=_HOLDERS),
     Sabotage("commit-without-holders", "a majority commits without the nodes that have leases",
              [(LeaseTable, "limit", lambda _, index: index)], _STALE),
     Sabotage("read-lease-before-index", "a lease is used before the index of its grant is applied",
-             [(FollowerLease, "on_grant", _ignore_index)], _STALE, kinds=("lossy", "reset")),
+             [(FollowerLease, "on_grant", _ignore_index)], _STALE, kinds=("lossy",), mix=_HOLDERS),
     Sabotage("read-past-pending", "a holder ignores the entries that it has not applied",
              [(reads.ReadTracker, "_last_affecting", lambda _, scope, revision, last: revision)], _STALE),
     Sabotage("propose-again-at-once", "a retry under a new leader, though the first try may yet be applied",

@@ -6,6 +6,7 @@ More of the same: `tools/simulate --seeds 1-10000`. A seed that once failed stay
 
 import pytest
 
+from aspenfs.sim.sabotage import SABOTAGES, adjusted
 from aspenfs.sim.simulation import Plan, plan, run
 
 STEPS = 4_000
@@ -38,6 +39,12 @@ def test_all_promises_are_kept(block: int) -> None:
 @pytest.mark.parametrize(("seed", "steps"), FOUND)
 def test_what_once_failed_holds(seed: int, steps: int) -> None:
     must_hold(plan(seed, steps))
+
+
+@pytest.mark.parametrize("name", [name for name in SABOTAGES if name.startswith("read-lease")])
+def test_read_leases_hold_under_the_faults_that_expose_their_sabotage(name: str) -> None:
+    sabotage = SABOTAGES[name]
+    must_hold(adjusted(plan(1, sabotage.steps, sabotage.nodes), sabotage))
 
 
 @pytest.mark.parametrize("seed", range(1, 11))
