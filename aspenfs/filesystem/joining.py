@@ -29,14 +29,13 @@ STREAM_S: Final = 0.025  # for which the run of a stream stays open
 class _Run:
     """Consecutive bytes of a file. For an append, `start` and `end` are only what the kernel assumes."""
 
-    __slots__ = ("appends", "due", "end", "ino", "is_answered", "is_open", "parts", "start", "written")
-
     def __init__(self, ino: int, start: int, appends: bool, tasks: Tasks) -> None:
         self.ino, self.start, self.end, self.appends = ino, start, start, appends
         self.due, self.written = tasks.event(), tasks.event()
         self.parts: list[bytes] = []
         self.is_open = True  # its transaction has not begun
         self.is_answered = False  # the WRITE of some part has returned
+        self.failure: errors.AspenError | None = None  # of such parts
 
     def can_take(self, offset: int, size: int, appends: bool) -> bool:
         fits = offset + size - self.start <= CHUNK_BYTES_MAX
@@ -68,6 +67,8 @@ class Joiner:
             raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
         while (run := self.runs.get(ino)) is not None and not run.can_take(offset, len(data), appends):
             await (self._write(run) if run.is_open else run.written.wait())
+            if run.failure is not None:  # these bytes would land after a gap
+                raise run.failure
         if run is None:
             run = self.runs[ino] = _Run(ino, offset, appends, tasks)
         run.parts.append(data)
@@ -127,7 +128,8 @@ class Joiner:
             raise
         finally:
             if start is None and run.is_answered:
-                self._on_failure(run.ino, failure or errors.Lost(f"a write to inode {run.ino} was given up"))
+                run.failure = failure or errors.Lost(f"a write to inode {run.ino} was given up")
+                self._on_failure(run.ino, run.failure)
             self._end(run, start)
 
     def _end(self, run: _Run, written_at: int | None) -> None:

@@ -3,8 +3,8 @@
 A write is one transaction with the size and times of its inode, so a crash leaves a prefix of the
 writes. Small pieces travel in the log; an inline extent that small appends have grown to
 INLINE_EXTENT_BYTES_MAX is sealed as a blob, larger pieces become blobs at once. The transaction compares
-the revision of the inode, which every change of its bytes moves: what was planned still fits, or the plan is
-made anew. So it is decided at apply where an append goes. Not here: when to write (`joining.py`).
+the revision of the inode, which every change of its bytes moves: if that fails, the write is planned again.
+So an append always goes to the real end of the file. Not here: when to write (`joining.py`).
 """
 
 from collections.abc import Sequence
@@ -49,13 +49,13 @@ from aspenfs.limits import (
     MIB,
 )
 
-INLINE_BYTES_MAX: Final = MIB // 2  # that travel in one transaction, and what the last piece puts back
-BLOBS_MAX: Final = 32  # that one transaction names anew: their bytes are sent to others before it
+INLINE_BYTES_MAX: Final = MIB // 2  # of one transaction, plus the remains of extents that its last piece cuts
+BLOBS_MAX: Final = 32  # new chunks of one transaction; they are sent to other nodes before it
 
 
 class Piece:
     """Bytes to be written at `offset`, or at the end (None): `data`, or `length` bytes from `start` of a
-    blob, which is pinned until the piece is written or given up. `time`, in ns: when that was asked for."""
+    blob, which is pinned until the piece is written or given up. `time`, in ns: the time of the write."""
 
     __slots__ = ("data", "digest", "length", "offset", "start", "time")
 
@@ -110,7 +110,7 @@ class _Plan:
         self.sealed: list[bytes] = []
 
     def has_room(self, start: int, piece: Piece) -> bool:
-        """Whether it may come along, as far as can be told before it is planned."""
+        """Whether the piece may fit into this transaction; `take` decides."""
         end = start + piece.length
         return (
             all(end <= low or high <= start for low, high in self.spans)
@@ -119,8 +119,8 @@ class _Plan:
         )
 
     def take(self, start: int, piece: Piece, step: _Step, references: References) -> bool:
-        """False if it must wait for the next transaction: it changes what this one has changed already, or
-        there is no room."""
+        """Adds a piece. False if it needs the next transaction: there is no room, or this one changes the
+        same extent."""
         deltas = len(self.references.deltas.keys() | references.deltas.keys())
         if step.changed & self.changed or len(self.operations) + len(step.operations) + deltas > OPS_ROOM:
             return False

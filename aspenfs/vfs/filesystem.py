@@ -433,7 +433,10 @@ class FileSystem:
         for event in events:
             for tree in self.concerned.get(event[0][:2], ()):
                 tree.on_change(event, own)
-                if not own:
+                if own:
+                    continue
+                ino = tree.inode_of_key(event[0])
+                if ino is None or self.inodes.knows(self.inodes.inode_of(tree, ino)):
                     for invalidation in tree.invalidations(event):
                         self._invalidate(tree, invalidation)
 

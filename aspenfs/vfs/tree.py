@@ -414,6 +414,11 @@ class Tree:
     def replaced(self) -> None:
         """The state of the store was replaced as a whole, without single changes."""
 
+    def inode_of_key(self, key: bytes) -> int | None:
+        """The only inode whose attributes, pages or entries a change of this key can make stale; None: not
+        known. If the kernel does not know that inode, `invalidations` is not called."""
+        return None
+
     def invalidations(self, event: Event) -> Iterable[Invalidation]:
         """What a change that did not come through this mount makes stale in the kernel's cache."""
         return ()

@@ -143,9 +143,8 @@ class FilesTree(Tree):
             return self.stats.change_deleted(ino, wanted)
         size, change = wanted.size, _changes(wanted)
         # tar and cp -p set owner, mode and times between their last write and close(2).
-        is_writing = (ino, caller.pid) in self.open_files.writers and self.volume.delegations.is_under_way(
-            ino
-        )
+        is_writer = (ino, caller.pid) in self.open_files.writers
+        close_follows = is_writer and size is None and self.volume.delegations.is_under_way(ino)
         inode = None
         # Owner first, size, then times and mode, which also undo what a size change did to the times.
         if size is not None:
@@ -157,7 +156,7 @@ class FilesTree(Tree):
         if change or size is None:  # chown(path, -1, -1) changes ctime alone
             inode = await self.attributes.change(ino, change, owner)
         self.stats.on_setattr(ino, wanted)
-        await self.gate.leave(ino, close_follows=is_writing and size is None)
+        await self.gate.leave(ino, close_follows=close_follows)
         return self.stats.current(ino) if inode is None else self.stats.after_change(ino, inode)
 
     async def create(
@@ -365,6 +364,9 @@ class FilesTree(Tree):
 
     def parent_of(self, ino: int) -> int:
         return self.volume.directory(ino).parent
+
+    def inode_of_key(self, key: bytes) -> int:
+        return int.from_bytes(key[3:11], "big") & INODES_MAX  # other rows invalidate nothing anyway
 
     def invalidations(self, event: Event) -> Iterable[Invalidation]:
         key = event.key

@@ -423,3 +423,18 @@ def test_an_append_that_ends_with_a_page_is_seen_and_each_open_file_reports_its_
             await close(file)
 
     with_two(test)
+
+
+def test_a_write_that_waits_for_an_earlier_one_fails_with_it() -> None:
+    async def test(hosts: Hosts, a: Host, b: Host) -> None:
+        await a.mounted.create(b"f", b"-" * 4000)
+        file = await a.mounted.open(b"f", os.O_RDWR | os.O_APPEND)
+        a.store.cut = True
+        await file.write(4000, b"a" * 96, mapped=False)
+        await trio.sleep(1)
+        a.store.go_on()
+        with pytest.raises(errors.NoQuorum):
+            await file.write(4096, b"b", mapped=False)
+        assert await seen_by(b) == b"-" * 4000
+
+    with_two(test)
