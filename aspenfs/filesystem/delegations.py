@@ -86,14 +86,6 @@ class Delegations:
 
     # --- reading ---
 
-    def is_current(self, inodes: Collection[int] | None = None) -> bool:
-        """Whether `barrier` would return at once."""
-        if not self._store.is_current(inodes):
-            return False
-        if not self._is_observing:
-            return self._store.alone
-        return not (self._to_ask and inodes and self._nowsync_holders(inodes))
-
     async def barrier(self, inodes: Collection[int] | None = None, *, every_holder: bool = False) -> int:
         """Waits until local reads of `inodes` show every change that has returned on any node; the revision.
 
@@ -130,7 +122,8 @@ class Delegations:
     def _nowsync_holders(self, inodes: Iterable[int]) -> dict[Grant, list[int]]:
         found: dict[Grant, list[int]] = {}
         for ino in inodes:
-            grant = self._to_ask.get(marks.read(self._store, ino))
+            # The first test only spares a holder the read of its own marks.
+            grant = None if self.is_under_way(ino) else self._to_ask.get(marks.read(self._store, ino))
             if grant is not None:
                 found.setdefault(grant, []).append(ino)
         return found
@@ -236,8 +229,8 @@ class Delegations:
         try:
             if before := self._predecessor(inodes, is_upkeep=is_upkeep):
                 await self._store.ahead.wait(before)
-            await self._demand(RECALL, inodes)
-            if marks.is_outdated(self._store, compares) or any(map(self.other_holder, inodes)):
+            is_taken = await self._demand(RECALL, inodes) and any(map(self.other_holder, inodes))
+            if is_taken or marks.is_outdated(self._store, compares):
                 return _OVERTAKEN
             compares += marks.guards(self._store, compares, inodes)
             if self.own.current and not is_upkeep:
@@ -262,14 +255,16 @@ class Delegations:
                 [marks.unchanged(self._store, ino)], [marks.write(ino, self.own.use_current())]
             )
 
-    async def _demand(self, kind: str, inodes: Iterable[int]) -> None:
-        """Sends a request to each other node that holds some of these inodes, and waits for its effect."""
+    async def _demand(self, kind: str, inodes: Iterable[int]) -> bool:
+        """Sends a request to each other node that holds some of these inodes, and waits for its effect.
+        False, without suspending, if there is none."""
         held: dict[Grant, list[int]] = {}
         for ino in inodes:
             if (grant := self.other_holder(ino)) is not None:
                 held.setdefault(grant, []).append(ino)
         for grant, some in held.items():
             await self.recalls.demand(kind, grant, some)
+        return bool(held)
 
     def _take_along(
         self, compares: list[Compare], then: Sequence[Operation], footprint: Footprint

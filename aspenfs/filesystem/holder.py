@@ -86,9 +86,7 @@ class Holder:
 
     def _count_reads(self, inodes: Sequence[int]) -> list[int]:
         """Counts a read of each inode; returns those that are read often enough to be released."""
-        reads = self._reads
-        if len(reads) > _COUNTED_INODES_MAX:
-            reads.clear()
+        self._reads = reads = self._reads if len(self._reads) <= _COUNTED_INODES_MAX else {}
         for ino in inodes:
             reads[ino] = reads.get(ino, 0) + 1
         return [ino for ino in inodes if reads[ino] % limits.GRANT_READS_MAX == 0]

@@ -119,14 +119,15 @@ class Namespace:
         unpack = DIRENT.unpack
         return [Entry(key[11:], *unpack(record[0])) for key, record in found]
 
-    async def refresh(self, parent: int, name: bytes) -> None:
-        """Before a change of a name: applies the finished work of `nowsync` holders on its directory and its
-        inode. A refusal proposes nothing, so no compare would notice that it rests on old rows."""
+    async def refresh(self, parent: int, name: bytes | None = None) -> None:
+        """Before a change of a name: applies the finished work of `nowsync` holders on its directory, and on
+        a subdirectory `name` that must be empty. A refusal proposes nothing, so no compare would notice that
+        it rests on old rows."""
         delegations = self.volume.delegations
         if delegations.has_nowsync_peers():
             await delegations.ask((parent,))
-            record = self.store.get(dirent_key(parent, name[:NAME_BYTES_MAX]))
-            if record is not None:
+            record = None if name is None else self.store.get(dirent_key(parent, name[:NAME_BYTES_MAX]))
+            if record is not None and DIRENT.unpack(record.value)[1] == DIRECTORY:
                 await delegations.ask(DIRENT.unpack(record.value)[:1])
 
     # --- making ---
@@ -149,7 +150,7 @@ class Namespace:
         (mkdir(2), inode(7)).
         """
         ino = ino or await self.volume.new_id()
-        await self.refresh(parent, name)
+        await self.refresh(parent)
         for _ in range(ATTEMPTS):
             inode, compares, then = self._making(parent, name, mode, uid, gid, rdev, target, ino)
             result = await self.volume.txn(compares, then)
@@ -251,7 +252,7 @@ class Namespace:
         NotPermitted, TooManyLinks, AlreadyExists."""
         check_name_length(name)
         key, name_key, parent_key = inode_key(ino), dirent_key(parent, name), inode_key(parent)
-        await self.refresh(parent, name)
+        await self.refresh(parent)
         for _ in range(ATTEMPTS):
             record = self.store.get(key)
             if record is None:
@@ -291,7 +292,7 @@ class Namespace:
 
     async def unlink(self, parent: int, name: bytes) -> Removed:
         """Takes a name from a file. NotFound, IsADirectory."""
-        await self.refresh(parent, name)
+        await self.refresh(parent)
         for _ in range(ATTEMPTS):
             ino, kind = self.find(parent, name)
             if kind == DIRECTORY:

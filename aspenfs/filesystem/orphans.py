@@ -23,6 +23,7 @@ from typing import Final
 
 from aspenfs.filesystem.content import EXTENTS_A_STEP, INLINE_BYTES_A_STEP, OPS_ROOM, Content
 from aspenfs.filesystem.layout import (
+    HOLD_PREFIX,
     ORPHAN_GOING,
     ORPHAN_LIVE,
     ORPHAN_PREFIX,
@@ -246,11 +247,13 @@ class Orphans:
         """Deletes up to `most` orphans that no node holds any more; returns their number."""
         others, ended = self.session.others(), 0
         looked_at = list(islice(self.to_delete, most))
-        ready = [ino for ino in looked_at if self._is_free(ino, others)]
+        has_holds = bool(looked_at and self.store.range(HOLD_PREFIX, prefix_end(HOLD_PREFIX), limit=1))
+        held = set(filter(self._is_held, looked_at)) if has_holds else set()
+        ready = [ino for ino in looked_at if self._is_free(ino, others, held)]
         if len(ready) < most < len(self.to_delete):
             # Orphans in use move to the end. The others stay in the order in which they become free.
             for ino in looked_at:
-                if self.store.alone or self.is_open(ino) or self._is_held(ino):
+                if self.store.alone or self.is_open(ino) or ino in held:
                     self.to_delete[ino] = self.to_delete.pop(ino)
         while ready:
             change, batch = self._batch(ready, others)
@@ -263,14 +266,13 @@ class Orphans:
                 ended += await self._empty(ready.pop(0), others)
         return ended
 
-    def _is_free(self, ino: int, others: list[Mounted]) -> bool:
+    def _is_free(self, ino: int, others: list[Mounted], held: set[int]) -> bool:
         """Whether no node holds the orphan, by this node's state. The transaction checks it again."""
         row = self.store.get(orphan_key(ino))
         if row is None or row.create_revision >= PROVISIONAL or self.is_open(ino) or ino in self.openable:
             return row is None
         at = row.create_revision
-        is_acknowledged = all(other.acknowledged >= at or other.created > at for other in others)
-        return is_acknowledged and not self._is_held(ino)
+        return ino not in held and all(other.acknowledged >= at or other.created > at for other in others)
 
     def _is_held(self, ino: int) -> bool:
         return bool(self.store.range(hold_prefix(ino), hold_prefix(ino + 1), limit=1))

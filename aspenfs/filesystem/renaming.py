@@ -68,7 +68,8 @@ async def rename(
     if flags not in _RENAME_FLAGS:
         raise errors.InvalidArgument(f"rename flags {flags:#x} are not supported")
     whiteout = await names.volume.new_id() if flags & RENAME_WHITEOUT else 0
-    await names.refresh(parent, name)
+    if parent != new_parent:
+        await names.refresh(parent)
     await names.refresh(new_parent, new_name)
     for _ in range(ATTEMPTS):
         ino, kind = names.find(parent, name)

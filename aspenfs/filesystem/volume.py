@@ -1,8 +1,8 @@
-"""What all parts of the file system share: the store, the blobs, the clock, and new inode ids.
+"""The common base of the file system: the store, chunks, the clock, delegations, and new inode ids.
 
 Concurrency rule of this package: an operation reads state, checks it, and proposes one transaction
-whose compares name what it relied on. On a node that accepts alone nothing can come in between; on
-others a compare fails, and the operation reads again. So nothing here takes a lock.
+whose compares name what it relied on. On a node alone, or under a delegation, nothing comes in between.
+Otherwise a compare may fail, and the operation reads again. So this package takes no locks.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -66,7 +66,7 @@ class Replicas(Protocol):
 
     @property
     def shared(self) -> bool:
-        """Do other nodes collect what nothing names? Then who relies on a name compares the count."""
+        """Whether other nodes collect chunks too. A transaction must then compare a count that it needs."""
 
     @property
     def objects(self) -> ObjectTier | None:
@@ -103,7 +103,7 @@ class NoReplicas:
 
 
 class Tasks(Protocol):
-    """Work beside that of the caller. Without it (None) everything is done before a call returns."""
+    """Background tasks and timers. Without them (None) everything is done before a call returns."""
 
     def event(self) -> Signal:
         """A new one-shot event of the caller's loop."""
@@ -115,11 +115,11 @@ class Tasks(Protocol):
         """Returns when the signal is set or the time is over."""
 
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Runs `work` at once, beside everything else. It says itself what went wrong."""
+        """Starts `work` in a task of its own. It must handle its own errors."""
 
 
 async def _no_pause() -> None:
-    """Where no other task waits."""
+    """For a volume without concurrent tasks."""
 
 
 def _anybody(_: int) -> bool:
@@ -247,8 +247,8 @@ class Volume:
         return self.store.txn([*compares, *fences] if fences else compares, then, origin=self)
 
     async def write(self, ino: int, same: Compare, then: Sequence[Operation]) -> TxnResult:
-        """A transaction that changes the bytes of a file. If this host has locks on it, they hold at that
-        moment. LockLost: it was cut off, and others may have them."""
+        """A transaction that changes the bytes of a file. This node's locks on the file, if any, still hold
+        at the commit. LockLost: the node was cut off, and other nodes may have them."""
         if ino not in self.fences:
             return await self.txn((same,), then)
         result = await self.txn((same,), then, self.fence(ino))

@@ -58,9 +58,9 @@ async def run(resources: Resources, tree: FilesTree) -> None:
 
 
 async def _reap(tree: FilesTree) -> float | None:
-    # With other nodes, orphans that are held somewhere are looked at again only now and then. A node alone
-    # does not suspend between batches, so it takes fewer.
-    if await tree.reap(2 * BATCH if tree.store.alone else 8 * BATCH) or (tree.store.alone and tree.orphans.to_delete):
+    most = 2 * BATCH if tree.store.alone else 8 * BATCH  # a node alone does not suspend between batches
+    # With other nodes, orphans that are held somewhere are looked at again only now and then.
+    if await tree.reap(most) or (tree.store.alone and tree.orphans.to_delete):
         return REAP_AGAIN_S
     return None
 

@@ -32,7 +32,6 @@ def test_work_in_a_held_directory_does_not_wait_for_the_log() -> None:
         await a.names.rmdir(d, b"below")
         assert len(hosts.log) == entries
         assert [a.delegations.is_under_way(ino) for ino in (d, file, layout.ROOT)] == [True, True, False]
-        assert not b.delegations.is_current((d,))
         assert await b.listing(d) == [b"h"]
         assert b.volume.inode(file) == a.volume.inode(file)
         assert not a.delegations.is_under_way(file)
@@ -221,7 +220,6 @@ def test_a_wsync_holder_is_asked_only_on_demand() -> None:
     async def test(hosts: Hosts) -> None:
         a, b, d = await workers(hosts, "wsync")
         await a.create(d, b"open")
-        assert b.delegations.is_current((d,))
         assert await b.listing(d) == []
         await b.delegations.barrier((d,), every_holder=True)
         assert await b.listing(d) == [b"open"]

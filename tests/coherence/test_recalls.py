@@ -78,9 +78,11 @@ def test_a_holder_that_is_cut_off_is_forced_and_reports_its_loss(reads: bool) ->
 def test_a_holder_that_hangs_is_forced() -> None:
     async def test(hosts: Hosts) -> None:
         a, b, d = await workers(hosts, "wsync")
-        a.store.paused = True
+        a.store.paused, forced = True, list[int]()
+        b.delegations.recalls.on_force.append(forced.append)
         with trio.fail_after(3.5):
             await b.create(d, b"name")
+        assert forced == [1]
         assert b.delegations.figures()["revocations"] == 1
         a.store.go_on()
         with pytest.raises(errors.AlreadyExists):
@@ -236,5 +238,23 @@ def test_a_rename_that_waits_while_the_data_is_lost_fails() -> None:
         renamed, _ = await together(partial(a.rename, d, b"draft", d, b"final"), wake)
         assert isinstance(renamed, errors.Lost)
         assert await b.listing(d) == [b"draft"]
+
+    run(test)
+
+
+def test_a_reader_goes_on_when_the_work_that_it_waits_for_is_lost() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b, d = await workers(hosts)
+        a.store.link.stall = errors.NoSpace("the disks of the other nodes are full")
+        file = await a.create(d, b"f")
+        await a.publish()
+        await a.append(file, b"x" * 20_000)
+
+        async def give_up() -> None:
+            await trio.sleep(0.7)
+            a.store.ahead.abandon(a.store.link.stall)
+
+        assert await together(partial(b.read, file), give_up) == [b"", None]
+        assert b.delegations.recalls.revocations == 0
 
     run(test)
