@@ -95,6 +95,17 @@ def test_a_change_fails_if_its_directory_was_taken_unseen() -> None:
     run(test)
 
 
+def test_a_change_fails_if_its_inode_was_created_unseen() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b, d = await workers(hosts, "wsync")
+        b.store.delay = lambda: 0.1
+        key = layout.inode_key(await a.create(d, b"f"))
+        await a.delegations.wait_committed()
+        assert not (await b.volume.txn([], [merge(key, patch(layout.UID, layout.U32(7)))])).succeeded
+
+    run(test)
+
+
 def test_a_change_of_the_root_leaves_the_holder_its_subtree() -> None:
     async def test(hosts: Hosts) -> None:
         a, b, d = await workers(hosts)

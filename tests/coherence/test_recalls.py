@@ -245,9 +245,9 @@ def test_a_rename_that_waits_while_the_data_is_lost_fails() -> None:
 def test_a_reader_goes_on_when_the_work_that_it_waits_for_is_lost() -> None:
     async def test(hosts: Hosts) -> None:
         a, b, d = await workers(hosts)
-        a.store.link.stall = errors.NoSpace("the disks of the other nodes are full")
         file = await a.create(d, b"f")
         await a.publish()
+        a.store.link.stall = errors.NoSpace("the disks of the other nodes are full")
         await a.append(file, b"x" * 20_000)
 
         async def give_up() -> None:
