@@ -123,7 +123,8 @@ class Ahead:
         """
         self._is_ending = True
         try:
-            await self.drain()
+            while self.settled < self.position:  # a concurrent call that gives up lets more work in
+                await self.drain()
         finally:
             self._is_ending = False
         self._link.check(())
@@ -256,7 +257,7 @@ class Ahead:
 
     def state_replaced(self) -> None:
         """Finds out from a fetched state how much of the queue it includes."""
-        if self._queue is not None:
+        if self.lease:
             self._follow(writers.find(self._engine.overlay, self._node), _UNKNOWN)
 
     def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
@@ -264,13 +265,13 @@ class Ahead:
             if key == self._key:
                 # The previous row is news if this entry directly follows a fetched state.
                 self._follow(writers.unpack(previous), _UNKNOWN)
-                self._follow(writers.unpack(record), _REVOKED)
+                if self.lease:
+                    self._follow(writers.unpack(record), _REVOKED)
                 return
 
     def _follow(self, writer: writers.Writer | None, cause: str) -> None:
         queue = self._queue
-        if queue is None:
-            return
+        assert queue is not None
         if writer is None or writer.lease != self.lease:
             self._close(queue, queue.abandoned or errors.Lost(cause))
         elif writer.position > self.settled:

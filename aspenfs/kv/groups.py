@@ -128,6 +128,8 @@ class GroupQueue:
                     del counters[key]
         while unsent and unsent[0].position <= position:  # by a proposal that had timed out
             unsent.popleft()
+        if not queue:
+            self.stall = None
 
     def abandon(self, cause: errors.AspenError) -> None:
         """Proposes no more groups, and revokes the lease: only that makes a loss certain."""
@@ -204,7 +206,7 @@ class GroupQueue:
     def _note_stall(self, error: errors.AspenError) -> None:
         """Gives up only while the cluster works: a node that is cut off keeps its work for any time."""
         now_ns = self._clock.monotonic_ns()
-        if type(error) is not type(self.stall) or not self._link.has_leader:
+        if not self._link.has_leader or type(error) is not type(self.stall):
             self._stalled_ns = now_ns
         self.stall, self._must_repeat = error, True
         patience_ms = limits.AHEAD_NO_SPACE_MS if isinstance(error, errors.NoSpace) else limits.AHEAD_STALL_MS

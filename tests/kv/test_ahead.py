@@ -265,3 +265,28 @@ async def test_a_node_that_is_cut_off_keeps_work_whose_chunks_cannot_travel(
     store.go_on()
     await store.ahead.wait()
     assert value(other) == b"a"
+
+
+@with_a_life
+async def test_a_life_whose_beginning_timed_out_is_replaced(store: HostStore, other: HostStore) -> None:
+    other.catch_up()
+    other.cut, other.belated = True, []
+    with pytest.raises(errors.NoQuorum):
+        await other.ahead.begin(ORIGIN)
+    other.go_on()
+    await other.ahead.begin(ORIGIN)
+    assert {lease for lease, _, _ in other.leases()} == {store.ahead.lease, other.ahead.lease}
+
+
+@with_a_life
+async def test_a_late_group_ends_the_stall_of_its_repetition(store: HostStore, other: HostStore) -> None:
+    store.cut, store.belated = True, []
+    for _ in range(limits.GROUP_OPS_MAX + 1):
+        write(store, b"a")
+    await trio.sleep(1)
+    store.link.stall = errors.NoQuorum()
+    await trio.sleep(2 * limits.PROPOSAL_TIMEOUT_MS / 1000)
+    store.go_on()
+    store.catch_up()
+    write(store, b"b")
+    assert store.ahead.has_room

@@ -151,6 +151,8 @@ class NodeStore:
         if self.health.is_closed:
             return
         assert not self.pipeline.is_running, "close while the store runs"
+        if count := self.ahead.position - self.ahead.settled:
+            logger.warning("changes=%d of files/ are not known to be committed, and may be lost", count)
         try:
             if self.health.failure is None:
                 self.pipeline.sync_now()

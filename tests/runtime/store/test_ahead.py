@@ -187,3 +187,12 @@ async def test_removed_members_lose_their_lives_and_the_last_commits_its_work_be
     arrived.set()
     await until(lambda: store.alone)
     assert (await value(store), store.leases(), store.ahead.can_begin) == (b"a", [], False)
+
+
+def test_closing_with_uncommitted_work_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def test(cluster: ComparedCluster, store: NodeStore) -> None:
+        cluster.isolate(3)
+        write(store, b"a")
+
+    with_a_life(test)(tmp_path)
+    assert "changes=1 of files/ are not known to be committed" in caplog.text
