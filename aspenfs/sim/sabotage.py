@@ -7,6 +7,7 @@ seed that shows it. `tests/sim/test_sabotage.py` has each caught; `tools/simulat
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from aspenfs.cluster import reads
@@ -18,7 +19,7 @@ from aspenfs.cluster.messages import Message, MessageType, Ready
 from aspenfs.cluster.progress import ProgressTracker
 from aspenfs.cluster.raft import Raft
 from aspenfs.cluster.replica import Replica
-from aspenfs.cluster.types import Entry, EntryKind, HardState, Role
+from aspenfs.cluster.types import Entry, EntryKind, HardState, Limits, Role
 from aspenfs.kv import dedup, levels
 from aspenfs.kv.watch import Hub
 from aspenfs.limits import READ_LEASE_MS
@@ -55,6 +56,7 @@ class Sabotage:
     seeds: int = 60
     steps: int = 4_000
     mix: Mix | None = None
+    limits: Limits | None = None
 
     @contextmanager
     def applied(self) -> Iterator[None]:
@@ -87,6 +89,9 @@ def search(sabotage: Sabotage, ignored: frozenset[str] = frozenset()) -> Found |
 
 def adjusted(chosen: Plan, sabotage: Sabotage) -> Plan:
     mix = sabotage.mix or chosen.mix
+    if sabotage.limits is not None:
+        settings = replace(chosen.settings, make_raft=partial(Raft, limits=sabotage.limits))
+        chosen = replace(chosen, settings=settings)
     return replace(chosen, swarm=Swarm(sabotage.kinds, sabotage.gap_ns), mix=mix)
 
 
@@ -294,7 +299,8 @@ _ALL: Final = (
              [(Raft, "become_pre_candidate", Raft.become_candidate)], frozenset({"pre-vote"})),
     Sabotage("commit-by-counting", "an entry of an earlier term is committed by counting (Raft §5.4.2)",
              [(Leader, "can_commit_by_count", lambda *_: True)],
-             frozenset({"commit-own-term"}), gap_ns=120 * MS, seeds=400),
+             frozenset({"commit-own-term"}), kinds=("crash", "blackout"), gap_ns=1_500 * MS,
+             limits=Limits(append_bytes_max=1, inflight_messages_max=1)),  # old entries travel alone
     Sabotage("count-learners", "a learner's disk counts for a majority",
              [(ProgressTracker, "quorum_of", _count_learners)], frozenset({"commit-durable"}),
              kinds=("add", "promote", "demote", "stall", "partition", "slow")),
