@@ -271,7 +271,7 @@ class OnlineCheck:
 
     async def _fetched(self, digest: bytes, otherwise: str) -> str:
         """Gets a blob from another node; if that fails, what is to be said about it: nothing if it works."""
-        if not self.replicas.shared:
+        if not self.replicas.is_clustered:
             return otherwise or "this node is alone"
         try:
             if not self.blobs.has(digest):  # a good copy may lie beside a damaged one

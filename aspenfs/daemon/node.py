@@ -135,7 +135,7 @@ class Node:
             garbage=self.garbage,
             tasks=self.tasks,
             is_member=self._is_member,
-            breathe=trio.lowlevel.checkpoint,
+            yield_to_loop=trio.lowlevel.checkpoint,
         )
         self.objects = Objects(self.buckets, self.replicator, self.peers, clock, SystemEntropy(),
                                is_in_use=self._is_in_use, leads=lambda: self.store.consensus.leading,

@@ -111,7 +111,7 @@ class Content:
     ) -> bytes | memoryview:
         """As `read`, which failed with `problem`: fetches the missing chunks. Unavailable, BucketError."""
         replicas = self.volume.replicas
-        if not replicas.shared and replicas.objects is None:
+        if not replicas.is_clustered and replicas.objects is None:
             raise problem
         chunks: dict[bytes, bytes] = {}  # kept until the end of this call: the disk may have no room
         for _ in range(ATTEMPTS):
@@ -218,7 +218,7 @@ class Content:
             self.volume.unreference(references.lost())
             if reached == size:
                 return inode._replace(size=size, allocated=inode.allocated - freed, mtime=now, ctime=now)
-            await self.volume.breathe()
+            await self.volume.yield_to_loop()
         raise conflict(f"truncate of inode {ino}")
 
     def _cut_tail(

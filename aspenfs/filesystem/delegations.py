@@ -279,7 +279,7 @@ class Delegations:
         return [*then, *(marks.write(ino, self.own.use_current()) for ino in taken)]
 
     async def _propose(self, compares: list[Compare], then: Sequence[Operation]) -> TxnResult:
-        if self._volume.replicas.shared:
+        if self._volume.replicas.is_clustered:
             compares += references.guards(self._store, then)
         return await self._store.txn(compares, then, origin=self._volume)
 

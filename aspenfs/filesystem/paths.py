@@ -48,7 +48,7 @@ async def _search(volume: Volume, prefix: bytes, wanted: set[int], names: dict[i
                 wanted.remove(child)
                 names[child] = key
         start = rows[-1][0] + b"\0"
-        await volume.breathe()
+        await volume.yield_to_loop()
 
 
 def _inode(key: bytes) -> int:

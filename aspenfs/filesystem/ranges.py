@@ -59,7 +59,7 @@ class Ranges:
                     break
             else:
                 return min(offset, size)
-            await self.volume.breathe()
+            await self.volume.yield_to_loop()
 
     # --- holes ---
 
@@ -92,7 +92,7 @@ class Ranges:
             if reached == end:
                 return
             start = reached
-            await self.volume.breathe()
+            await self.volume.yield_to_loop()
         raise conflict(f"hole in inode {ino}")
 
     def _cleared(
@@ -142,7 +142,7 @@ class Ranges:
                 if done == start:
                     raise
                 break
-            await self.volume.breathe()
+            await self.volume.yield_to_loop()
         return done - start
 
     async def _copy_some(self, source: int, start: int, end: int, ino: int, shift: int) -> int:

@@ -65,7 +65,7 @@ class Replicas(Protocol):
     """The same chunks on other nodes, and what they mean here (docs/design/chunk-replication.md)."""
 
     @property
-    def shared(self) -> bool:
+    def is_clustered(self) -> bool:
         """Whether other nodes collect chunks too. A transaction must then compare a count that it needs."""
 
     @property
@@ -91,7 +91,7 @@ class Replicas(Protocol):
 class NoReplicas:
     """A node that is alone."""
 
-    shared, may_collect, removes_rows = False, True, True
+    is_clustered, may_collect, removes_rows = False, True, True
     objects = None
 
     def is_pinned(self, digest: bytes) -> bool:
@@ -139,17 +139,17 @@ class Volume:
         garbage: Garbage | None = None,
         tasks: Tasks | None = None,
         is_member: Callable[[int], bool] = _anybody,
-        breathe: Callable[[], Awaitable[None]] = _no_pause,
+        yield_to_loop: Callable[[], Awaitable[None]] = _no_pause,
         peers: PeerRequests | None = None,
         nowsync: bool = False,
     ) -> None:
         """`replicas`: the same chunks on other nodes. `is_member`: whether a node belongs to the cluster, as
-        of what is applied here. `breathe` is awaited between the steps of long work, so that other tasks can
-        run. `peers`, `nowsync`: see `Delegations`."""
+        of what is applied here. `yield_to_loop` is awaited between the steps of long work, so that other
+        tasks can run. `peers`, `nowsync`: see `Delegations`."""
         self.store, self.blobs = store, blobs
         self.replicas: Replicas = replicas or NoReplicas()
         self.now, self.monotonic_ns = clock.time_ns, clock.monotonic_ns
-        self.tasks, self.is_member, self.breathe = tasks, is_member, breathe
+        self.tasks, self.is_member, self.yield_to_loop = tasks, is_member, yield_to_loop
         self._next_id = self._last_id = 0
         self._blocks: list[int] = []  # the last ids of blocks that are reserved and not begun
         # Files that this node has locks on -> the revision that made the session under which it has them.
@@ -242,7 +242,7 @@ class Volume:
         before the commit, and may fail although the compares hold (`Delegations.txn`)."""
         if not self.store.alone:
             return self.delegations.txn(compares, then, fences=fences, is_upkeep=is_upkeep)
-        if self.replicas.shared:
+        if self.replicas.is_clustered:
             compares = [*compares, *references.guards(self.store, then)]
         return self.store.txn([*compares, *fences] if fences else compares, then, origin=self)
 

@@ -97,7 +97,7 @@ class _Walk:
         if self._steps > WALKED_COMMITS_MAX:
             raise errors.TooLarge(f"more than {WALKED_COMMITS_MAX} commits to compare: push them in steps")
         if not self._steps % 16:
-            await self._repository.chunks.breathe()
+            await self._repository.chunks.yield_to_loop()
         content = await read_commit(self._repository, commit)
         self.parents[commit] = [parent.hex().encode() for parent in parents(content)]
         heappush(self._waiting, (-commit_time(content), self._steps, commit))

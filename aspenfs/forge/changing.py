@@ -61,7 +61,7 @@ async def change_refs(
         attempt = _Attempt(repository, who, now_ns, after)
         for count, change in enumerate(changes, 1):
             if not count % 16:
-                await repository.chunks.breathe()
+                await repository.chunks.yield_to_loop()
             if change.name in proposals:
                 await attempt.propose(change, proposals[change.name])
             else:

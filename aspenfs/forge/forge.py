@@ -206,7 +206,7 @@ class Forge:
             start = kind + identity
             while found := self.store.range(start, prefix_end(start), limit=SWEPT_ROWS, keys_only=True):
                 await self.store.txn([], [delete_range(start, found[-1][0] + b"\0")])
-                await self.chunks.breathe()
+                await self.chunks.yield_to_loop()
         last = (rows.CHANGES, rows.COUNTS, rows.COLLECTION, rows.MIRROR, rows.SETTINGS)
         await self.store.txn([], [delete(kind + identity) for kind in last])
 

@@ -128,7 +128,7 @@ class History:
                 if steps > ANCESTORS_MAX or parent >= len(commit.parents):
                     raise _unknown(revision)
                 commit = await self.commit(commit.parents[parent])
-                await self._repository.chunks.breathe()
+                await self._repository.chunks.yield_to_loop()
         return commit
 
     async def expand(self, digits: bytes) -> bytes:
@@ -206,7 +206,7 @@ class History:
                 found.setdefault(name, Entry(name, int(mode, 8) & 0o177777, identity.hex().encode()))
             at, count = matched.end(), count + 1
             if not count & 1023:
-                await self._repository.chunks.breathe()
+                await self._repository.chunks.yield_to_loop()
         return _trees.keep(key, found, len(content) + 200 * len(found))
 
     async def entry(self, commit: Commit, path: bytes) -> Entry:
@@ -240,7 +240,7 @@ class History:
                     parent = await self.commit(identity)
                     heappush(waiting, (-parent.committer.time_s, len(seen), parent))
             if count & 15 == 15:
-                await self._repository.chunks.breathe()
+                await self._repository.chunks.yield_to_loop()
         return found
 
     # --- by git ---
@@ -287,7 +287,7 @@ class History:
             elif OBJECT_ID.match(line):
                 identity = line[:40]
             if count & 4095 == 4095:
-                await self._repository.chunks.breathe()
+                await self._repository.chunks.yield_to_loop()
         return found
 
     async def _blame(self, commit: Commit, path: bytes, *options: str) -> Output:

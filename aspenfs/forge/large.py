@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.forge.reading import Breathe, damaged, delta_sizes
+from aspenfs.forge.reading import YieldToLoop, damaged, delta_sizes
 from aspenfs.forge.recent import Recent
 from aspenfs.forge.stored import Content
 from aspenfs.limits import KIB, MIB
@@ -35,8 +35,8 @@ class Part(NamedTuple):
 class Stream:
     """The `size` bytes that the zlib stream at `offset` inflates to."""
 
-    def __init__(self, content: Content, offset: int, size: int, breathe: Breathe) -> None:
-        self._content, self.size, self._breathe = content, size, breathe
+    def __init__(self, content: Content, offset: int, size: int, yield_to_loop: YieldToLoop) -> None:
+        self._content, self.size, self._yield_to_loop = content, size, yield_to_loop
         self._states = [(zlib.decompressobj(), offset)]
         self._key = object()
 
@@ -49,7 +49,7 @@ class Stream:
         return found
 
     async def _inflate(self, number: int) -> None:
-        await self._breathe()
+        await self._yield_to_loop()
         if _blocks.get((self._key, number)) is not None:
             return  # another reader was faster
         saved, offset = self._states[number]
@@ -80,7 +80,7 @@ class Stream:
                 result[place : place + len(piece)] = piece
                 offset, size, place = offset + len(piece), size - len(piece), place + len(piece)
             if not count % _STEP:
-                await self._breathe()
+                await self._yield_to_loop()
 
     async def read(self, offset: int, size: int) -> bytes:
         result = bytearray(min(size, self.size - offset))
@@ -97,7 +97,7 @@ class Delta(NamedTuple):
     sources: Sequence[int]
 
 
-async def read_delta(stream: Stream, instructions_max: int, breathe: Breathe) -> Delta:
+async def read_delta(stream: Stream, instructions_max: int, yield_to_loop: YieldToLoop) -> Delta:
     """TooLarge."""
     starts, sources = array("i", [0]), array("i")
     offset = delta_sizes(await stream.read(0, 20))[2]
@@ -118,15 +118,15 @@ async def read_delta(stream: Stream, instructions_max: int, breathe: Breathe) ->
         offset += at
         if len(sources) > instructions_max:
             raise errors.TooLarge("the deltas of this file are too complex to read here: clone it")
-        await breathe()
+        await yield_to_loop()
     return Delta(stream, starts, sources)
 
 
 class Large:
     """An object: `base` from `start` on, changed by `deltas`, of which the first one is applied last."""
 
-    def __init__(self, base: Stream, start: int, deltas: Sequence[Delta], breathe: Breathe) -> None:
-        self._base, self._start, self._deltas, self._breathe = base, start, deltas, breathe
+    def __init__(self, base: Stream, start: int, deltas: Sequence[Delta], yield_to_loop: YieldToLoop) -> None:
+        self._base, self._start, self._deltas, self._yield_to_loop = base, start, deltas, yield_to_loop
         self.size = deltas[0].starts[-1] if deltas else base.size - start
 
     async def read(self, offset: int, size: int) -> bytes:
@@ -154,5 +154,5 @@ class Large:
                     copied.append(Part(source + into, length, place))
                 offset, size, place, number = offset + length, size - length, place + length, number + 1
                 if not (len(inserted) + len(copied)) % _STEP:
-                    await self._breathe()
+                    await self._yield_to_loop()
         return inserted, copied

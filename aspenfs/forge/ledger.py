@@ -28,7 +28,7 @@ COMMENTS_BYTES_MAX: Final = 4 * MIB  # of one item: all are read at once
 EVENTS_KEPT: Final = 1_000  # of one item
 COMMENT_ID_BYTES: Final = 8
 ACTIVITY: Final = struct.Struct("<qqq")  # updated_ns, comments, their bytes; then the id of each comment
-_STEP: Final = 100  # items that a listing reads between two breaths
+_STEP: Final = 100  # items that a listing reads between two yields to the loop
 
 
 def unpack(value: bytes) -> Any:
@@ -173,7 +173,7 @@ class Ledger:
                     if len(found) == limit:
                         return found
             before = numbers[-1]
-            await self.repository.chunks.breathe()
+            await self.repository.chunks.yield_to_loop()
         return found
 
     def marked(self, ref: bytes, mark: str = "", limit: int = _STEP) -> list[int]:

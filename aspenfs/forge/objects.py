@@ -76,7 +76,7 @@ class Located(NamedTuple):
                     content,
                     self.pack,
                     self.offset,
-                    repository.chunks.breathe,
+                    repository.chunks.yield_to_loop,
                     WHOLE_BYTES_MAX,
                 )
                 return Whole(found.content)
@@ -88,20 +88,21 @@ class Located(NamedTuple):
         return _in_use.get(key) or _in_use.setdefault(key, await self._large())
 
     async def _large(self) -> Large:
-        content, breathe = self.content, self.repository.chunks.breathe
+        content, yield_to_loop = self.content, self.repository.chunks.yield_to_loop
         if self.pack is None:
             head = await self._loose_head()
-            return Large(Stream(content, 0, head.length + head.size, breathe), head.length, (), breathe)
+            stream = Stream(content, 0, head.length + head.size, yield_to_loop)
+            return Large(stream, head.length, (), yield_to_loop)
         *streams, base = [
-            Stream(content, offset + entry.length, entry.size, breathe)
+            Stream(content, offset + entry.length, entry.size, yield_to_loop)
             async for offset, entry in self._chain(self.pack)
         ]
         deltas: list[Delta] = []
         left = INSTRUCTIONS_MAX
         for stream in streams:
-            deltas.append(await read_delta(stream, left, breathe))
+            deltas.append(await read_delta(stream, left, yield_to_loop))
             left -= len(deltas[-1].sources)
-        return Large(base, 0, deltas, breathe)
+        return Large(base, 0, deltas, yield_to_loop)
 
     async def _loose_head(self) -> Entry:
         head = (await inflate_start(self.content, 0, 32)).partition(b"\0")[0]

@@ -23,7 +23,7 @@ class Chunks(Protocol):
     ) -> TxnResult:
         """As `Store.txn`; `named`: by how much the counts of chunks change with it."""
 
-    async def breathe(self) -> None:
+    async def yield_to_loop(self) -> None:
         """Between the steps of long work."""
 
 

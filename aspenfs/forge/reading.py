@@ -21,7 +21,7 @@ _NAMES_AT: Final = 8 + 1024
 _READ_BYTES: Final = 4 * KIB
 CHAIN_MAX: Final = 4_096  # deltas upon each other
 DELTAS: Final = (OFS_DELTA, REF_DELTA)
-Breathe = Callable[[], Awaitable[None]]
+YieldToLoop = Callable[[], Awaitable[None]]
 
 
 class GitObject(NamedTuple):
@@ -180,7 +180,7 @@ async def read_packed(
     content: Content,
     index: Index,
     offset: int,
-    breathe: Breathe,
+    yield_to_loop: YieldToLoop,
     bytes_max: int = OBJECT_BYTES_MAX,
 ) -> GitObject:
     """The object at an offset. Corrupt, also if a base is missing: no stored pack is thin.
@@ -210,7 +210,7 @@ async def read_packed(
         work += len(found.content) + 4 * _READ_BYTES
         if work > MIB:
             work = 0
-            await breathe()
+            await yield_to_loop()
     return found
 
 

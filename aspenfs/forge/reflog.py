@@ -16,7 +16,7 @@ from aspenfs.kv.types import Operation, Record, add, append, delete, merge, pref
 
 CHANGES_KEPT: Final = 10_000  # whatever their age
 CHANGES_MAX: Final = 1_000_000  # younger than `keep_unreachable_s`: garbage collection spares what they name
-_STEP: Final = 50  # rows that are read between two breaths
+_STEP: Final = 50  # rows that are read between two yields to the loop
 
 
 class Entry(NamedTuple):
@@ -53,7 +53,7 @@ async def read(repository: Repository, refs: Sequence[bytes] = (), limit: int = 
         found += [entry for entry in page if not refs or entry.change.name in refs]
         if len(found) >= limit:
             break
-        await repository.chunks.breathe()
+        await repository.chunks.yield_to_loop()
     return found[:limit]
 
 

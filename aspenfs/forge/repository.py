@@ -167,7 +167,7 @@ class Repository:
         place = index.find(name)
         assert place is not None
         return await read_packed(
-            self.shelf.content(pack, stored), index, index.offset(place), self.chunks.breathe
+            self.shelf.content(pack, stored), index, index.offset(place), self.chunks.yield_to_loop
         )
 
     def loose(self, first: bytes, limit: int = 0) -> list[bytes]:
@@ -203,7 +203,7 @@ class Repository:
                 else:
                     keys.add(key)
                 if not count & 31:
-                    await self.chunks.breathe()
+                    await self.chunks.yield_to_loop()
             if missing and await self._undo_collection(state, same, missing):
                 continue
             if all(map(self._is_in_use, keys)) and self.collection.read()[1] == same:
@@ -228,7 +228,7 @@ class Repository:
                         replace(state, leaving=(), left=left), [same, *compares], operations
                     )
                     return True
-                await self.chunks.breathe()
+                await self.chunks.yield_to_loop()
         return False
 
     def _guard(self, links: Links | None, now_ns: int) -> Guard:
@@ -267,7 +267,7 @@ class Repository:
             if await self.find(index.name(place)) is None:
                 return False
             if place & 63 == 63:
-                await self.chunks.breathe()
+                await self.chunks.yield_to_loop()
         for count, value in enumerate(set(self.refs.known.values()), 1):
             if (
                 not value.startswith(packed.SYMBOLIC)
@@ -275,7 +275,7 @@ class Repository:
             ):
                 return True
             if not count & 255:
-                await self.chunks.breathe()
+                await self.chunks.yield_to_loop()
         return False
 
     async def add_loose(self, name: bytes, source: Source, now_ns: int, links: Links | None = None) -> None:

@@ -52,7 +52,7 @@ class Shelf:
             for row in page:
                 yield row
             start = page[-1][0] + b"\0"
-            await self._chunks.breathe()
+            await self._chunks.yield_to_loop()
 
     async def in_use(self, kind: bytes) -> dict[bytes, Stored]:
         """All that are not retired, by name."""
@@ -95,7 +95,7 @@ class Shelf:
                         self._chunks.release(digests)
                         digests, stored = [], replace(stored, parts=stored.parts + 1)
                     digests.append(self._chunks.put(piece))
-                    await self._chunks.breathe()
+                    await self._chunks.yield_to_loop()
             await self._publish(kind, name, replace(stored, digests=tuple(digests)), owned, now_ns, guard)
         finally:
             self._chunks.release(digests)
@@ -190,7 +190,7 @@ class Shelf:
             is_over = stored.retired_ns and (before_ns is None or stored.retired_ns < before_ns)
             if is_over and self.find(rows.PACK, name) == stored:
                 await self.remove(rows.PACK, name)
-                await self._chunks.breathe()
+                await self._chunks.yield_to_loop()
 
     async def remove_parts_without_pack(self, before_ns: int) -> None:
         """What pushes have left that ended before `before_ns` without their last row."""
@@ -242,7 +242,7 @@ class Content:
             pieces.append(await self._chunks.read(self._digests[number], start, length))
             offset += length
             if len(pieces) > 2:
-                await self._chunks.breathe()
+                await self._chunks.yield_to_loop()
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     async def index(self) -> bytes:

@@ -18,10 +18,10 @@ HELD_NAMES_A_STEP: Final = 128
 class Directories:
     """The directories of all trees, by the kernel's inode numbers."""
 
-    def __init__(self, inodes: Inodes, coherence: Coherence, breathe: Callable[[], Awaitable[None]] | None,
-                 page_bytes: int) -> None:  # fmt: skip
+    def __init__(self, inodes: Inodes, coherence: Coherence,
+                 yield_to_loop: Callable[[], Awaitable[None]] | None, page_bytes: int) -> None:  # fmt: skip
         self.inodes, self.coherence = inodes, coherence
-        self.listings, self._breathe = Listings(breathe, page_bytes=page_bytes), breathe
+        self.listings, self._yield_to_loop = Listings(yield_to_loop, page_bytes=page_bytes), yield_to_loop
         self._handles: dict[int, OpenFile | None] = {}
         self._last_handle = 0
 
@@ -100,8 +100,8 @@ class Directories:
         """(directory, name) of all entries that the kernel may have cached while this node was alone."""
         for number, absent in enumerate(self.coherence.absent_names()):
             yield absent
-            if self._breathe is not None and not number % HELD_NAMES_A_STEP:
-                await self._breathe()
+            if self._yield_to_loop is not None and not number % HELD_NAMES_A_STEP:
+                await self._yield_to_loop()
         for inode in [ROOT_INODE, *self.inodes.known]:
             tree, ino = self.inodes.locate(inode)
             if not tree.shows_store:
@@ -115,8 +115,8 @@ class Directories:
                             yield inode, name
                 except errors.AspenError:
                     break  # no directory, or none any more
-                if self._breathe is not None:
-                    await self._breathe()
+                if self._yield_to_loop is not None:
+                    await self._yield_to_loop()
                 if behind is None:
                     break
 
@@ -128,5 +128,5 @@ class Directories:
                     yield parent, name
             except errors.AspenError:
                 continue  # its directory is gone
-            if self._breathe is not None:
-                await self._breathe()
+            if self._yield_to_loop is not None:
+                await self._yield_to_loop()

@@ -56,18 +56,18 @@ class FileSystem:
         makers: Sequence[Callable[[Mount], Tree]],
         now_ns: int,
         coherence: Coherence | None = None,
-        breathe: Callable[[], Awaitable[None]] | None = None,
+        yield_to_loop: Callable[[], Awaitable[None]] | None = None,
         *,
         owners_shown: bool = True,
         page_bytes: int = PAGE_BYTES,
     ) -> None:
         """`makers`: each makes one tree, which keeps the `Mount` if it needs it. `coherence`: by default that
-        of a node alone without a kernel. `breathe` is awaited between the steps of long work, so that other
-        tasks can run. `owners_shown`: the mount reports owners and modes as the trees do. `page_bytes`: the
-        size of the kernel's pages."""
+        of a node alone without a kernel. `yield_to_loop` is awaited between the steps of long work, so that
+        other tasks can run. `owners_shown`: the mount reports owners and modes as the trees do. `page_bytes`:
+        the size of the kernel's pages."""
         self.coherence = coherence or Coherence()
         self.inodes = Inodes(makers, now_ns, self.coherence, owners_shown=owners_shown)
-        self.directories = Directories(self.inodes, self.coherence, breathe, page_bytes)
+        self.directories = Directories(self.inodes, self.coherence, yield_to_loop, page_bytes)
         self.handles: dict[int, Handle] = {}
         self.next_handle = 1
         trees = self.inodes.trees

@@ -92,12 +92,12 @@ class _Directory:
 
 
 class Listings:
-    """The readers' side of directories. `breathe` is awaited between the steps of long passes; `page_bytes`
-    is the size of the kernel's pages."""
+    """The readers' side of directories. `yield_to_loop` is awaited between the steps of long passes;
+    `page_bytes` is the size of the kernel's pages."""
 
     def __init__(
         self,
-        breathe: Callable[[], Awaitable[None]] | None = None,
+        yield_to_loop: Callable[[], Awaitable[None]] | None = None,
         *,
         names_max: int = LISTING_NAMES_MAX,
         stretch_max: int = LISTING_STRETCH_NAMES_MAX,
@@ -105,7 +105,7 @@ class Listings:
         page_bytes: int = PAGE_BYTES,
     ) -> None:
         assert step <= stretch_max < names_max
-        self._breathe = breathe
+        self._yield_to_loop = yield_to_loop
         self._names_max, self._stretch_max, self._step = names_max, stretch_max, step
         self._directories: dict[tuple[Tree, int], _Directory] = {}  # the longest unused first
         self._passes = self._generations = 0
@@ -222,14 +222,14 @@ class Listings:
                 stretch.ends = False
             if behind is None:
                 break
-            if self._breathe is not None:
-                await self._breathe()
+            if self._yield_to_loop is not None:
+                await self._yield_to_loop()
             names, behind = tree.list_names(ino, behind, self._step)
         taken = 0
         for bucket in sorted(buckets):
-            if len(stretch.names) - taken > self._step and self._breathe is not None:
+            if len(stretch.names) - taken > self._step and self._yield_to_loop is not None:
                 taken = len(stretch.names)
-                await self._breathe()
+                await self._yield_to_loop()
             self._take(stretch, buckets.pop(bucket))
 
     def _take(self, stretch: _Stretch, found: list[tuple[int, bytes]]) -> None:

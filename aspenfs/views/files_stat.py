@@ -120,4 +120,4 @@ class InodeStats:
                 for ino, atime in some.items():
                     if self.atimes.get(ino) == atime:
                         del self.atimes[ino]
-            await self.volume.breathe()
+            await self.volume.yield_to_loop()

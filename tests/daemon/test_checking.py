@@ -93,7 +93,7 @@ def test_bytes_that_are_lost_are_found_and_those_that_nobody_names_any_more_are_
 class Peer(NoReplicas):
     """Another node, with chunks of its own."""
 
-    shared = True
+    is_clustered = True
 
     def __init__(self, here: BlobStore) -> None:
         self.here, self.chunks = here, dict[bytes, bytes]()

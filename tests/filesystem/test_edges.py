@@ -66,12 +66,12 @@ def test_a_long_truncation_lets_others_work_between_its_steps() -> None:
     async def test(setup: Setup) -> None:
         turns = 0
 
-        async def breathe() -> None:
+        async def yield_to_loop() -> None:
             nonlocal turns
             turns += 1
             assert setup.problems() == []
 
-        setup.volume.breathe = breathe
+        setup.volume.yield_to_loop = yield_to_loop
         attr, _ = await setup.tree.create(1, b"f", 0o644, 2, CALLER)
         for index in range(500):
             await setup.tree.writer.write(attr.ino, index * 16384, index.to_bytes(2, "big") * 8192)

@@ -43,7 +43,7 @@ class ChunksHere:
                 self.counts[digest] = self.counts.get(digest, 0) + delta
         return result
 
-    async def breathe(self) -> None:
+    async def yield_to_loop(self) -> None:
         await trio.lowlevel.checkpoint()
 
 

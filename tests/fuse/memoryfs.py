@@ -53,7 +53,7 @@ async def _main(options: argparse.Namespace) -> None:
         FileSystem(
             [setup.shown],
             setup.clock.time_ns(),
-            breathe=trio.lowlevel.checkpoint,
+            yield_to_loop=trio.lowlevel.checkpoint,
             page_bytes=mmap.PAGESIZE,
         ),
         AttributeOverrides(),

@@ -136,13 +136,13 @@ def test_a_slow_pass_that_began_before_does_not_serve_who_started_after() -> Non
         gate = trio.Event()
         waiting = 0
 
-        async def breathe() -> None:
+        async def yield_to_loop() -> None:
             nonlocal waiting
             waiting += 1
             if waiting == 1:
                 await gate.wait()
 
-        kept = Listings(breathe, step=16)
+        kept = Listings(yield_to_loop, step=16)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(kept.after, tree, NODE, 0, 5)
             await trio.testing.wait_all_tasks_blocked()
@@ -314,16 +314,16 @@ def test_names_of_equal_hashes_are_all_given(monkeypatch: pytest.MonkeyPatch) ->
 def test_a_directory_larger_than_a_stretch_takes_a_few_passes() -> None:
     async def main() -> None:
         tree = Flat(*many(20_000))
-        breaths = 0
+        yields = 0
 
-        async def breathe() -> None:
-            nonlocal breaths
-            breaths += 1
+        async def yield_to_loop() -> None:
+            nonlocal yields
+            yields += 1
 
-        kept = Listings(breathe, names_max=20_000, stretch_max=5_000, step=1_000)
+        kept = Listings(yield_to_loop, names_max=20_000, stretch_max=5_000, step=1_000)
         assert len(set(await rest(kept, tree, 0, 100))) == 20_000
         assert 4 <= tree.passes <= 6
-        assert breaths >= tree.passes * 20
+        assert yields >= tree.passes * 20
         kept.end(tree, NODE, 1 << 62)
         assert kept.names_kept < 10, "what was read to its end is not kept"
 

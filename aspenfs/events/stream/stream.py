@@ -51,13 +51,13 @@ class Stream:
         clock: Clock,
         cluster: str,
         decoders: Sequence[Decoder],
-        breathe: Callable[[], Awaitable[None]],
+        yield_to_loop: Callable[[], Awaitable[None]],
         view: Callable[[], View] = lambda: View(0, 0, {}),
     ) -> None:
         self.store, self.clock, self.view = store, clock, view
         self.source = f"/aspenfs/{quote(cluster)}"
         self.guest_count = 0
-        self._decoders, self._breathe = decoders, breathe
+        self._decoders, self._yield_to_loop = decoders, yield_to_loop
         self._renewed_ns: int | None = None
         self._read_ns = clock.monotonic_ns()
         self._decoded: dict[int, list[Event]] = {}  # by revision, so that followers share the work
@@ -69,7 +69,7 @@ class Stream:
         """The next committed events; does not wait for any.
 
         If the journal does not reach back to `position`: Compacted, or with `gaps` one event of type GAP."""
-        await self._breathe()
+        await self._yield_to_loop()
         self._read_ns = self.clock.monotonic_ns()
         if position.revision >= entries.oldest(self.store):
             page = await self._read(position, selection)

@@ -91,7 +91,9 @@ class ChunkReplicator:
         self.fetcher = Fetcher(chunk_store, peers, self._now, self._has_room, self._kept)
         self.receiver = Receiver(chunk_store, self.pins, sync, self._has_room, self.damaged)
         self.repair = Repair(store, chunk_store, self.fetcher, peers.connected, self._is_busy)
-        self._garbage = GarbageSearch(store, chunk_store, self.pins, garbage, lambda: self.shared, leads)
+        self._garbage = GarbageSearch(
+            store, chunk_store, self.pins, garbage, lambda: self.is_clustered, leads
+        )
         self.receiver.serve(peers)
         peers.handle(wire.LACKS, self._lacks)
         self._peers = peers
@@ -101,7 +103,7 @@ class ChunkReplicator:
     # --- the file system's: Blobs and Replicas ---
 
     @property
-    def shared(self) -> bool:
+    def is_clustered(self) -> bool:
         configuration = self._configuration()
         if configuration is not self._known:
             self._known = configuration
@@ -118,7 +120,7 @@ class ChunkReplicator:
         is_new = self.chunk_store.add(digest, data)
         if self.objects is not None:
             self.objects.added(digest, data, is_new)
-        if not self.shared:
+        if not self.is_clustered:
             return digest
         self.pins.add(digest)
         # What is named already needs no push: who names it again compares the count. And what was here,
@@ -133,7 +135,7 @@ class ChunkReplicator:
 
     @property
     def removes_rows(self) -> bool:
-        return not self.shared or self._leads()
+        return not self.is_clustered or self._leads()
 
     def is_pinned(self, digest: bytes) -> bool:
         return digest in self.pins
@@ -161,7 +163,7 @@ class ChunkReplicator:
     async def replicate(self, chunks: Mapping[bytes, bytes]) -> None:
         """Returns when a majority has these verified chunks on disk, and pinned. NoQuorum, NoSpace."""
         for digest, data in chunks.items():
-            if self.shared:
+            if self.is_clustered:
                 self.pins.add(digest)
             if not self.fetcher.keep(digest, data):
                 raise NoSpace(f"the disk of node {self.node} has no room for the chunks of the object store")
@@ -174,7 +176,7 @@ class ChunkReplicator:
     async def before_propose(self, command: Command) -> None:
         """Returns when the chunks that this transaction names are on disk on a majority, or are named
         already. To be awaited before each proposal of a command of this node. NoQuorum, NoSpace."""
-        if self.shared:
+        if self.is_clustered:
             digests = references.unguarded(command)
             if digests:
                 await (self._secure(self.objects, digests) if self.objects else self.pusher.ensure(digests))
@@ -190,7 +192,7 @@ class ChunkReplicator:
 
     def observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
         """An observer of the store: what each applied change means for the chunks here."""
-        if not self.shared:
+        if not self.is_clustered:
             return
         for key, record, _ in events:
             digest = references.digest_of(key)
@@ -213,7 +215,7 @@ class ChunkReplicator:
             try:
                 nursery.start_soon(self.repair.run)
                 nursery.start_soon(self._garbage.run)
-                if self.shared:
+                if self.is_clustered:
                     self.repair.walk()
                 task_status.started()
                 await trio.sleep_forever()

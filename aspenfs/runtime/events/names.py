@@ -22,7 +22,7 @@ from aspenfs.runtime.events.links import Links
 log = logging.getLogger(__name__)
 
 ID_BYTES: Final = 8
-_STEP: Final = 500  # rows between two breaths
+_STEP: Final = 500  # rows between two yields to the loop
 
 
 class Names:
@@ -35,11 +35,11 @@ class Names:
         self,
         store: Store,
         prefix: bytes,
-        breathe: Callable[[], Awaitable[None]],
+        yield_to_loop: Callable[[], Awaitable[None]],
         lock: AbstractAsyncContextManager[object],
         directory: Path | None = None,
     ) -> None:
-        self._store, self._prefix, self._breathe, self._lock = store, prefix, breathe, lock
+        self._store, self._prefix, self._yield_to_loop, self._lock = store, prefix, yield_to_loop, lock
         self._directory = directory
         self.forget()
 
@@ -76,7 +76,7 @@ class Names:
                         await self._scan()
                     else:
                         self._replay(self._links, oldest, committed)
-                        await self._breathe()
+                        await self._yield_to_loop()
                 except (sqlite3.Error, OSError) as error:
                     self._give_up_file(error)
 
@@ -101,7 +101,7 @@ class Names:
             for key, record in rows:
                 links.add(record.value[:ID_BYTES], key.removeprefix(self._prefix), record.mod_revision)
             start = rows[-1][0] + b"\0"
-            await self._breathe()
+            await self._yield_to_loop()
         self._links, self._scanned = links, range(began + 1, self._store.revision + 1)
 
     def _replay(self, links: Links, oldest: int, committed: int) -> None:

@@ -139,7 +139,7 @@ class _Attempt:
             name = bytes.fromhex(value)
             if name not in roots and await repository.find(name):  # or an earlier run dropped it
                 roots.add(name)
-            await repository.chunks.breathe()
+            await repository.chunks.yield_to_loop()
         return roots
 
     async def _former_values(self) -> AsyncIterator[str]:
@@ -149,7 +149,7 @@ class _Attempt:
             for old in {entry.change.old for entry in page if entry.time_ns >= self._cutoff_ns}:
                 if old is not None and not old.startswith(SYMBOLIC):
                     yield old.decode()
-            await repository.chunks.breathe()
+            await repository.chunks.yield_to_loop()
         async for _, record in repository.shelf.walk(start, prefix_end(start)):
             item = read_item(record.value)
             if any(map(repository.refs.get, item.own_refs)):

@@ -102,7 +102,7 @@ async def retire(repository: Repository, turn: Turn, former: Mapping[bytes, Stor
         compares, operations = repository.shelf.retiring(dict(items[start : start + GROUP_MAX]), now_ns)
         if operations:
             await repository.store.txn([await turn.guard(), *compares], operations)
-        await repository.chunks.breathe()
+        await repository.chunks.yield_to_loop()
 
 
 def as_lines(names: Iterable[bytes]) -> bytes:

@@ -100,7 +100,7 @@ class Backlog:
                 return
             if self._replicator.has(digest):
                 self._uploader.add(digest)
-            elif self._replicator.shared:
+            elif self._replicator.is_clustered:
                 self._replicator.damaged(digest)
 
     async def _unclaimed(self, digests: list[bytes]) -> list[bytes]:

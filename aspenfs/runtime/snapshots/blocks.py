@@ -48,16 +48,16 @@ class StateDigest(NamedTuple):
     rows: int
 
 
-def digest_of(snapshot: Snapshot, breathe: Callable[[], object] | None = None) -> StateDigest:
-    """Walks over everything, in any thread. `breathe` is called every few hundred µs."""
+def digest_of(snapshot: Snapshot, pause: Callable[[], object] | None = None) -> StateDigest:
+    """Walks over everything, in any thread. `pause` is called every few hundred µs."""
     hasher = blake3()
     after, count, end = b"", 0, False
     while not end:
         block = next_block(snapshot, after, _HASHED_BYTES)
         hasher.update(block.rows)
         after, count, end = block.last, count + block.row_count, block.end
-        if breathe is not None:
-            breathe()
+        if pause is not None:
+            pause()
     return StateDigest(snapshot.applied_index, hasher.digest(), count)
 
 

@@ -34,7 +34,7 @@ class CountedChunks:
             try:
                 return bytes(volume.blobs.get(digest, offset, size))
             except errors.Corrupt:
-                if not volume.replicas.shared and volume.replicas.objects is None:
+                if not volume.replicas.is_clustered and volume.replicas.objects is None:
                     raise
         return (await volume.replicas.fetch(digest))[offset : offset + size]
 
@@ -50,7 +50,7 @@ class CountedChunks:
         for digest, delta in named.items():
             counts.change(digest, delta)
         operations = [*then, *counts.operations()]
-        if volume.replicas.shared:
+        if volume.replicas.is_clustered:
             compares = [*compares, *references.guards(volume.store, operations)]
         # Without an origin: other users' inodes of the same directory are out of date, too.
         result = await volume.store.txn(compares, operations)
@@ -58,5 +58,5 @@ class CountedChunks:
             volume.unreference(counts.lost())
         return result
 
-    async def breathe(self) -> None:
-        await self._volume.breathe()
+    async def yield_to_loop(self) -> None:
+        await self._volume.yield_to_loop()

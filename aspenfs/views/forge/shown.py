@@ -124,7 +124,7 @@ class Shown(Node):
         found: list[Node | None] = []
         for at in range(0, len(names), 32):
             if at:
-                await self.view.area.forge.chunks.breathe()
+                await self.view.area.forge.chunks.yield_to_loop()
             found += await super().find_all(names[at : at + 32])
         return found
 

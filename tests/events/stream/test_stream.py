@@ -271,7 +271,7 @@ async def test_names_are_those_of_the_revision_whenever_the_map_is_built(world: 
 
     await change()
     await world.stream.register("f")
-    maps = [Names(world.store, b"g/n", change, trio.Lock()) for _ in range(10)]  # rows change at each breath
+    maps = [Names(world.store, b"g/n", change, trio.Lock()) for _ in range(10)]  # rows change at each yield
     for _ in range(150):
         await change()
         await world.settle()

@@ -174,7 +174,7 @@ def test_a_chunk_that_is_not_here_comes_from_another_node(tmp_path: Path) -> Non
         digest = damage(node, tmp_path, FILES[b"two"])
 
         class Others:
-            shared, may_collect, removes_rows = False, True, True
+            is_clustered, may_collect, removes_rows = False, True, True
             objects = None
 
             def is_pinned(self, digest: bytes) -> bool:

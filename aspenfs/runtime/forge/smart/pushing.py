@@ -124,7 +124,7 @@ class _Push:
                 self._check(change)
             except errors.AspenError as error:
                 self._refuse([change], error)
-            await self._repository.chunks.breathe()
+            await self._repository.chunks.yield_to_loop()
         if self._results and self._has(b"atomic"):
             raise errors.NotPermitted("another ref of this atomic push was refused")
 
@@ -166,7 +166,7 @@ class _Push:
             else:
                 for change in changes:
                     await self._change([change])
-                    await forge.chunks.breathe()
+                    await forge.chunks.yield_to_loop()
         else:
             self._results.update({change.name: "" for change in changes})
             self._patches += changed.patches
