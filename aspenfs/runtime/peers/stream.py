@@ -215,6 +215,8 @@ class TlsStream:
         """Bytes of one record, or the rest of one; 0 if more must come in first."""
         if self._broken is not None:
             raise self._broken
+        if not self._incoming.pending and not self._tls.pending():
+            return 0  # far cheaper than the exception below; OpenSSL reads no record ahead
         try:
             read: int = self._tls.read(len(target), target)  # type: ignore[assignment]  # as documented
         except ssl.SSLWantReadError:
