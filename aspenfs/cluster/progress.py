@@ -14,7 +14,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from aspenfs.cluster.log import RaftLog
-from aspenfs.cluster.quorum import INFINITY, VoteResult, joint_committed, joint_vote
+from aspenfs.cluster.quorum import INFINITY, VoteResult, joint_committed, joint_vote, majority_committed
 from aspenfs.cluster.types import Configuration, Limits
 
 _SILENT_MAX: Final = 2  # heartbeat responses that report no fetch; the first may have crossed the offer
@@ -212,10 +212,11 @@ class ProgressTracker:
     def quorum_of(self, figure: Callable[[Progress], int]) -> int:
         """The highest value of `figure` that a quorum has reached."""
         progress, configuration = self.progress, self.configuration
-        reached = joint_committed(
-            [figure(progress[node]) for node in configuration.voters],
-            [figure(progress[node]) for node in configuration.outgoing],
-        )
+        incoming = [figure(progress[node]) for node in configuration.voters]
+        if configuration.outgoing:
+            reached = joint_committed(incoming, [figure(progress[node]) for node in configuration.outgoing])
+        else:
+            reached = majority_committed(incoming)
         return reached if reached != INFINITY else 0
 
     def tally(self, votes: Mapping[int, bool]) -> VoteResult:
