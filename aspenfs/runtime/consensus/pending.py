@@ -15,7 +15,6 @@ from aspenfs.kv import commands, types
 from aspenfs.kv.commands import Command
 
 _FILES_START, _FILES_END = b"f/", b"f0"
-_GRANT_PREFIX: Final = b"f/g"
 _BY_INODE: Final = frozenset((
     layout.INODE_PREFIX, layout.DIRENT_PREFIX, layout.XATTR_PREFIX, layout.EXTENT_PREFIX,
     layout.ORPHAN_PREFIX, layout.HOLD_PREFIX, layout.LOCK_PREFIX,
@@ -82,7 +81,8 @@ def inodes_changed_by(command: Command) -> Set[int] | None:
         code, key = operation[:2]
         if code in (types.GET, types.RANGE):
             continue
-        if key[:3] == _GRANT_PREFIX or (code == types.DELETE_RANGE and _spans_inodes(key, operation[2])):
+        is_wide = code == types.DELETE_RANGE and _spans_inodes(key, operation[2])
+        if is_wide or key[:3] == layout.GRANT_PREFIX:
             return None
         if key[:3] in _BY_INODE:
             inodes.add(int.from_bytes(key[3:11], "big"))
