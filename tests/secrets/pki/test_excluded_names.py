@@ -8,9 +8,10 @@ from aspenfs.secrets.pki import constraints
 
 
 @pytest.mark.parametrize("excluded", ["secret.example.com", "Secret.Example.COM"])
-def test_a_wildcard_that_matches_an_excluded_name_is_refused(excluded):
-    def check(name):
+def test_a_wildcard_that_matches_an_excluded_name_is_refused(excluded: str) -> None:
+    def check(name: str) -> None:
         limits = constraints.asked({"excluded_dns_domains": [excluded]})
+        assert limits is not None
         constraints.check(x509.SubjectAlternativeName([x509.DNSName(name)]), [limits])
 
     for allowed in ("example.com", "www.example.com", "*.www.example.com", "*.com", "w*.example.com"):
