@@ -103,6 +103,7 @@ async def test_a_restored_cluster_only_reads():
         await s.remove(b"f")
         await later(SWEEP_S)
         assert set(s.bucket.requests) == {"get"}
+        assert rows.totals(s[1].store, 1) == (0, 0)
         assert s[1].has(*chunks(60, 10))
 
 
