@@ -7,6 +7,7 @@ appends have grown to INLINE_EXTENT_BYTES_MAX is sealed as a blob, larger writes
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
@@ -116,10 +117,9 @@ class Content:
         chunks: dict[bytes, bytes] = {}  # kept until the end of this call: the disk may have no room
         for _ in range(ATTEMPTS):
             file_size = self.volume.inode(ino).size  # others may change the file while we wait
-            try:
+            # A stored error would make a cycle with this frame, and keep `chunks` until it is collected.
+            with suppress(errors.Corrupt):
                 return self.read(ino, offset, size, file_size, chunks)
-            except errors.Corrupt as error:
-                problem = error
             end = min(offset + size, file_size)
             wanted = self._absent(ino, offset, end)
             low, high = end, end + CHUNK_FETCH_AHEAD_BYTES

@@ -19,7 +19,7 @@ from aspenfs.limits import OBJECT_BYTES, OBJECT_QUEUE_MAX
 from aspenfs.runtime.chunks import wire
 from aspenfs.runtime.chunks.replicator import ChunkReplicator
 from aspenfs.runtime.objects.catalog import PAGE_PAUSE_S, PAGE_ROWS, Catalog
-from aspenfs.runtime.objects.uploading import POLL_S, Uploader
+from aspenfs.runtime.objects.uploading import Uploader
 from aspenfs.seams import PeerRequests
 
 QUEUED: Final = "objects.queued"  # [digest, ...]; the answer: bytes, one for each: 1 if that node uploads it
@@ -94,8 +94,8 @@ class Backlog:
             self.note(digest, row)
         left = [one for one in digests if one not in self._uploader and needs_disks(self._catalog.row(one))]
         for digest in await self._unclaimed(left):
-            while self._uploader.queued_bytes > _QUEUED_BYTES_MAX:  # noqa: ASYNC110 – no caller waits for it
-                await trio.sleep(POLL_S)
+            while self._uploader.queued_bytes > _QUEUED_BYTES_MAX:
+                await self._uploader.wait_for_attempt()
             if not self._is_in_charge:
                 return
             if self._replicator.has(digest):

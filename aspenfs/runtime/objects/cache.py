@@ -17,7 +17,7 @@ from aspenfs.runtime.chunks.replicator import ChunkReplicator
 from aspenfs.runtime.objects.catalog import Catalog
 
 IDLE_S: Final = 0.25
-BUSY_S: Final = 0.02
+BUSY_S: Final = 0.05
 _HEADROOM_BYTES_MAX: Final = 1024 * MIB  # eviction begins a quarter below the limit, or this much
 _SPARE_BYTES_MAX: Final = 1024 * MIB  # an eighth of the disk stays free for log and state, or this much
 _SQUEEZED_BYTES: Final = 16 * MIB  # a disk that is short of space shrinks the cache to no less
@@ -36,6 +36,7 @@ class Cache:
         self._catalog, self._blobs, self._pins = catalog, replicator.chunk_store, replicator.pins
         self._is_in_use, self._sync, self._disk_size = is_in_use, sync, disk_size
         self._resting: dict[int, float] = {}  # segment -> when it is examined again
+        self._round_ended = trio.Event()
         self._least_bytes = self._seen_bytes = self._synced_bytes = self._blobs.total_bytes
         self.is_stuck = False  # the latest round found nothing that can be evicted now or soon
         self.limit_bytes = self._low_bytes = self._ceiling_bytes = self.evicted_bytes = 0
@@ -68,6 +69,16 @@ class Cache:
 
     async def step(self) -> float:
         """One round; the seconds until the next."""
+        try:
+            return await self._round()
+        finally:
+            self._round_ended.set()
+            self._round_ended = trio.Event()
+
+    async def wait_for_round(self) -> None:
+        await self._round_ended.wait()
+
+    async def _round(self) -> float:
         self.measure()
         used = self._blobs.total_bytes
         has_changed, self._seen_bytes = used != self._seen_bytes, used

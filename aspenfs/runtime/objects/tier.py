@@ -24,7 +24,7 @@ from aspenfs.runtime.objects.cache import IDLE_S, Cache, DiskSize
 from aspenfs.runtime.objects.catalog import Catalog
 from aspenfs.runtime.objects.collecting import ObjectCollector
 from aspenfs.runtime.objects.reading import Reader
-from aspenfs.runtime.objects.uploading import POLL_S, Uploader
+from aspenfs.runtime.objects.uploading import Uploader
 from aspenfs.seams import Clock, PeerRequests
 
 logger = logging.getLogger(__name__)
@@ -115,7 +115,7 @@ class Tier:
             while self._must_wait() and not (cache.is_stuck and uploader.was_refused_since(earlier)):
                 if cache.is_stuck:
                     uploader.hurry()
-                await trio.sleep(POLL_S)
+                await cache.wait_for_round()
         if self._must_wait() and progress == (cache.evicted_bytes, self.catalog.uploads):
             cause = uploader.failure or "`aspen status` says why"
             raise errors.NoSpace(f"the cache is full of chunks that the object store has not taken: {cause}")

@@ -29,7 +29,6 @@ logger = logging.getLogger(__name__)
 
 LINGER_S: Final = 1.0
 RETRY_S: Final = 1.0  # after a failure; the bucket has retried with its own pauses before
-POLL_S: Final = 0.02
 _HELD_BYTES_MAX: Final = 2 * OBJECT_BYTES  # of queued chunks in memory; the others are read from the disk
 
 
@@ -110,8 +109,12 @@ class Uploader:
                 self._note_secured(stored)
             else:
                 with trio.move_on_after(RETRY_S):
-                    await self._ended.wait()
+                    await self.wait_for_attempt()
         return True
+
+    async def wait_for_attempt(self) -> None:
+        """Until the next upload ends, successfully or not."""
+        await self._ended.wait()
 
     def was_refused_since(self, earlier: errors.AspenError | None) -> bool:
         """Whether an upload after the failure `earlier` has failed in a way that waiting will not cure."""

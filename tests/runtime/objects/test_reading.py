@@ -1,6 +1,9 @@
 # mypy: allow-untyped-defs, allow-untyped-calls, no-check-untyped-defs
 """Reads from objects: how many requests they take, and what happens when the store fails."""
 
+import gc
+import sys
+
 import pytest
 import trio
 
@@ -85,6 +88,22 @@ async def test_a_reader_that_lags_follows_a_chunk_that_has_moved():
         await s.change(target=2)
         await until(lambda: not s.names(1))
         assert await s[3].replicator.fetch(digest_of(chunk(1))) == chunk(1)
+
+
+@virtual
+async def test_a_fetched_chunk_is_freed_without_a_collection_of_cycles():
+    async with site() as s:
+        await s.store(f=[chunk(1)])
+        gc.disable()
+        try:
+            data, fresh = await s[1].read(b"f"), chunk(2)
+            assert data is s[1].blobs.recall(digest_of(data))
+            await trio.sleep(1)
+            s.drop_caches()
+            counts = sys.getrefcount(data), sys.getrefcount(fresh)
+        finally:
+            gc.enable()
+        assert counts[0] == counts[1]
 
 
 async def check(node, *, read):
