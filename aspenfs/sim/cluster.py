@@ -40,6 +40,7 @@ class Cluster:
         self.invariants.configurations[0] = self.genesis
         self.log: dict[int, LogChange] = {}  # by revision: what was evaluated first
         self.went_down: Callable[[Machine], object] = lambda machine: None
+        self.applied: list[Callable[[Entry, Sequence[Event]], object]] = []  # called by `first_applied`
         self.write_of: dict[bytes, object] = {}  # command -> the client's write that it is
         self._streams = streams
         self._rng = streams.stream("durations")
@@ -157,6 +158,8 @@ class Cluster:
             write = self.write_of.get(data)
         changes = [(event.key, event.record.value if event.record else None) for event in events]
         self.log[entry.index] = LogChange(entry.index, changes, write)
+        for notify in self.applied:
+            notify(entry, events)
 
     # --- durations ---
 

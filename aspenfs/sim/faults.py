@@ -21,7 +21,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.cluster.membership import ChangeKind, ConfigurationChange, MemberChange, Transition
 from aspenfs.cluster.types import Configuration
-from aspenfs.kv import levels
+from aspenfs.kv import levels, writers
 from aspenfs.runtime.log.recovery import recover
 from aspenfs.sim import network
 from aspenfs.sim.clock import DRIFT_PPM_MAX
@@ -48,6 +48,7 @@ class Swarm:
 
     kinds: tuple[str, ...] = ()
     gap_ns: int = SECOND
+    voters_min: int = 1
 
 
 class Faults:
@@ -229,6 +230,16 @@ class Faults:
         lasts = self._later(rng, SECOND, 4 * SECOND, lambda: self.cluster.network.unblock(links))
         return f"nodes {pair} for {lasts} ms"
 
+    def _exile(self, rng: random.Random) -> str:
+        """Cuts off one holder, while a majority works, for long enough to lose its delegations."""
+        links, nodes = self.cluster.network, list(self.cluster.machines)
+        holders = [one.node for one in self.cluster.processes() if writers.find(one.engine, one.node)]
+        if not holders or not all(links.reachable(*link) for link in network.between(nodes, nodes)):
+            return ""
+        cut = network.halves(nodes, [one := rng.choice(holders)])
+        links.block(cut)
+        return f"node {one} for {self._later(rng, 2 * SECOND, 6 * SECOND, lambda: links.unblock(cut))} ms"
+
     def _slow(self, rng: random.Random) -> str:
         nodes = list(self.cluster.machines)
         one = rng.choice(nodes)
@@ -396,7 +407,7 @@ class Faults:
         for kind, node in changes:
             (voters.add if kind == ChangeKind.ADD_VOTER else voters.discard)(node)
         after = Configuration(tuple(sorted(voters)), leader.raft.configuration.voters)
-        return bool(voters) and self._bearable(after)
+        return len(voters) >= self.swarm.voters_min and self._bearable(after)
 
     def _add(self, rng: random.Random) -> str:
         leader = self._settled_leader()

@@ -77,6 +77,7 @@ class Process(Consensus):
         self._platters: Planned | None = None  # when it is done
         self._when_committed: list[tuple[int, Callable[[], object]]] = []
         self.deaths: list[Callable[[], object]] = []  # called when the process ends
+        self.replaced: list[Callable[[], object]] = []  # called when a snapshot has replaced the state
         self.tasks: list[Task] = []
         self.evaluated = _Evaluated()
         state = machine.state
@@ -460,6 +461,8 @@ class Process(Consensus):
         snapshot = Snapshot(index, term, configuration_of(machine.state))
         self.rebase(snapshot, keeps_log=False)
         self.world.trace(f"node {self.node} installs a snapshot of {index}")
+        for notify in self.replaced:
+            notify()
         self.replica.snapshot_installed(snapshot)
         self._tell_committed()
         self.request()  # replaces the sync that was cut short

@@ -20,18 +20,24 @@ from aspenfs.cluster.progress import ProgressTracker
 from aspenfs.cluster.raft import Raft
 from aspenfs.cluster.replica import Replica
 from aspenfs.cluster.types import Entry, EntryKind, HardState, Limits, Role
-from aspenfs.kv import dedup, levels
+from aspenfs.filesystem.delegations import Delegations, Gates
+from aspenfs.filesystem.grants import OwnGrants
+from aspenfs.filesystem.holder import Holder
+from aspenfs.filesystem.recalls import Recalls
+from aspenfs.kv import dedup, levels, writers
 from aspenfs.kv.watch import Hub
 from aspenfs.limits import READ_LEASE_MS
 from aspenfs.runtime.consensus.driver import Consensus
 from aspenfs.runtime.state.readers import CONFIGURATION
-from aspenfs.sim import machine
+from aspenfs.sim import file_mistakes, machine
 from aspenfs.sim.faults import Swarm
+from aspenfs.sim.files import FileMix
 from aspenfs.sim.process import Process
 from aspenfs.sim.releases import Releases
 from aspenfs.sim.scheduler import MS
 from aspenfs.sim.simulation import Plan, Result, plan, run
 from aspenfs.sim.workload import Mix
+from aspenfs.views.files_gate import Gate
 
 Patch = tuple[Any, str, Any]  # (owner, name of its attribute, what is there meanwhile)
 
@@ -39,6 +45,8 @@ _TROUBLE: Final = ("crash", "crash_in_effect", "blackout", "pause", "partition",
 _READERS: Final = Mix(clients=3, read=500, think_ns=30 * MS)
 _HOLDERS: Final = Mix(clients=8, read=150, think_ns=40 * MS)
 _STALE: Final = frozenset({"lease-conflict", "stale-read"})
+_NOWSYNC: Final = FileMix(nowsync=1.0)
+_VISITORS: Final = FileMix(nowsync=1.0, roaming_changes=0.03, roaming_reads=0.6, think_s=0.02)
 _MEMBERS: Final = ("add", "promote", "demote", "remove", "replace")
 
 
@@ -57,6 +65,7 @@ class Sabotage:
     steps: int = 4_000
     mix: Mix | None = None
     limits: Limits | None = None
+    files: FileMix | None = None
 
     @contextmanager
     def applied(self) -> Iterator[None]:
@@ -79,7 +88,8 @@ def search(sabotage: Sabotage, ignored: frozenset[str] = frozenset()) -> Found |
     """The first seed that shows it, to the checks that are not `ignored`; None if no seed does."""
     with sabotage.applied():
         for number in range(1, sabotage.seeds + 1):
-            chosen = adjusted(plan(number, sabotage.steps, sabotage.nodes), sabotage)
+            chosen = plan(number, sabotage.steps, sabotage.nodes, files=bool(sabotage.files))
+            chosen = adjusted(chosen, sabotage)
             settings = replace(chosen.settings, ignored_checks=ignored)
             result = run(replace(chosen, settings=settings))
             if result.failed:
@@ -92,7 +102,9 @@ def adjusted(chosen: Plan, sabotage: Sabotage) -> Plan:
     if sabotage.limits is not None:
         settings = replace(chosen.settings, make_raft=partial(Raft, limits=sabotage.limits))
         chosen = replace(chosen, settings=settings)
-    return replace(chosen, swarm=Swarm(sabotage.kinds, sabotage.gap_ns), mix=mix)
+    if sabotage.files:  # proposals that time out are repeated, or stay in doubt
+        chosen = replace(chosen, settings=replace(chosen.settings, proposal_timeout_ms=500))
+    return replace(chosen, swarm=Swarm(sabotage.kinds, sabotage.gap_ns), mix=mix, files=sabotage.files)
 
 
 # --- the broken parts ---
@@ -284,6 +296,13 @@ _right_apply = Consensus.apply
 _right_raise_level = Consensus.raise_level
 _right_publish = Hub.publish
 
+
+def _of_files(name: str, about: str, patches: Sequence[Patch], check: str, *kinds: str,
+              files: FileMix = _NOWSYNC) -> Sabotage:  # fmt: skip
+    checks = frozenset({f"files-{check}"})
+    return Sabotage(name, about, patches, checks, kinds, 1_500 * MS, seeds=200, steps=8_000, files=files)
+
+
 _ALL: Final = (
     Sabotage("ack-before-sync", "acknowledge entries and votes before they are on disk (etcd #14370)",
              [(Raft, "ready", _acknowledge_before_sync)], frozenset({"ack-durable", "vote-durable"})),
@@ -382,6 +401,27 @@ _ALL: Final = (
              [(Consensus, "apply", _by_node)], frozenset({"state-machine-safety"})),
     Sabotage("lose-watch-batches", "a watch leaves out revisions without saying so (etcd #17529)",
              [(Hub, "publish", _lose_batches)], frozenset({"watch"})),
+    _of_files("no-guard", "a group takes effect whenever it is applied",
+              [(writers, "is_next", lambda *_: True)], "prefix", "partition", "stall"),
+    _of_files("guard-without-position", "a group takes effect in its life, in any order and any number",
+              [(writers, "is_next", file_mistakes.is_of_this_life)], "prefix", "partition", "stall"),
+    _of_files("recall-not-awaited", "a node writes when it has sent a recall, not when the end is applied",
+              [(Delegations, "other_holder", file_mistakes.recall_without_waiting)], "owner"),
+    _of_files("holder-not-asked", "a reader ignores a holder with nowsync",
+              [(Delegations, "ask", file_mistakes.ask_nobody)], "violation"),
+    _of_files("former-holder-answers", "a node that has given an inode up answers its readers at once",
+              [(Holder, "answer_commit", file_mistakes.answer_as_former_holder)], "violation", "stall",
+              files=_VISITORS),
+    _of_files("holder-answer-alone", "a reader does not apply what the holder had applied at its answer",
+              [(Recalls, "demand", file_mistakes.trust_the_answer)], "violation"),
+    _of_files("gate-opens-early", "a holder accepts work while the outcome of its proposal is unknown",
+              [(Gates, "close", lambda *_: 0), (Gates, "open", lambda *_: None)], "effect", files=_VISITORS),
+    _of_files("fsync-when-sent", "fsync returns when the work is sent, not when it is committed",
+              [(Gate, "sync", file_mistakes.only_send)], "fsync"),
+    _of_files("number-used-again", "a grant gets the number of an ended one, whose marks count again",
+              [(OwnGrants, "_fresh_number", file_mistakes.first_free_number)], "owner", "crash", "pause"),
+    _of_files("silent-loss", "descriptors do not report a loss",
+              [(Gate, "take_error", lambda *_, **__: None)], "fsync", "exile"),
 )  # fmt: skip
 
 SABOTAGES: Final[dict[str, Sabotage]] = {one.name: one for one in _ALL}

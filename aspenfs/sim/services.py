@@ -38,8 +38,8 @@ def reraise(error: Exception | None) -> None:
         raise error
 
 
-class ProcessStore:
-    """As much of `Store` as topics and events use, and tasks that end with the process."""
+class ProcessTasks:
+    """Local reads of a process's state, and tasks that end with the process."""
 
     def __init__(self, process: Process) -> None:
         self._process, self.node_id, engine = process, process.node, process.engine
@@ -53,26 +53,14 @@ class ProcessStore:
     def _soon(self, action: Callable[..., object], *arguments: Any, after_ns: int = 0) -> None:
         self._process.scheduler.after(after_ns, lambda: self._process.do(action, *arguments), "service")
 
-    async def txn(
-        self,
-        compares: Sequence[Compare],
-        then: Sequence[Operation],
-        else_: Sequence[Operation] = (),
-        named: Mapping[bytes, int] | None = None,
-    ) -> Any:
-        command, _ = self._process.engine.txn_command(compares, then, else_)
-        return await first_outcome(lambda done: self._soon(serving.submit, self._process, command, done))
+    def event(self) -> Signal:
+        return Signal()
 
-    async def committed(self, revision: int | None = None) -> int:
-        return await self._process.engine.committed(revision)
+    async def sleep(self, seconds: float) -> None:
+        await self.wait(Signal(), seconds)
 
-    async def barrier(self) -> None:
-        def read(done: Done) -> None:
-            serving.read(
-                self._process, lambda _: None, lambda *_: done(None), lambda: done(errors.NoQuorum())
-            )
-
-        await first_outcome(lambda done: self._soon(read, done))
+    async def pause(self) -> None:
+        await self.sleep(0)
 
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
         async def run() -> None:
@@ -94,6 +82,31 @@ class ProcessStore:
                 done(error)
 
         self.spawn(run)
+
+
+class ProcessStore(ProcessTasks):
+    """As much of `Store` as topics and events use."""
+
+    async def txn(
+        self,
+        compares: Sequence[Compare],
+        then: Sequence[Operation],
+        else_: Sequence[Operation] = (),
+        named: Mapping[bytes, int] | None = None,
+    ) -> Any:
+        command, _ = self._process.engine.txn_command(compares, then, else_)
+        return await first_outcome(lambda done: self._soon(serving.submit, self._process, command, done))
+
+    async def committed(self, revision: int | None = None) -> int:
+        return await self._process.engine.committed(revision)
+
+    async def barrier(self) -> None:
+        def read(done: Done) -> None:
+            serving.read(
+                self._process, lambda _: None, lambda *_: done(None), lambda: done(errors.NoQuorum())
+            )
+
+        await first_outcome(lambda done: self._soon(read, done))
 
 
 class Clients:

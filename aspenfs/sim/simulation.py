@@ -20,6 +20,7 @@ from aspenfs.sim import serving
 from aspenfs.sim.cluster import Cluster, Sink
 from aspenfs.sim.disk import SimulatedCrash
 from aspenfs.sim.faults import KINDS, UPGRADE, Faults, Swarm
+from aspenfs.sim.files import FileMix, FileWorkload
 from aspenfs.sim.invariants import Violation
 from aspenfs.sim.network import Quality
 from aspenfs.sim.process import Process
@@ -45,6 +46,7 @@ class Plan:
     mix: Mix
     left_out: frozenset[int] = frozenset()  # numbers of faults
     topics: bool = False  # producers and consumers of a topic run too
+    files: FileMix | None = None  # programs use files/ too
 
 
 @dataclass(slots=True)
@@ -58,6 +60,7 @@ class Result:
     operations: int = 0
     terms: int = 0
     virtual_ns: int = 0
+    figures: dict[str, int] = field(default_factory=dict)  # of delegations
     transcript: str = ""  # its hash
 
     @property
@@ -65,7 +68,7 @@ class Result:
         return bool(self.check)
 
 
-def plan(seed: int, steps: int, nodes: int = 0, topics: bool = False) -> Plan:
+def plan(seed: int, steps: int, nodes: int = 0, topics: bool = False, files: bool = False) -> Plan:
     """The run of a seed. `nodes` 0: as many as the seed says."""
     rng = Streams(seed).stream("swarm")
     chosen = rng.choice((1, 3, 3, 3, 5))
@@ -74,8 +77,13 @@ def plan(seed: int, steps: int, nodes: int = 0, topics: bool = False) -> Plan:
         kinds += (UPGRADE,)
     swarm = Swarm(kinds, int(log_uniform(rng, 80 * MS, 3 * SECOND)))
     settings = _settings(rng)
-    mix = Mix(clients=1, readers=0, think_ns=SECOND) if topics else _mix(rng)
-    return Plan(seed, steps, nodes or chosen, settings, swarm, mix, topics=topics)
+    mix = Mix(clients=1, readers=0, think_ns=SECOND) if topics or files else _mix(rng)
+    if not files:
+        return Plan(seed, steps, nodes or chosen, settings, swarm, mix, topics=topics)
+    # A node alone has no delegations, and getting one takes a second without faults.
+    swarm = Swarm(kinds + ("exile",) * rng.choice((0, 4, 10)), swarm.gap_ns + SECOND // 2, voters_min=2)
+    nodes = max(nodes or chosen, 3)
+    return Plan(seed, steps, nodes, settings, swarm, mix, topics=topics, files=_file_mix(rng))
 
 
 def _settings(rng: random.Random) -> Settings:
@@ -100,6 +108,11 @@ def _settings(rng: random.Random) -> Settings:
 def _mix(rng: random.Random) -> Mix:
     return Mix(clients=rng.choice((2, 4, 8)), registers=rng.choice((1, 3)), names=rng.choice((2, 4)),
                think_ns=int(log_uniform(rng, MS, 50 * MS)), dedup=rng.choice((0.0, 0.5, 1.0)))  # fmt: skip
+
+
+def _file_mix(rng: random.Random) -> FileMix:
+    return FileMix(nowsync=rng.choice((0.0, 0.5, 1.0, 1.0)), roaming_changes=log_uniform(rng, 0.002, 0.1),
+                   roaming_reads=log_uniform(rng, 0.05, 1), think_s=log_uniform(rng, 0.02, 0.3))  # fmt: skip
 
 
 def run(plan: Plan, sink: Sink | None = None, watch: Callable[[Cluster], object] | None = None) -> Result:
@@ -133,6 +146,7 @@ class Simulation:
         self.faults = Faults(self.cluster, streams, plan.swarm, plan.left_out)
         self.workload = Workload(self.cluster, streams, plan.mix)
         self.topics = TopicWorkload(self.cluster, streams)
+        self.files = FileWorkload(self.cluster, streams, plan.files or FileMix())
         self.cluster.trace(f"seed {plan.seed} nodes {plan.nodes} faults {','.join(plan.swarm.kinds)} "
                            f"every {plan.swarm.gap_ns // MS} ms")  # fmt: skip
 
@@ -141,6 +155,8 @@ class Simulation:
         self.workload.start()
         if self.plan.topics:
             self.topics.start()
+        if self.plan.files:
+            self.files.start()
         scheduler = self.cluster.scheduler
         while scheduler.events < self.plan.steps:
             if scheduler.step() is None:
@@ -153,9 +169,11 @@ class Simulation:
         self.faults.heal()
         self._until("leader", LEADER_WITHIN_NS, self._has_leader)
         self.workload.stop()
+        self.files.stop()
         self._until("answers", ANSWERED_WITHIN_NS, lambda: not self.workload.busy)
         self.topics.stop()
         self._until("topics", 10 * ANSWERED_WITHIN_NS, lambda: not self.topics.busy)
+        self._until("files", ANSWERED_WITHIN_NS, lambda: not self.files.busy)
         self._probe()
         if UPGRADE in self.plan.swarm.kinds:
             self._until("level", ANSWERED_WITHIN_NS, self._has_newest_level)
@@ -163,6 +181,8 @@ class Simulation:
         self.workload.check()
         if self.plan.topics:
             self.topics.check()
+        if self.plan.files:
+            self.files.check()
 
     def _until(self, what: str, within_ns: int, holds: Callable[[], bool]) -> None:
         scheduler = self.cluster.scheduler
@@ -232,7 +252,8 @@ class Simulation:
         result.faults = self.faults.done
         result.events, result.virtual_ns = cluster.scheduler.events, cluster.scheduler.now_ns
         result.committed, result.operations = cluster.invariants.commit, self.workload.operations()
-        result.operations += len(self.topics.published)
+        result.operations += len(self.topics.published) + len(self.files.history)
+        result.figures = self.files.figures()
         result.terms = len(cluster.invariants.leaders)
         result.transcript = cluster.transcript_hash()
 

@@ -16,7 +16,6 @@ from aspenfs.sim.cluster import Cluster
 from aspenfs.sim.process import Process
 from aspenfs.sim.scheduler import MS, SECOND
 from aspenfs.sim.services import Done, ProcessStore, first_outcome
-from aspenfs.sim.threads import Signal
 
 Act = Callable[[Topics], Awaitable[Any]]
 
@@ -55,9 +54,6 @@ class Node(ProcessStore):
 
     def random_bytes(self, size: int) -> bytes:
         return self._nodes.rng.randbytes(size)
-
-    def event(self) -> Signal:
-        return Signal()
 
     def leader(self) -> int:
         return self._process.raft.leader

@@ -1,0 +1,152 @@
+"""The real tree files/ on a simulated process: its store, its tasks, and its requests to other nodes.
+
+Belongs here: what `NodeStore`, the peer network and the upkeep of files/ do for it in a daemon. Not here: the
+programs that use it (`files.py`). There is no kernel, and all bytes travel in the log.
+"""
+
+import random
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from aspenfs import errors
+from aspenfs.filesystem.volume import Blobs, Volume
+from aspenfs.kv import commands
+from aspenfs.kv.ahead import Ahead
+from aspenfs.kv.commands import Command
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Compare, Operation
+from aspenfs.sim.cluster import Cluster
+from aspenfs.sim.process import Process
+from aspenfs.sim.scheduler import SECOND
+from aspenfs.sim.services import Done, ProcessTasks, first_outcome
+from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.tree import Usage
+from aspenfs.views.files import FilesTree
+
+_ROUND_S: Final = 0.5
+_MISHAP: Final = 0.01  # of requests and replies are lost; as many are late
+
+
+class MemberStore(ProcessTasks):
+    """`kv.groups.Link`, and as much of `Store` as files/ uses, on a node that is never alone."""
+
+    alone = False
+
+    def __init__(self, process: Process) -> None:
+        super().__init__(process)
+        self.ahead = Ahead(process.engine, process.node, process.machine.clock, self.event, self)
+        self.level_changed = process.engine.level_changed
+        process.replaced.append(self.ahead.state_replaced)
+
+    @property
+    def level(self) -> int:
+        return self._process.engine.level
+
+    async def txn(self, compares: Sequence[Compare], then: Sequence[Operation], origin: object = None) -> Any:
+        return await self._execute(self._process.engine.txn_command(compares, then, ())[0], origin)
+
+    async def lease_revoke(self, lease: int) -> None:
+        await self._execute(self._process.engine.revoke_command(lease), None)
+
+    async def _execute(self, command: Command, origin: object) -> Any:
+        return await first_outcome(lambda done: self.propose(command, commands.encode(command), done, origin))
+
+    async def committed(self) -> int:
+        await self.ahead.drain()
+        return self.revision
+
+    def is_current(self, inodes: Collection[int] | None = None) -> bool:
+        return self._process.replica.can_read(inodes)
+
+    async def barrier(self, inodes: Collection[int] | None = None) -> int:
+        replica = self._process.replica
+        replica.keep_lease(inodes)
+        if not replica.can_read(inodes):
+            self._soon(replica.pump)
+            await first_outcome(lambda done: replica.read(done, inodes))
+        return self.revision
+
+    # --- Link ---
+
+    @property
+    def has_leader(self) -> bool:
+        return bool(self._process.raft.leader)
+
+    def check(self, operations: Sequence[Operation]) -> None:
+        """A simulated node has no reserve of space and no quarantine."""
+
+    def chunk_bytes(self, operations: Sequence[Operation]) -> int:
+        return 0
+
+    async def prepare(self, operations: Sequence[Operation]) -> None:
+        """Now and then it takes time, as pushing chunks does."""
+        rng = self._process.machine.rng
+        if rng.random() < 0.1:
+            await self.sleep(rng.expovariate(20))
+
+    def propose(self, command: Command, encoded: bytes, done: Done, origin: object = None) -> None:
+        self._process.replica.propose(encoded, (command, origin), done)
+        self._soon(self._process.replica.pump)
+
+
+class Host(Mount):
+    """One mount of files/, and its `PeerRequests`. `hosts`: the newest one of each node."""
+
+    def __init__(self, cluster: Cluster, process: Process, hosts: Mapping[int, "Host"], rng: random.Random, *,
+                 nowsync: bool) -> None:  # fmt: skip
+        self._cluster, self._hosts, self._rng = cluster, hosts, rng
+        self.process, self.node, self.nowsync = process, process.node, nowsync
+        self.handlers: dict[str, Callable[[Any, Any], Awaitable[Any]]] = {}
+        self.store = MemberStore(process)
+        self.volume = Volume(
+            cast("Store", self.store), cast("Blobs", None), process.machine.clock, tasks=self.store,
+            is_member=lambda node: node in process.configuration.members,
+            peers=self, nowsync=nowsync)  # fmt: skip
+        self.tree = FilesTree(self.volume, lambda: Usage(0, 0, 0, 0, 0), self, atime=False)
+        process.replaced.extend((self.volume.delegations.state_replaced, self.tree.replaced))
+        self.store.spawn(self._keep_up)
+
+    @property
+    def sends_flush(self) -> bool:
+        return True
+
+    async def _keep_up(self) -> None:
+        while True:
+            with suppress(errors.AspenError):
+                if self.volume.formatted:
+                    await self.volume.delegations.round()
+            await self.store.sleep(_ROUND_S)
+
+    # --- PeerRequests ---
+
+    def handle(self, kind: str, handler: Callable[[Any, Any], Awaitable[Any]]) -> None:
+        self.handlers[kind] = handler
+
+    def connected(self) -> set[int]:
+        return {node for node in self._cluster.running if self._cluster.network.reachable(node, self.node)}
+
+    async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
+        def begin(done: Done) -> None:
+            def reply(outcome: object) -> None:
+                self._cluster.trace(f"node {to} answers {kind} {body} of node {self.node}: {outcome}")
+                self._carry(to, self.node, lambda: done(outcome))
+
+            def arrive() -> None:
+                host = self._hosts[to]
+                if host.process.alive:
+                    host.store.serve(lambda: host.handlers[kind](self.node, body), reply)
+
+            self._carry(self.node, to, arrive)
+            timeout_ns = int(timeout_s * SECOND) if to in self._cluster.running else 0
+            self._cluster.scheduler.after(
+                timeout_ns, lambda: done(errors.PeerUnreachable("no reply")), "files"
+            )
+
+        return await first_outcome(begin)
+
+    def _carry(self, sender: int, to: int, arrive: Callable[[], object]) -> None:
+        chance = self._rng.random()
+        if self._cluster.network.reachable(sender, to) and chance > _MISHAP:
+            late_ns = self._rng.randrange(2 * SECOND) if chance < 2 * _MISHAP else 0
+            self._cluster.scheduler.after(self._cluster.question_ns() + late_ns, arrive, "files")
