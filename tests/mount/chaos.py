@@ -55,6 +55,7 @@ class Report(NamedTuple):
     usable_s: list[float]  # after each fault
     states_compared: int
     calls: dict[str, dict[str, int]]  # by client and outcome
+    series: dict[str, int]  # the counts of `chaos_series.py`
     revisions_watched: int
     judged_s: float
 
@@ -94,11 +95,11 @@ class Chaos:
     """One run. A context manager: nothing is left behind."""
 
     def __init__(self, seed: int, *, nodes: int = 3, hurry: float = 1.0, usable_s: float = USABLE_S,
-                 say: Callable[[str], object] = lambda _: None) -> None:  # fmt: skip
+                 mode: str = "wsync", say: Callable[[str], object] = lambda _: None) -> None:  # fmt: skip
         """`hurry`: how much shorter than usual faults last."""
         self.seed, self.rng, self.say = seed, random.Random(seed), say
         self.cluster = Cluster(nodes, network=usable_network(nodes), options="consistency=strict",
-                               deadline_s=_FINISH_S)  # fmt: skip
+                               mode=mode, deadline_s=_FINISH_S)  # fmt: skip
         self.usable_within_s = usable_s
         self.loads: list[Load] = []
         self.faults: list[Fault] = []
@@ -124,7 +125,7 @@ class Chaos:
         """Strikes with `kinds` in order, or at random for `seconds`. Broken says what does not hold."""
         begun = time.monotonic()
         self.cluster.start()
-        (self.cluster[1]).sh("mkdir files/chaos kv/chaos")
+        (self.cluster[1]).sh("mkdir files/chaos kv/chaos; sync files/chaos")
         self._start_load(time.monotonic())
         for kind in kinds if kinds is not None else self._at_random(begun + seconds):
             self._strike(kind)
@@ -145,6 +146,7 @@ class Chaos:
             self.usable_s,
             self.compared,
             {name: _counted(operations) for name, operations in histories.items()},
+            dict(sum((one["series"] for one in told), Counter())),
             watched,
             round(time.monotonic() - judging, 1),
         )
@@ -176,7 +178,7 @@ class Chaos:
     def _start_load(self, began: float) -> None:
         for node in self.cluster:
             job = Job(node.number, self.seed, str(node.mountpoint), str(node.state / "ctl.sock"),
-                      str(node.base / "load"), began, EPOCH_S)  # fmt: skip
+                      str(node.base / "load"), began, EPOCH_S, node.is_nowsync)  # fmt: skip
             self.loads.append(Load(job))
         for load in self.loads:
             load.done()
@@ -189,6 +191,7 @@ class Chaos:
 
     def _compare(self) -> None:
         """Nothing changes now: every node must come to the same state."""
+        self.cluster.acknowledge_losses()
         self.cluster.wait_healthy(CALM_S)
         digests = self.cluster.digests(CALM_S)
         if len(set(digests.values())) != 1:

@@ -37,6 +37,7 @@ class Job(NamedTuple):
     output: str  # histories: OUTPUT-NAME
     began: float  # monotonic: when epoch 0 did
     epoch_s: float
+    is_nowsync: bool = False
 
 
 class _OnceClient(Client):
@@ -141,8 +142,10 @@ class Directories:
                     with contextlib.suppress(FileExistsError):
                         os.mkdir(directory)
             self._open[path] = os.open(full, os.O_RDONLY | os.O_DIRECTORY)
+            if make:
+                os.fsync(self._open[path])  # with `nowsync` the directory itself could be lost
         except OSError:
-            time.sleep(0.05)
+            self.failed()
             return None
         return self._open[path]
 

@@ -42,9 +42,11 @@ class InFiles(Workload):
     @abstractmethod
     def act(self, directory: int, epoch: int) -> None: ...
 
-    def attempt(self, call: Call, act: Callable[[], object], *, result: object = True,
+    def attempt(self, call: Call, directory: int, act: Callable[[], object], *, result: object = True,
                 refused: int = 0) -> None:  # fmt: skip
-        """Makes a call of the history: its result is `result`, or False for the errno `refused`."""
+        """Makes a call of the history: its result is `result`, or False for the errno `refused`.
+
+        With `nowsync` the call includes an fsync of `directory`, without which it may be lost."""
         try:
             act()
         except OSError as error:
@@ -53,7 +55,13 @@ class InFiles(Workload):
             else:
                 self.directories.failed()
             return
-        self.history.returns(call, result)
+        try:
+            if self.job.is_nowsync:
+                os.fsync(directory)
+        except OSError:
+            self.directories.failed()
+        else:
+            self.history.returns(call, result)
 
     def absent(self, name: str, path: str, result: Any) -> None:
         """Not even the directory of that path is there."""
@@ -78,15 +86,18 @@ class Names(InFiles):
         if draw < 0.30:
             token = self.token()
             made = functools.partial(os.symlink, token, name, dir_fd=directory)
-            self.attempt(call("create", path, token), made, refused=errno.EEXIST)
+            self.attempt(call("create", path, token), directory, made, refused=errno.EEXIST)
         elif draw < 0.45:
             unlinked = functools.partial(os.unlink, name, dir_fd=directory)
-            self.attempt(call("unlink", path), unlinked, refused=errno.ENOENT)
+            self.attempt(call("unlink", path), directory, unlinked, refused=errno.ENOENT)
         elif draw < 0.70:
             source, target = (name, own) if draw < 0.60 else (own, name)
             moved = functools.partial(os.rename, source, target, src_dir_fd=directory, dst_dir_fd=directory)
             self.attempt(
-                call("rename", f"{epoch}/{source}", f"{epoch}/{target}"), moved, refused=errno.ENOENT
+                call("rename", f"{epoch}/{source}", f"{epoch}/{target}"),
+                directory,
+                moved,
+                refused=errno.ENOENT,
             )
         else:
             self._look(directory, path, name)
@@ -136,7 +147,7 @@ class Files(InFiles):
             try:
                 if os.write(descriptor, data) != len(data):
                     raise OSError(errno.EIO, "a short write")
-                if self.rng.random() < 0.5:
+                if self.rng.random() < 0.5 or self.job.is_nowsync:
                     os.fsync(descriptor)
             finally:
                 os.close(descriptor)
@@ -145,7 +156,7 @@ class Files(InFiles):
             self.directories.failed()
             return
         moved = functools.partial(os.rename, draft, name, src_dir_fd=directory, dst_dir_fd=directory)
-        self.attempt(call, moved, result=None)
+        self.attempt(call, directory, moved, result=None)
 
     def _look(self, directory: int, epoch: int, name: str) -> None:
         call = self.history.call(self.process, "read", f"{epoch}/{name}")
@@ -182,7 +193,7 @@ class Appends(InFiles):
             return
         token = self.token()
         call = self.history.call(self.process, "append", str(epoch), token)
-        self.attempt(call, lambda: self._append(directory, token.encode() + b"\n"), result=None)
+        self.attempt(call, directory, lambda: self._append(directory, token.encode() + b"\n"), result=None)
 
     def _append(self, directory: int, line: bytes) -> None:
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT

@@ -15,6 +15,7 @@ from typing import Final
 from aspenfs.sim import history
 from tests.mount.chaos_clients import Gate, Job, Keys, Watcher, Workload
 from tests.mount.chaos_files import Appends, Files, Locked, Names
+from tests.mount.chaos_series import Builder, Visitor
 
 WATCH_S: Final = 60.0  # for the end to be seen
 
@@ -22,8 +23,10 @@ WATCH_S: Final = 60.0  # for the end to be seen
 class Load:
     def __init__(self, job: Job) -> None:
         self.job, self.gate = job, Gate()
-        kinds: list[type[Workload]] = [Keys, Keys, Names, Files, Appends, Locked]
+        kinds: list[type[Workload]] = [Keys, Keys, Names, Files, Appends, Locked, Visitor]
         self.clients = [kind(job, number, self.gate) for number, kind in enumerate(kinds)]
+        self.builder = Builder(job, len(kinds), self.gate)
+        self.clients.append(self.builder)
         self.watcher = Watcher(job)
 
     def serve(self) -> None:
@@ -69,6 +72,7 @@ class Load:
         failures = [*(client.failure for client in self.clients), self.watcher.failure]
         told = {
             "answers": answers,
+            "series": self.builder.counts,
             "watch": (self.watcher.from_revision, self.watcher.upto, self.watcher.batches),
             "failures": [failure for failure in failures if failure],
         }

@@ -29,6 +29,7 @@ from tests.mount.mounting import BIN, Mount, alive, wait_for
 from tests.mount.networks import Network, usable_network
 
 NAME: Final = "demo"
+MODES: Final = ("wsync", "nowsync", "mixed")  # mixed: `nowsync` on the nodes with even numbers
 COMMAND_S: Final = 60.0  # for the programs of ours: two cores may start many at once
 DYING_S: Final = 2.0  # for the threads of a killed daemon to end
 ANSWER_S: Final = 5.0  # of a daemon that is well, to a request for its status
@@ -127,11 +128,18 @@ class Node(Mount):
             return None
         return found
 
+    def figure(self, name: str) -> int:
+        return int(self.call("status")["figures"][name])
+
     # --- life ---
 
     @property
     def lives(self) -> bool:
         return bool(self.pid) and alive(self.pid) and not is_dying(self.pid) and not self.paused
+
+    @property
+    def is_nowsync(self) -> bool:
+        return "nowsync" in self.options.split(",")
 
     @property
     def addresses(self) -> list[str]:
@@ -217,12 +225,16 @@ class Cluster:
     """Nodes by number, from 1. Close it, whatever happens: `with Cluster(3) as cluster`."""
 
     def __init__(self, nodes: int = 3, *, network: Network | None = None, options: str = "",
-                 deadline_s: float = 290.0) -> None:  # fmt: skip
+                 mode: str = "wsync", deadline_s: float = 290.0) -> None:  # fmt: skip
+        """`mode`: one of MODES."""
         self.network = network or usable_network(nodes)
         numbers = range(1, nodes + 1)
         self.nodes = {
             number: Node(number, self.network, options, deadline_s=deadline_s) for number in numbers
         }
+        for node in self:
+            if mode == "nowsync" or (mode == "mixed" and node.number % 2 == 0):
+                node.options = f"{options},nowsync".lstrip(",")
 
     def __enter__(self) -> "Cluster":
         return self
@@ -326,6 +338,12 @@ class Cluster:
 
         assert wait_for(elected, seconds), self.describe()
         return found[0]
+
+    def acknowledge_losses(self) -> None:
+        """A loss under `nowsync` is a problem of its node until `aspen sync` has reported it."""
+        for node in self:
+            if node.is_nowsync:
+                node.aspen("sync", check=False)
 
     def wait_healthy(self, seconds: float = WAIT_S) -> None:
         """Every node is there, complains about nothing, sees every member and has what the leader has."""

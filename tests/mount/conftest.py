@@ -32,7 +32,7 @@ def shared_mount() -> Iterator[Mount]:
     assert os.path.exists("/dev/fuse"), "no /dev/fuse: load the fuse module, or run `tools/test --fast`"
     nodes = int(os.environ.get("ASPEN_TEST_NODES", "0"))
     if nodes:
-        with Cluster(nodes) as cluster:
+        with Cluster(nodes, mode=os.environ.get("ASPEN_TEST_MODE", "wsync")) as cluster:
             cluster.start().rest()
             yield cluster[nodes]
         return

@@ -7,6 +7,9 @@ its seed and number of steps alone, so a failure can be run again.
 The directory that is tried may be there on several mounts: each call is made on one of them. That is for
 mounts with consistency=strict, where no kernel knows anything but what it asks for. And the calls may be
 those of several users, each made as one of them.
+
+The first third of a run stays on the first mount, which so gets delegations. The second third changes the
+mount now and then, and recalls them. The last third draws a mount for each call.
 """
 
 import errno
@@ -41,6 +44,7 @@ MODES_OF_USERS: Final = (*MODES, 0o666, 0o777, 0o2777, 0o6777)
 HANDLES_MAX: Final = 6
 WALK_EVERY: Final = 30  # steps after which it is seen anew which paths exist
 LOOK_EVERY: Final = 150  # steps between comparisons of the whole trees
+MOVES: Final = (0.0, 0.05, 1.0)  # the chance that a call draws a new mount, in each third of a run
 CLOCK_NS: Final = 20_000_000  # the kernel's own clock for times of files may be this much behind
 Outcome = object
 Call = Callable[[str], Outcome]  # what is done in one place, below its root
@@ -87,13 +91,16 @@ class Differential:
     def run(self, steps: int) -> None:
         """Makes `steps` calls in both places; Difference tells where they part."""
         weights = [weight for weight, _ in self.actions]
+        mount = self.mounts[0]
         try:
-            for _ in range(steps):
+            for step in range(steps):
                 if self.step % WALK_EVERY == 0:
                     self._walk()
                 self.step += 1
                 if len(self.mounts) > 1:
-                    self._go(self.rng.choice(self.mounts))
+                    if self.rng.random() < MOVES[step * len(MOVES) // steps]:
+                        mount = self.rng.choice(self.mounts)
+                    self._go(mount)
                 self.rng.choices(self.actions, weights)[0][1]()
                 if self.step % LOOK_EVERY == 0:
                     self.compare_trees()

@@ -4,6 +4,7 @@ and after each test.
 Two more places in its network are free, for nodes that are not members (yet).
 """
 
+import os
 from collections.abc import Iterator
 
 import pytest
@@ -23,8 +24,10 @@ def network() -> Iterator[Network]:
 
 
 @pytest.fixture(scope="module")
-def shared_cluster(network: Network) -> Iterator[Cluster]:
-    with Cluster(NODES, network=network) as cluster:
+def shared_cluster(network: Network, request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """A test file's constant MODE, or else ASPEN_TEST_MODE, chooses one of `clusters.MODES`."""
+    mode = getattr(request.module, "MODE", os.environ.get("ASPEN_TEST_MODE", "wsync"))
+    with Cluster(NODES, network=network, mode=mode) as cluster:
         yield cluster.start()
 
 

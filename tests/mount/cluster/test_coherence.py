@@ -473,9 +473,10 @@ def steps():
 """) as step:  # fmt: skip
         assert step() == "open"
         own_cluster.isolate(first)
-        if has_network:
-            assert step() == "written"
-        assert step() == "110"
+        told = step()
+        if has_network and told == "written":  # under a delegation; then close(2) waits
+            told = step()
+        assert told == "110"
         own_cluster.mend()
 
 

@@ -35,13 +35,14 @@ def test_random_calls_on_three_strict_mounts_have_the_outcomes_of_ext4(ext4: Pat
     """Longer: `tools/posix_long --nodes 3`."""
     before = os.umask(0o022)
     try:
-        with Cluster(3, options="consistency=strict", deadline_s=300) as cluster:
+        with Cluster(3, options="consistency=strict", mode="mixed", deadline_s=300) as cluster:
             cluster.start()
-            right = ext4 / "random-several"
-            first, *others = (node.mountpoint / "files" / "random" for node in cluster)
-            for place in (right, first):
-                place.mkdir()
-            Differential(right, first, 1, others, users=True).run(1200)
+            for seed, order in enumerate([(3, 1, 2), (2, 3, 1)], 1):  # a holder of each mode
+                right = ext4 / f"random-several-{seed}"
+                first, *others = (cluster[number].mountpoint / "files" / str(seed) for number in order)
+                for place in (right, first):
+                    place.mkdir()
+                Differential(right, first, seed, others, users=True).run(750)
             assert len(set(cluster.digests().values())) == 1
     finally:
         os.umask(before)

@@ -11,6 +11,7 @@ from aspenfs.daemon import installed
 from aspenfs.kv import levels
 from tests.mount import releases
 from tests.mount.cluster.test_catching_up import WHOLE_STATE
+from tests.mount.cluster.test_delegations import ACCEPTED, held_directory
 from tests.mount.clusters import Cluster, Node
 from tests.mount.releases import Release, upgrade
 
@@ -107,6 +108,7 @@ def test_level_rises_by_itself_when_the_last_host_is_upgraded(
     with writing(last, first):
         for node in (first, second):
             upgrade(node)
+            node.options = "nowsync" if node is second else ""
             restart(node, cluster)
             assert node.sh("cat files/note") == "written by the old release\n"
     # Each of them leads once, and all see what the others write.
@@ -128,6 +130,7 @@ def test_level_rises_by_itself_when_the_last_host_is_upgraded(
     assert releases == {"n1": installed.release(), "n2": installed.release(), "n3": "0.1.0"}
     assert installed.release() != "0.1.0"
     assert not share_locks(first, second)
+    assert not any(node.figure(name) for node in (first, second) for name in (ACCEPTED, "read_lease_held"))
     assert "upgrade:\n  members:\n    n3\n" in first.sh("cat cluster/status")
 
     upgrade(last)
@@ -136,6 +139,8 @@ def test_level_rises_by_itself_when_the_last_host_is_upgraded(
     assert not any(map(to_upgrade, cluster))
     assert share_locks(first, second)
     assert share_locks(last, first)
+    for node in cluster:
+        held_directory(cluster, node)
     check_events_work(first, last)
     cluster.wait_for(lambda: f"feature level {levels.KNOWN} is in force" in first.sh("cat cluster/events"))
     assert last.sh("cat files/note") == "written by the old release\n"
