@@ -188,6 +188,8 @@ class GroupQueue:
             fits = weight <= limits.GROUP_OPS_MAX and size_bytes <= limits.GROUP_BYTES
             if batch and not (fits and one.fences in ((), fences)):
                 break
+            if batch and self.stall and one.counters:  # the work before a refused chunk need not be lost
+                break
             batch.append(unsent.popleft())
         return batch
 

@@ -290,3 +290,20 @@ async def test_a_late_group_ends_the_stall_of_its_repetition(store: HostStore, o
     store.catch_up()
     write(store, b"b")
     assert store.ahead.has_room
+
+
+@with_a_life
+async def test_the_work_before_a_refused_chunk_is_committed(store: HostStore, other: HostStore) -> None:
+    naming = merge(COUNT, add(0, 1))
+
+    async def prepare(operations: Sequence[object]) -> None:
+        if naming in operations:
+            raise errors.NoSpace
+
+    vars(store.link)["prepare"] = prepare
+    for _ in range(200):
+        write(store, b"a")
+    store.ahead.accept([], [naming])
+    write(store, b"b")
+    await store.ahead.drain()
+    assert (value(other), store.ahead.lost_count) == (b"a" * 200, 2)
