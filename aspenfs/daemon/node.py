@@ -225,6 +225,7 @@ class Node:
             sync=self.blob_sync,
             leads=lambda: consensus.leading,
             refusal=lambda: store.space.refusal,
+            free_bytes=disk.free_bytes,
         )
         store.observe(replicator.observe, (BLOB_PREFIX[:2],))
         store.replaced.append(replicator.state_replaced)

@@ -193,6 +193,12 @@ class Delegations:
                 self._positions[ino] = position
         return result
 
+    async def recall(self, ino: int) -> None:
+        """Before a change that is checked outside its transaction: recalls the inode from another holder,
+        whose uncommitted work would otherwise come between the check and the change."""
+        if not (self._store.alone or self.is_under_way(ino)):
+            await self._demand(RECALL, (ino,))
+
     def _predecessor(self, inodes: Sequence[int], *, is_upkeep: bool) -> int:
         """The position of the uncommitted work that a change must follow, and fail with; 0 if there is none.
 
@@ -215,9 +221,11 @@ class Delegations:
             if mark not in own or ino in closed:
                 return 0
             own[mark].note()
-        # A copy may name a chunk that this node lacks, and so could not push: it relies on the chunk's count.
-        if footprint.counts_chunks and not all(map(self._volume.blobs.has, layout.named_by(then))):
-            return 0
+        if footprint.may_name_chunks and (digests := list(layout.named_by(then))):
+            # A chunk that cannot reach a majority would lose the whole queue. A copy or a cut may name one
+            # that this node lacks.
+            can_push = all(map(self._volume.blobs.has, digests)) and self._volume.replicas.poll_room()
+            return mark if can_push else 0
         return mark
 
     async def _commit(

@@ -40,7 +40,7 @@ class Footprint(NamedTuple):
     created: list[int]
     deleted: list[int]
     is_coverable: bool  # besides these it only adds to counters
-    counts_chunks: bool
+    may_name_chunks: bool
 
 
 def footprint(compares: Sequence[Compare], then: Sequence[Operation]) -> Footprint | None:
@@ -48,7 +48,7 @@ def footprint(compares: Sequence[Compare], then: Sequence[Operation]) -> Footpri
     inodes: dict[int, None] = {}
     created: list[int] = []
     deleted: list[int] = []
-    is_coverable, counts_chunks = True, False
+    is_coverable, may_name_chunks = True, False
     for operation in then:
         code, key = operation[0], operation[1]
         kind = key[:3]
@@ -60,10 +60,12 @@ def footprint(compares: Sequence[Compare], then: Sequence[Operation]) -> Footpri
                     created.append(ino)
                 elif code == DELETE:
                     deleted.append(ino)
+            elif kind == layout.EXTENT_PREFIX and code == PUT:  # cutting an extent changes no count
+                may_name_chunks = True
         elif code != MERGE or kind not in _COUNTERS:
             is_coverable = False
         elif kind == layout.BLOB_PREFIX:
-            counts_chunks = True
+            may_name_chunks = True
     if not inodes:
         return None
     for _, _, key, _ in compares:
@@ -73,7 +75,7 @@ def footprint(compares: Sequence[Compare], then: Sequence[Operation]) -> Footpri
             is_coverable = False
     for ino in created:
         del inodes[ino]
-    return Footprint(list(inodes), created, deleted, is_coverable, counts_chunks)
+    return Footprint(list(inodes), created, deleted, is_coverable, may_name_chunks)
 
 
 def read(store: Store, ino: int) -> int:

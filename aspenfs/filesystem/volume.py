@@ -80,6 +80,9 @@ class Replicas(Protocol):
     def removes_rows(self) -> bool:
         """Is it this node that takes away the rows of collected blobs?"""
 
+    def poll_room(self) -> bool:
+        """Whether a majority has lately reported room for more chunks. Requests new reports when due."""
+
     def is_pinned(self, digest: bytes) -> bool:
         """A node was promised that this chunk stays. Losing that makes it a candidate again."""
 
@@ -93,6 +96,9 @@ class NoReplicas:
 
     is_clustered, may_collect, removes_rows = False, True, True
     objects = None
+
+    def poll_room(self) -> bool:
+        return True
 
     def is_pinned(self, digest: bytes) -> bool:
         return False

@@ -360,3 +360,27 @@ def test_an_open_orphan_in_the_middle_of_a_removed_tree_stays_and_delays_no_othe
         assert await b.read(files[5]) == b"data"
 
     run(test)
+
+
+def test_cutting_a_chunk_that_this_node_lacks_waits_for_its_commit() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, d = await workers(hosts, count=1)
+        data = b"x" * 20_000
+        ino = await a.create(d, b"f", data)
+        await a.publish()
+        hosts.blobs.delete([hosts.blobs.put(data)])
+        await a.tree.content.truncate(ino, 10_000)
+        assert not a.delegations.is_under_way(ino)
+        hosts.blobs.put(data)
+
+    run(test)
+
+
+def test_without_room_on_a_majority_only_changes_with_chunks_wait_for_their_commit() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, d = await workers(hosts, count=1)
+        a.volume.replicas.poll_room = lambda: False
+        large, small = await a.create(d, b"large", b"x" * 20_000), await a.create(d, b"small", b"x")
+        assert [a.delegations.is_under_way(ino) for ino in (large, small)] == [False, True]
+
+    run(test)

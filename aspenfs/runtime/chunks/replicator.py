@@ -29,6 +29,7 @@ from aspenfs.runtime.chunks.pins import Pins
 from aspenfs.runtime.chunks.push import Pusher
 from aspenfs.runtime.chunks.receive import Receiver
 from aspenfs.runtime.chunks.repair import DELAY_S, Repair
+from aspenfs.runtime.chunks.room import PeerRoom
 from aspenfs.seams import Clock, PeerRequests
 
 LACKS_TIMEOUT_S: Final = 5.0
@@ -77,10 +78,11 @@ class ChunkReplicator:
     def __init__(self, chunk_store: BlobStore, store: Store, peers: PeerRequests,
                  configuration: Callable[[], Configuration], node: NodeId, clock: Clock, garbage: Garbage, *,
                  sync: Callable[[], Awaitable[None]], leads: Callable[[], bool],
-                 refusal: Callable[[], NoSpace | None] = lambda: None) -> None:  # fmt: skip
+                 refusal: Callable[[], NoSpace | None] = lambda: None,
+                 free_bytes: Callable[[], int] = lambda: 0) -> None:  # fmt: skip
         """`configuration` is the one in force here, the same object until it changes. `garbage` is that of
         the volume over these chunks. `sync` returns when what was put before is on disk (`GroupSync`).
-        `refusal` says why nothing may be written now. To be made inside the loop."""
+        `refusal` says why nothing may be written now. `free_bytes`: of the disk. Made inside the loop."""
         self.chunk_store, self.store, self.node = chunk_store, store, node
         self._configuration, self._refusal, self._leads = configuration, refusal, leads
         self._known: Configuration | None = None  # what `_shared` was derived from
@@ -88,6 +90,7 @@ class ChunkReplicator:
         self._now = clock.monotonic_ns
         self.pins = Pins(self._now)
         self.pusher = Pusher(chunk_store, peers, configuration, node, sync, self._now)
+        self._room, self._free_bytes = PeerRoom(peers, configuration, node, self._now), free_bytes
         self.fetcher = Fetcher(chunk_store, peers, self._now, self._has_room, self._kept)
         self.receiver = Receiver(chunk_store, self.pins, sync, self._has_room, self.damaged)
         self.repair = Repair(store, chunk_store, self.fetcher, peers.connected, self._is_busy)
@@ -96,6 +99,7 @@ class ChunkReplicator:
         )
         self.receiver.serve(peers)
         peers.handle(wire.LACKS, self._lacks)
+        peers.handle(wire.ROOM, self._report_room)
         self._peers = peers
         self.objects: Remote | None = None
         self.get, self.has, self.delete = chunk_store.get, chunk_store.has, chunk_store.delete
@@ -123,6 +127,7 @@ class ChunkReplicator:
         if not self.is_clustered:
             return digest
         self.pins.add(digest)
+        self._room.note_stored(len(data))
         # What is named already needs no push: who names it again compares the count. And what was here,
         # but is not named, may be on the others too: they are asked before it is proposed.
         if is_new and references.count(self.store, digest) <= 0:
@@ -136,6 +141,9 @@ class ChunkReplicator:
     @property
     def removes_rows(self) -> bool:
         return not self.is_clustered or self._leads()
+
+    def poll_room(self) -> bool:
+        return self._room.poll()
 
     def is_pinned(self, digest: bytes) -> bool:
         return digest in self.pins
@@ -211,6 +219,7 @@ class ChunkReplicator:
         """Serves until cancelled. SyncFailed ends it, and must end the node."""
         async with trio.open_nursery() as nursery:
             self.pusher.start(nursery)
+            self._room.start(nursery)
             self.fetcher.start(nursery)
             try:
                 nursery.start_soon(self.repair.run)
@@ -221,6 +230,7 @@ class ChunkReplicator:
                 await trio.sleep_forever()
             finally:
                 self.pusher.stop()
+                self._room.stop()
                 self.fetcher.stop()
 
     def state_replaced(self) -> None:
@@ -242,6 +252,9 @@ class ChunkReplicator:
     async def _lacks(self, node: int, body: Any) -> tuple[int, bool]:
         status = self.status()
         return status.missing, status.walked == 1.0
+
+    async def _report_room(self, node: int, body: Any) -> int:
+        return self._free_bytes() if self._has_room() else 0
 
     def status(self) -> ReplicationStatus:
         pusher, fetcher, repair = self.pusher, self.fetcher, self.repair

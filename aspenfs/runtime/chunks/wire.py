@@ -15,6 +15,7 @@ PUT: Final = "blob.put"  # [[digest, bytes], ...]; the answer: a PutResult for e
 HAVE: Final = "blob.have"  # [digest, ...]; the answer: bytes, one for each: 1 on disk and spared, 0 not here
 GET: Final = "blob.get"  # [digest, ...]; the answer: the bytes, or nil, of at least the first, in order
 LACKS: Final = "blob.lacks"  # nil; the answer: [chunks known to be missing there, are these all?]
+ROOM: Final = "blob.room"  # nil; the answer: the free bytes of its disk, 0 if it refuses chunks
 
 BATCH_BYTES_MAX: Final = PEER_REQUEST_BYTES_MAX - 64 * KIB  # chunks and what comes with them, in one message
 CHUNK_OVERHEAD: Final = DIGEST_BYTES + 16  # what comes with a chunk, at most
@@ -85,6 +86,12 @@ def lack_of(answer: Any) -> tuple[int, bool]:
         if type(missing) is int and missing >= 0 and type(all_known) is bool:
             return missing, all_known
     raise ProtocolError("blobs: not what a node lacks")
+
+
+def room_of(answer: Any) -> int:
+    if type(answer) is not int:
+        raise ProtocolError("blobs: not a number of free bytes")
+    return answer
 
 
 def _check_digest(digest: Any) -> None:

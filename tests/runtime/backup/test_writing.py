@@ -177,6 +177,9 @@ def test_a_chunk_that_is_not_here_comes_from_another_node(tmp_path: Path) -> Non
             is_clustered, may_collect, removes_rows = False, True, True
             objects = None
 
+            def poll_room(self) -> bool:
+                return True
+
             def is_pinned(self, digest: bytes) -> bool:
                 return False
 

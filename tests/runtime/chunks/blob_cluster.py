@@ -162,7 +162,7 @@ class Node:
     def __init__(self, cluster: "Cluster", number: int) -> None:
         self.cluster, self.number = cluster, number
         self.disk = SimDisk()
-        self.full = False
+        self.full, self.free_bytes = False, 1 << 40
         self.leads = number == 1
         self.store = LoggedStore(cluster.log)
         self.start()
@@ -175,7 +175,7 @@ class Node:
             self.blobs, self.store, Port(self.cluster.network, self.number),
             lambda: self.cluster.configuration, NodeId(self.number), TrioClock(), garbage,
             sync=self._sync, leads=lambda: self.leads,
-            refusal=lambda: errors.NoSpace("full") if self.full else None,
+            refusal=lambda: errors.NoSpace("full") if self.full else None, free_bytes=lambda: self.free_bytes,
         )  # fmt: skip
         self.store.before_propose = self.replicator.before_propose
         self.volume = Volume(
