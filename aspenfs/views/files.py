@@ -62,7 +62,7 @@ class FilesTree(Tree):
         self.content = Content(volume)
         self.names = Namespace(volume, self.content, self.is_open, mount.knows)
         self.writer = Writer(volume, self.content)
-        self.gate = Gate(volume, self.writer, mount, waits_always=sync)
+        self.gate = Gate(volume, self.writer, mount, self.is_open, waits_always=sync)
         self.read_gate = self.gate
         self.orphans = Orphans(volume, self.content, self.is_open, mount.knows)
         self.locks = Locks(volume, self.orphans.session, lambda _: self.gate.enter())
@@ -231,6 +231,7 @@ class FilesTree(Tree):
 
     async def link(self, ino: int, parent: int, name: bytes) -> Attr:
         await self.gate.enter()
+        self.gate.before_link(ino)
         inode = await self.names.link(ino, parent, name, first=ino in self.open_files.unnamed)
         if ino in self.open_files.unnamed:
             self.open_files.unnamed.discard(ino)
@@ -258,6 +259,7 @@ class FilesTree(Tree):
         caller: Caller | None = None,
     ) -> None:
         await self.gate.enter()
+        self.gate.before_rename(parent, name)
         owner = (0, 0) if caller is None else (caller.uid, caller.gid)
         removed = await rename(self.names, parent, name, new_parent, new_name, flags, owner)
         if removed is not None:
@@ -325,21 +327,22 @@ class FilesTree(Tree):
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
         await self.gate.enter()
-        keeps_group = self._check_acl_change(ino, name, caller)
+        keeps_group = await self._check_acl_change(ino, name, caller)
         await self.attributes.set(ino, name, value, keeps_group=keeps_group)
         await self.gate.leave(ino)
 
-    def _check_acl_change(self, ino: int, name: bytes, caller: Caller | None) -> bool:
+    async def _check_acl_change(self, ino: int, name: bytes, caller: Caller | None) -> bool:
         """Raises NotPermitted as for a change of mode. Returns whether the set-group-ID bit stays."""
         if caller is None or not caller.uid or not self.mount.owners_shown or not name.startswith(b"system."):
             return True
+        await self.volume.delegations.recall(ino)
         attr = self.stats.existing(ino)
         check_owner(attr, caller)
         return in_group(caller, attr.gid)
 
     async def removexattr(self, ino: int, name: bytes, caller: Caller | None = None) -> None:
         await self.gate.enter()
-        self._check_acl_change(ino, name, caller)
+        await self._check_acl_change(ino, name, caller)
         try:
             await self.attributes.remove(ino, name)
         except errors.NoAttribute:

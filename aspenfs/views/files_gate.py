@@ -7,7 +7,7 @@ transaction itself has waited, and nothing is left to wait for.
 Not here: the operations (`files.py`, `files_open.py`), and reporting to the operator (`daemon/losses.py`).
 """
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from aspenfs import errors
 from aspenfs.filesystem import layout
@@ -25,13 +25,14 @@ class Gate:
 
     `waits_always`: the mount option `sync`."""
 
-    def __init__(self, volume: Volume, writer: Writer, mount: Mount, *, waits_always: bool) -> None:
+    def __init__(self, volume: Volume, writer: Writer, mount: Mount, is_open: Callable[[int], bool], *,
+                 waits_always: bool) -> None:  # fmt: skip
         self._volume, self._store, self._writer, self._mount = volume, volume.store, writer, mount
-        self._delegations, self._waits_always = volume.delegations, waits_always
+        self._delegations, self._is_open, self._waits_always = volume.delegations, is_open, waits_always
         self._joiner = Joiner(writer, self._on_failure, mount.invalidate_data)
         self.error_count = 0  # failures of changes that had returned; it numbers them
         self._errors: dict[int, tuple[int, errors.AspenError]] = {}  # by open inode; 0 stands for all
-        self._unreported: dict[int, None] = {}  # inodes with a loss that no call has reported, oldest first
+        self._unreported: dict[int, errors.AspenError] = {}  # by any call; by inode, oldest first
         self._delegations.on_loss.append(self._on_loss)
 
     # --- the changes of other nodes ---
@@ -76,6 +77,13 @@ class Gate:
             await self._joiner.finish(each)
         return True
 
+    async def before_write_check(self, ino: int) -> None:
+        """Before a write tests the file's mode: applies the work of another holder. Not while a run is open,
+        because the wait would tear an append whose first part has passed that test."""
+        run = self._joiner.runs.get(ino)
+        if run is None or not run.is_open:
+            await self._delegations.recall(ino)
+
     async def leave(self, ino: int, *, close_follows: bool = False) -> None:
         """After a change of an inode or of a name in it: waits for the commit if the mount's mode says so.
 
@@ -118,21 +126,39 @@ class Gate:
     def _on_failure(self, ino: int, error: errors.AspenError) -> None:
         self.error_count += 1
         self._errors[ino] = self.error_count, error
+        if ino:
+            self._note_unreported([ino], error)
+
+    def _note_unreported(self, inodes: list[int], error: errors.AspenError) -> None:
+        unreported = self._unreported | dict.fromkeys(inodes, error)
+        self._unreported = dict(list(unreported.items())[-LOST_INODES_MAX:])
 
     def _on_loss(self, loss: Loss) -> None:
         self._joiner.drop_all()  # their bytes would land after a gap
         self._on_failure(0, loss.error)
-        if self._delegations.nowsync:
-            keys = (event.key for event in loss.events if event.key.startswith(layout.INODE_PREFIX))
-            inodes = [*self._unreported, *(int.from_bytes(key[3:], "big") for key in keys)]
-            self._unreported = dict.fromkeys(inodes[-LOST_INODES_MAX:])
+        keys = (event.key for event in loss.events if event.key.startswith(layout.INODE_PREFIX))
+        inodes = [int.from_bytes(key[3:], "big") for key in keys]
+        if not self._delegations.nowsync:  # the other changes belong to calls that are still waiting
+            inodes = list(filter(self._is_open, inodes))
+        self._note_unreported(inodes, loss.error)
+
+    def before_link(self, ino: int) -> None:
+        """Raises a loss of this inode that no call has reported. A program that writes a temporary file and
+        then gives it its name would otherwise replace a good file with an incomplete one."""
+        if error := self._unreported.pop(ino, None):
+            raise error.with_traceback(None)
+
+    def before_rename(self, parent: int, name: bytes) -> None:
+        """As `before_link`, for the inode of a name."""
+        if self._unreported and (row := self._store.get(layout.dirent_key(parent, name))):
+            self.before_link(layout.DIRENT.unpack(row.value)[0])
 
     def take_error(self, ino: int, since: int, *, syncs: bool) -> errors.AspenError | None:
         """The error that a descriptor has to report; `since`: the `error_count` when it last asked or was
         opened. A descriptor that `syncs` also gets an earlier loss of its inode that no call has reported,
         because programs open a directory after a rename in order to sync it."""
         if syncs and ino in self._unreported:
-            since = 0
+            return self._unreported.pop(ino).with_traceback(None)
         for key in (0, ino):
             number, error = self._errors.get(key, (0, None))
             if error is not None and number > since:

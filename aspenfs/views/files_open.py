@@ -145,6 +145,7 @@ class OpenFiles:
         """Removes a file's privileges before its content changes: capabilities and, if the writer is
         `unprivileged`, set-user-ID and set-group-ID bits. The kernel does this for writes to its pages, but
         by its cached attributes, which may be old; it does not do it for direct I/O."""
+        await self.gate.before_write_check(ino)
         record = self.store.get(layout.inode_key(ino))
         if record is None:
             return  # the write itself raises the error

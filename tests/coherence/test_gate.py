@@ -2,6 +2,7 @@
 
 import os
 import stat
+import struct
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -303,3 +304,63 @@ def test_the_rest_of_a_stream_is_lost_with_its_beginning() -> None:
         assert await a.host.mounted.read(b"f") == b"old"
 
     with_holder(test)
+
+
+@pytest.mark.parametrize("mode", ["wsync", "nowsync"])
+@pytest.mark.parametrize("call", ["rename", "link"])
+def test_a_file_whose_lost_bytes_were_not_reported_gets_no_new_name(mode: str, call: str) -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        attr, file = await a.tree.create(1, b"tmp", 0o644, os.O_WRONLY, CALLER)
+        await a.tree.sync()
+        await file.write(0, b"new")
+        if mode == "nowsync":
+            await file.flush()
+            await file.release()
+        await revoke(a, b)
+        rename, link = partial(a.tree.rename, 1, b"tmp", 1, b"f", 0), partial(a.tree.link, attr.ino, 1, b"g")
+        with pytest.raises(errors.Lost):
+            await (rename() if call == "rename" else link())
+        assert a.tree.entry_is(1, b"f", ino)
+        await rename()
+
+    with_holder(test, mode)
+
+
+@pytest.mark.parametrize("mode", ["wsync", "nowsync"])
+def test_a_write_removes_a_set_user_id_bit_that_the_holder_has_not_committed(mode: str) -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        other = await b.tree.open(ino, os.O_WRONLY, User(7, 7))
+        await (await a.tree.open(ino, os.O_WRONLY, CALLER)).write(0, b"program")
+        await a.tree.setattr(ino, SetAttr(mode=0o4755), CALLER)
+        assert not is_committed(a)
+        await other.write(0, b"other")
+        assert stat.S_IMODE(b.host.volume.inode(ino).mode) == 0o755
+
+    with_holder(test, mode)
+
+
+def test_a_former_owner_sets_no_access_control_list_after_an_uncommitted_chown() -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        await a.tree.setattr(ino, SetAttr(uid=7), User())
+        await b.tree.gate.before_read(ino)
+        await a.tree.setattr(ino, SetAttr(uid=8), User())
+        for_all = struct.pack("<I" + "HHi" * 3, 2, 1, 7, -1, 4, 7, -1, 32, 7, -1)  # u::rwx,g::rwx,o::rwx
+        with pytest.raises(errors.NotPermitted):
+            await b.tree.setxattr(ino, b"system.posix_acl_access", for_all, User(7, 7))
+
+    with_holder(test)
+
+
+def test_a_file_whose_last_run_fails_is_not_renamed() -> None:
+    async def test(a: Mount, b: Mount, ino: int) -> None:
+        _, file = await a.tree.create(1, b"tmp", 0o644, os.O_WRONLY, CALLER)
+        for offset in range(STREAM_WRITES + 1):
+            await file.write(offset, b"x")
+        a.store.link.refusal = errors.NoSpace()
+        await trio.sleep(1)
+        a.store.link.refusal = None
+        for call in (partial(a.tree.rename, 1, b"tmp", 1, b"f", 0), file.flush):
+            with pytest.raises(errors.NoSpace):
+                await call()
+
+    with_holder(test, "wsync")
