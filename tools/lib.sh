@@ -29,7 +29,8 @@ DEBIAN_DEV=(
     "chromium-driver command -v chromedriver"
 )
 # Object stores for the tests. Debian 12 has no SeaweedFS, and its rclone has no `serve s3`.
-CONDA_SERVERS=(seaweedfs=4.18 rclone=1.73.3)
+# SeaweedFS 4.18 would hold uploads for 15 s after each start.
+CONDA_SERVERS=(seaweedfs=4.09 rclone=1.73.3)
 
 say() { printf '%s: %s\n' "$TOOL" "$*"; }
 

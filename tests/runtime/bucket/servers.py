@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import tempfile
@@ -17,6 +18,7 @@ from aspenfs.runtime.bucket.port import Address
 from aspenfs.runtime.bucket.retrying import S3Bucket
 from aspenfs.runtime.bucket.session import make_client
 from tests.mount.mounting import BIN, wait_for
+from tests.runtime.bucket.isolation import isolate_from_aws
 
 BUCKET: Final = "chunks"
 ACCESS_KEY, SECRET_KEY = "access-key-of-the-tests", "secret-key-of-the-tests"
@@ -105,10 +107,18 @@ class Server(ABC):
 
 
 class SeaweedFS(Server):
+    def stop(self) -> None:
+        super().stop()
+        for port in self._ports:  # no option moves these sockets
+            for path in Path("/tmp").glob(f"seaweedfs-*-{port}.sock"):
+                path.unlink()
+
     def _command(self) -> list[str]:
         keys = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
         users = {"identities": [{"name": "tests", "credentials": keys, "actions": ["Admin"]}]}
         (self.directory / "s3.json").write_text(json.dumps(users))
+        # By default it adds seven volumes at a time, which takes longer.
+        (self.directory / "master.toml").write_text("[master.volume_growth]\ncopy_1 = 1\n")
         weed = program("weed")
         usage = subprocess.run([weed, "server", "-h"], capture_output=True, text=True, check=False).stderr
         ports = [f"{part}.port{end}" for part in ("s3", "master", "volume", "filer") for end in ("", ".grpc")]
@@ -124,11 +134,15 @@ class SeaweedFS(Server):
 
 
 class Rclone(Server):
-    def path(self, prefix: str) -> Path:
-        """The directory whose files are the objects under `prefix`."""
-        return self.directory / "data" / BUCKET / prefix
-
     def _command(self) -> list[str]:
-        self.path("").mkdir(parents=True, exist_ok=True)
+        (self.directory / "data").mkdir(exist_ok=True)
         return [program("rclone"), "serve", "s3", "data", f"--addr=127.0.0.1:{self.port}",
-                f"--auth-key={ACCESS_KEY},{SECRET_KEY}", "--dir-cache-time=0s"]  # fmt: skip
+                f"--auth-key={ACCESS_KEY},{SECRET_KEY}"]  # fmt: skip
+
+
+if __name__ == "__main__":  # tools/object_store
+    isolate_from_aws()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with suppress(KeyboardInterrupt), SeaweedFS() as running:
+        print("export", *(f"{name}={value}" for name, value in running.environment.items()), flush=True)
+        signal.pause()
