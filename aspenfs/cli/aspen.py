@@ -23,6 +23,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "backup": ("aspenfs.cli.backup", "backup", "Write the whole cluster into a file; verify one."),
     "ca": ("aspenfs.cli.authority", "ca", "The cluster's certificate authority: rotate."),
     "check": ("aspenfs.cli.check", "check", "Verify every row and every byte; repair offline."),
+    "chunks": ("aspenfs.cli.chunks", "chunks", "Keep the bytes of files in an object store: move, status."),
     "completion": ("aspenfs.cli.completion", "completion", "Print the completion script of a shell."),
     "election": ("aspenfs.cli.lock", "election", "A leader among your processes: campaign, observe."),
     "init": ("aspenfs.cli.init", "init", "Make a new cluster of one node, and mount it."),

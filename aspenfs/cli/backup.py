@@ -33,6 +33,7 @@ from aspenfs.cli.output import (
     utc,
 )
 from aspenfs.cli.reporter import Reporter
+from aspenfs.cli.topic_options import TIME
 from aspenfs.runtime.backup.format import End, Header
 from aspenfs.runtime.backup.reading import Checker, Progress, read
 from aspenfs.runtime.machine.disk import sync_directory
@@ -51,7 +52,8 @@ It is one moment of the whole cluster: everything that was written before the co
 nothing that came later than its revision. Keys, files, members; but no private keys of nodes and no CA.
 `aspen restore` makes a new cluster of it.
 With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "blobs", "bytes", "lost"}};
-"lost" are the chunks that could not be read: {{"chunk", "cause"}}.
+"lost" are the chunks that could not be read: {{"chunk", "cause"}}. With --keep-objects also
+"objects_kept_until".
 
 {EXIT_CODES_HELP}""")
 @click.argument("file", metavar="FILE")
@@ -60,12 +62,14 @@ With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "
 @click.option("--stale", is_flag=True, help="What this node has, without asking the others: for when there "
               "is no majority.")
 @click.option("--skip-damaged", is_flag=True, help="Go on when a chunk of a file can be read nowhere.")
+@click.option("--keep-objects", "keep_ms", type=TIME, default="0", help="Leave out the chunks that the "
+              "object store has, and keep them there for this time, such as 30d.")
 @json_option
 @click.pass_obj
 def backup(settings: Settings, file: str, verify: bool, force: bool, stale: bool, skip_damaged: bool,
-           as_json: bool) -> None:  # fmt: skip
+           keep_ms: int, as_json: bool) -> None:  # fmt: skip
     """Write the whole cluster into FILE (- is stdout), while it serves."""
-    if verify and (force or stale or skip_damaged):
+    if verify and (force or stale or skip_damaged or keep_ms):
         raise click.UsageError("--verify only reads: it goes with no other option but --json")
     if file == "-" and as_json and not verify:
         raise click.UsageError("stdout is the backup: --json needs a FILE")
@@ -73,7 +77,9 @@ def backup(settings: Settings, file: str, verify: bool, force: bool, stale: bool
         if verify:
             header, end, lost = _verify(file, reporter)
         else:
-            header, end, lost = _take(settings, file, force, reporter, stale=stale, skip_damaged=skip_damaged)
+            header, end, lost = _take(
+                settings, file, force, reporter, stale=stale, skip_damaged=skip_damaged, keep_ms=keep_ms
+            )
     _tell(file, header, end, lost, verify, as_json)
     if lost:
         sys.exit(EXIT_REFUSED)
@@ -82,7 +88,7 @@ def backup(settings: Settings, file: str, verify: bool, force: bool, stale: bool
 Outcome = tuple[Header, End, tuple[tuple[bytes, str], ...]]
 
 
-def _take(settings: Settings, file: str, force: bool, reporter: Reporter, **params: bool) -> Outcome:
+def _take(settings: Settings, file: str, force: bool, reporter: Reporter, **params: int) -> Outcome:
     reporter.say("waiting for the daemon")
     checker = Checker(file)
     with _written(file, force) as target:
@@ -135,6 +141,9 @@ def _tell(file: str, header: Header, end: End, lost: tuple[tuple[bytes, str], ..
         f"  {end.rows:,} rows, {end.blobs:,} chunks, {size(end.row_bytes + end.blob_bytes)}",
     ):
         click.echo(line, err=file == "-")
+    if header.kept_until_ns:
+        until = local_time(header.kept_until_ns)
+        click.echo(f"  the other chunks are in the object store, and kept until {until}", err=file == "-")
     tell_lost(lost)
 
 
@@ -149,6 +158,7 @@ def described(header: Header, end: End, lost: tuple[tuple[bytes, str], ...]) -> 
         "blobs": end.blobs,
         "bytes": end.row_bytes + end.blob_bytes,
         "lost": [{"chunk": digest.hex(), "cause": cause} for digest, cause in lost],
+        **({"objects_kept_until": utc(header.kept_until_ns)} if header.kept_until_ns else {}),
     }
 
 

@@ -1,7 +1,7 @@
 """`aspen check`: is every row and every byte as it should be, here, offline, or on all members."""
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import click
@@ -19,6 +19,7 @@ from aspenfs.daemon.lock import holder_pid
 Examples:
   aspen check                    the running daemon checks itself, while it serves
   aspen check --cluster          do all members have the same state? Compared now, at one entry of the log
+  aspen check --quick            do not download the objects of an object store
   aspen check --offline          after umount: the log too, and nothing can change meanwhile
   aspen check --offline --repair
 
@@ -34,6 +35,10 @@ With --cluster --json: {{"clean", "index", "digest", "members": [{{"name", "id",
 "digest" is what a majority of the voters has, null if none has one and the same; "cause": why a member
 told nothing. A member that differs from a majority serves nothing until it has fetched the state anew.
 
+\b
+With an object store, both online checks download and verify every object, upload damaged chunks again if a
+host has them, and name foreign objects. --cluster then also has "findings" and "totals".
+
 {EXIT_CODES_HELP}
 Here 1 means: something is wrong, and is still so.
 """
@@ -41,18 +46,19 @@ Here 1 means: something is wrong, and is still so.
 @click.option("--offline", is_flag=True, help="Open the state directory itself; no daemon may run on it.")
 @click.option("--cluster", is_flag=True, help="Have all members compare their states.")
 @click.option("--repair", is_flag=True, help="Mend what can be mended without guessing. With --offline only.")
+@click.option("--quick", is_flag=True, help="Check that objects exist and are not cut off, not their bytes.")
 @json_option
 @click.pass_obj
-def check(settings: Settings, offline: bool, cluster: bool, repair: bool, as_json: bool) -> None:
+def check(settings: Settings, offline: bool, cluster: bool, repair: bool, quick: bool, as_json: bool) -> None:
     """Verify everything: log, state, blobs, and that names, inodes and bytes agree."""
     if cluster and (offline or repair):
         raise click.UsageError("--cluster asks the members that run: without --offline and --repair")
     if cluster:
-        _compare(settings, as_json)
+        _compare(settings, quick, as_json)
         return
     if repair and not offline:
         raise click.UsageError("--repair needs --offline: unmount first, then aspen check --offline --repair")
-    findings, totals = _offline(settings, repair) if offline else _online(settings)
+    findings, totals = _offline(settings, repair) if offline else _online(settings, quick)
     left = [one for one in findings if not one["mended"]]
     if as_json:
         print_json({"clean": not left, "findings": findings, "totals": totals})
@@ -82,31 +88,50 @@ def _offline(settings: Settings, repair: bool) -> tuple[list[dict[str, object]],
     return found, totals[0]._asdict() if totals else {}
 
 
-def _online(settings: Settings) -> tuple[list[dict[str, object]], dict[str, int]]:
+def _online(settings: Settings, quick: bool) -> tuple[list[dict[str, object]], dict[str, int]]:
     with failures(), settings.client() as client:
         answer = client.call("check")
+    findings, totals = _objects(settings, quick=quick)
+    return _findings(answer.items) + findings, answer.result | totals
+
+
+def _objects(settings: Settings, **params: bool) -> tuple[list[dict[str, object]], dict[str, int]]:
+    with failures(), settings.client() as client:
+        try:
+            answer = client.call("chunks.check", **params)
+        except errors.NotSupported:  # the daemon runs release 0.1.0
+            return [], {}
+    return _findings(answer.items), answer.result
+
+
+def _findings(items: Iterable[Any]) -> list[dict[str, object]]:
     names = ("part", "where", "text", "mendable", "mended")
-    return [dict(zip(names, item, strict=True)) for item in answer.items], answer.result
+    return [dict(zip(names, item, strict=True)) for item in items if item is not None]
 
 
-def _compare(settings: Settings, as_json: bool) -> None:
+def _compare(settings: Settings, quick: bool, as_json: bool) -> None:
     with failures(), settings.client() as client:
         found = client.follow("state.compare", lambda _: None)
     members, digest = found["members"], found["digest"] or None
-    clean = digest is not None and not any(member["differs"] for member in members)
+    is_same = digest is not None and not any(member["differs"] for member in members)
+    findings, totals = _objects(settings, quick=quick, cluster=True)
+    clean = is_same and all(one["mended"] for one in findings)
     if as_json:
         shown = [{name: member[name] for name in ("name", "id", "digest", "differs", "cause")}
                  for member in members]  # fmt: skip
-        print_json({"clean": clean, "index": found["index"], "digest": digest, "members": shown})
+        objects = {"findings": findings, "totals": totals} if totals else {}
+        print_json({"clean": clean, "index": found["index"], "digest": digest, "members": shown, **objects})
     else:
         rows = [(member["name"], str(member["id"]), _digest(member["digest"]), _verdict(member, digest))
                 for member in members]  # fmt: skip
         print_table(("NAME", "ID", "DIGEST", "STATE"), rows)
         everybody = "all members" if all(member["digest"] for member in members) else "all that told"
-        told = f"{everybody} have the same state" if clean else "PROBLEM: the states differ"
+        told = f"{everybody} have the same state" if is_same else "PROBLEM: the states differ"
         if digest is None and not any(member["differs"] for member in members):
             told = "too few members told: aspen status shows who is missing"
         click.echo(f"{told}, at entry {found['index']}")
+        if totals:
+            _show(findings, totals, offline=False)
     if not clean:
         sys.exit(EXIT_REFUSED)
 
@@ -128,7 +153,7 @@ def _show(findings: list[dict[str, object]], totals: dict[str, int], offline: bo
         what = "mended" if one["mended"] else "can be mended" if one["mendable"] else "PROBLEM"
         click.echo(f"{what}: {one['part']}: {one['where']}: {one['text']}".replace(": :", ":"))
     if totals:
-        click.echo(f"checked {totals['keys']} keys, {totals['inodes']} inodes, {totals['chunks']} chunks")
+        click.echo("checked " + ", ".join(f"{count} {name}" for name, count in totals.items()))
     if not findings:
         click.echo("clean")
     elif any(one["mendable"] and not one["mended"] for one in findings):

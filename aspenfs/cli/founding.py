@@ -91,10 +91,12 @@ class Wanted:
         refuse_inhabited(self.directory, self.options.mountpoint, joining=joining)
         _check_listen(self.settings)
 
-    def mount(self, meanwhile: Callable[[], object] | None = None) -> None:
-        """Returns when the mount answers. Failure."""
+    def mount(
+        self, meanwhile: Callable[[], object] | None = None, options: MountOptions | None = None
+    ) -> None:
+        """Returns when the mount answers. `options` replace those of the command line. Failure."""
         try:
-            mount.start(self.options, meanwhile)
+            mount.start(options or self.options, meanwhile)
         except mount.Refused as refusal:
             raise Failure(str(refusal)) from None
 

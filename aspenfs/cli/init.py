@@ -1,14 +1,19 @@
 """`aspen init`: a new cluster of one node, mounted, that others can join."""
 
 import os
+from dataclasses import replace
 
 import click
 
+from aspenfs import errors
+from aspenfs.cli import chunks_access
 from aspenfs.cli.aspen import Settings
+from aspenfs.cli.client import Client
 from aspenfs.cli.founding import Making, NodeOptions, Wanted, node_options
 from aspenfs.cli.kv import json_option
 from aspenfs.cli.mount_line import at_boot
-from aspenfs.cli.output import EXIT_CODES_HELP, failures, print_json
+from aspenfs.cli.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.cli.reporter import Reporter
 from aspenfs.runtime.machine import identity
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.runtime.peers import credentials
@@ -20,6 +25,7 @@ Examples:
   aspen init demo /mnt/aspen
   aspen init demo /mnt/aspen --listen 192.0.2.7:7420
   aspen init demo /mnt/aspen --advertise db1.example.net --advertise 192.0.2.7
+  aspen init demo /mnt/aspen --chunks s3://storage/demo -o cache_bytes=20G,upload=through
 
 \b
 Then, for each further host:
@@ -34,10 +40,13 @@ With --json: {{"cluster", "cluster_id", "node", "name", "mountpoint", "state_dir
 {EXIT_CODES_HELP}""")
 @click.argument("cluster", metavar="NAME")
 @click.argument("directory", metavar="DIR")
+@click.option("--chunks", metavar="s3://BUCKET/PREFIX", help="Keep the bytes of files in this object store: "
+              "see aspen chunks --help. -o upload= and cache_bytes= become the cluster's settings.")
 @node_options
 @json_option
 @click.pass_obj
-def init(settings: Settings, cluster: str, directory: str, node: NodeOptions, as_json: bool) -> None:
+def init(settings: Settings, cluster: str, directory: str, chunks: str | None, node: NodeOptions,
+         as_json: bool) -> None:  # fmt: skip
     """Make the cluster NAME, with this host as its first node, and mount it at DIR.
 
     The cluster gets a certificate authority of its own, by which its nodes know each other. One node
@@ -45,12 +54,20 @@ def init(settings: Settings, cluster: str, directory: str, node: NodeOptions, as
     """
     with failures():
         wanted = Wanted(settings, cluster, directory, node)
+        options = wanted.options
+        if chunks is not None:
+            with Reporter(quiet=as_json) as reporter:
+                reporter.say(f"trying {chunks_access.located(chunks)}")
+                chunks_access.vet(chunks)
         with Making(wanted.directory) as making:
             made = identity.create(wanted.directory.path, wanted.options.name, SystemEntropy())
             credentials.establish(wanted.directory.path, SystemClock(), SystemEntropy())
             peer_settings.write(wanted.directory.path, wanted.settings)
             making.hand_over()
-            wanted.mount()
+            # As options of this mount, the two would override a later `aspen chunks set`.
+            wanted.mount(options=replace(options, upload=None, cache_bytes=None) if chunks else None)
+        if chunks is not None:
+            _use_store(wanted, chunks, settings.timeout_s)
     name, listen, advertise, _ = wanted.settings
     if as_json:
         print_json({"cluster": made.name, "cluster_id": made.cluster_id.hex(), "node": made.node_id,
@@ -60,8 +77,21 @@ def init(settings: Settings, cluster: str, directory: str, node: NodeOptions, as
         return
     click.echo(f"{made.name} is mounted at {wanted.options.mountpoint}; this host is its only node, {name}")
     click.echo(f"  listens on {listen}, is found at {', '.join(advertise)}; state in {wanted.directory.path}")
+    if chunks is not None:
+        click.echo(f"  chunks in {chunks}; only this cluster and its backups have their key: aspen backup")
     if listen.startswith("*") and not wanted.settings.is_reachable:
         click.echo("  no other host finds it there; it takes an address on a network as soon as it has one")
     click.echo("  more nodes: aspen ticket create")
     if os.geteuid() == 0:
         click.echo(f"  {at_boot(made.name, wanted.directory, wanted.options.mountpoint)}")
+
+
+def _use_store(wanted: Wanted, url: str, timeout_s: float) -> None:
+    chosen = {"upload": wanted.options.upload, "cache_bytes": wanted.options.cache_bytes}
+    try:
+        with Client(str(wanted.directory.control_socket), timeout_s=timeout_s) as client:
+            client.call("chunks.set", **{name: value for name, value in chosen.items() if value})
+            client.call("chunks.move", **chunks_access.access(url))
+    except errors.AspenError as error:
+        advice = f"the cluster is mounted, with chunks on this disk; `aspen chunks move {url}` tries again"
+        raise Failure(str(error), advice=advice, name=type(error).__name__) from error

@@ -16,6 +16,7 @@ import trio
 from aspenfs import errors
 from aspenfs.cli import mount
 from aspenfs.cli.aspen import Settings
+from aspenfs.cli.chunks_access import log_in_after_join
 from aspenfs.cli.client import Client
 from aspenfs.cli.founding import Making, NodeOptions, Wanted, node_options
 from aspenfs.cli.kv import json_option
@@ -66,7 +67,7 @@ def join(settings: Settings, ticket: str, directory: str, learner: bool, node: N
 
     `aspen ticket create` on a member makes the ticket; `-` reads it from standard input, where no other user
     of this host sees it. A join that fails leaves nothing behind; one that was killed is ended by the same
-    command.
+    command. If the cluster uses an object store, the node saves this shell's AWS credentials.
     """
     with failures():
         admission = _from_stdin() if ticket == "-" else tickets.decode(ticket)
@@ -74,6 +75,9 @@ def join(settings: Settings, ticket: str, directory: str, learner: bool, node: N
         with _Joining(quiet=as_json) as reporter:
             joined = _become_member(wanted, admission, learner, reporter)
             role = _until_in_step(wanted, joined, learner, reporter)
+        with Client(str(wanted.directory.control_socket), timeout_s=settings.timeout_s) as client:
+            for cause in log_in_after_join(client, _status(wanted) or {}):
+                click.echo(f"this host is a member, but cannot use the object store: {cause}", err=True)
     name, listen, advertise, _ = wanted.settings
     cluster, mountpoint = joined.identity.name, wanted.options.mountpoint
     if as_json:

@@ -8,6 +8,7 @@ import click
 
 from aspenfs import errors
 from aspenfs.cli.aspen import Settings
+from aspenfs.cli.chunks_access import print_borrowed
 from aspenfs.cli.kv import json_option
 from aspenfs.cli.mount_line import mount_line
 from aspenfs.cli.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, print_json
@@ -111,6 +112,7 @@ def _tell(made: Recovered, path: Path, as_json: bool) -> None:
     click.echo(f"{path} holds the new cluster {name}, of this node alone; revision {made.index}")
     click.echo(f"  mount it:    {mount_line(name, StateDirectory(path))}")
     click.echo("  more nodes:  aspen ticket create, once it is mounted; old members must be emptied before")
+    print_borrowed(made.borrowed)
     if made.missing_blobs:
         click.echo(f"LOST: {made.missing_blobs} chunks of files were on other nodes only; where they belong, "
                    "reads fail. aspen check names the files", err=True)  # fmt: skip

@@ -2,11 +2,14 @@
 
 import os
 import sys
+import time
+from contextlib import ExitStack
 from pathlib import Path
 
 import click
 
 from aspenfs import errors
+from aspenfs.cli import chunks_access
 from aspenfs.cli.aspen import Settings
 from aspenfs.cli.backup import described, opened, reported, tell_lost
 from aspenfs.cli.founding import Making
@@ -15,6 +18,7 @@ from aspenfs.cli.mount_line import mount_line
 from aspenfs.cli.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, print_json, size
 from aspenfs.cli.reporter import Reporter
 from aspenfs.daemon.paths import StateDirectory, state_directory
+from aspenfs.runtime.backup.placing import Destination
 from aspenfs.runtime.backup.restoring import Restored
 from aspenfs.runtime.backup.restoring import restore as restore_from
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
@@ -24,6 +28,7 @@ from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 Examples:
   aspen restore /srv/backups/demo-2026-11-25.aspen --state-dir /var/lib/aspenfs
   ssh vault 'zstd -dc demo.aspen.zst' | aspen restore - --name demo2
+  aspen restore demo.aspen --chunks s3://storage/demo2
 
 \b
 The new cluster has an id, keys and a CA of its own, and this host as its only member: nodes of the old one
@@ -37,29 +42,37 @@ aspen backup --json has it.
 @click.option("--state-dir", "own_state_dir", metavar="DIR", help="Where the new node keeps its state, as "
               "aspen --state-dir; missing, or empty.")
 @click.option("--name", metavar="NAME", help="What the new cluster is called.  [default: as in the backup]")
+@click.option("--chunks", metavar="s3://BUCKET/PREFIX", help="Put the chunks there, into an empty prefix.")
 @json_option
 @click.pass_obj
-def restore(settings: Settings, file: str, own_state_dir: str | None, name: str | None,
+def restore(settings: Settings, file: str, own_state_dir: str | None, name: str | None, chunks: str | None,
             as_json: bool) -> None:  # fmt: skip
     """Make a new cluster of the backup in FILE (- is stdin)."""
     with failures(), Reporter(quiet=as_json) as reporter:
         directory = settings.directory
         if own_state_dir:
             directory = state_directory(os.environ, os.geteuid(), os.path.abspath(own_state_dir))
-        made = _restore(file, directory, name, reporter)
+        made = _restore(file, directory, name, chunks, reporter)
     if as_json:
         print_json({"state_directory": str(directory.path), "cluster": made.node.name,
                     "cluster_id": made.node.cluster_id.hex(), "node": made.node.node_id,
                     "revision": made.index,
                     "backup": described(made.header, made.end, made.lost)})  # fmt: skip
     else:
-        _tell(made, directory.path)
+        _tell(made, directory.path, chunks)
+    if 0 < made.header.kept_until_ns < time.time_ns():
+        click.echo("this backup's objects are not kept any more: aspen check shows what is left", err=True)
     if made.lost:
         sys.exit(EXIT_REFUSED)
 
 
-def _restore(file: str, directory: StateDirectory, name: str | None, reporter: Reporter) -> Restored:
-    with opened(file) as source:
+def _restore(file: str, directory: StateDirectory, name: str | None, chunks: str | None,
+             reporter: Reporter) -> Restored:  # fmt: skip
+    with opened(file) as source, ExitStack() as stack:
+        destination = None
+        if chunks is not None:
+            address = chunks_access.located(chunks)
+            destination = Destination(address, stack.enter_context(chunks_access.opened(address)))
         try:
             making = Making(directory)
         except errors.Busy as error:
@@ -67,16 +80,23 @@ def _restore(file: str, directory: StateDirectory, name: str | None, reporter: R
         with making:
             reporter.say("reading")
             made = restore_from(source, file, directory.path, name=name, clock=SystemClock(),
-                                entropy=SystemEntropy(), progress=reported(reporter))  # fmt: skip
+                                entropy=SystemEntropy(), progress=reported(reporter),
+                                destination=destination)  # fmt: skip
             making.keep()
+            own = [destination.address] if destination is not None else []
+            chunks_access.save_login(directory.path, [*made.borrowed, *own])
     return made
 
 
-def _tell(made: Restored, path: Path) -> None:
+def _tell(made: Restored, path: Path, chunks: str | None) -> None:
     end, name = made.end, made.node.name
     click.echo(f"{path} holds the new cluster {name}: {end.rows:,} rows, {end.blobs:,} chunks, "
                f"{size(end.row_bytes + end.blob_bytes)}, revision {made.index}")  # fmt: skip
     click.echo(f"  mount it:    {mount_line(name, StateDirectory(path))}")
     click.echo("  more nodes:  aspen ticket create, once it is mounted; each begins with an empty directory")
     click.echo("  old nodes belong to the old cluster: do not mount them any more under this name")
+    if chunks is None:
+        chunks_access.print_borrowed(made.borrowed)
+    elif made.borrowed:
+        click.echo(f"  once mounted, it copies the old cluster's objects to {chunks}: aspen chunks status")
     tell_lost(made.lost)

@@ -140,6 +140,10 @@ def _print_node(daemon: Mapping[str, Any], serving: str) -> None:
     if serving:
         words.append(f"release {serving}")
     click.echo(f"  {', '.join(words)}")
+    if chunks := daemon.get("chunks"):
+        is_borrowed = any(store["is_target"] and store["read_only"] for store in chunks["stores"])
+        mode = "only read: see aspen chunks status" if is_borrowed else f"upload={chunks['upload']}"
+        click.echo(f"  chunks: {chunks['target']}, {mode}")
     newest = installed.release()
     if serving and newest and serving != newest:
         click.echo(f"  release {newest} is installed: unmount and mount again to run it")

@@ -22,7 +22,7 @@ from aspenfs.daemon.paths import StateDirectory
 from aspenfs.filesystem.check import Check, ChunksOf, Scannable, unnamed_blobs
 from aspenfs.filesystem.damaged import Place, places, replacements
 from aspenfs.filesystem.layout import BLOB_PREFIX
-from aspenfs.filesystem.locations import has_chunks_of
+from aspenfs.filesystem.locations import has_chunks_of, location_in, needs_disks
 from aspenfs.filesystem.volume import NoReplicas, Replicas
 from aspenfs.kv.types import Record
 from aspenfs.runtime.control.command import Call
@@ -157,7 +157,11 @@ def _verify_opened(
     if seen.damaged:  # what else is wrong may be so on their account alone
         done(Totals(seen.keys, 0, chunks))
         return
-    look = TreesCheck(store, blobs.has)
+
+    def is_kept(digest: bytes) -> bool:
+        return blobs.has(digest) or location_in(store.get(BLOB_PREFIX + digest)) is not None
+
+    look = TreesCheck(store, is_kept)
     for _ in range(PASSES_MAX if repair else 0):
         mends = [problem.mend for _, problem in look.problems if problem.mend is not None]
         if not mends:
@@ -166,7 +170,7 @@ def _verify_opened(
             if problem.mend is not None:
                 yield Finding(part, problem.where, problem.text, True, True)
         trio.run(_mend, store, mends)
-        look = TreesCheck(store, blobs.has)
+        look = TreesCheck(store, is_kept)
     yield from look.findings()
     if repair:
         # A crash between storing a chunk and naming it leaves bytes that nothing will ever delete.
@@ -252,7 +256,7 @@ class OnlineCheck:
             for finding in look.findings():
                 await call.item([*finding])
         for count, digest in enumerate(named):
-            if not self.blobs.has(digest) and self._is_named(digest):
+            if not self.blobs.has(digest) and needs_disks(self.store.get(BLOB_PREFIX + digest)):
                 # In a cluster it may just be on its way here: that is no finding.
                 lost = await self._fetched(digest, "bytes are lost: there is no such blob")
                 if lost:
@@ -270,15 +274,16 @@ class OnlineCheck:
         return {"keys": seen.keys, "inodes": inodes, "chunks": chunks}
 
     async def _fetched(self, digest: bytes, otherwise: str) -> str:
-        """Gets a blob from another node; if that fails, what is to be said about it: nothing if it works."""
-        if not self.replicas.is_clustered:
+        """Fetches a chunk from another node or an object store; returns why that failed, or nothing."""
+        is_uploaded = location_in(self.store.get(BLOB_PREFIX + digest)) is not None
+        if not self.replicas.is_clustered and not is_uploaded:
             return otherwise or "this node is alone"
         try:
             if not self.blobs.has(digest):  # a good copy may lie beside a damaged one
                 await self.replicas.fetch(digest)
-        except errors.Unavailable as error:
+        except (errors.Unavailable, errors.BucketError) as error:
             return str(error)
-        return "" if self.blobs.has(digest) else "there is no room to keep it"
+        return "" if is_uploaded or self.blobs.has(digest) else "there is no room to keep it"
 
     def _is_named(self, digest: bytes) -> bool:
         """Still: the snapshot is older than the index of blobs, and what nobody names may be gone."""

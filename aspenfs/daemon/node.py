@@ -21,6 +21,7 @@ from aspenfs.cluster.types import NodeId
 from aspenfs.daemon import installed
 from aspenfs.daemon.cache_expiry import CacheExpiry
 from aspenfs.daemon.checking import OnlineCheck
+from aspenfs.daemon.checking_objects import ObjectsCheck
 from aspenfs.daemon.cluster_status import BlobFacts, ClusterFacts, StateFacts, describe_cluster
 from aspenfs.daemon.damaged import DamagedRows
 from aspenfs.daemon.events import Events
@@ -48,6 +49,7 @@ from aspenfs.fuse.ranges import Ranges
 from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.session import serve
 from aspenfs.kv.commands import Command
+from aspenfs.runtime.backup.keeping import keeping
 from aspenfs.runtime.backup.writing import OnlineBackup
 from aspenfs.runtime.bucket.buckets import Buckets, s3_opener
 from aspenfs.runtime.chunks.durable import GroupSync
@@ -56,6 +58,7 @@ from aspenfs.runtime.consensus.clock_watch import ClockWatch
 from aspenfs.runtime.consensus.replication_lag import ReplicationLag
 from aspenfs.runtime.control.command import Call
 from aspenfs.runtime.control.command import Command as ControlCommand
+from aspenfs.runtime.control.patience import patient
 from aspenfs.runtime.control.server import ControlServer
 from aspenfs.runtime.http import metrics
 from aspenfs.runtime.http.front import Front
@@ -67,6 +70,7 @@ from aspenfs.runtime.membership.members import Members
 from aspenfs.runtime.membership.peering import LatePeers, Peering
 from aspenfs.runtime.membership.reports import Reports
 from aspenfs.runtime.membership.upgrades import Upgrades
+from aspenfs.runtime.methods.chunks import ChunksControl
 from aspenfs.runtime.methods.cluster import ClusterControl
 from aspenfs.runtime.objects.service import ESSENTIAL, Objects
 from aspenfs.runtime.peers import credentials
@@ -140,6 +144,8 @@ class Node:
         self.objects = Objects(self.buckets, self.replicator, self.peers, clock, SystemEntropy(),
                                is_in_use=self._is_in_use, leads=lambda: self.store.consensus.leading,
                                sync=self.blob_sync, disk_size=self._disk_size)  # fmt: skip
+        self.chunks = ChunksControl(self.store, self.buckets, self.objects, self.peers, directory.path,
+                                    SystemEntropy(), partial(name_of, self.members))  # fmt: skip
         self.trees = Trees(
             Resources(
                 store=self.store,
@@ -245,7 +251,7 @@ class Node:
         self.troubles = Troubles(path, store, self.blobs, self.members, self.peering, clock,
                                  self._blob_facts, damaged=self.damaged,
                                  has_network=self.has_network,
-                                 of_trees=lambda: [*self.losses.problems(),
+                                 of_parts=lambda: [*self.losses.problems(), *self.chunks.problems(),
                                                    *self.trees.problems()])  # fmt: skip
         self.reports = Reports(peers, clock, self.troubles, installed.release())
         self.catching_up = CatchingUp(store, peers, path)
@@ -288,9 +294,10 @@ class Node:
             self.filesystem,
             self.notifier,
             self._cluster_facts(),
-            self.trees.figures(),
+            {**self.trees.figures(), **self.objects.figures()},
         )
-        return {**status, "losses": self.losses.rows(with_paths=with_paths), "events": self.events.told()}
+        losses = self.losses.rows(with_paths=with_paths)
+        return {**status, **self.chunks.summary(), "losses": losses, "events": self.events.told()}
 
     def _cluster_facts(self) -> ClusterFacts:
         return ClusterFacts(self.store.node_id, self.members, self.lags, self.store.consensus, self.peering,
@@ -339,6 +346,7 @@ class Node:
                 await nursery.start(self.tasks.run)
                 await nursery.start(self.replicator.run)
                 await nursery.start(self.objects.run)
+                nursery.start_soon(self.chunks.probes.run)
                 nursery.start_soon(self.damaged.run)
                 nursery.start_soon(self.clocks.run)
                 nursery.start_soon(self.reports.run)
@@ -353,11 +361,14 @@ class Node:
                                          self.peering, self.reports, self.clock,
                                          SystemEntropy())  # fmt: skip
                 check = OnlineCheck(self.store, self.blobs, self.replicator)
+                objects_check = ObjectsCheck(self.store, self.objects, self.chunks)
                 backup = OnlineBackup(self.store, self.volume, self.blobs, self.clock, self.directory.path,
-                                      installed.release())  # fmt: skip
+                                      installed.release(),
+                                      partial(keeping, self.store, self.objects))  # fmt: skip
                 handlers = {"check": check.handle, "backup": backup.handle, "sync": self._sync,
                             "state.digest": self._digest, "state.compare": self._compare,
-                            **cluster.handlers}  # fmt: skip
+                            "chunks.check": patient(objects_check.handle),
+                            **cluster.handlers, **self.chunks.handlers}  # fmt: skip
                 control = ControlServer(
                     self.store,
                     partial(self.status, with_paths=True),

@@ -79,7 +79,7 @@ def describe(
 
 def _type(figure: str) -> str:
     """The name of a tree's figure may end in labels: `failed_total{hook="site"}`."""
-    return "counter" if figure in _COUNTERS or "_total{" in figure else "gauge"
+    return "counter" if figure in _COUNTERS or figure.partition("{")[0].endswith("_total") else "gauge"
 
 
 def _disk(state_dir: str) -> dict[str, int]:

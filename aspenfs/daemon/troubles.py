@@ -27,9 +27,9 @@ class Troubles:
     def __init__(self, directory: Path, store: NodeStore, blobs: BlobStore, members: Members,
                  peering: Peering, clock: Clock, missing: Callable[[], BlobFacts], *,
                  damaged: DamagedRows, has_network: bool,
-                 of_trees: Callable[[], Sequence[Problem]] = tuple) -> None:  # fmt: skip
+                 of_parts: Callable[[], Sequence[Problem]] = tuple) -> None:  # fmt: skip
         self._directory, self._store, self._blobs, self._members = directory, store, blobs, members
-        self._damaged, self._has_network, self._of_trees = damaged, has_network, of_trees
+        self._damaged, self._has_network, self._of_parts = damaged, has_network, of_parts
         self._peering, self._clock, self._missing = peering, clock, missing
 
     def __call__(self) -> list[Problem]:
@@ -53,7 +53,7 @@ class Troubles:
             found.append(problem)
         if (network := self._peering.network) is not None:
             found += second_problems(network.refused, partial(name_of, self._members))
-        return [*found, *self._of_trees()]
+        return [*found, *self._of_parts()]
 
     def _condition(self) -> list[Problem]:
         match self._store.condition:

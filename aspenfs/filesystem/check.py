@@ -319,7 +319,8 @@ class Check:
             counted += right > 0
             if found != right:
                 text = f"counted {found} times, named {right} times"
-                yield Problem(f"blob {key[3:].hex()}", text, [_set(key, right)])
+                mend = merge(key, patch(0, layout.I64(right)))  # the chunk's location follows the count
+                yield Problem(f"blob {key[3:].hex()}", text, [mend])
         if counted == len(self.references):
             return
         for digest, right in self.references.items():

@@ -146,9 +146,9 @@ class Node(Mount):
         listen, advertise = self.network.listen(self.number), self.network.advertise(self.number)
         return ["--listen", listen, "--advertise", advertise, "--name", f"n{self.number}"]
 
-    def init(self) -> None:
+    def init(self, *more: str) -> None:
         options = ["-o", self.options] if self.options else []
-        self.aspen("init", NAME, str(self.mountpoint), *self.addresses, *options)
+        self.aspen("init", NAME, str(self.mountpoint), *self.addresses, *options, *more)
         self._started()
 
     def join(self, ticket: str, *more: str) -> None:

@@ -53,6 +53,7 @@ class Header(NamedTuple):
     release: str
     rows: int  # an estimate
     row_bytes: int  # an estimate
+    kept_until_ns: int = 0  # if not 0, the backup is thin: it omits chunks that an object store keeps so long
 
 
 class End(NamedTuple):
@@ -80,7 +81,10 @@ def file_head(level: int = levels.FIRST) -> bytes:
 
 
 def pack(value: Header | End) -> bytes:
-    packed: bytes = msgpack.packb(value._asdict())
+    fields = value._asdict()
+    if fields.get("kept_until_ns") == 0:  # a complete backup has the header of release 0.1.0
+        del fields["kept_until_ns"]
+    packed: bytes = msgpack.packb(fields)
     return packed
 
 
@@ -88,8 +92,11 @@ def unpack_header(frame: Frame, name: str) -> Header:
     match _unpacked(frame, name):
         case {"cluster_id": bytes(cluster_id), "cluster": str(cluster), "node": int(node),
               "index": int(index), "term": int(term), "created_ns": int(created_ns),
-              "release": str(release), "rows": int(rows), "row_bytes": int(row_bytes)}:  # fmt: skip
-            return Header(cluster_id, cluster, node, index, term, created_ns, release, rows, row_bytes)
+              "release": str(release), "rows": int(rows), "row_bytes": int(row_bytes),
+              **more} if type(kept_ns := more.get("kept_until_ns", 0)) is int:  # fmt: skip
+            return Header(
+                cluster_id, cluster, node, index, term, created_ns, release, rows, row_bytes, kept_ns
+            )
     raise corrupt(name, frame.offset, "the header lacks what it should have")
 
 

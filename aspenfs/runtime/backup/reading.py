@@ -14,6 +14,8 @@ from blake3 import blake3
 
 from aspenfs.errors import Corrupt
 from aspenfs.filesystem.layout import BLOB_PREFIX
+from aspenfs.filesystem.locations import needs_disks
+from aspenfs.filesystem.references import count_in
 from aspenfs.kv import records, rows
 from aspenfs.kv.rows import Row
 from aspenfs.limits import MIB
@@ -98,7 +100,7 @@ class Checker:
         elif self._end is not None:
             raise self._corrupt(at, "a frame behind the end")
         elif kind == Kind.ROWS and not self._last_blob:
-            self._take_rows(frame)
+            self._take_rows(frame, bool(self._header.kept_until_ns))
         elif kind == Kind.BLOB:
             self._take_blob(frame)
         elif kind == Kind.LOST and len(frame.payload) >= DIGEST_BYTES:
@@ -110,7 +112,7 @@ class Checker:
         else:
             raise self._corrupt(at, f"a frame of kind {kind} has no place here")
 
-    def _take_rows(self, frame: Frame) -> None:
+    def _take_rows(self, frame: Frame, is_thin: bool) -> None:
         try:
             block = list(rows.unpack(frame.payload))
         except Corrupt as error:
@@ -119,7 +121,7 @@ class Checker:
             if key <= self._last_key:
                 raise self._corrupt(frame.offset, f"key {key[:80].hex()} does not come behind the one before")
             self._last_key = key
-            if key.startswith(BLOB_PREFIX) and counted(record):
+            if key.startswith(BLOB_PREFIX) and is_carried(record, is_thin):
                 self._named.update(key[len(BLOB_PREFIX) :])
         self._state.update(frame.payload)
         self._rows += len(block)
@@ -152,9 +154,10 @@ class Checker:
         return fmt.corrupt(self._reader.name, offset, cause)
 
 
-def counted(record: bytes) -> bool:
-    """Whether the packed record of a blob's row says that something names the blob."""
-    return int.from_bytes(records.unpack(record).value[:8], "little", signed=True) > 0
+def is_carried(record: bytes, is_thin: bool) -> bool:
+    """Whether a backup contains the chunk whose row is this packed record."""
+    row = records.unpack(record)
+    return needs_disks(row) if is_thin else count_in(row) > 0
 
 
 def read(file: BinaryIO, name: str, contents: Contents | None = None,

@@ -19,9 +19,12 @@ from aspenfs import errors
 from aspenfs.blobs.store import BlobStore
 from aspenfs.cluster.types import Configuration
 from aspenfs.filesystem.layout import BLOB_PREFIX
+from aspenfs.filesystem.locations import needs_disks
+from aspenfs.kv import records
 from aspenfs.limits import WAL_SEGMENT_BYTES
 from aspenfs.runtime.backup import refounding
-from aspenfs.runtime.backup.reading import counted
+from aspenfs.runtime.backup.placing import borrowed
+from aspenfs.runtime.bucket.port import Address
 from aspenfs.runtime.log.wal import Wal
 from aspenfs.runtime.machine import identity, swap
 from aspenfs.runtime.machine.disk import RealDisk
@@ -54,7 +57,8 @@ class Inspection(NamedTuple):
 class Recovered(NamedTuple):
     node: Identity  # the new one
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs
-    missing_blobs: int  # chunks that files name and this node does not have
+    missing_blobs: int  # chunks that files name, and that neither this node nor an object store has
+    borrowed: tuple[Address, ...]  # the old cluster's object stores, which the new one only reads
 
 
 def inspect(directory: Path, *, segment_bytes: int = WAL_SEGMENT_BYTES) -> Inspection:
@@ -105,7 +109,7 @@ def force_new_cluster(directory: Path, clock: Clock, entropy: Entropy,
     try:
         refounding.write_log(directory, new.cluster_id, term, index, segment_bytes)
         refounding.write_identity(directory, new)
-        missing = _missing_blobs(directory)
+        missing, stores = _absent_chunks(directory, new.cluster_id)
         parts = (swap.WAL_DIRECTORY, swap.STATE_DIRECTORY, identity.FILE_NAME)
         for part in parts:
             swap.sync_tree(disk, part + swap.NEW)
@@ -116,7 +120,7 @@ def force_new_cluster(directory: Path, clock: Clock, entropy: Entropy,
         raise
     swap.carry_out(disk)
     swap.finish(disk)
-    return Recovered(new, index, missing)
+    return Recovered(new, index, missing, stores)
 
 
 def _opened(directory: Path, segment_bytes: int) -> tuple[Identity, Wal]:
@@ -175,8 +179,8 @@ def _make_state(directory: Path, node: int, wal: Wal, clock: Clock, entropy: Ent
         state.close()
 
 
-def _missing_blobs(directory: Path) -> int:
-    """How many chunks the new state names that are not here. (A node fetches those it lacks from others.)"""
+def _absent_chunks(directory: Path, cluster_id: bytes) -> tuple[int, tuple[Address, ...]]:
+    """The number of chunks that only other nodes had, and the object stores of the new state."""
     blobs = BlobStore.open(RealDisk(directory))
     state = StateDb(directory / (swap.STATE_DIRECTORY + swap.NEW))
     try:
@@ -185,8 +189,8 @@ def _missing_blobs(directory: Path) -> int:
             for key, record in snapshot.rows(BLOB_PREFIX):
                 if not key.startswith(BLOB_PREFIX):
                     break
-                missing += counted(record) and not blobs.has(key[len(BLOB_PREFIX) :])
-        return missing
+                missing += needs_disks(records.unpack(record)) and not blobs.has(key[len(BLOB_PREFIX) :])
+            return missing, borrowed(snapshot, cluster_id)
     finally:
         state.close()
         blobs.close()

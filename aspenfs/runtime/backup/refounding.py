@@ -7,6 +7,7 @@ on: the changes are entries like any other, evaluated here, behind those that ma
  - every member's row says "removed", but the own one goes: the node is a founder, and has none yet
  - join tickets and the CAs go: the new cluster makes its own
  - sessions of mounts end with their leases, and with them what they held of deleted files
+ - no objects are kept for the old cluster's backups: the new one only reads them
  - every other lease starts its time anew, as on a new leader of etcd: its holder had no chance to renew it
 
 Belongs here: these entries, and what a directory needs around the state. Not here: where the state comes
@@ -14,6 +15,7 @@ from (`restoring.py`, `recovering.py`).
 """
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -29,6 +31,7 @@ from aspenfs.kv.engine import Engine
 from aspenfs.kv.state import nothing_changed
 from aspenfs.kv.types import Operation, delete, prefix_end, put
 from aspenfs.limits import MIB, TXN_OPS_MAX
+from aspenfs.runtime.bucket import settings
 from aspenfs.runtime.consensus.driver import encode_configuration
 from aspenfs.runtime.log.wal import Wal
 from aspenfs.runtime.machine import identity, swap
@@ -107,6 +110,8 @@ def refound(entries: Entries, node: int) -> None:
     ]
     entries.change([delete(key) for key in gone if engine.get(key) is not None])
     entries.change(list(_removals(engine)))
+    if (chunks := settings.read(engine)).keep_until_ns:
+        entries.change([put(settings.KEY, settings.pack(replace(chunks, keep_until_ns=0)))])
     sessions = _sessions(engine)
     for lease, _, _ in engine.leases():
         if lease in sessions:

@@ -10,8 +10,8 @@ the file (`cli/backup.py`).
 """
 
 import tempfile
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, Protocol
 
@@ -25,7 +25,7 @@ from aspenfs.filesystem.volume import Volume
 from aspenfs.limits import BACKUP_DIGESTS_BYTES, SNAPSHOT_AGE_MAX_S, SNAPSHOT_BLOCK_BYTES
 from aspenfs.runtime.backup import format as fmt
 from aspenfs.runtime.backup.format import DIGEST_BYTES, FRAME_HEAD_BYTES, End, Header, Kind, Writer
-from aspenfs.runtime.backup.reading import counted
+from aspenfs.runtime.backup.reading import is_carried
 from aspenfs.runtime.control.command import Call
 from aspenfs.runtime.machine.identity import Identity
 from aspenfs.runtime.snapshots.blocks import next_block
@@ -34,6 +34,8 @@ from aspenfs.seams import Clock
 
 APPLIED_WITHIN_S: Final = 60.0  # a committed change is in the state database within a second as a rule
 _DIGESTS_A_TURN: Final = 1_024
+_CHUNKS_AHEAD: Final = 16  # requested together with one that is not on this disk
+_KEEP_MS_MAX: Final = 100 * 365 * 86_400_000  # the end must fit 63 bits of nanoseconds
 
 
 class Store(Protocol):
@@ -51,6 +53,7 @@ class Store(Protocol):
 
 
 Send = Callable[[dict[str, Any]], Awaitable[None]]
+Keeping = Callable[[int], AbstractAsyncContextManager[None]]  # see `keeping.py`
 
 
 class _Source(NamedTuple):
@@ -68,9 +71,9 @@ class OnlineBackup:
     """Answers the control method `backup`, one at a time. All methods belong to the loop's thread."""
 
     def __init__(self, store: Store, volume: Volume, blobs: BlobStore, clock: Clock, directory: Path,
-                 release: str) -> None:  # fmt: skip
+                 release: str, keeping: Keeping = lambda _: nullcontext()) -> None:  # fmt: skip
         """`directory`: where names of chunks are put down that are too many for the memory."""
-        self._store = store
+        self._store, self._keeping = store, keeping
         self._source = _Source(store, volume, blobs, clock, directory, release)
         self._needed_above: bytes | None = None  # chunks with greater names must stay; None: no backup runs
         volume.garbage.protect(self._needs)
@@ -86,17 +89,23 @@ class OnlineBackup:
 
         `stale`: what this node has, without asking the others. `skip_damaged`: a chunk that cannot be
         read is told in its place, else it ends the backup. Busy; NoQuorum; Overloaded: the client reads
-        too slowly.
+        too slowly. `keep_ms`: a thin backup, whose objects are kept for so long.
         """
         stale, skip_damaged = call.params.get("stale") is True, call.params.get("skip_damaged") is True
+        keep_ms = call.params.get("keep_ms", 0)
+        if type(keep_ms) is not int or not 0 <= keep_ms <= _KEEP_MS_MAX or (keep_ms and stale):
+            raise errors.InvalidArgument("objects are kept for at most 100 years, and not for a stale backup")
+        until_ns = keep_ms and self._source.clock.time_ns() + keep_ms * 1_000_000
         if self._needed_above is not None:
             raise errors.Busy("a backup is under way; wait for its end")
         self._needed_above = b""
         try:
-            if not stale:
+            run = _Run(self._source, call.item, self._release_up_to, skip_damaged, until_ns)
+            if stale:
+                return await run.run()
+            async with self._keeping(until_ns):
                 await self._catch_up()
-            run = _Run(self._source, call.item, self._release_up_to, skip_damaged)
-            return await run.run()
+                return await run.run()
         finally:
             self._needed_above = None
 
@@ -113,11 +122,11 @@ class OnlineBackup:
 class _Run:
     """One backup on its way."""
 
-    def __init__(
-        self, source: _Source, send: Send, on_read: Callable[[bytes], None], skip_damaged: bool
-    ) -> None:
+    def __init__(self, source: _Source, send: Send, on_read: Callable[[bytes], None], skip_damaged: bool,
+                 kept_until_ns: int) -> None:  # fmt: skip
         """`on_read` gets the digest of each chunk that has been read, in ascending order."""
         self._source, self._send, self._on_read, self._skip_damaged = source, send, on_read, skip_damaged
+        self._kept_until_ns = kept_until_ns
         self._writer: Writer  # made with the snapshot
         self._state = blake3()
         self._rows = self._row_bytes = self._blobs = self._blob_bytes = self._lost = 0
@@ -129,7 +138,8 @@ class _Run:
             deadline = trio.current_time() + SNAPSHOT_AGE_MAX_S
             with source.store.snapshot() as snapshot, trio.move_on_at(deadline) as patience:
                 header = await self._write_rows(snapshot)
-                self._blobs_total = await trio.to_thread.run_sync(_note_names, snapshot, names)
+                is_thin = bool(self._kept_until_ns)
+                self._blobs_total = await trio.to_thread.run_sync(_note_names, snapshot, names, is_thin)
             if patience.cancelled_caught:
                 raise errors.Overloaded(
                     f"the rows were not taken within {SNAPSHOT_AGE_MAX_S} s, and no longer must they wait: "
@@ -149,7 +159,8 @@ class _Run:
         self._rows_total, size = snapshot.size()
         self._writer = Writer(snapshot.level)
         header = Header(who.cluster_id, who.name, who.node_id, snapshot.applied_index, snapshot.term,
-                        source.clock.time_ns(), source.release, self._rows_total, size)  # fmt: skip
+                        source.clock.time_ns(), source.release, self._rows_total, size,
+                        self._kept_until_ns)  # fmt: skip
         await self._write(fmt.file_head(snapshot.level) + self._writer.frame(Kind.HEADER, fmt.pack(header)))
         after, end = b"", False
         while not end:
@@ -172,8 +183,9 @@ class _Run:
         parts: list[tuple[bytes, bytes]] = []
         size = 0
         while found := names.read(_DIGESTS_A_TURN * DIGEST_BYTES):
-            for digest in _cut(found):
-                data = await self._blob(digest)
+            digests = list(_cut(found))
+            for following, digest in enumerate(digests, 1):
+                data = await self._blob(digest, digests[following : following + _CHUNKS_AHEAD])
                 if parts and size + len(data) > SNAPSHOT_BLOCK_BYTES:
                     await self._write(await trio.to_thread.run_sync(self._framed, parts))
                     parts, size = [], 0
@@ -183,15 +195,15 @@ class _Run:
         if parts:
             await self._write(await trio.to_thread.run_sync(self._framed, parts))
 
-    async def _blob(self, digest: bytes) -> bytes:
-        """The chunk, from here or from another node; empty if it is to be told as lost."""
+    async def _blob(self, digest: bytes, ahead: Sequence[bytes]) -> bytes:
+        """The chunk, from this disk, another node or an object store; empty if it is skipped as lost."""
         await trio.lowlevel.checkpoint()
         try:
             return self._source.blobs.read(digest)
         except (errors.NotFound, errors.Corrupt):
             pass
         try:
-            return await self._source.volume.replicas.fetch(digest)
+            return await self._source.volume.replicas.fetch(digest, ahead)
         except errors.Unavailable:
             if self._skip_damaged:
                 return b""
@@ -216,13 +228,13 @@ class _Run:
         return b"".join(frames)
 
 
-def _note_names(snapshot: Snapshot, names: IO[bytes]) -> int:
-    """In a thread: puts down the names of all chunks that something names, in order; how many."""
+def _note_names(snapshot: Snapshot, names: IO[bytes], is_thin: bool) -> int:
+    """In a thread: writes the digests of the chunks to back up, in order, and returns their number."""
     count = 0
     for key, record in snapshot.rows(BLOB_PREFIX):
         if not key.startswith(BLOB_PREFIX):
             break
-        if counted(record):
+        if is_carried(record, is_thin):
             names.write(key[len(BLOB_PREFIX) :])
             count += 1
     return count

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.runtime.bucket.port import Address
 from aspenfs.runtime.machine import identity
 
 FILE_NAME: Final = "logins.json"
@@ -34,8 +35,8 @@ def from_environment(environ: Mapping[str, str]) -> dict[str, str]:
     return login
 
 
-def read(directory: Path) -> dict[str, Login]:
-    """The saved logins, by the marks of their places. BucketRefused if the file is unreadable."""
+def _read(directory: Path) -> dict[str, Login]:
+    """BucketRefused if the file is unreadable."""
     path = directory / FILE_NAME
     try:
         return {mark: dict(login) for mark, login in json.loads(path.read_bytes()).items()}
@@ -45,6 +46,18 @@ def read(directory: Path) -> dict[str, Login]:
         raise errors.BucketRefused(f"{path} is unreadable; delete it and run `aspen chunks login`") from None
 
 
-def save(directory: Path, mark: str, login: Login) -> None:
-    """Replaces the login for one place, durably. Only the owner can read the file."""
-    identity.write_file(directory / FILE_NAME, json.dumps({**read(directory), mark: login}).encode() + b"\n")
+def find(directory: Path, address: Address) -> Login:
+    """The login for this prefix, or else the latest one for its bucket. BucketRefused."""
+    saved = _read(directory)
+    return next((saved[name] for name in _names(address) if name in saved), {})
+
+
+def save(directory: Path, address: Address, login: Login) -> None:
+    """Replaces the login for one prefix, durably. Only the owner can read the file."""
+    saved = _read(directory) | dict.fromkeys(_names(address), login)
+    identity.write_file(directory / FILE_NAME, json.dumps(saved).encode() + b"\n")
+
+
+def _names(address: Address) -> tuple[str, str]:
+    """Both contain the endpoint, so saved credentials are never presented to another server."""
+    return str(address), str(address._replace(prefix=""))

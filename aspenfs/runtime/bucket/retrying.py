@@ -35,7 +35,10 @@ _PAUSE_S_MAX: Final = 4.0
 
 
 class S3Bucket:
-    """Does nothing until the first request, which also imports botocore, in its thread."""
+    """Does nothing until the first request, which also imports botocore, in its thread.
+
+    Times are those of the system and not trio's, because a command may use a bucket in several runs of trio.
+    """
 
     def __init__(
         self, address: Address, login: Callable[[], Login], *, patience_s: float = BUCKET_PATIENCE_S
@@ -74,14 +77,14 @@ class S3Bucket:
 
     async def _request(self, send: Callable[["S3"], T], limiter: trio.CapacityLimiter, size: int = 0) -> T:
         """No attempt starts after the patience has ended, but one under way gets time for `size` bytes."""
-        end, pause_s = trio.current_time() + self._patience_s, _FIRST_PAUSE_S
+        end, pause_s = time.monotonic() + self._patience_s, _FIRST_PAUSE_S
         cause = "asks for a pause (Retry-After)" if self._quiet_until >= end else "does not answer in time"
         failure = errors.BucketUnavailable(f"{self._address} {cause}; check the store's load and the network")
         start = self._quiet_until
-        with trio.move_on_at(end + size / BUCKET_BYTES_PER_S_MIN):
+        with trio.move_on_after(self._patience_s + size / BUCKET_BYTES_PER_S_MIN):
             while start < end:
-                if start > trio.current_time():
-                    await trio.sleep_until(start)
+                if (wait_s := start - time.monotonic()) > 0:
+                    await trio.sleep(wait_s)
                 try:
                     return await trio.to_thread.run_sync(
                         lambda: send(self._connected()), limiter=limiter, abandon_on_cancel=True
@@ -94,7 +97,7 @@ class S3Bucket:
                         self.close()
                     raise
                 asked_s = min(failure.retry_after_s, BUCKET_RETRY_AFTER_S_MAX)
-                self._quiet_until = max(self._quiet_until, trio.current_time() + asked_s)
+                self._quiet_until = max(self._quiet_until, time.monotonic() + asked_s)
                 start = self._quiet_until + random.uniform(pause_s / 2, pause_s)
                 pause_s = min(2 * pause_s, _PAUSE_S_MAX)
         raise failure

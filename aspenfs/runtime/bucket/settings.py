@@ -7,7 +7,7 @@ The row is not sealed, because files must be readable while the secrets are. It 
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, Literal, Protocol
 
 import msgpack
@@ -45,6 +45,16 @@ class Settings:
     upload: Upload = "behind"
     cache_bytes: int | None = None  # of each node; None: a quarter of its disk
     keep_until_ns: int = 0  # no object is deleted before this wall-clock time, because a backup needs them
+
+    def marked(self, mark: str) -> Place | None:
+        return next((place for place in self.places.values() if place.mark == mark), None)
+
+    @property
+    def next_id(self) -> int:
+        return max(self.places, default=LOCAL) + 1
+
+    def with_place(self, place: Place) -> "Settings":
+        return replace(self, places={**self.places, place.id: place})
 
 
 def pack(settings: Settings) -> bytes:
@@ -85,6 +95,9 @@ def unchanged(rows: Rows) -> Compare:
 
 async def change(store: Store, edit: Callable[[Settings], Settings]) -> None:
     """Commits the result of `edit`, which is called again after a concurrent change."""
-    while not (await store.txn([unchanged(store)], [put(KEY, pack(edit(read(store))))])).succeeded:
+    # Rewriting equal settings would make every upload under way start again.
+    while (new := edit(read(store))) != read(store):
+        if (await store.txn([unchanged(store)], [put(KEY, pack(new))])).succeeded:
+            break
         await store.barrier()
     await store.committed()

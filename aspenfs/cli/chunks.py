@@ -1,0 +1,227 @@
+"""`aspen chunks`: where the bytes of files are kept, on the nodes' disks or in an object store."""
+
+import sys
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+import click
+
+from aspenfs import errors
+from aspenfs.cli.aspen import Settings
+from aspenfs.cli.chunks_access import access
+from aspenfs.cli.client import Client
+from aspenfs.cli.kv import json_option
+from aspenfs.cli.output import (
+    EXIT_CODES_HELP,
+    EXIT_INTERRUPTED,
+    EXIT_REFUSED,
+    Failure,
+    failures,
+    local_time,
+    print_json,
+    size,
+)
+from aspenfs.cli.reporter import Reporter
+from aspenfs.daemon.options import given_options
+
+_LOOK_S: Final = 0.25
+_STALLED_S: Final = 120.0
+_GOES_ON: Final = "the cluster goes on with the move; `aspen chunks status` shows how far it is"
+_JSON: Final = """\b
+With --json: {"target", "upload", "chunks", "moved", "left", "cached_bytes", "cache_bytes", "keep_until_ns",
+"stores": [{"url", "endpoint", "region", "is_target", "read_only", "objects", "bytes"}],
+"problems": [{"cause", "advice"}]}. Of all "chunks", "moved" are at the target, and "left" are not and
+are older than the move."""
+
+
+@click.group(
+    epilog="""\b
+Endpoint, region and credentials are found as the AWS tools find them: AWS_ENDPOINT_URL, AWS_REGION,
+AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE, ~/.aws, or the role of the machine."""
+)
+def chunks() -> None:
+    """Keep the bytes of files in an object store, with the hosts' disks as caches."""
+
+
+@chunks.command(
+    epilog=f"\b\nExamples:\n  aspen chunks status\n\n{_JSON}\n\n{EXIT_CODES_HELP}\n"
+    "Here 1 also means: the cluster has a problem."
+)
+@json_option
+@click.pass_obj
+def status(settings: Settings, as_json: bool) -> None:
+    """Show where the chunks are, and how far a move is."""
+    with failures(), settings.client() as client:
+        found = _status(client)
+    _show(found, as_json)
+    if found["problems"]:
+        sys.exit(EXIT_REFUSED)
+
+
+@chunks.command(
+    epilog=f"""\b
+Examples:
+  aspen chunks move s3://storage/demo      the prefix must be empty, or this cluster's
+  aspen chunks move local                  every host needs room for everything
+
+\b
+The move continues after Ctrl-C and after restarts. The same command shows its progress again, and
+another TARGET redirects it.
+
+{_JSON}
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("target")
+@click.option("--no-wait", is_flag=True, help="Return as soon as the move has begun.")
+@json_option
+@click.pass_obj
+def move(settings: Settings, target: str, no_wait: bool, as_json: bool) -> None:
+    """Move all chunks to TARGET, s3://BUCKET/PREFIX or local, while the cluster serves."""
+    with failures(), settings.client() as client, Reporter(quiet=as_json) as reporter:
+        params = {"url": target} if target == "local" else access(target)
+        reporter.say(f"preparing the move to {target}")
+        client.call("chunks.move", **params)
+        try:
+            found = _status(client) if no_wait else follow_move(client, target.rstrip("/"), reporter)
+        except KeyboardInterrupt:
+            click.echo(_GOES_ON, err=True)
+            sys.exit(EXIT_INTERRUPTED)
+    _show(found, as_json)
+
+
+def follow_move(
+    client: Client, target: str, reporter: Reporter, stalled_s: float = _STALLED_S
+) -> dict[str, Any]:
+    """The status when no older chunk is left to move. Failure if the move stalls or is redirected."""
+    left, since = -1, time.monotonic()
+    while True:
+        begun = time.monotonic()
+        found = _status(client)
+        if found["target"] != target:
+            raise Failure(f"another command has redirected the move to {found['target']}")
+        if not found["left"]:
+            return found
+        causes = "".join(f"; {one['cause']}" for one in found["problems"])
+        if found["left"] != left:
+            left, since = found["left"], time.monotonic()
+        elif begun - since > stalled_s:
+            raise Failure(f"no chunk has moved for {stalled_s:g} s{causes}", advice=_GOES_ON)
+        moved, total = found["moved"], found["chunks"]
+        reporter.say(
+            f"moved {100 * moved // total} %{causes}", moved, total, f"({moved:,} of {total:,} chunks)"
+        )
+        time.sleep(max(_LOOK_S, 4 * (time.monotonic() - begun)))  # each count reads the rows of all chunks
+
+
+@chunks.command(
+    "set",
+    epilog=f"""\b
+Examples:
+  aspen chunks set upload=through      close(2) and fsync(2) wait for the object store
+  aspen chunks set upload=behind       they wait for the disks of a majority (the default)
+  aspen chunks set cache_bytes=20G     for each host (the default: a quarter of its disk)
+
+The mount options of the same names override these values on one host.
+
+{EXIT_CODES_HELP}""",
+)
+@click.argument("values", metavar="NAME=VALUE...", nargs=-1, required=True)
+@json_option
+@click.pass_obj
+def set_values(settings: Settings, values: tuple[str, ...], as_json: bool) -> None:
+    """Change upload or cache_bytes for the whole cluster, at once."""
+    try:
+        changes = given_options(values)
+    except errors.InvalidArgument as error:
+        raise click.UsageError(str(error)) from None
+    if not changes or changes.keys() - {"upload", "cache_bytes"}:
+        raise click.UsageError("the settings are upload and cache_bytes")
+    with failures(), settings.client() as client:
+        client.call("chunks.set", **changes)
+        _show(_status(client), as_json)
+
+
+@chunks.command(
+    epilog=f"""\b
+Examples:
+  AWS_PROFILE=storage aspen chunks login
+  aspen chunks login s3://storage/demo      if the cluster has several stores
+
+They are tried first, and then saved in logins.json in the state directory.
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("url", required=False)
+@click.pass_obj
+def login(settings: Settings, url: str | None) -> None:
+    """Give this shell's AWS credentials to this host's node."""
+    with failures(), settings.client() as client:
+        click.echo(f"this host can use {client.call('chunks.login', **access(url)).result}")
+
+
+@chunks.command(epilog=f"\b\nExamples:\n  aspen chunks logout\n\n{EXIT_CODES_HELP}")
+@click.pass_obj
+def logout(settings: Settings) -> None:
+    """Delete the saved credentials. The daemon's own environment applies again."""
+    with failures(), settings.client() as client:
+        client.call("chunks.logout")
+
+
+@chunks.command(
+    epilog=f"""\b
+Examples:
+  AWS_ENDPOINT_URL=https://s3.example.net aspen chunks relocate s3://storage/demo
+
+Nothing is copied: URL must have all objects already.
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("url")
+@click.pass_obj
+def relocate(settings: Settings, url: str) -> None:
+    """Record a new address for the same objects."""
+    with failures(), settings.client() as client:
+        old = client.call("chunks.relocate", **access(url)).result
+    click.echo(f"{old} has its new address")
+    click.echo("  next: `aspen chunks login` on the other hosts, then `aspen check --cluster --quick`")
+
+
+@chunks.command(epilog=f"\b\nExamples:\n  aspen chunks release --yes\n\n{EXIT_CODES_HELP}")
+@click.confirmation_option(prompt="Backups made with --keep-objects may become incomplete. Go on?")
+@click.pass_obj
+def release(settings: Settings) -> None:
+    """Stop keeping objects for backups made with --keep-objects."""
+    with failures(), settings.client() as client:
+        client.call("chunks.set", keep_until_ns=0)
+
+
+def _status(client: Client) -> dict[str, Any]:
+    """With the problems of all members, because the leader does the moving."""
+    return {**client.call("chunks.status").result, "problems": client.call("status").result["problems"]}
+
+
+def _show(found: Mapping[str, Any], as_json: bool) -> None:
+    if as_json:
+        print_json(found)
+        return
+    is_local, left = found["target"] == "local", found["chunks"] - found["moved"]
+    where = "on the disks of all hosts" if is_local else f"in {found['target']}"
+    click.echo(
+        f"{found['moved']:,} of {found['chunks']:,} chunks are {where}" if left else f"all chunks are {where}"
+    )
+    for store in found["stores"]:
+        at = store["endpoint"] or store["region"]
+        click.echo(f"  {store['url']} at {at}: {store['objects']:,} objects, {size(store['bytes'])}")
+        if store["read_only"] and store["is_target"]:
+            click.echo("    belongs to another cluster and is only read: `aspen chunks move` copies it")
+        elif not store["is_target"]:
+            click.echo("    a former store: keep it as long as it is listed here")
+    if not is_local:
+        cache = f"{size(found['cached_bytes'])} of {size(found['cache_bytes'])}"
+        click.echo(f"  this host: upload={found['upload']}, cache {cache}")
+    if found["keep_until_ns"] > time.time_ns():
+        click.echo(f"  objects are kept for backups until {local_time(found['keep_until_ns'])}")
+    for problem in found["problems"]:
+        click.echo(f"  ! {problem['cause']}\n    {problem['advice']}".rstrip())

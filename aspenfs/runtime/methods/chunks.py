@@ -1,0 +1,227 @@
+"""The control methods `chunks.*`, and the object stores' part of a node's status.
+
+A move only changes the target in the settings. The leader does the work (`runtime/objects/`), so it continues
+without the client. No answer contains a key or a credential.
+"""
+
+from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, get_args
+
+import trio
+
+from aspenfs import errors
+from aspenfs.kv import levels
+from aspenfs.limits import CACHE_BYTES_MIN
+from aspenfs.runtime.bucket import logins, ownership, settings
+from aspenfs.runtime.bucket.buckets import Buckets
+from aspenfs.runtime.bucket.logins import Login
+from aspenfs.runtime.bucket.port import Address, parse_url
+from aspenfs.runtime.bucket.probes import Probes
+from aspenfs.runtime.bucket.retrying import S3Bucket
+from aspenfs.runtime.bucket.settings import KEY_BYTES, LOCAL, Place, Settings, Upload
+from aspenfs.runtime.control.command import Call, Handler
+from aspenfs.runtime.control.patience import patient
+from aspenfs.runtime.machine import identity
+from aspenfs.runtime.membership.cluster_view import Problem
+from aspenfs.runtime.objects import rows
+from aspenfs.runtime.objects.service import Objects
+from aspenfs.runtime.store.node_store import NodeStore
+from aspenfs.seams import Entropy, PeerRequests
+
+
+class ChunksControl:
+    def __init__(self, store: NodeStore, buckets: Buckets, objects: Objects, peers: PeerRequests,
+                 directory: Path, entropy: Entropy, name_of: Callable[[int], str]) -> None:  # fmt: skip
+        self._store, self._buckets, self._objects = store, buckets, objects
+        self._directory, self._entropy, self._name_of = directory, entropy, name_of
+        self._saving = trio.CapacityLimiter(1)
+        self.probes = Probes(store, buckets, peers, self.used)
+        methods = {
+            "chunks.status": self._status,
+            "chunks.move": self._move,
+            "chunks.set": self._set,
+            "chunks.login": self._login,
+            "chunks.logout": self._logout,
+            "chunks.relocate": self._relocate,
+        }
+        self.handlers: dict[str, Handler] = {name: patient(method) for name, method in methods.items()}
+
+    # --- status ---
+
+    def used(self) -> list[int]:
+        """The target, and the other places that still have objects."""
+        now = self._buckets.settings
+        return [place for place in now.places if place == now.target or self._totals(place)[0]]
+
+    def _totals(self, place: int) -> tuple[int, int]:
+        with suppress(errors.Diverged, errors.Corrupt):  # the status must work without the state
+            return rows.totals(self._store, place)
+        return 0, 0
+
+    def problems(self) -> list[Problem]:
+        texts = self.probes.failures
+        if not texts and self._objects.failure is not None:
+            texts = [str(self._objects.failure)]
+        parts = (text.partition("; ") for text in texts)
+        return [Problem(f"object store: {cause}", advice) for cause, _, advice in parts]
+
+    def summary(self) -> dict[str, Any]:
+        """The field `chunks` of the status; nothing for a cluster that uses no object store."""
+        return {"chunks": self._described()} if self.used() else {}
+
+    def _described(self) -> dict[str, Any]:
+        now = self._buckets.settings
+        stores = []
+        for place in self.used():
+            address, (count, size) = now.places[place].address, self._totals(place)
+            stores.append({"url": address.url, "endpoint": address.endpoint, "region": address.region,
+                           "is_target": place == now.target, "read_only": not self._buckets.owns(place),
+                           "objects": count, "bytes": size})  # fmt: skip
+        target = "local" if now.target == LOCAL else now.places[now.target].address.url
+        return {"target": target, "upload": now.upload, "keep_until_ns": now.keep_until_ns, "stores": stores}
+
+    async def _status(self, call: Call) -> dict[str, Any]:
+        progress, figures = await self._objects.progress(), self._objects.figures()
+        return {
+            **self._described(),
+            "chunks": progress.chunks,
+            "moved": progress.moved,
+            "left": progress.left,
+            "cached_bytes": figures.get("objects_cache_bytes"),
+            "cache_bytes": figures.get("objects_cache_limit_bytes"),
+        }
+
+    async def failing_members(self, place: int) -> list[tuple[str, str]]:
+        """The name of each connected member that cannot use a place, with the cause."""
+        causes = await self.probes.probe_everywhere(place)
+        return [(self._name_of(node), cause) for node, cause in causes.items()]
+
+    # --- settings ---
+
+    async def _move(self, call: Call) -> None:
+        await self._store.barrier()
+        target = LOCAL
+        if call.params.get("url") != "local":
+            place = await self._claimed(_address(call.params), _login(call.params))
+            if failing := await self.failing_members(place.id):
+                raise errors.BucketRefused(
+                    f"nothing is moved yet: run `aspen chunks login {place.address.url}` on "
+                    f"{', '.join(name for name, _ in failing)}, then repeat this command\n"
+                    + "\n".join(f"  {name}: {cause}" for name, cause in failing)
+                )
+            target = place.id
+        await settings.change(self._store, lambda now: replace(now, target=target))
+
+    async def _claimed(self, address: Address, login: Login) -> Place:
+        """The cluster's own place at `address`, which is added to the settings if it is new."""
+        cluster = self._store.identity
+        known = self._named(address)
+        if known is not None and not address.endpoint:  # a move is taken up from a shell without variables
+            address, login = known.address, {}
+        with closing(S3Bucket(address, lambda: login or logins.find(self._directory, address))) as bucket:
+            mark = await ownership.claim(bucket, cluster, self._entropy)
+        await self._store.require_level(levels.OBJECTS)
+
+        def added(now: Settings) -> Settings:
+            key = self._entropy.random_bytes(KEY_BYTES)
+            return now.with_place(
+                now.marked(mark) or Place(now.next_id, address, cluster.cluster_id, key, mark)
+            )
+
+        await settings.change(self._store, added)
+        place = settings.read(self._store).marked(mark)
+        assert place is not None
+        if str(place.address) != str(address):
+            raise errors.InvalidArgument(
+                f"{address} is another address, or a copy, of {place.address}; use that address, or run "
+                "`aspen chunks relocate` if it has changed"
+            )
+        if login:
+            await self._save(place, login)
+        return place
+
+    async def _set(self, call: Call) -> None:
+        for name, value in call.params.items():
+            match name, value:
+                case "upload", str() if value in get_args(Upload):
+                    pass
+                case "cache_bytes", int() if value >= CACHE_BYTES_MIN:
+                    pass
+                case "keep_until_ns", 0:
+                    pass
+                case _:
+                    raise errors.InvalidArgument(f"{name} cannot be set to {value!r}")
+        await self._store.barrier()
+        await self._store.require_level(levels.OBJECTS)
+        await settings.change(self._store, lambda now: replace(now, **call.params))
+
+    async def _relocate(self, call: Call) -> str:
+        address, login = _address(call.params), _login(call.params)
+        await self._store.barrier()
+        with closing(S3Bucket(address, lambda: login)) as bucket:
+            marker = await ownership.read_marker(bucket)
+        old = self._buckets.settings.marked(marker.mark) if marker is not None else None
+        if old is None:
+            raise errors.NotFound(
+                f"{address} has no objects of this cluster; `aspen chunks move` copies them"
+            )
+        place = replace(old, address=address)
+        await self._save(place, login)
+        await settings.change(self._store, lambda now: now.with_place(place))
+        return str(old.address)
+
+    # --- credentials ---
+
+    def _named(self, address: Address) -> Place | None:
+        """The newest place with this URL; one with the same endpoint is preferred."""
+        found = [one for one in self._buckets.settings.places.values() if one.address.url == address.url]
+        return max(found, key=lambda one: (one.address.endpoint == address.endpoint, one.id), default=None)
+
+    async def _login(self, call: Call) -> str:
+        """Needs no majority. The login is saved only if it works."""
+        now, login = self._buckets.settings, _login(call.params)
+        place = now.places.get(now.target or now.next_id - 1)
+        if call.params.get("url"):
+            place = self._named(_address(call.params))
+        if place is None:
+            raise errors.NotFound("the cluster has no such object store; `aspen chunks status` lists them")
+        if (endpoint := call.params.get("endpoint")) and endpoint != place.address.endpoint:
+            login = {**login, logins.ENDPOINT: str(endpoint)}
+        with closing(S3Bucket(place.address, lambda: login)) as bucket:
+            await ownership.confirm(bucket, place)
+            if self._buckets.owns(place.id):
+                with suppress(errors.BucketFull):  # the node must be able to read all the same
+                    await ownership.try_writing(bucket)
+        await self._save(place, login)
+        await self.probes.probe(place.id)
+        return place.address.url
+
+    async def _save(self, place: Place, login: Login) -> None:
+        await self._change_logins(lambda: logins.save(self._directory, place.address, login))
+
+    async def _logout(self, call: Call) -> None:
+        await self._change_logins(lambda: identity.remove_file(self._directory / logins.FILE_NAME))
+
+    async def _change_logins(self, change: Callable[[], None]) -> None:
+        try:
+            await trio.to_thread.run_sync(change, limiter=self._saving)
+        except OSError as error:
+            raise errors.StorageError(f"{self._directory / logins.FILE_NAME}: {error.strerror}") from error
+        self._buckets.close()
+
+
+def _address(params: Mapping[str, Any]) -> Address:
+    match params:
+        case {"url": str(url), "endpoint": str(endpoint), "region": str(region)}:
+            return parse_url(url)._replace(endpoint=endpoint, region=region)
+    raise errors.InvalidArgument("url, endpoint and region are text")
+
+
+def _login(params: Mapping[str, Any]) -> Login:
+    login = params.get("login", {})
+    if not isinstance(login, dict) or not all(type(text) is str for text in (*login, *login.values())):
+        raise errors.InvalidArgument("login maps the names of variables to their values")
+    return login

@@ -1,0 +1,58 @@
+"""Three hosts keep more in SeaweedFS than their caches hold, through an outage and the loss of a host."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+from aspenfs.limits import MIB
+from tests.mount.clusters import Cluster
+from tests.mount.networks import ProxyNetwork
+from tests.mount.storing import ask, aspen, assert_reads, refused, wait_moved, write
+from tests.runtime.bucket.servers import SeaweedFS
+
+URL = "s3://chunks/demo"
+SIZE = 40 * MIB
+
+
+def test_a_cluster_outgrows_its_hosts() -> None:
+    with SeaweedFS() as store, Cluster(4, network=ProxyNetwork(4)) as cluster, ThreadPoolExecutor() as pool:
+        first, second, third, spare = cluster
+        first.init()
+        second.join(cluster.ticket())
+        write(first, "early", MIB)
+        for node in cluster:
+            node.extra.update(store.environment)
+        assert f"`aspen chunks login {URL}` on n2" in refused(first, "chunks", "move", URL)
+        assert first.call("chunks.status")["target"] == "local"
+        aspen(second, "chunks", "login", URL)
+        aspen(first, "chunks", "set", "cache_bytes=16M")
+        assert ask(first, "chunks", "move", URL)["stores"][0]["objects"]
+        third.join(cluster.ticket())
+
+        write(first, "before", SIZE)
+        store.stop()
+        copy = pool.submit(write, first, "during", SIZE)
+        cluster.wait_for(lambda: int(first.sh("stat -c %s files/during || echo 0")) > 0 or copy.done())
+        store.start()
+        copy.result()
+        wait_moved(first)
+
+        first.kill()
+        cluster.wait_leader(but=first)
+        second.insist("member", "remove", "n1")
+        spare.join(cluster.ticket())
+        spare.stop()
+        spare.extra.clear()  # as mount(8) starts it
+        spare.start()
+        for name, size in (("early", MIB), ("before", SIZE), ("during", SIZE)):
+            assert_reads(spare, name, size)
+        cluster.wait_for(
+            lambda: all(one.call("chunks.status")["cached_bytes"] < SIZE for one in cluster.living)
+        )
+        assert spare.insist("check", "--cluster").endswith(" objects\nclean\n")
+
+        aspen(spare, "chunks", "logout")
+        cluster.wait_for(
+            lambda: (
+                "PROBLEM: objects: n4: there are no credentials"
+                in aspen(second, "check", "--cluster", "--quick", exit_code=None).decode()
+            )
+        )

@@ -1,0 +1,222 @@
+"""The S3 client behind a faulty proxy, and where it finds its credentials."""
+
+import logging
+import os
+import ssl
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from email.utils import formatdate
+from pathlib import Path
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.runtime.bucket import logins
+from aspenfs.runtime.bucket.logins import Login
+from aspenfs.runtime.bucket.port import Address
+from aspenfs.runtime.bucket.retrying import S3Bucket
+from aspenfs.runtime.bucket.s3 import S3
+from aspenfs.runtime.bucket.session import locate
+from tests.mount.mounting import wait_for
+from tests.runtime.bucket.proxy import Answer, Fault, Proxy, Request, error, half_body, lost_answer, silent
+from tests.runtime.bucket.servers import ACCESS_KEY, BUCKET, LOGIN, SECRET_KEY, Rclone
+
+DATA = bytes(range(256)) * 100
+
+
+@pytest.fixture(scope="module")
+def store() -> Iterator[Rclone]:
+    with Rclone() as server:
+        with server.bucket("p") as bucket:
+            trio.run(bucket.put, "x", DATA)
+        yield server
+
+
+@pytest.fixture
+def proxy(store: Rclone) -> Iterator[Proxy]:
+    with Proxy(store) as made:
+        yield made
+
+
+def opened(proxy: Proxy, login: Login = LOGIN, patience_s: float = 50) -> "closing[S3Bucket]":
+    return closing(S3Bucket(Address(BUCKET, "p", proxy.endpoint), lambda: login, patience_s=patience_s))
+
+
+def unmeasured_half(request: Request) -> Answer:
+    answer = half_body(request)
+    return answer._replace(headers={"Content-Range": answer.headers["Content-Range"]})
+
+
+def test_passing_faults_are_retried(proxy: Proxy) -> None:
+    faults: list[Fault] = [
+        error(503, "SlowDown", "soon"),
+        error(429, ""),
+        error(400, "RequestTimeout"),
+        lost_answer,
+    ]
+    with opened(proxy) as bucket:
+        for fault in (*faults, half_body, unmeasured_half):
+            proxy.once.append(fault)
+            assert trio.run(bucket.get, "x", 10, 20_000) == DATA[10:20_010]
+        proxy.once.extend([lost_answer, error(500, "InternalError")])
+        trio.run(bucket.put, "y", DATA)
+        proxy.once.extend([half_body, lambda request: request.forward().with_body(b"<html")])
+        assert [one[:2] for one in trio.run(bucket.list, "y")] == [("y", len(DATA))]
+    assert not proxy.once
+
+
+def test_retry_after_is_waited_for(proxy: Proxy) -> None:
+    proxy.once.append(error(503, "SlowDown", "1"))
+    with opened(proxy) as bucket:
+        assert trio.run(bucket.get, "x") == DATA
+    assert proxy.requests[1].arrived - proxy.requests[0].arrived >= 1
+
+
+def test_a_pause_beyond_the_patience_fails_all_requests_at_once(proxy: Proxy) -> None:
+    proxy.once.append(error(503, "SlowDown", formatdate(time.time() + 3600, usegmt=True)))
+    with opened(proxy, patience_s=30) as bucket:
+        for cause in ("503 SlowDown", "asks for a pause"):
+            with pytest.raises(errors.BucketUnavailable, match=cause):
+                trio.run(bucket.get, "x")
+    assert len(proxy.requests) == 1
+
+
+def test_lasting_faults_are_not_retried_and_name_the_next_step(proxy: Proxy) -> None:
+    cases: list[tuple[Fault, type[Exception], str]] = [
+        (error(403, "QuotaExceeded"), errors.BucketFull, "raise its quota"),
+        (error(507, ""), errors.BucketFull, "is full"),
+        (error(403, "InvalidAccessKeyId"), errors.BucketRefused, "aspen chunks login"),
+        (error(403, "RequestTimeTooSkewed"), errors.BucketRefused, "clock"),
+        (error(404, "NoSuchBucket"), errors.BucketRefused, "create the bucket"),
+        (error(404, ""), errors.BucketRefused, "AWS_ENDPOINT_URL"),
+        (error(412, "PreconditionFailed"), errors.AlreadyExists, "exists"),
+        (lambda _: Answer(200, {}, b"").with_body(b"12345"), errors.BucketRefused, "range requests"),
+        (lambda request: request.forward().with_body(DATA), errors.BucketRefused, "range requests"),
+    ]
+    with opened(proxy) as bucket:
+        for fault, kind, words in cases:
+            proxy.once.append(fault)
+            with pytest.raises(kind, match=words) as raised:
+                trio.run(bucket.get, "x", 5, 5)
+            assert ACCESS_KEY not in str(raised.value)
+
+
+def test_a_silent_store_ends_the_attempt_and_the_call(proxy: Proxy) -> None:
+    proxy.always = silent
+    single = S3(Address(BUCKET, "p", proxy.endpoint), LOGIN, 0.05)
+    with closing(single), pytest.raises(errors.BucketUnavailable, match="does not answer in time"):
+        single.get("x", 0, None)
+    with opened(proxy, patience_s=0.3) as bucket, pytest.raises(errors.BucketUnavailable, match="in time"):
+        trio.run(bucket.get, "x")
+
+
+def test_a_listing_goes_on_after_an_empty_page(proxy: Proxy) -> None:
+    page = b"<ListBucketResult><NextContinuationToken>YQ==</NextContinuationToken></ListBucketResult>"
+    proxy.once.append(lambda _: Answer(200, {}, b"").with_body(page))
+    with opened(proxy) as bucket:
+        assert [one.name for one in trio.run(bucket.list, "x")] == ["x"]
+
+
+def test_every_upload_has_a_checksum(proxy: Proxy) -> None:
+    for mode, header in (("when_supported", "x-amz-checksum-crc32"), ("when_required", "Content-MD5")):
+        with opened(proxy, {**LOGIN, "AWS_REQUEST_CHECKSUM_CALCULATION": mode}) as bucket:
+            trio.run(bucket.put, "sum", DATA)
+        assert header in proxy.requests[-1].headers
+
+
+def test_tls_needs_a_trusted_certificate(store: Rclone, tmp_path: Path) -> None:
+    make = ("openssl req -x509 -newkey ed25519 -nodes -keyout key -out crt -subj /CN=store "
+            "-addext subjectAltName=IP:127.0.0.1")  # fmt: skip
+    subprocess.run(make.split(), cwd=tmp_path, check=True, capture_output=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "crt", tmp_path / "key")
+    with Proxy(store, context) as proxy:
+        with opened(proxy) as bucket, pytest.raises(errors.BucketRefused, match="AWS_CA_BUNDLE"):
+            trio.run(bucket.get, "x")
+        with opened(proxy, {**LOGIN, "AWS_CA_BUNDLE": str(tmp_path / "crt")}) as bucket:
+            trio.run(bucket.put, "tls", DATA * 50)
+            assert trio.run(bucket.get, "tls") == DATA * 50
+    plain = S3(Address(BUCKET, "p", store.endpoint.replace("http", "https")), LOGIN, 50)
+    with closing(plain), pytest.raises(errors.BucketUnavailable, match="fails in TLS"):
+        plain.get("x", 0, None)
+
+
+@pytest.mark.parametrize(
+    ("login", "words"),
+    [
+        ({}, "no credentials"),
+        ({**LOGIN, "AWS_SECRET_ACCESS_KEY": "wrong"}, "403 SignatureDoesNotMatch"),
+        ({"AWS_PROFILE": "absent"}, "ProfileNotFound"),
+    ],
+)
+def test_bad_credentials_are_named_and_not_logged(
+    proxy: Proxy, login: Login, words: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    with opened(proxy, login) as bucket, pytest.raises(errors.BucketRefused, match=words):
+        trio.run(bucket.get, "x")
+    assert ACCESS_KEY not in caplog.text
+
+
+def test_a_login_overrides_the_environment_and_follows_its_file(
+    proxy: Proxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in LOGIN:
+        monkeypatch.setenv(name, "inherited")
+    file = tmp_path / ".aws/credentials"
+    file.parent.mkdir()
+    profile = f"[default]\naws_access_key_id={ACCESS_KEY}\naws_secret_access_key="
+    file.write_text(profile + "old")
+
+    def outcome() -> type:
+        try:
+            return type(trio.run(bucket.get, "x"))
+        except errors.BucketError as failure:
+            return type(failure)
+
+    with opened(proxy, logins.from_environment({"HOME": str(tmp_path)}), patience_s=2) as bucket:
+        assert wait_for(lambda: outcome() is errors.BucketRefused, 60)
+        file.write_text(profile + SECRET_KEY)
+        assert wait_for(lambda: outcome() is bytes, 60)
+
+
+def test_a_saved_login_is_private_and_serves_one_endpoint(tmp_path: Path) -> None:
+    first = Address("b", "first", "http://127.0.0.1:0")
+    logins.save(tmp_path, first, LOGIN)
+    logins.save(tmp_path, first._replace(prefix="second"), {"AWS_PROFILE": "2"})
+    assert logins.find(tmp_path, first) == LOGIN
+    assert logins.find(tmp_path, first._replace(prefix="third")) == {"AWS_PROFILE": "2"}
+    assert logins.find(tmp_path, first._replace(endpoint="http://127.0.0.2:0")) == {}
+    assert (tmp_path / logins.FILE_NAME).stat().st_mode & 0o777 == 0o600
+    (tmp_path / logins.FILE_NAME).write_text("[]")
+    with pytest.raises(errors.BucketRefused, match="aspen chunks login"):
+        logins.find(tmp_path, first)
+
+
+def test_endpoint_and_region_come_from_variables_or_the_profile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    address = Address("b", "p")
+    assert locate(address)[2:] == (os.environ["AWS_ENDPOINT_URL"], "us-east-1")
+    (tmp_path / "config").write_text("[profile own]\nregion=north\nendpoint_url=http://127.0.0.2:0/")
+    monkeypatch.setenv("AWS_PROFILE", "own")
+    with pytest.raises(errors.InvalidArgument, match="own"):
+        locate(address)
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    monkeypatch.delenv("AWS_ENDPOINT_URL")
+    assert locate(address)[2:] == ("http://127.0.0.2:0", "north")
+    monkeypatch.setenv("AWS_REGION", "south")
+    assert locate(address).region == "south"
+    for endpoint in ("127.0.0.1:0", "http://me:hush@127.0.0.1:0"):
+        monkeypatch.setenv("AWS_ENDPOINT_URL_S3", endpoint)
+        with pytest.raises(errors.InvalidArgument, match="without credentials"):
+            locate(address)
+
+
+def test_botocore_is_imported_only_when_used() -> None:
+    script = "import sys, aspenfs.daemon.node, aspenfs.cli.init; sys.exit('botocore' in sys.modules)"
+    subprocess.run([sys.executable, "-c", script], check=True)
