@@ -1,9 +1,12 @@
 """Clients of a chaos run that hold delegations and lose them, and the check of what a host may lose.
 
 A `Builder` fills directories that its node made. Each step writes a numbered file, then appends a line to a
-journal that stays open. A loss fails the next write to the journal, which ends the series. So the completed
-steps of a series must be there up to some point, and missing from there on. That point lies behind the last
-fsync, and with `wsync` behind the last close. A series without an error ends with fsync: a silent loss shows.
+journal that stays open. A loss fails the next write to the journal, which ends the series. A series without
+an error ends with fsync, so a silent loss shows. Of the completed steps there must be:
+
+- in both modes, all before the last fsync, and a prefix of the journal;
+- with `wsync`, every file, because it was closed;
+- with `nowsync`, a prefix of files and lines together.
 
 A `Visitor` changes the other nodes' directories, which recalls their delegations, or revokes them in a fault.
 """
@@ -28,8 +31,9 @@ class Series:
     """Each step is two changes: its file, then its line."""
 
     path: Path
+    is_nowsync: bool
     steps: int = 0  # that returned without an error
-    durable: int = 0  # changes that must survive any fault
+    durable: int = 0  # changes before the last fsync
 
     def data(self, step: int) -> bytes:
         return content(f"{self.path.name}-{step}", 40_000 if step % 10 == 9 else 200)
@@ -42,12 +46,10 @@ class Series:
         self.path.mkdir()
         return os.open(self.path / "journal", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
-    def extend(self, journal: int, is_nowsync: bool) -> None:
+    def extend(self, journal: int) -> None:
         (self.path / str(self.steps)).write_bytes(self.data(self.steps))
         os.write(journal, self.line(self.steps))
         self.steps += 1
-        if not is_nowsync:
-            self.durable = 2 * self.steps - 1
 
     def sync(self, journal: int) -> None:
         os.fsync(journal)
@@ -63,7 +65,9 @@ class Series:
             if not self.data(step).startswith(data):
                 raise Damage(f"{self}: file {step} has bytes that nobody wrote")
             present += [data == self.data(step), step < len(lines)]
-        if present != sorted(present, reverse=True):
+        if not (self.is_nowsync or all(present[::2])):
+            raise Damage(f"{self}: closed files are lost: {present}")
+        if self.is_nowsync and present != sorted(present, reverse=True):
             raise Damage(f"{self}: the loss is not a suffix: {present}")
         if not all(present[: self.durable]):
             raise Damage(f"{self}: durable changes are lost: {present}")
@@ -100,13 +104,13 @@ class Builder(Workload):
         time.sleep(0.01)
 
     def _begin(self) -> None:
-        series = Series(self._home / self.token())
+        series = Series(self._home / self.token(), self.job.is_nowsync)
         self._home.mkdir(exist_ok=True)
         self._journal = series.begin()
         self._series.append(series)
 
     def _extend(self, series: Series, journal: int) -> None:
-        series.extend(journal, self.job.is_nowsync)
+        series.extend(journal)
         if series.steps == STEPS or self.rng.random() < 0.05:
             series.sync(journal)
         if series.steps == STEPS:
