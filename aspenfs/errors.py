@@ -19,7 +19,7 @@ it is logged with its traceback and answered with EIO.
     ├── NoDevice            ENXIO         ├── Busy              EBUSY
     ├── WouldBlock          EAGAIN        ├── WouldDeadlock     EDEADLK
     ├── NoLocks             ENOLCK        ├── LockLost          EIO
-    ├── Sealed              ENOKEY
+    ├── Sealed              ENOKEY        ├── QuotaExceeded     EDQUOT
     ├── StoreError
     │   ├── Conflict        EAGAIN        ├── Compacted         ESTALE
     │   ├── FutureRevision  EINVAL        ├── LeaseNotFound     ENOENT
@@ -138,6 +138,10 @@ class OutOfRange(AspenError):
 
 class ArgumentTooLong(AspenError):
     errno = _errno.E2BIG
+
+
+class QuotaExceeded(AspenError):
+    errno = _errno.EDQUOT
 
 
 class NoSpace(AspenError):

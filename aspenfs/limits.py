@@ -250,6 +250,15 @@ LISTING_NAMES_MAX = 262_144  # kept in order for readers of directories, some 80
 LISTING_STRETCH_NAMES_MAX = 131_072  # kept of one directory by one pass; larger ones take several, each time
 LISTING_STEP_NAMES = 1_024  # of such a pass before others get their turn: some 3 ms
 
+# --- quotas and the trash ---
+QUOTA_AHEAD_SHARE = 16  # a node's uncommitted growth, which other nodes cannot see: this part of a limit
+QUOTA_AHEAD_BYTES = 16 * MIB  # and no more than this
+QUOTA_FREEING_MS = 5_000  # after an unlink, a writer waits this long for its space; it takes about 2 s
+TRASH_RETENTION_MS_MAX = 36_525 * 86_400_000  # 100 years: the expiry fits 63 bits of nanoseconds
+TRASH_LATE_SHARE = 10  # an item may outlive its retention by this part of it, which saves searches
+TRASH_LATE_MS = 3_600_000  # and by no more than this
+TRASH_PAUSE_S = 15  # between two removals that are restored apart; more than an election holds up rm -r
+
 assert VALUE_BYTES_MAX < TXN_BYTES_MAX < WAL_FRAME_BYTES_MAX < WAL_SEGMENT_BYTES
 assert KEY_BYTES_MAX * 2 + 32 < STORE_KEY_BYTES_MAX
 assert INLINE_WRITE_BYTES_MAX <= INLINE_EXTENT_BYTES_MAX <= CHUNK_BYTES_MAX < TXN_BYTES_MAX

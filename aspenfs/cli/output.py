@@ -43,6 +43,7 @@ _ADVICE: Mapping[type[errors.AspenError], str] = {
     errors.FutureRevision: "leave --revision away to read what is newest",
     errors.NoQuorum: "`aspen status` shows which voters are missing",
     errors.NoSpace: "free some space where the state directory is; writes work again at once",
+    errors.QuotaExceeded: "`aspen quota list` shows the limits; raise one, and repeat the command",
     errors.TxnTooLarge: "make several smaller transactions of it",
     errors.Overloaded: "try again in a moment",
     errors.NotSupported: "after an upgrade, restart the daemon: it and the command must be of one release",

@@ -11,12 +11,13 @@ import struct
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
-from aspenfs.filesystem import grants, layout, marks
+from aspenfs.filesystem import grants, layout, marks, quota_check, trash_rows
 from aspenfs.filesystem.layout import Extent, Inode, dirent_key, inode_key, orphan_key
 from aspenfs.kv import writers
 from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.state import Scannable
 from aspenfs.kv.types import Operation, Record, add, delete, merge, patch, prefix_end, put
 
 LOST_AND_FOUND = b"lost+found"
@@ -27,13 +28,6 @@ UNKNOWN, ROOTED, UNROOTED, DETACHED = range(4)  # what is known of where an inod
 
 ChunksOf = Callable[[bytes, Record], Iterable[bytes]]  # the digests that a row names
 NO_OTHERS: Final[Mapping[bytes, ChunksOf]] = {}
-
-
-class Scannable(Protocol):
-    """The part of a Store that a check needs."""
-
-    def get(self, key: bytes) -> Record | None: ...
-    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]: ...
 
 
 class Problem(NamedTuple):
@@ -115,6 +109,8 @@ class Check:
         yield from self._blobs()
         yield from self._grants()
         yield from self._totals()
+        for ino, text, mend in quota_check.faults(self.state, self._named_in):
+            yield Problem(self.path(ino), text, mend)
 
     def _rows(self, prefix: bytes) -> Iterator[tuple[bytes, Record]]:
         return self.state.scan(prefix, prefix_end(prefix))
@@ -123,6 +119,13 @@ class Check:
         record = self.state.get(inode_key(identifier))
         assert record is not None, "the state stands still"
         return layout.unpack_inode(record.value)
+
+    def _named_in(self, identifier: int) -> int:
+        return self.table.parents[self.table.find(identifier)]
+
+    def _has_item(self, identifier: int) -> bool:
+        """Whether the trash has a name of this inode."""
+        return next(self.state.scan(*trash_rows.span(identifier)), None) is not None
 
     # --- names ---
 
@@ -177,6 +180,8 @@ class Check:
             if identifier == layout.ROOT or identifier in orphans:
                 continue
             if not table.names[row]:
+                if self._inode(identifier).flags & layout.IN_TRASH and self._has_item(identifier):
+                    continue
                 yield Problem(f"inode {identifier}", "has no name", self._adopt(identifier, table.kinds[row]))
             elif self._end(row, ends) == UNROOTED:
                 yield Problem(f"inode {identifier}", "is in a loop of directories", None)
@@ -278,11 +283,14 @@ class Check:
             if row < 0 or (identifier != layout.ROOT and not table.names[row]):
                 continue
             inode = layout.unpack_inode(record.value)
-            counts = [("allocated", inode.allocated, table.bytes[row], layout.ALLOCATED)]
+            if inode.flags & layout.IN_TRASH:
+                mend = [trash_rows.flagged(identifier, inode.flags & ~layout.IN_TRASH)]
+                yield Problem(self.path(identifier), "has a name, but is flagged as in the trash", mend)
             if table.kinds[row] == DIRECTORY:
-                counts.append(("nlink", inode.nlink, 2 + table.directories[row], layout.NLINK))
+                counts = [("nlink", inode.nlink, 2 + table.directories[row], layout.NLINK)]
                 counts.append(("entries", inode.entries, table.entries[row], layout.ENTRIES))
             else:
+                counts = [("allocated", inode.allocated, table.bytes[row], layout.ALLOCATED)]
                 counts.append(("nlink", inode.nlink, table.names[row], layout.NLINK))
             for what, found, right, field in counts:
                 if found != right:
@@ -294,7 +302,9 @@ class Check:
         for key, _ in self._rows(layout.XATTR_PREFIX):
             identifier = int.from_bytes(key[3:11], "big")
             if self.table.find(identifier) < 0:
-                yield Problem(f"inode {identifier}", "attribute of an inode that is not there", [delete(key)])
+                if not self._has_item(identifier):  # a directory in the trash keeps them
+                    text = "attribute of an inode that is not there"
+                    yield Problem(f"inode {identifier}", text, [delete(key)])
                 continue
             if identifier != last:
                 last, flags = identifier, self._inode(identifier).flags
@@ -403,4 +413,4 @@ def _text(name: bytes) -> str:
     return name.decode("utf-8", "backslashreplace")
 
 
-__all__ = ["Check", "Problem", "unnamed_blobs"]
+__all__ = ["Check", "Problem", "Scannable", "unnamed_blobs"]

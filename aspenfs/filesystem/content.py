@@ -28,6 +28,7 @@ from aspenfs.filesystem.layout import (
     unpack_extent,
     unpack_inode,
 )
+from aspenfs.filesystem.quota_rows import growth
 from aspenfs.filesystem.read_ahead import ReadAhead
 from aspenfs.filesystem.references import References
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
@@ -211,7 +212,7 @@ class Content:
                 merge(key, patch(SIZE, I64(reached)), add(ALLOCATED, -freed), patch(MTIME, TIMES2(now, now)))
             )
             same = compare_mod_revision(key, EQUAL, record.mod_revision)
-            result = await self.volume.write(ino, same, operations)
+            result = await self.volume.write(ino, same, operations, growth(inode, -freed))
             if not result.succeeded:
                 failures += 1
                 continue

@@ -15,6 +15,8 @@
     f/b digest          blob      number of extents that name it, i64
     f/n                 counter   the last inode id handed out to a host, i64
     f/u                 usage     number of inodes, i64
+    f/q, f/v, f/p <id>  quota     a directory's limits, its usage, a pending walk (`quota_rows.py`)
+    f/c, f/t <id> ...   trash     the retention, and the removed names of an inode (`trash_rows.py`)
 
 <x> is u64 big-endian, so that byte order is numeric order; numbers inside values are little-endian.
 """
@@ -42,6 +44,11 @@ GRANT_PREFIX: Final = b"f/g"
 BLOB_PREFIX: Final = b"f/b"
 COUNTER_KEY: Final = b"f/n"
 USAGE_KEY: Final = b"f/u"
+QUOTA_PREFIX: Final = b"f/q"
+QUOTA_USAGE_PREFIX: Final = b"f/v"
+PENDING_PREFIX: Final = b"f/p"
+RETENTION_KEY: Final = b"f/c"
+TRASH_PREFIX: Final = b"f/t"
 
 FORMAT: Final = 1
 INODE: Final = struct.Struct("<7q4IQBB6x")
@@ -57,6 +64,8 @@ PARENT = 72
 FORMAT_AT, FLAGS, MARK = 80, 81, 82
 TARGET = INODE.size
 HAS_XATTRS: Final = 1
+MAY_STRADDLE: Final = 2  # the file had several names when it was tagged: some may lie outside its quota
+IN_TRASH: Final = 4  # the file has no name, and items of the trash keep it
 DIRECTORY: Final = 0o4  # the type bits of a mode, shifted right by 12
 
 ORPHAN_LIVE, ORPHAN_GOING = b"", b"\1"  # may be held yet, or not any more
@@ -72,7 +81,7 @@ class Inode(NamedTuple):
 
     nlink: int
     size: int
-    allocated: int
+    allocated: int  # of a directory: its `quota`
     entries: int
     atime: int
     mtime: int
@@ -81,7 +90,7 @@ class Inode(NamedTuple):
     uid: int
     gid: int
     rdev: int
-    parent: int  # of a directory, else 0
+    parent: int  # of a directory; of all others: their `quota`
     format: int
     flags: int
 
@@ -89,6 +98,11 @@ class Inode(NamedTuple):
     def birth_time(self) -> int:
         """When it was made, in ns; 0 if release 0.1.0 made it, which does not note that."""
         return self.size if self.mode >> 12 == DIRECTORY else self.entries
+
+    @property
+    def quota(self) -> int:
+        """The directory whose quota it counts for, or 0."""
+        return self.allocated if self.mode >> 12 == DIRECTORY else self.parent
 
 
 class Extent(NamedTuple):

@@ -1,8 +1,8 @@
 """Marks: which inodes a transaction relies on, and the compares and operations on their marks.
 
 A mark is 48 bits in the row of an inode: the number of a grant (`grants.py`), or 0. It stands for all rows
-of that inode: its names (of a directory), extents, extended attributes and orphan row. Not here: when an
-inode is marked (`taking.py`).
+of that inode: its names (of a directory), extents, extended attributes, orphan row and items in the trash.
+Not here: when an inode is marked (`taking.py`).
 """
 
 from collections.abc import Sequence
@@ -28,9 +28,10 @@ from aspenfs.kv.types import (
 )
 
 _OF_AN_INODE: Final = frozenset(
-    (INODE_PREFIX, layout.DIRENT_PREFIX, layout.XATTR_PREFIX, layout.EXTENT_PREFIX, layout.ORPHAN_PREFIX)
-)
-_COUNTERS: Final = (layout.USAGE_KEY, layout.BLOB_PREFIX)
+    (INODE_PREFIX, layout.DIRENT_PREFIX, layout.XATTR_PREFIX, layout.EXTENT_PREFIX, layout.ORPHAN_PREFIX,
+     layout.TRASH_PREFIX)
+)  # fmt: skip
+_COUNTERS: Final = (layout.USAGE_KEY, layout.BLOB_PREFIX, layout.QUOTA_USAGE_PREFIX)
 
 
 class Footprint(NamedTuple):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.filesystem import acl, marks
+from aspenfs.filesystem import acl, marks, quota_rows, quota_tags, trash_rows
 from aspenfs.filesystem.content import Content
 from aspenfs.filesystem.layout import (
     CTIME,
@@ -22,6 +22,7 @@ from aspenfs.filesystem.layout import (
     GID,
     HAS_XATTRS,
     I64,
+    IN_TRASH,
     INODE,
     MODE,
     MTIME,
@@ -153,7 +154,7 @@ class Namespace:
         await self.refresh(parent)
         for _ in range(ATTEMPTS):
             inode, compares, then = self._making(parent, name, mode, uid, gid, rdev, target, ino)
-            result = await self.volume.txn(compares, then)
+            result = await self.volume.txn(compares, then, charges=quota_rows.birth(inode))
             if result.succeeded:
                 return ino, inode
         raise conflict("create")
@@ -174,15 +175,18 @@ class Namespace:
         if len(target) > SYMLINK_BYTES_MAX:
             raise errors.NameTooLong(f"a symbolic link's target has at most {SYMLINK_BYTES_MAX} bytes")
         name_key, parent_key = dirent_key(parent, name), inode_key(parent)
-        compares, mode_now, gid_now, inherited = self.inheritance(parent, ino, mode, gid)
+        compares, mode_now, gid_now, quota, inherited = self.inheritance(parent, ino, mode, gid)
         if self.store.get(name_key) is not None:
             raise errors.AlreadyExists(name)
         now = self.volume.now()
         kind = mode >> 12
-        # Field 2 and 4: size and entries, of which the one that its type does not use is the time of birth.
-        nlink, size, entries, up = (2, now, 0, parent) if kind == DIRECTORY else (1, len(target), now, 0)
+        # The fields that a type does not use hold the time of birth and the quota.
+        if kind == DIRECTORY:
+            counts, up = (2, now, quota, 0), parent
+        else:
+            counts, up = (1, len(target), 0, now), quota
         flags = HAS_XATTRS if inherited else 0
-        fields = (nlink, size, 0, entries, now, now, now, mode_now, uid, gid_now, rdev, up, FORMAT, flags)
+        fields = (*counts, now, now, now, mode_now, uid, gid_now, rdev, up, FORMAT, flags)
         then = (
             put(name_key, DIRENT.pack(ino, kind)),
             put(inode_key(ino), INODE.pack(*fields) + target),
@@ -194,15 +198,13 @@ class Namespace:
 
     def inheritance(
         self, parent: int, ino: int, mode: int, gid: int
-    ) -> tuple[list[Compare], int, int, list[Operation]]:
-        """Mode, group and ACLs of a new inode in `parent`, and compares that hold while that is so."""
+    ) -> tuple[list[Compare], int, int, int, list[Operation]]:
+        """Mode, group, quota and ACLs of a new inode in `parent`, and compares that hold while that is so."""
         key = inode_key(parent)
         above = self.volume.directory(parent)
-        compares = (
-            [exists(key)]
-            if self.store.alone
-            else [_same(key, above, MODE), marks.unchanged(self.store, parent)]
-        )
+        compares = [quota_rows.same_tag(parent, above)]
+        if not self.store.alone:
+            compares += _same(key, above, MODE), marks.unchanged(self.store, parent)
         directory = mode >> 12 == DIRECTORY
         if above.mode & stat.S_ISGID:
             compares.append(_same(key, above, GID))
@@ -216,7 +218,7 @@ class Namespace:
             compares.append(compare_mod_revision(xattr_key(parent, acl.DEFAULT), EQUAL, revision))
             if default is not None:
                 mode, inherited = self._inherit(default.value, ino, mode, directory)
-        return compares, mode, gid, inherited
+        return compares, mode, gid, above.quota, inherited
 
     @staticmethod
     def _inherit(default: bytes, ino: int, mode: int, directory: bool) -> tuple[int, list[Operation]]:
@@ -233,17 +235,17 @@ class Namespace:
         """A regular file without a name, as open(2) makes it with O_TMPFILE: an orphan from its first moment,
         which the caller has open. It inherits group and ACL from `parent`. NotFound."""
         for _ in range(ATTEMPTS):
-            compares, mode_now, gid_now, inherited = self.inheritance(parent, ino, mode, gid)
+            compares, mode_now, gid_now, quota, inherited = self.inheritance(parent, ino, mode, gid)
             now = self.volume.now()
             flags = HAS_XATTRS if inherited else 0
-            inode = Inode(0, 0, 0, now, now, now, now, mode_now, uid, gid_now, 0, 0, FORMAT, flags)
+            inode = Inode(0, 0, 0, now, now, now, now, mode_now, uid, gid_now, 0, quota, FORMAT, flags)
             then = (
                 put(inode_key(ino), INODE.pack(*inode)),
                 put(orphan_key(ino), ORPHAN_LIVE),
                 merge(USAGE_KEY, add(0, 1)),
                 *inherited,
             )
-            if (await self.volume.txn(compares, then)).succeeded:
+            if (await self.volume.txn(compares, then, charges=quota_rows.birth(inode))).succeeded:
                 return inode
         raise conflict("create")
 
@@ -251,7 +253,7 @@ class Namespace:
         """One more name for a file that is not a directory; `first`: it may be one that never had any.
         NotPermitted, TooManyLinks, AlreadyExists."""
         check_name_length(name)
-        key, name_key, parent_key = inode_key(ino), dirent_key(parent, name), inode_key(parent)
+        key = inode_key(ino)
         await self.refresh(parent)
         for _ in range(ATTEMPTS):
             record = self.store.get(key)
@@ -263,30 +265,34 @@ class Namespace:
                 raise errors.NotPermitted("a directory has one name")
             if inode.nlink == 0 and not first:
                 raise errors.NotFound("the file has no name any more")
-            if inode.nlink >= LINKS_MAX:
-                raise errors.TooManyLinks(f"an inode has at most {LINKS_MAX} names")
-            self.volume.directory(parent)
-            if self.store.get(name_key) is not None:
-                raise errors.AlreadyExists(name)
             now = self.volume.now()
             change = Transaction()
-            change.compares += (
-                absent(name_key),
-                exists(parent_key),
-                compare_mod_revision(key, EQUAL, record.mod_revision),
-            )
-            change.then += (
-                put(name_key, DIRENT.pack(ino, kind)),
-                merge(key, add(NLINK, 1), patch(CTIME, I64(now))),
-                merge(parent_key, *parent_edits(1, 0, now)),
-            )
-            if inode.nlink == 0:
-                holds = hold_prefix(ino)
-                change.compares.append(compare_value(orphan_key(ino), EQUAL, ORPHAN_LIVE))
-                change.then += (delete(orphan_key(ino)), delete_range(holds, prefix_end(holds)))
+            self.add_name(change, parent, name, ino, inode, now)
             if await change.apply(self.volume):
                 return inode._replace(nlink=inode.nlink + 1, ctime=now)
         raise conflict("link")
+
+    def add_name(
+        self, change: Transaction, parent: int, name: bytes, ino: int, inode: Inode, now: int
+    ) -> None:
+        """Adds to `change` a name for an existing file. TooManyLinks, AlreadyExists, CrossTree."""
+        key, name_key = inode_key(ino), dirent_key(parent, name)
+        if inode.nlink >= LINKS_MAX:
+            raise errors.TooManyLinks(f"an inode has at most {LINKS_MAX} names")
+        if self.store.get(name_key) is not None:
+            raise errors.AlreadyExists(name)
+        quota_tags.linked(self.volume, change, ino, inode, parent)
+        change.compares.append(absent(name_key))
+        change.require_unchanged(self.volume, key)
+        change.then += (
+            put(name_key, DIRENT.pack(ino, inode.mode >> 12)),
+            merge(key, add(NLINK, 1), patch(CTIME, I64(now))),
+            merge(inode_key(parent), *parent_edits(1, 0, now)),
+        )
+        if inode.nlink == 0 and self.store.get(orphan_key(ino)):  # a file in the trash may be no orphan
+            holds = hold_prefix(ino)
+            change.compares.append(compare_value(orphan_key(ino), EQUAL, ORPHAN_LIVE))
+            change.then += (delete(orphan_key(ino)), delete_range(holds, prefix_end(holds)))
 
     # --- removing ---
 
@@ -320,9 +326,8 @@ class Namespace:
                 return removed
         raise conflict("rmdir")
 
-    def drop_name(
-        self, change: Transaction, parent: int, name: bytes, ino: int, kind: int, now: int, keep: bool = False
-    ) -> Removed:
+    def drop_name(self, change: Transaction, parent: int, name: bytes, ino: int, kind: int, now: int,
+                  keep: bool = False, *, is_replaced: bool = False) -> Removed:  # fmt: skip
         """Adds to `change` what removing this name does to the entry and its inode, not to the parent.
 
         With `keep` the inode of a file stays as an orphan, as one that is open does, and on several nodes
@@ -338,6 +343,15 @@ class Namespace:
             compare_mod_revision(key, EQUAL, record.mod_revision),
         )
         change.then.append(delete(name_key))
+        if retention_ns := trash_rows.retention_ns(self.store):
+            row = record.value if kind == DIRECTORY else b""
+            item = trash_rows.Item(ino, now, parent, name, now + retention_ns, is_replaced, 0, row)
+            change.then.append(item.written())
+            if kind == DIRECTORY:
+                inode = inode._replace(flags=0)  # so its extended attributes stay, for the item
+            elif inode.nlink == 1:
+                change.then.append(trash_rows.flagged(ino, inode.flags | IN_TRASH))
+                keep = True
         if kind == DIRECTORY:
             if inode.entries:
                 raise errors.DirectoryNotEmpty(name)

@@ -21,9 +21,11 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final
 
+from aspenfs.filesystem import quota_rows
 from aspenfs.filesystem.content import EXTENTS_A_STEP, INLINE_BYTES_A_STEP, OPS_ROOM, Content
 from aspenfs.filesystem.layout import (
     HOLD_PREFIX,
+    IN_TRASH,
     ORPHAN_GOING,
     ORPHAN_LIVE,
     ORPHAN_PREFIX,
@@ -34,6 +36,7 @@ from aspenfs.filesystem.layout import (
     session_key,
     unpack_inode,
 )
+from aspenfs.filesystem.references import References
 from aspenfs.filesystem.session import HOLDS_A_STEP, Mounted, Session
 from aspenfs.filesystem.transaction import Transaction
 from aspenfs.filesystem.volume import Volume
@@ -225,6 +228,11 @@ class Orphans:
             (self.held if ino in self.openable else self._letting_go).add(ino)
         return True
 
+    @property
+    def is_caretaker(self) -> bool:
+        """Whether this node has the oldest session, and so does the upkeep that one node is enough for."""
+        return self.store.alone or all(each.created > self.session.created for each in self.session.others())
+
     async def _take_care(self) -> None:
         """The node with the oldest session adopts old orphans, since the node that made them may have
         died."""
@@ -232,7 +240,7 @@ class Orphans:
         await self.session.mend_others()
         if self.store.alone:
             return  # a node alone has already recorded every orphan
-        if all(other.created > self.session.created for other in self.session.others()):
+        if self.is_caretaker:
             left = [ino for ino, row in self._rows() if row.create_revision <= cared_for]
             self.to_delete.update(dict.fromkeys(ino for ino in left if not self._has_live_holder(ino)))
 
@@ -289,23 +297,29 @@ class Orphans:
                 batch.append(ready.pop(0))
                 continue
             inode = unpack_inode(record.value)
-            released = self.content.release_operations(ino, inode.size)
+            stays = inode.flags & IN_TRASH
+            released = ([], References()) if stays else self.content.release_operations(ino, inode.size)
             if released is None:
                 break
             operations, references = released
             extents += references.extents
             inline_bytes += references.inline_bytes
             full = extents > EXTENTS_A_STEP or inline_bytes > INLINE_BYTES_A_STEP
-            if batch and (full or len(change.then) + len(operations) + 3 > OPS_ROOM):
+            if batch and (full or len(change.then) + len(change.charges) + len(operations) + 3 > OPS_ROOM):
                 break
             change.compares.append(compare_mod_revision(inode_key(ino), EQUAL, record.mod_revision))
-            change.destroy(ino, inode, operations)
-            change.references.append(references)
+            if stays:  # nobody can write to it any more, so it leaves its quota
+                change.then.append(quota_rows.tagging(ino, inode, 0))
+                change.charge(inode.quota, quota_rows.weight(inode), -1)
+            else:
+                change.destroy(ino, inode, operations)
+                change.references.append(references)
             change.then.append(delete(orphan_key(ino)))
             revision = max(revision, row.create_revision)
             batch.append(ready.pop(0))
         if change.references:
             change.count(-len(change.references))
+        if revision:
             change.compares += self._not_held(batch)
         _acknowledged(change, others, revision)
         return change, batch

@@ -23,6 +23,7 @@ from aspenfs.filesystem.layout import (
     part,
     unpack_inode,
 )
+from aspenfs.filesystem.quota_rows import growth
 from aspenfs.filesystem.references import References
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
 from aspenfs.filesystem.writing import BLOBS_MAX, Piece, Writer
@@ -84,7 +85,8 @@ class Ranges:
             if extends and reached == end > inode.size:
                 edits.append(patch(SIZE, I64(end)))
             same = compare_mod_revision(key, EQUAL, record.mod_revision)
-            result = await self.volume.write(ino, same, [*operations, merge(key, *edits)])
+            operations.append(merge(key, *edits))
+            result = await self.volume.write(ino, same, operations, growth(inode, -freed))
             if not result.succeeded:
                 failures += 1
                 continue

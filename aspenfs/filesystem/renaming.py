@@ -8,6 +8,7 @@ import stat
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.filesystem import quota_rows, quota_tags
 from aspenfs.filesystem.layout import (
     CTIME,
     DIRECTORY,
@@ -35,7 +36,6 @@ from aspenfs.kv.types import (
     compare_mod_revision,
     compare_value,
     delete,
-    exists,
     merge,
     patch,
     put,
@@ -113,9 +113,9 @@ def _leave_whiteout(
 ) -> None:
     """Adds to a rename away from `name` a character device 0/0 of that name. In an upper layer of
     overlayfs it hides that name in all lower layers."""
-    compares, mode, gid, inherited = names.inheritance(parent, ino, stat.S_IFCHR, owner[1])
+    compares, mode, gid, quota, inherited = names.inheritance(parent, ino, stat.S_IFCHR, owner[1])
     flags = HAS_XATTRS if inherited else 0
-    inode = Inode(1, 0, 0, now, now, now, now, mode, owner[0], gid, 0, 0, FORMAT, flags)
+    inode = Inode(1, 0, 0, now, now, now, now, mode, owner[0], gid, 0, quota, FORMAT, flags)
     change.compares += compares
     change.then += (
         put(dirent_key(parent, name), DIRENT.pack(ino, stat.S_IFCHR >> 12)),
@@ -124,6 +124,7 @@ def _leave_whiteout(
         *inherited,
     )
     change.count(1)
+    change.charge(quota, quota_rows.weight(inode))
 
 
 def _move(
@@ -146,7 +147,9 @@ def _move(
         # An open by the old name may be under way with an inode that the kernel has looked up: rename
         # must look atomic to it, so it finds the old file, not none.
         keep = names.is_known(victim)
-        removed = names.drop_name(change, new_parent, new_name, victim, victim_kind, now, keep)
+        removed = names.drop_name(
+            change, new_parent, new_name, victim, victim_kind, now, keep, is_replaced=True
+        )
     else:
         change.compares.append(absent(new_key))
     change.compares.append(compare_value(name_key, EQUAL, entry))
@@ -157,7 +160,6 @@ def _move(
             merge(inode_key(parent), *parent_edits(-1 if victim else 0, -directory if victim else 0, now))
         )
     else:
-        change.compares.append(exists(inode_key(new_parent)))
         change.then += (
             merge(inode_key(parent), *parent_edits(-1, -directory, now)),
             merge(inode_key(new_parent), *parent_edits(0 if victim else 1, 0 if victim else directory, now)),
@@ -187,7 +189,7 @@ def _exchange(
 def _moved(
     names: Namespace, change: Transaction, ino: int, kind: int, parent: int, new_parent: int, now: int
 ) -> None:
-    """The moved inode's own ctime and, for a directory that changes place, its parent."""
+    """The moved inode's own ctime, its quota and, for a directory that changes place, its parent."""
     edits: list[Edit] = [patch(CTIME, I64(now))]
     if kind == DIRECTORY and parent != new_parent:
         _refuse_loop(names, ino, new_parent)
@@ -198,7 +200,7 @@ def _moved(
             change.then.append(put(RENAME_LOCK, b""))
             change.locked = True
         edits.append(patch(PARENT, pack_u64(new_parent)[::-1]))
-    change.compares.append(exists(inode_key(ino)))
+    quota_tags.renamed(names.volume, change, ino, parent, new_parent)
     change.then.append(merge(inode_key(ino), *edits))
 
 

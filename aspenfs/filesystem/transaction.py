@@ -1,10 +1,21 @@
 """A transaction on names and inodes under construction, and how an inode ends in one."""
 
 from aspenfs.filesystem.layout import HAS_XATTRS, USAGE_KEY, XATTR_PREFIX, Inode, inode_key
+from aspenfs.filesystem.quota_rows import NOTHING, Amount, limits_key, weight
 from aspenfs.filesystem.references import References
 from aspenfs.filesystem.volume import Volume
 from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import Compare, Operation, add, delete, delete_range, merge, prefix_end
+from aspenfs.kv.types import (
+    EQUAL,
+    Compare,
+    Operation,
+    add,
+    compare_mod_revision,
+    delete,
+    delete_range,
+    merge,
+    prefix_end,
+)
 
 
 class Transaction:
@@ -14,6 +25,7 @@ class Transaction:
         self.compares: list[Compare] = []
         self.then: list[Operation] = []
         self.references: list[References] = []
+        self.charges: dict[int, Amount] = {}  # by quota; each takes one more operation
         self.locked = False  # it changes the lock of renames
         self.deleting = 0  # the inode that it destroys because this node does not have it open
 
@@ -21,6 +33,10 @@ class Transaction:
         """Ends an inode whose extents `released` drops, but for its names and the count of inodes."""
         self.then.append(delete(inode_key(ino)))
         self.then += released
+        if quota := inode.quota:
+            self.charge(quota, weight(inode), -1)
+            if quota == ino:
+                self.then.append(delete(limits_key(ino)))
         if inode.flags & HAS_XATTRS:
             prefix = XATTR_PREFIX + pack_u64(ino)
             self.then.append(delete_range(prefix, prefix_end(prefix)))
@@ -29,10 +45,20 @@ class Transaction:
         """Adds to the count of inodes."""
         self.then.append(merge(USAGE_KEY, add(0, inodes)))
 
+    def charge(self, quota: int, amount: Amount, times: int = 1) -> None:
+        """Adds to the usage of a quota, unless that is 0."""
+        if quota:
+            self.charges[quota] = self.charges.get(quota, NOTHING).plus(amount, times)
+
+    def require_unchanged(self, volume: Volume, key: bytes) -> None:
+        """Compares that a row stays as it is now, or absent."""
+        row = volume.store.get(key)
+        self.compares.append(compare_mod_revision(key, EQUAL, 0 if row is None else row.mod_revision))
+
     async def apply(self, volume: Volume, *, is_upkeep: bool = False) -> bool:
         """False if a compare did not hold: nothing has happened then."""
-        succeeded = (await volume.txn(self.compares, self.then, is_upkeep=is_upkeep)).succeeded
-        if succeeded:
+        result = await volume.txn(self.compares, self.then, is_upkeep=is_upkeep, charges=self.charges)
+        if result.succeeded:
             for references in self.references:
                 volume.unreference(references.lost())
-        return succeeded
+        return result.succeeded

@@ -7,12 +7,15 @@ Otherwise a compare may fail, and the operation reads again. So this package tak
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, Protocol
 
 from aspenfs import errors, limits
 from aspenfs.filesystem import layout, references
 from aspenfs.filesystem.delegations import Delegations
 from aspenfs.filesystem.garbage import Garbage
+from aspenfs.filesystem.quota_ledger import Ledger
+from aspenfs.filesystem.quota_rows import NO_CHARGES, Charges
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import (
     EQUAL,
@@ -164,6 +167,8 @@ class Volume:
         self.pinned: dict[bytes, int] = {}
         self.garbage = garbage or Garbage(store)
         self.delegations = Delegations(self, peers, nowsync=nowsync)
+        sleep = None if tasks is None else lambda seconds: tasks.wait(tasks.event(), seconds)
+        self.ledger = Ledger(store, clock.monotonic_ns, sleep)
 
     async def format(self, mode: int = 0o40755, uid: int = 0, gid: int = 0) -> None:
         """Makes the root directory if there is none."""
@@ -243,21 +248,25 @@ class Volume:
         fences: Sequence[Compare] = (),
         *,
         is_upkeep: bool = False,
+        charges: Charges = NO_CHARGES,
     ) -> Awaitable[TxnResult]:
         """The only way to change inodes. Observers get the volume as the origin. In a cluster it may return
         before the commit, and may fail although the compares hold (`Delegations.txn`)."""
+        if charges:
+            run = partial(self.txn, compares, fences=fences, is_upkeep=is_upkeep)
+            return self.ledger.txn(run, then, charges)
         if not self.store.alone:
             return self.delegations.txn(compares, then, fences=fences, is_upkeep=is_upkeep)
         if self.replicas.is_clustered:
             compares = [*compares, *references.guards(self.store, then)]
         return self.store.txn([*compares, *fences] if fences else compares, then, origin=self)
 
-    async def write(self, ino: int, same: Compare, then: Sequence[Operation]) -> TxnResult:
+    async def write(self, ino: int, same: Compare, then: Sequence[Operation], charges: Charges) -> TxnResult:
         """A transaction that changes the bytes of a file. This node's locks on the file, if any, still hold
         at the commit. LockLost: the node was cut off, and other nodes may have them."""
         if ino not in self.fences:
-            return await self.txn((same,), then)
-        result = await self.txn((same,), then, self.fence(ino))
+            return await self.txn((same,), then, charges=charges)
+        result = await self.txn((same,), then, self.fence(ino), charges=charges)
         if not result.succeeded:
             self.fence(ino)
         return result

@@ -27,6 +27,7 @@ from aspenfs.filesystem.layout import (
     named_by,
     unpack_inode,
 )
+from aspenfs.filesystem.quota_rows import growth
 from aspenfs.filesystem.references import References
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
 from aspenfs.kv.types import (
@@ -198,7 +199,7 @@ class Writer:
                 operations += references.operations()
             operations.append(merge(key, *edits))
             try:
-                result = await self.volume.write(ino, same, operations)
+                result = await self.volume.write(ino, same, operations, growth(inode, allocated))
             finally:
                 for digest in sealed:
                     self._unpin(digest)

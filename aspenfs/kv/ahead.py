@@ -28,7 +28,7 @@ PROVISIONAL: Final = 1 << 62  # plus its position: the revision of a transaction
 
 # Rows that all nodes add to. They are not staged, which would hide the other nodes' additions.
 _REFERENCES: Final = b"f/b"
-_COUNTERS: Final = _REFERENCES, b"f/u"
+_COUNTERS: Final = _REFERENCES, b"f/u", b"f/v"
 _LOSSES_MAX: Final = 1_024  # remembered for `wait`
 _NS_PER_MS: Final = 1_000_000
 _REVOKED: Final = "another node ended this node's delegations before its last changes were committed"

@@ -20,6 +20,8 @@ SHARED_LOCKS: Final = 2  # flock and fcntl locks hold between the mounts of all 
 READ_LEASES: Final = 3  # followers read under a lease, and commits wait for them
 DELEGATIONS: Final = 3  # a node may hold inodes, and change them ahead of the log
 OBJECTS: Final = 3  # chunks may be in an object store, and on no node
+QUOTAS: Final = 3  # inodes carry the tag of a quota, and changes count in its usage
+TRASH: Final = 3  # removed files are kept without a name
 
 KNOWN: Final = DELEGATIONS  # the highest one that this release knows
 

@@ -9,6 +9,13 @@ from aspenfs.kv.types import NO_ATTRIBUTES, Event, Record, TxnResult
 Effect = tuple[bytes, Record | None]  # None: the key goes
 
 
+class Scannable(Protocol):
+    """The part of a Store that a check needs."""
+
+    def get(self, key: bytes) -> Record | None: ...
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]: ...
+
+
 class State(Protocol):
     """An ordered map of keys to records, user keys and internal ones alike."""
 

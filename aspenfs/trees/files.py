@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from aspenfs.trees.record import TreeRecord
 
 if TYPE_CHECKING:
     from aspenfs.events.stream.decoder import Decoder
+    from aspenfs.runtime.control.command import Command
     from aspenfs.vfs.tree import Tree
     from aspenfs.views import Resources
     from aspenfs.views.files import FilesTree
@@ -27,6 +28,12 @@ def _essential() -> Sequence[bytes]:
 
     return (layout.SESSION_PREFIX, layout.HOLD_PREFIX, layout.ORPHAN_PREFIX, layout.LOCK_PREFIX,
             layout.GRANT_PREFIX)  # fmt: skip
+
+
+def _control(resources: Resources, tree: FilesTree) -> Mapping[str, Command]:
+    from aspenfs.runtime.methods.files import files_commands
+
+    return files_commands(tree)
 
 
 async def _begin(resources: Resources, tree: FilesTree) -> None:
@@ -59,6 +66,11 @@ TREE: Final = TreeRecord(
     make=_make,
     events=_events,
     essential=_essential,
+    commands={
+        "quota": ("aspenfs.cli.quota", "quota", "Limits for directories: set, list, remove."),
+        "trash": ("aspenfs.cli.trash", "trash", "Removed files: keep, list, restore, empty."),
+    },
+    control=_control,
     begin=_begin,
     run=_run,
     end=_end,

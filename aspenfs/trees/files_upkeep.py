@@ -7,6 +7,7 @@ ended.
 """
 
 import logging
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -25,6 +26,7 @@ REAP_S: Final = 0.5
 REAP_AGAIN_S: Final = 0.05  # while there are orphans to end
 ATIMES_S: Final = 2.0
 TIDY_S: Final = 10.0  # locks of nodes that are gone
+CARE_S: Final = 5.0  # expired items of the trash, abandoned walks of quotas
 BEGIN_MAX_S: Final = 10.0  # that a mount waits for its session before it serves
 STEP_MAX_S: Final = 5.0  # for each step of the end
 
@@ -53,6 +55,8 @@ async def run(resources: Resources, tree: FilesTree) -> None:
         nursery.start_soon(repeat, REAP_S, partial(_reap, tree))
         nursery.start_soon(repeat, ATIMES_S, tree.stats.flush_atimes)
         nursery.start_soon(repeat, TIDY_S, tree.locks.tidy)
+        for work in (tree.trash.expire, tree.quotas.upkeep):
+            nursery.start_soon(repeat, CARE_S, partial(_as_caretaker, tree, work))
         if resources.has_network:
             nursery.start_soon(repeat, PUBLISH_S, partial(_publish, tree))
 
@@ -63,6 +67,11 @@ async def _reap(tree: FilesTree) -> float | None:
     if await tree.reap(most) or (tree.store.alone and tree.orphans.to_delete):
         return REAP_AGAIN_S
     return None
+
+
+async def _as_caretaker(tree: FilesTree, work: Callable[[], Awaitable[None]]) -> None:
+    if tree.orphans.is_caretaker:
+        await work()
 
 
 async def _publish(tree: FilesTree) -> None:

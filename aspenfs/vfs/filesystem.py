@@ -411,8 +411,8 @@ class FileSystem:
     # --- the whole mount ---
 
     async def statfs(self, inode: int) -> Usage:
-        tree, _ = self.inodes.locate(inode)
-        return await tree.statfs()
+        tree, ino = self.inodes.locate(inode)
+        return await tree.statfs_at(ino)
 
     async def sync(self) -> None:
         for tree in self.inodes.trees:

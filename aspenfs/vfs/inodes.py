@@ -71,6 +71,12 @@ class _TreeMount(Mount):
     def invalidate_data(self, ino: int) -> None:
         self._coherence.inode_changed(self.inode_of(ino), True)
 
+    def invalidate_name(self, parent: int, name: bytes, ino: int) -> None:
+        if self._inodes.knows(self.inode_of(parent)):
+            self._coherence.entry_changed(self.inode_of(parent), name, None)
+        if self.knows(ino):
+            self._coherence.inode_changed(self.inode_of(ino), False)
+
     def drop_attributes(self, ino: int) -> None:
         self._coherence.kernel.drop_attributes(self.inode_of(ino))
 

@@ -28,6 +28,9 @@ class Mount:
         """Drops the kernel's pages and attributes of a file. Call it when a write had another result than the
         kernel assumes."""
 
+    def invalidate_name(self, parent: int, name: bytes, ino: int) -> None:
+        """Call it when the tree has given an inode a name that the kernel did not request."""
+
     def drop_attributes(self, ino: int) -> None:
         """Drops the kernel's attributes of an inode before it returns."""
 

@@ -301,6 +301,10 @@ class Tree:
     async def statfs(self) -> Usage:
         return Usage(4096, 0, 0, 0, 0)
 
+    async def statfs_at(self, ino: int) -> Usage:
+        """As `statfs`, for trees in which it depends on the place."""
+        return await self.statfs()
+
     # --- changing ---
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:

@@ -21,7 +21,9 @@ from aspenfs.filesystem.lock_table import Lock
 from aspenfs.filesystem.locks import Locks
 from aspenfs.filesystem.namespace import Namespace, Removed
 from aspenfs.filesystem.orphans import Orphans
+from aspenfs.filesystem.quotas import Quotas
 from aspenfs.filesystem.renaming import rename
+from aspenfs.filesystem.trash import Trash
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
 from aspenfs.filesystem.writing import Writer
 from aspenfs.kv.types import Event, Record
@@ -32,6 +34,7 @@ from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree
 from aspenfs.views.files_gate import Descriptor, Gate
 from aspenfs.views.files_listing import Listing
 from aspenfs.views.files_open import OpenFiles, closes_later
+from aspenfs.views.files_quota import within_quota
 from aspenfs.views.files_stat import InodeStats
 
 INODES_MAX: Final = (1 << 48) - 1
@@ -71,6 +74,7 @@ class FilesTree(Tree):
         self.open_files = OpenFiles(volume, mount, usage, names=self.names, content=self.content,
                                     writer=self.writer, gate=self.gate, attributes=self.attributes,
                                     orphans=self.orphans, locks=self.locks, stats=self.stats)  # fmt: skip
+        self.quotas, self.trash = Quotas(self.names), Trash(self.names, self.orphans)
         self.listing = Listing(self.store, self.names, self.stats)
 
     @property
@@ -128,6 +132,9 @@ class FilesTree(Tree):
     async def statfs(self) -> Usage:
         count = self.volume.inode_count()
         return self.usage()._replace(inodes=INODES_MAX, inodes_free=INODES_MAX - count)
+
+    async def statfs_at(self, ino: int) -> Usage:
+        return within_quota(self.volume, ino, await self.statfs())
 
     # --- changing ---
 
@@ -272,6 +279,7 @@ class FilesTree(Tree):
             self.stats.keep_deleted(ino, inode)
         elif not inode.nlink:
             self.orphans.removed(ino)
+            self.volume.ledger.note_orphan(ino, inode)
 
     def on_change(self, event: Event, own: bool) -> None:
         key, record, previous = event

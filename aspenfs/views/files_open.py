@@ -30,6 +30,7 @@ from aspenfs.vfs.tree import (
     must_append_whole,
 )
 from aspenfs.views.files_gate import Descriptor, Gate
+from aspenfs.views.files_quota import check_quota
 from aspenfs.views.files_stat import InodeStats
 
 REFUSED_NS: Final = 10**9  # the kernel tries again at once, but its LOOKUP may have to wait
@@ -243,6 +244,7 @@ class OpenInode(Descriptor):
             await files.ranges.clear(ino, offset, end, extends=extends)
         else:
             files.check_room(ino, length)
+            await check_quota(files.volume, ino, offset, length)
             await files.ranges.clear(ino, end, end, extends=extends)  # changes only size and times
         await self.after_change()
 

@@ -26,7 +26,7 @@ def to_attr(ino: int, inode: layout.Inode) -> Attr:
     """stat(2) of an inode; a directory's size is its number of entries."""
     nlink, size, allocated, entries, atime, mtime, ctime, mode, uid, gid, rdev, _, _, _ = inode
     if mode & 0o170000 == 0o040000:
-        size = entries
+        size, allocated = entries, 0
     blocks = (allocated + 511) >> 9
     return _new(Attr, (ino, mode, nlink, uid, gid, rdev, size, blocks, atime, mtime, ctime))
 

@@ -1,0 +1,46 @@
+"""What `aspen quota` and `aspen trash` share: paths as people type them, and one request with its items."""
+
+import os
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+import click
+
+from aspenfs.cli.aspen import Settings
+from aspenfs.cli.client import Answer, Client
+from aspenfs.cli.output import Failure, failures, json_bytes
+
+PATHS_HELP: Final = "A path is one in this host's mount, or begins with files/."
+_IN_CLUSTER: Final = re.compile("(files|#[0-9]+)(/|$)")
+
+
+def request(settings: Settings, method: str, **params: Any) -> Answer:
+    """Sends a request once. `path` and `to` are translated to paths of the cluster."""
+    if any(isinstance(value, int) and value >> 63 for value in params.values()):
+        raise click.UsageError("that number is too large")
+    items: list[Any] = []
+    with failures(), settings.client() as client:
+        for name in ("path", "to"):
+            if params.get(name) is not None:
+                params[name] = os.fsencode(_in_cluster(client, params[name]))
+        result = client.follow(method, items.append, **params)
+    return Answer(result, [item for item in items if item])
+
+
+def for_json(item: Mapping[str, Any]) -> dict[str, Any]:
+    return {**item, **json_bytes("path", item["path"])}
+
+
+def _in_cluster(client: Client, given: str) -> str:
+    """The path need not exist. Its last part is not followed: a symbolic link can be in the trash too."""
+    path = given and os.path.normpath(given)  # an unset shell variable must not mean the working directory
+    if given and not _IN_CLUSTER.match(given):
+        status = client.call("status").result
+        above, name = os.path.split(os.path.abspath(given))
+        below = os.path.relpath(os.path.join(os.path.realpath(above), name), status["mountpoint"])
+        is_outside = below.split("/")[0] == ".."
+        path = "" if is_outside else os.path.normpath(os.path.join(status["subtree"], below)).lstrip("/")
+    if not _IN_CLUSTER.match(path):
+        raise Failure(f"{given!r} is not in files/", advice=PATHS_HELP, name="InvalidArgument")
+    return path

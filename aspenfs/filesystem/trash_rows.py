@@ -1,0 +1,82 @@
+"""The rows of the trash: its retention, and an *item* for each removed name (docs/design/trash.md).
+
+Not here: listing and expiry (`trash.py`), restoring (`trash_restoring.py`).
+"""
+
+import struct
+from typing import Final, NamedTuple
+
+from aspenfs.filesystem import layout
+from aspenfs.filesystem.layout import IN_TRASH, TRASH_PREFIX, Inode
+from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Operation, Record, merge, patch, put
+from aspenfs.kv.writers import Rows
+
+_KEY: Final = struct.Struct(">3sQqQ")  # then the name
+_VALUE: Final = struct.Struct("<q?Q")  # then the row of a directory
+
+
+class Item(NamedTuple):
+    """A name that was removed. A file's inode stays in the store; a directory's is copied into the item."""
+
+    ino: int
+    removed_ns: int
+    parent: int
+    name: bytes
+    expires_ns: int
+    is_replaced: bool  # by a rename
+    restored_as: int  # the new number of a restored directory, else 0
+    directory_row: bytes
+
+    @property
+    def key(self) -> bytes:
+        return _KEY.pack(TRASH_PREFIX, self.ino, self.removed_ns, self.parent) + self.name
+
+    @property
+    def id(self) -> str:
+        """For people to choose among the items of one path."""
+        return f"{self.removed_ns:x}"
+
+    def written(self) -> Operation:
+        value = _VALUE.pack(self.expires_ns, self.is_replaced, self.restored_as)
+        return put(self.key, value + self.directory_row)
+
+
+def unpack(key: bytes, row: Record) -> Item:
+    head = *_KEY.unpack_from(key)[1:], key[_KEY.size :]
+    return Item._make((*head, *_VALUE.unpack_from(row.value), row.value[_VALUE.size :]))
+
+
+def span(ino: int) -> tuple[bytes, bytes]:
+    """The range of the keys of an inode's items."""
+    return TRASH_PREFIX + pack_u64(ino), TRASH_PREFIX + pack_u64(ino + 1)
+
+
+def retention_ns(rows: Rows) -> int:
+    """0 while the trash is off."""
+    row = rows.get(layout.RETENTION_KEY)
+    return 0 if row is None else int.from_bytes(row.value[:8], "little")
+
+
+def flagged(ino: int, flags: int) -> Operation:
+    return merge(layout.inode_key(ino), patch(layout.FLAGS, bytes([flags])))
+
+
+def inode_of(rows: Rows, item: Item) -> Inode | None:
+    """None if the item cannot be restored: it has been, or its file lost its last name without a trash."""
+    if item.directory_row:
+        return None if item.restored_as else layout.unpack_inode(item.directory_row)
+    row = rows.get(layout.inode_key(item.ino))
+    inode = None if row is None else layout.unpack_inode(row.value)
+    return inode if inode and (inode.nlink or inode.flags & IN_TRASH) else None
+
+
+def successor(store: Store, directory: int) -> tuple[int, Item | None]:
+    """The number that a directory has after all its restorations, and its item if it is in the trash."""
+    while found := store.range(*span(directory), limit=1):
+        item = unpack(*found[0])
+        if not item.restored_as:
+            return directory, item
+        directory = item.restored_as
+    return directory, None
