@@ -8,6 +8,7 @@ import math
 import random
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -56,7 +57,12 @@ class S3Bucket:
 
     async def put(self, name: str, data: bytes | bytearray, *, exclusive: bool = False) -> None:
         check = trio.from_thread.check_cancelled
-        await self._request(lambda s3: s3.put(name, data, exclusive, check), self._puts, len(data))
+        held = [data]  # the frames of a failed attempt keep the closure, even when they are cleared
+        del data
+        try:
+            await self._request(lambda s3: s3.put(name, held[0], exclusive, check), self._puts, len(held[0]))
+        finally:
+            held.clear()
 
     async def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
         return await self._request(lambda s3: s3.get(name, offset, length), self._others, length or 0)
@@ -87,7 +93,7 @@ class S3Bucket:
                     await trio.sleep(wait_s)
                 try:
                     return await trio.to_thread.run_sync(
-                        lambda: send(self._connected()), limiter=limiter, abandon_on_cancel=True
+                        self._attempt, send, limiter=limiter, abandon_on_cancel=True
                     )
                 except errors.BucketUnavailable as error:
                     failure = error
@@ -102,6 +108,14 @@ class S3Bucket:
                 pause_s = min(2 * pause_s, _PAUSE_S_MAX)
         raise failure
 
+    def _attempt(self, send: Callable[["S3"], T]) -> T:
+        """Runs in a thread."""
+        try:
+            return send(self._connected())
+        except BaseException as error:
+            _clear_frames(error)
+            raise
+
     def _connected(self) -> "S3":
         """Runs in a thread."""
         with self._making:
@@ -112,3 +126,10 @@ class S3Bucket:
                 client = self._client = S3(self._address, self._login(), self._patience_s / 2)
                 self._client_made_at = time.monotonic()
             return client
+
+
+def _clear_frames(error: BaseException | None) -> None:
+    """The client's errors form cycles with their frames, which would keep the data of every failed upload."""
+    while error is not None:
+        traceback.clear_frames(error.__traceback__)
+        error = error.__context__

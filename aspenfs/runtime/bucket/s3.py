@@ -48,6 +48,11 @@ class _Body(io.RawIOBase):
     def __init__(self, data: bytes | bytearray, check: Callable[[], None]) -> None:
         self._data, self._check, self._position = memoryview(data), check, 0
 
+    def close(self) -> None:
+        """Lets go of the data: a request that has failed lives on in reference cycles."""
+        self._data = memoryview(b"")
+        super().close()
+
     def seekable(self) -> bool:
         return True
 
@@ -82,8 +87,8 @@ class S3:
             more = {"ChecksumCRC32": _base64(zlib.crc32(data).to_bytes(4, "big"))}
         if exclusive:
             more["IfNoneMatch"] = "*"
-        with self._translated(name):
-            self._client.put_object(**self._object(name), Body=_Body(data, check), **more)
+        with self._translated(name), _Body(data, check) as body:
+            self._client.put_object(**self._object(name), Body=body, **more)
 
     def get(self, name: str, offset: int, length: int | None) -> bytes:
         last = "" if length is None else offset + length - 1

@@ -133,10 +133,12 @@ class Catalog:
         manifest = Manifest.of_chunks(place, self._entropy.random_bytes(ID_BYTES), chunks.items())
         body = await self._in_thread(fmt.seal, self.key(place), manifest, chunks.values())
         chunks.clear()
-        await bucket.put(manifest.name, body)
+        try:
+            await bucket.put(manifest.name, body)
+        finally:
+            del body  # an error may keep this frame for a long time
         self.uploads += 1
-        self.uploaded_bytes += len(body)
-        del body
+        self.uploaded_bytes += manifest.size
         if place == self.target:
             compares = [fence, self.unchanged(settings.KEY)]
             if (await self.store.txn(compares, rows.registration(manifest))).succeeded:

@@ -183,7 +183,7 @@ class Uploader:
         return batch, urgent
 
     async def _send(self, batch: dict[bytes, int], urgent: set[bytes], slots: trio.Semaphore) -> None:
-        is_done = False
+        is_done, chunks = False, {}
         try:
             chunks = await self._load(batch, urgent)
             digests = list(chunks)
@@ -192,9 +192,10 @@ class Uploader:
                 self._note_secured(digests)
                 self._succeeded_at, self.failure = trio.current_time(), None
         except PASSING as error:
+            chunks.clear()  # the error may keep this frame
             if self.failure is None:
                 logger.info("uploads wait: %s", error)
-            self.failure = error.with_traceback(None)  # the frames hold the object's bytes
+            self.failure = error.with_traceback(None)
             await trio.sleep(RETRY_S)
         self._sending.difference_update(batch)
         if is_done:
