@@ -11,21 +11,19 @@ states of an inode: docs/design/delegations.md. Its parts: `marks.py`, `grants.p
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aspenfs.filesystem import grants, layout, marks, references
 from aspenfs.filesystem.grants import Grant, OwnGrants
 from aspenfs.filesystem.holder import Holder
 from aspenfs.filesystem.marks import Footprint
+from aspenfs.filesystem.ports import VolumePort
 from aspenfs.filesystem.recalls import COMMIT, RECALL, Recalls
 from aspenfs.filesystem.taking import TakingPolicy
 from aspenfs.kv.ahead import Loss
 from aspenfs.kv.types import Compare, Event, Operation, TxnResult
 from aspenfs.limits import TXN_OPS_MAX
 from aspenfs.seams import PeerRequests
-
-if TYPE_CHECKING:
-    from aspenfs.filesystem.volume import Volume
 
 _OVERTAKEN: Final = TxnResult(0, False, ())  # as after a failed compare: the caller reads again
 
@@ -70,7 +68,7 @@ class Delegations:
     `on_loss` is called when accepted work is lost.
     """
 
-    def __init__(self, volume: "Volume", peers: PeerRequests | None, *, nowsync: bool) -> None:
+    def __init__(self, volume: VolumePort, peers: PeerRequests | None, *, nowsync: bool) -> None:
         self._volume, self._store, self.nowsync = volume, volume.store, nowsync
         self.own = OwnGrants(volume, nowsync=nowsync)
         self.policy = TakingPolicy(volume.store, volume.monotonic_ns, volume.fences)

@@ -11,16 +11,14 @@ import struct
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.filesystem.layout import GRANT_PREFIX, grant_key
+from aspenfs.filesystem.ports import VolumePort
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Operation, Record, delete, merge, patch, prefix_end, put
 from aspenfs.limits import GRANT_IDLE_MS, GRANT_RENEW_MS, GRANTS_MAX, TXN_OPS_MAX
-
-if TYPE_CHECKING:
-    from aspenfs.filesystem.volume import Volume
 
 ROW: Final = struct.Struct("<Q??")  # holder, whether it is mounted with `nowsync`, whether it is recalled
 NS_PER_MS: Final = 1_000_000
@@ -79,7 +77,7 @@ class OwnGrants:
     """This node accepts work under its `open` grants only. Its other grants are closed, and wait for their
     deletion. `current` is 0 while it can take nothing."""
 
-    def __init__(self, volume: "Volume", *, nowsync: bool) -> None:
+    def __init__(self, volume: VolumePort, *, nowsync: bool) -> None:
         self._volume, self._store, self._nowsync = volume, volume.store, nowsync
         self.open: dict[int, Use] = {}
         self.current = 0

@@ -5,28 +5,41 @@ that recall from each other do not deadlock. The work of a request runs in a tas
 is BUSY if it takes long: the other node can then tell a slow holder from one that hangs.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from aspenfs import errors, limits
 from aspenfs.filesystem import grants
+from aspenfs.filesystem.grants import OwnGrants
+from aspenfs.filesystem.ports import VolumePort
 from aspenfs.filesystem.recalls import BUSY, COMMIT, DONE, FAILED, LEAVE, RECALL
+from aspenfs.filesystem.taking import TakingPolicy
 from aspenfs.seams import PeerRequests
-
-if TYPE_CHECKING:
-    from aspenfs.filesystem.delegations import Delegations
-    from aspenfs.filesystem.volume import Volume
 
 _TURN_S: Final = 0.02  # an inode that was taken after conflicts is kept so long, for the change
 _COUNTED_INODES_MAX: Final = 10_000  # for which reads by other nodes are counted; then all counts start anew
 
 
+class Holdings(Protocol):
+    """What a holder needs of `Delegations`."""
+
+    own: OwnGrants
+    policy: TakingPolicy
+
+    def holds(self, ino: int) -> bool: ...
+    def is_under_way(self, ino: int) -> bool: ...
+    async def wait_committed(self) -> None: ...
+    async def wait_all_committed(self, inodes: Iterable[int]) -> None: ...
+    async def release(self, number: int, inodes: Sequence[int]) -> None: ...
+    async def end_closed(self) -> None: ...
+
+
 class Holder:
     """`recalls` counts the recalls that this node has received."""
 
-    def __init__(self, volume: "Volume", delegations: "Delegations") -> None:
+    def __init__(self, volume: VolumePort, delegations: Holdings) -> None:
         self._volume, self._store, self._delegations = volume, volume.store, delegations
         self._own, self._policy = delegations.own, delegations.policy
         self._reads: dict[int, int] = {}  # inode -> COMMIT requests in a row that found nothing to commit

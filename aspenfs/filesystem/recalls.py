@@ -10,18 +10,16 @@ Not here: the holder's answers (`holder.py`).
 """
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aspenfs import errors, limits
 from aspenfs.filesystem import grants
 from aspenfs.filesystem.grants import Grant
 from aspenfs.filesystem.layout import grant_key
+from aspenfs.filesystem.ports import VolumePort
 from aspenfs.kv import writers
 from aspenfs.kv.types import exists
 from aspenfs.seams import PeerRequests
-
-if TYPE_CHECKING:
-    from aspenfs.filesystem.volume import Volume
 
 # Requests. The body of the first two is the number of a grant and a list of inodes.
 RECALL: Final = "delegation.recall"
@@ -36,7 +34,7 @@ _POLL_MS: Final = 20
 class Recalls:
     """This node's requests to holders. `revocations` counts its uses of force."""
 
-    def __init__(self, volume: "Volume", peers: PeerRequests | None) -> None:
+    def __init__(self, volume: VolumePort, peers: PeerRequests | None) -> None:
         self._volume, self._store, self._peers = volume, volume.store, peers
         self.revocations = 0
         self.on_force: list[Callable[[int], object]] = []  # called with the holder

@@ -8,12 +8,16 @@ Otherwise a compare may fail, and the operation reads again. So this package tak
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from aspenfs import errors, limits
 from aspenfs.filesystem import layout, references
 from aspenfs.filesystem.delegations import Delegations
 from aspenfs.filesystem.garbage import Garbage
+from aspenfs.filesystem.ports import Blobs as Blobs
+from aspenfs.filesystem.ports import ObjectTier as ObjectTier
+from aspenfs.filesystem.ports import Replicas as Replicas
+from aspenfs.filesystem.ports import Tasks as Tasks
 from aspenfs.filesystem.quota_ledger import Ledger
 from aspenfs.filesystem.quota_rows import NO_CHARGES, Charges
 from aspenfs.kv.store import Store
@@ -29,69 +33,9 @@ from aspenfs.kv.types import (
     merge,
     put,
 )
-from aspenfs.kv.watch import Signal
 from aspenfs.seams import Clock, PeerRequests
 
 ATTEMPTS: Final = 64  # at a transaction whose compares fail, before Conflict
-
-
-class Blobs(Protocol):
-    """What the file system needs of the chunk store."""
-
-    def put(self, data: bytes) -> bytes: ...
-    def get(self, digest: bytes, offset: int = 0, size: int | None = None) -> bytes | memoryview: ...
-    def has(self, digest: bytes) -> bool: ...
-    def delete(self, digests: Sequence[bytes]) -> None: ...
-
-
-class ObjectTier(Protocol):
-    """The object stores of a cluster, as writers see them (docs/design/objects.md)."""
-
-    @property
-    def writes_through(self) -> bool:
-        """Whether a file counts as written only when its chunks are in the object store."""
-
-    async def wait_for_room(self) -> None:
-        """Waits while the cache is full of chunks that are not uploaded; else does not suspend. NoSpace."""
-
-    def track(self, ino: int, digests: Iterable[bytes]) -> None:
-        """Notes for `flush` that a file names these chunks now."""
-
-    async def flush(self, ino: int) -> None:
-        """Waits until the tracked chunks of a file are in the object store. BucketError."""
-
-    async def secure(self, digests: Sequence[bytes]) -> bool:
-        """The same for chunks that are about to get a name. False if the cluster uploads nothing."""
-
-
-class Replicas(Protocol):
-    """The same chunks on other nodes, and what they mean here (docs/design/chunk-replication.md)."""
-
-    @property
-    def is_clustered(self) -> bool:
-        """Whether other nodes collect chunks too. A transaction must then compare a count that it needs."""
-
-    @property
-    def objects(self) -> ObjectTier | None:
-        """None unless the cluster has had an object store."""
-
-    @property
-    def may_collect(self) -> bool:
-        """Nothing may be deleted at the moment if not."""
-
-    @property
-    def removes_rows(self) -> bool:
-        """Is it this node that takes away the rows of collected blobs?"""
-
-    def poll_room(self) -> bool:
-        """Whether a majority has lately reported room for more chunks. Requests new reports when due."""
-
-    def is_pinned(self, digest: bytes) -> bool:
-        """A node was promised that this chunk stays. Losing that makes it a candidate again."""
-
-    async def fetch(self, digest: bytes, ahead: Sequence[bytes] = ()) -> bytes:
-        """A chunk that can not be read here, from another node; it is kept here if there is room.
-        Those `ahead` are fetched meanwhile, as far as they are not here. Unavailable."""
 
 
 class NoReplicas:
@@ -109,22 +53,6 @@ class NoReplicas:
     async def fetch(self, digest: bytes, ahead: Sequence[bytes] = ()) -> bytes:
         advice = "`aspen check` names the files; restore them from a backup"
         raise errors.Unavailable(f"chunk {digest.hex()}, which a file names, can not be read: {advice}")
-
-
-class Tasks(Protocol):
-    """Background tasks and timers. Without them (None) everything is done before a call returns."""
-
-    def event(self) -> Signal:
-        """A new one-shot event of the caller's loop."""
-
-    async def pause(self) -> None:
-        """Returns after a moment: about as long as the kernel takes from an answer to the next request."""
-
-    async def wait(self, signal: Signal, timeout_s: float) -> None:
-        """Returns when the signal is set or the time is over."""
-
-    def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Starts `work` in a task of its own. It must handle its own errors."""
 
 
 async def _no_pause() -> None:
