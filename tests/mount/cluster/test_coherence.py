@@ -389,14 +389,14 @@ def test_git_in_one_work_tree_from_two_hosts_in_turn(cluster: Cluster) -> None:
 def test_a_close_without_a_quorum_tells_so_and_the_file_is_as_it_was(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     node = next(node for node in cluster if node is not leader)
-    node.sh("echo old > files/closed")
-    with holding(node, """
+    node.sh("echo old > files/closed; sync files/closed")
+    with holding(node, f"""
 def steps():
     fd = os.open('closed', os.O_WRONLY)
     yield 'open'
     try:
         os.pwrite(fd, b'new', 0)
-        os.close(fd)
+        os.{"fsync" if node.is_nowsync else "close"}(fd)
         yield 'closed'
     except OSError as error:
         yield error.errno
@@ -575,7 +575,7 @@ def test_a_write_past_the_pages_that_is_to_be_synced_waits_for_a_majority(
     first, *others = cluster
     if mode == "strict":
         first.stop()
-        first.start("consistency=strict")
+        first.start(f"consistency=strict,{first.options}".rstrip(","))
     cluster.wait_healthy()
     script = f"""
 def steps():
@@ -634,7 +634,7 @@ def test_a_strict_mount_reads_no_mixture_of_a_file_that_another_one_rewrites(clu
     first, second, _ = cluster
     first.sh("echo > files/rewritten; printf '%09d%09d' 1 1 > files/rewritten")
     second.stop()
-    second.start("consistency=strict")
+    second.start(f"consistency=strict,{second.options}".rstrip(","))
     written, read = at_once(lambda: python(first, REWRITES), lambda: python(second, READS))
     assert int(written) > 100
     assert int(read) > 100
