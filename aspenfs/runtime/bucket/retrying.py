@@ -125,7 +125,8 @@ class S3Bucket:
 
                 client = self._client = S3(self._address, self._login(), self._patience_s / 2)
                 self._client_made_at = time.monotonic()
-            return client
+        trio.from_thread.check_cancelled()  # the caller may have given up while the client was made
+        return client
 
 
 def _clear_frames(error: BaseException | None) -> None:

@@ -87,13 +87,13 @@ class S3:
             more = {"ChecksumCRC32": _base64(zlib.crc32(data).to_bytes(4, "big"))}
         if exclusive:
             more["IfNoneMatch"] = "*"
-        with self._translated(name), _Body(data, check) as body:
+        with self._translated(name, (412,) if exclusive else ()), _Body(data, check) as body:
             self._client.put_object(**self._object(name), Body=body, **more)
 
     def get(self, name: str, offset: int, length: int | None) -> bytes:
         last = "" if length is None else offset + length - 1
         more = {"Range": f"bytes={offset}-{last}"} if offset or length else {}
-        with self._translated(name):
+        with self._translated(name, (404, 416)):
             answer = self._client.get_object(**self._object(name), **more)
             with answer["Body"]:
                 most, size = length or BUCKET_ANSWER_BYTES_MAX, answer.get("ContentLength")
@@ -111,7 +111,7 @@ class S3:
         return data
 
     def delete(self, name: str) -> None:
-        with self._translated(name):
+        with self._translated(name, (404,)):
             self._client.delete_object(**self._object(name))
 
     def list(self, prefix: str, after: str, check: Callable[[], None]) -> list[Listed]:
@@ -136,32 +136,36 @@ class S3:
         return {"Bucket": self._address.bucket, "Key": f"{self._address.prefix}/{name}"}
 
     @contextmanager
-    def _translated(self, name: str) -> Iterator[None]:
+    def _translated(self, name: str, expected: tuple[int, ...] = ()) -> Iterator[None]:
+        """Every failure becomes a BucketError, except the HTTP statuses that this request can expect."""
         try:
             yield
         except boto.ClientError as error:
-            raise self._answered(name, error.response) from None
-        except (boto.BotoCoreError, ResponseParserError, urllib3.exceptions.HTTPError, OSError, ValueError,
-                KeyError, RuntimeError) as error:  # fmt: skip
+            raise self._answered(name, error.response, expected) from None
+        except errors.AspenError:
+            raise
+        except Exception as error:  # parsers and credential providers raise anything on unexpected input
             raise self._unanswered(error) from None
 
-    def _answered(self, name: str, response: Mapping[str, Any]) -> errors.AspenError:
-        metadata = response["ResponseMetadata"]
-        status = metadata["HTTPStatusCode"]
-        code = re.sub("[^A-Za-z]", "", response.get("Error", {}).get("Code") or "")[:64]
+    def _answered(
+        self, name: str, response: Mapping[str, Any], expected: tuple[int, ...]
+    ) -> errors.AspenError:
+        metadata = response.get("ResponseMetadata", {})
+        status = metadata.get("HTTPStatusCode", 0)
+        code = re.sub("[^A-Za-z]", "", str(response.get("Error", {}).get("Code") or ""))[:64]
         answer, path = f"{status} {code}".strip(), f"{self._address.url}/{name}"
-        if code == "NoSuchKey":  # any other 404 may come from a proxy whose store is down
+        if status in expected and code == "NoSuchKey":  # another 404 may be a proxy's, whose store is down
             return errors.NotFound(f"{path} does not exist")
-        if status == 412:
+        if status in expected and status == 412:
             return errors.AlreadyExists(f"{path} exists already")
-        if status == 416:
+        if status in expected and status == 416:
             return errors.OutOfRange(f"{path} is too short")
         if status == 507 or _FULL.search(code):
             return errors.BucketFull(f"{self._address} is full ({answer}); make room or raise its quota")
         if status in (408, 429) or (status >= 500 and status != 501) or code in _PASSING:
             return errors.BucketUnavailable(
                 f"{self._address} answers {answer}; check the store's load, free space and log",
-                _seconds(metadata["HTTPHeaders"].get("retry-after", "0")),
+                _seconds(metadata.get("HTTPHeaders", {}).get("retry-after", "0")),
             )
         otherwise = _LOG_IN_AGAIN if status in (401, 403) else "check AWS_ENDPOINT_URL and AWS_REGION"
         return errors.BucketRefused(f"{self._address} refuses ({answer}); {_ADVICE.get(code, otherwise)}")
@@ -203,5 +207,5 @@ def _seconds(retry_after: str) -> float:
         return float(retry_after)
     try:
         return max(0.0, parsedate_to_datetime(retry_after).timestamp() - time.time())
-    except ValueError:
+    except (ValueError, OverflowError):
         return 0.0

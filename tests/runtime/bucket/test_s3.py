@@ -93,7 +93,7 @@ def test_lasting_faults_are_not_retried_and_name_the_next_step(proxy: Proxy) -> 
         (error(403, "RequestTimeTooSkewed"), errors.BucketRefused, "clock"),
         (error(404, "NoSuchBucket"), errors.BucketRefused, "create the bucket"),
         (error(404, ""), errors.BucketRefused, "AWS_ENDPOINT_URL"),
-        (error(412, "PreconditionFailed"), errors.AlreadyExists, "exists"),
+        (error(412, "PreconditionFailed"), errors.BucketRefused, "412"),
         (lambda _: Answer(200, {}, b"").with_body(b"12345"), errors.BucketRefused, "range requests"),
         (lambda request: request.forward().with_body(DATA), errors.BucketRefused, "range requests"),
     ]
@@ -103,6 +103,20 @@ def test_lasting_faults_are_not_retried_and_name_the_next_step(proxy: Proxy) -> 
             with pytest.raises(kind, match=words) as raised:
                 trio.run(bucket.get, "x", 5, 5)
             assert ACCESS_KEY not in str(raised.value)
+
+
+def test_an_upload_fails_only_with_the_errors_of_the_port(proxy: Proxy, tmp_path: Path) -> None:
+    with opened(proxy) as bucket:
+        for fault in (error(404, "NoSuchKey"), error(416, ""), error(412, "")):
+            proxy.always = fault
+            with pytest.raises(errors.BucketRefused):
+                trio.run(bucket.put, "z", DATA)
+        with pytest.raises(errors.AlreadyExists):
+            trio.run(lambda: bucket.put("z", DATA, exclusive=True))
+    (tmp_path / "config").write_text("[default]\ncredential_process=echo []")
+    login = {"AWS_CONFIG_FILE": str(tmp_path / "config")}
+    with opened(proxy, login) as bucket, pytest.raises(errors.BucketRefused, match="AWS configuration"):
+        trio.run(bucket.put, "z", DATA)
 
 
 def test_a_silent_store_ends_the_attempt_and_the_call(proxy: Proxy) -> None:
