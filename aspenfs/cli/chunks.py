@@ -75,12 +75,15 @@ another TARGET redirects it.
 )
 @click.argument("target")
 @click.option("--no-wait", is_flag=True, help="Return as soon as the move has begun.")
+@click.option(
+    "--force", is_flag=True, help="Move to local although the objects are larger than a disk's room."
+)
 @json_option
 @click.pass_obj
-def move(settings: Settings, target: str, no_wait: bool, as_json: bool) -> None:
+def move(settings: Settings, target: str, no_wait: bool, force: bool, as_json: bool) -> None:
     """Move all chunks to TARGET, s3://BUCKET/PREFIX or local, while the cluster serves."""
     with failures(), settings.client() as client, Reporter(quiet=as_json) as reporter:
-        params = {"url": target} if target == "local" else access(target)
+        params = {"url": target, "force": force} if target == "local" else access(target)
         reporter.say(f"preparing the move to {target}")
         client.call("chunks.move", **params)
         try:

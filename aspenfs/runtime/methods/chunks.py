@@ -4,17 +4,18 @@ A move only changes the target in the settings. The leader does the work (`runti
 without the client. No answer contains a key or a credential.
 """
 
+import shutil
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, Final, get_args
 
 import trio
 
 from aspenfs import errors
 from aspenfs.kv import levels
-from aspenfs.limits import CACHE_BYTES_MIN
+from aspenfs.limits import CACHE_BYTES_MIN, MIB
 from aspenfs.runtime.bucket import logins, ownership, settings
 from aspenfs.runtime.bucket.buckets import Buckets
 from aspenfs.runtime.bucket.logins import Login
@@ -31,12 +32,17 @@ from aspenfs.runtime.objects.service import Objects
 from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.seams import Entropy, PeerRequests
 
+ROOM: Final = "chunks.room"  # between nodes: nil; the answer: the bytes of chunks that the disk could hold
+_ROOM_S: Final = 5.0
+
 
 class ChunksControl:
     def __init__(self, store: NodeStore, buckets: Buckets, objects: Objects, peers: PeerRequests,
                  directory: Path, entropy: Entropy, name_of: Callable[[int], str]) -> None:  # fmt: skip
         self._store, self._buckets, self._objects = store, buckets, objects
         self._directory, self._entropy, self._name_of = directory, entropy, name_of
+        self._peers = peers
+        peers.handle(ROOM, self._room)
         self._saving = trio.CapacityLimiter(1)
         self.probes = Probes(store, buckets, peers, self.used)
         methods = {
@@ -113,7 +119,28 @@ class ChunksControl:
                     + "\n".join(f"  {name}: {cause}" for name, cause in failing)
                 )
             target = place.id
+        elif self._buckets.settings.target != LOCAL and not call.params.get("force"):
+            await self._check_room()
         await settings.change(self._store, lambda now: replace(now, target=target))
+
+    async def _check_room(self) -> None:
+        """TooLarge if the objects would not fit on a member that answers."""
+        needed = sum(self._totals(place)[1] for place in self.used())
+        rooms = {self._store.node_id: await self._room(self._store.node_id, None)}
+        for node in sorted(self._peers.connected()):
+            with suppress(errors.AspenError):
+                rooms[node] = await self._peers.request(node, ROOM, None, timeout_s=_ROOM_S)
+        small = [
+            f"{self._name_of(node)} has {room // MIB:,} MiB" for node, room in rooms.items() if room < needed
+        ]
+        if small:
+            raise errors.TooLarge(
+                f"every host needs room for {needed // MIB:,} MiB of objects, but {', '.join(small)}; "
+                "make room, or use --force if much of that is deleted data"
+            )
+
+    async def _room(self, sender: int, body: object) -> int:
+        return shutil.disk_usage(self._directory).free + self._objects.figures().get("objects_cache_bytes", 0)
 
     async def _claimed(self, address: Address, login: Login) -> Place:
         """The cluster's own place at `address`, which is added to the settings if it is new."""

@@ -56,3 +56,4 @@ def test_a_cluster_outgrows_its_hosts() -> None:
                 in aspen(second, "check", "--cluster", "--quick", exit_code=None).decode()
             )
         )
+        assert ask(second, "chunks", "move", "local", "--no-wait")["target"] == "local"
