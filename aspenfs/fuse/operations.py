@@ -20,7 +20,7 @@ from aspenfs import errors
 from aspenfs.fuse import tap
 from aspenfs.fuse.endless import EndlessFiles
 from aspenfs.fuse.listed import Listed
-from aspenfs.limits import KIB, NAME_BYTES_MAX
+from aspenfs.limits import KIB
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, CacheTimeouts
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
@@ -407,18 +407,6 @@ class Operations(pyfuse3.Operations):
         self.fs.directories.release(fh)
 
     # --- the rest ---
-
-    @errors_to_errno
-    async def statfs(self, ctx: Any) -> pyfuse3.StatvfsData:
-        usage = await self.fs.statfs(1)
-        data = pyfuse3.StatvfsData()
-        data.f_bsize = data.f_frsize = usage.block_bytes
-        data.f_blocks = usage.blocks
-        data.f_bfree = data.f_bavail = usage.blocks_free
-        data.f_files = usage.inodes
-        data.f_ffree = data.f_favail = usage.inodes_free
-        data.f_namemax = NAME_BYTES_MAX
-        return data
 
     @errors_to_errno
     async def getxattr(self, inode: int, name: bytes, ctx: Any) -> bytes:

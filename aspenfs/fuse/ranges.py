@@ -21,9 +21,11 @@ import trio
 
 from aspenfs.fuse.operations import Operations, errors_to_errno
 from aspenfs.fuse.raw import Handler, Request
+from aspenfs.limits import NAME_BYTES_MAX
 from aspenfs.vfs.filesystem import FileSystem
 
 LSEEK, COPY_FILE_RANGE, FALLOCATE, TMPFILE, STATX, COPY_FILE_RANGE_64 = 46, 47, 43, 51, 52, 53
+STATFS: Final = 17
 
 _FALLOCATE_IN: Final = struct.Struct("=QQQI4x")  # handle, offset, length, mode
 _LSEEK_IN: Final = struct.Struct("=QQI4x")  # handle, offset, whence
@@ -43,6 +45,8 @@ _DIRECT_IO, _KEEP_CACHE = 1, 2
 # user, group, mode, inode, size, blocks, seconds and ns of atime, birth, ctime and mtime, device.
 _STATX_OUT: Final = struct.Struct("=QI20x" "II8x3IH2x3Q8x" "qI4xqI4xqI4xqI4x" "II8x112x")
 _STATX_BASIC, _STATX_BTIME = 0x7FF, 0x800
+# struct fuse_kstatfs: blocks, free and available ones, inodes, free ones; sizes of block, name and fragment.
+_STATFS_OUT: Final = struct.Struct("=5Q3I28x")
 _S: Final = 10**9
 
 
@@ -69,6 +73,7 @@ class Ranges:
             COPY_FILE_RANGE_64: self.copy_file_range_64,
             TMPFILE: self.tmpfile,
             STATX: self.statx,
+            STATFS: self.statfs,
         }
         return {
             opcode: partial(_to_its_end, errors_to_errno(handler)) for opcode, handler in handlers.items()
@@ -116,6 +121,11 @@ class Ranges:
         entry = self.operations.attributes(request.inode, timeouts, attr)
         tree, ino = self.fs.inodes.locate(request.inode)
         return _statx_out(entry, tree.birth_time_ns(ino))
+
+    async def statfs(self, request: Request) -> bytes:
+        """pyfuse3 carries this request without its inode, which selects the quota."""
+        size, blocks, free, inodes, inodes_free = await self.fs.statfs(request.inode)
+        return _STATFS_OUT.pack(blocks, free, free, inodes, inodes_free, size, NAME_BYTES_MAX, size)
 
 
 async def _to_its_end(handler: Handler, request: Request) -> bytes:

@@ -412,7 +412,7 @@ class FileSystem:
 
     async def statfs(self, inode: int) -> Usage:
         tree, ino = self.inodes.locate(inode)
-        return await tree.statfs_at(ino)
+        return tree.usage_at(ino, await self.inodes.root[0].statfs())
 
     async def sync(self) -> None:
         for tree in self.inodes.trees:

@@ -301,9 +301,9 @@ class Tree:
     async def statfs(self) -> Usage:
         return Usage(4096, 0, 0, 0, 0)
 
-    async def statfs_at(self, ino: int) -> Usage:
-        """As `statfs`, for trees in which it depends on the place."""
-        return await self.statfs()
+    def usage_at(self, ino: int, whole: Usage) -> Usage:
+        """What statfs(2) shows at an inode, given the usage of the whole mount."""
+        return whole
 
     # --- changing ---
 

@@ -133,8 +133,8 @@ class FilesTree(Tree):
         count = self.volume.inode_count()
         return self.usage()._replace(inodes=INODES_MAX, inodes_free=INODES_MAX - count)
 
-    async def statfs_at(self, ino: int) -> Usage:
-        return within_quota(self.volume, ino, await self.statfs())
+    def usage_at(self, ino: int, whole: Usage) -> Usage:
+        return within_quota(self.volume, ino, whole)
 
     # --- changing ---
 

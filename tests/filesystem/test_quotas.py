@@ -77,8 +77,9 @@ async def test_holes_are_free_and_copies_and_open_unlinked_files_are_not(a: Admi
     await file.allocate(0, 0, 100_000, False)
     await file.allocate(FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, 0, 10_000, False)
     assert await a.usage() == {b"q": (70_000, 2)}
-    assert await a.files.statfs_at(ino) == Usage(4096, 25, 7, 10, 8)
-    assert await a.files.statfs_at(1) == await a.files.statfs()
+    whole = await a.files.statfs()
+    assert a.files.usage_at(ino, whole) == Usage(4096, 25, 7, 10, 8)
+    assert a.files.usage_at(1, whole) == whole
     await file.release()
     assert await a.usage() == {b"q": (0, 1)}
     await a.create(b"q/b", bytes(40_000))

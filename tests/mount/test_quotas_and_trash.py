@@ -30,6 +30,7 @@ def test_quota_holds_after_a_crash_and_shows_in_df_of_a_subtree_mount(own_mount:
     (home / "a").write_bytes(bytes(1 << 19))
     assert "50%" in _aspen(mount, "quota", "set", home, "--bytes", "1M")
     assert _json(mount, "quota", "set", "files/home/", "--inodes", 10)["bytes_max"] == 1 << 20
+    assert os.statvfs(home / "a").f_files == 10 < os.statvfs(top / "cluster").f_files
     (home / "b").write_bytes(bytes(1 << 18))
     with pytest.raises(OSError, match=os.strerror(errno.EXDEV)):
         os.link(home / "a", top / "files/a")
