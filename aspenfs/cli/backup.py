@@ -77,8 +77,9 @@ def backup(settings: Settings, file: str, verify: bool, force: bool, stale: bool
         if verify:
             header, end, lost = _verify(file, reporter)
         else:
+            thin = {"keep_ms": keep_ms} if keep_ms else {}
             header, end, lost = _take(
-                settings, file, force, reporter, stale=stale, skip_damaged=skip_damaged, keep_ms=keep_ms
+                settings, file, force, reporter, stale=stale, skip_damaged=skip_damaged, **thin
             )
     _tell(file, header, end, lost, verify, as_json)
     if lost:
