@@ -28,6 +28,7 @@ def test_a_cluster_outgrows_its_hosts() -> None:
         third.join(cluster.ticket())
 
         write(first, "before", SIZE)
+        wait_moved(first)  # how SeaweedFS recovers from a kill during a write is not under test
         store.stop()
         copy = pool.submit(write, first, "during", SIZE)
         cluster.wait_for(lambda: int(first.sh("stat -c %s files/during || echo 0")) > 0 or copy.done())
