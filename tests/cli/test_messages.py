@@ -113,7 +113,7 @@ def test_a_report_has_the_line(capsys: pytest.CaptureFixture[str], show: Any, pr
 
 
 def test_init_prints_its_node_as_json(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(founding.Wanted, "mount", lambda _: None)
+    monkeypatch.setattr(founding.Wanted, "mount", lambda _, options: None)
     monkeypatch.setattr("aspenfs.cli.mount.FUSE_DEVICE", "/dev/null")
     with short_directory() as directory:
         line = f"init c {tmp_path} --listen 127.0.0.1:0 --advertise 127.0.0.1:1 --json"
