@@ -5,7 +5,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.blobs.format import digest_of
-from aspenfs.runtime.objects import rows
+from aspenfs.runtime.bucket.port import Listed
+from aspenfs.runtime.objects import rows, strays
 from aspenfs.runtime.objects.tier import SWEEP_S
 from tests.runtime.chunks.blob_cluster import TrioClock, chunk, until
 from tests.runtime.objects.sites import CACHE_BYTES, chunks, later, site, virtual
@@ -218,3 +219,30 @@ async def test_work_that_finds_no_room_in_memory_is_found_by_a_search(monkeypatc
         await s.remove(b"f")
         await later()
         assert not s.names()
+
+
+@virtual
+async def test_a_sweep_spares_an_object_that_was_registered_after_the_listing():
+    async with site(3) as s:
+        s[3].store.lagging = True
+        await s.store(f=[chunk(1)])
+        listing = s.bucket.list
+
+        async def late(prefix, after):
+            return [] if after else [Listed(rows.name_of(bytes(16)), 100, 0), *await listing(prefix, after)]
+
+        s.bucket.list = late
+        await strays.sweep(s[3].objects.tier.catalog, 1, 1 << 62)
+        assert await s[1].read(b"f") == chunk(1)
+
+
+@virtual
+async def test_a_move_deletes_nothing_during_a_backup():
+    async with site() as s:
+        await s.store(f=[chunk(1)])
+        async with s[1].objects.holding():
+            await s.change(target=2)
+            await trio.sleep(3)
+            assert await s[1].objects.verify(None, read=True) == len(s.names(1) + s.names(2)) == 2
+        await later()
+        assert not s.names(1)

@@ -9,6 +9,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.blobs.format import digest_of
+from aspenfs.filesystem.read_ahead import ReadAhead
 from aspenfs.kv.types import delete
 from aspenfs.limits import MIB
 from aspenfs.runtime.objects import rows
@@ -152,3 +153,25 @@ async def test_foreign_objects_and_lost_rows_are_reported_and_nothing_is_deleted
         await later(SWEEP_S)
         assert len(s.names()) == 3
         assert ["not written by this" in flaw.text for flaw in await check(s[1], read=False)] == [True] * 2
+
+
+def test_read_ahead_forgets_the_file_that_was_read_longest_ago():
+    ahead = ReadAhead()
+    for ino in range(1000):
+        ahead.advance(ino, 0, MIB)
+    assert ahead.advance(999, MIB, 2 * MIB) == (5 * MIB, 10 * MIB)
+    assert ahead.advance(0, MIB, 2 * MIB) == (2 * MIB, 2 * MIB)
+
+
+@virtual
+async def test_queued_requests_share_the_failure_of_those_before_them():
+    async with site() as s:
+        for number in range(20):
+            await s.store(**{f"f{number}": [chunk(number)]})
+            await s[1].read(b"f%d" % number)
+        s.drop_caches()
+        s.bucket.delay_s, s.bucket.failure = 30, errors.BucketUnavailable("gone")
+        digests = list(map(digest_of, chunks(20)))
+        s[1].objects.tier.reader.read_ahead(digests)
+        with pytest.raises(errors.BucketUnavailable), trio.fail_after(31):
+            await s[1].replicator.fetch(digests[-1])

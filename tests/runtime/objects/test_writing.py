@@ -216,3 +216,42 @@ async def test_a_chunk_that_is_pinned_during_the_barrier_is_not_evicted():
         s[1].store.barrier = barrier
         await s[1].create(b"f", *LARGE)
         assert [s[1].has(piece) for piece in LARGE[:2]] == [True, False]
+
+
+@virtual
+async def test_eviction_waits_for_another_compaction():
+    async with site() as s:
+        await s.store(f=LARGE[:3])
+        s[1].blobs.sync()
+        compaction = s[1].blobs.collect()
+        next(compaction)
+        await s[1].create(b"g", *LARGE[3:16])
+        await trio.sleep(3)
+        assert s[1].has(*LARGE[3:16])
+        compaction.close()
+        await until(lambda: not s[1].has(LARGE[3]))
+
+
+@virtual
+async def test_a_writer_that_waits_for_the_cache_ends_the_lingering():
+    async with site() as s:
+        with trio.fail_after(0.9):
+            await s[1].create(b"f", *LARGE[:20])
+
+
+@virtual
+async def test_a_chunk_that_is_damaged_on_the_only_disk_holds_up_no_other():
+    async with site(connected=False) as s:
+        await s[1].create(b"f", chunk(1), chunk(2))
+        damage(s[1], chunk(1))
+        await s.connect()
+        await until(lambda: s.location(chunk(2)))
+        assert not s.location(chunk(1))
+
+
+@virtual
+async def test_full_disks_refuse_writes_again_after_a_move_to_them():
+    async with site(3, target=0) as s:
+        s[2].full = s[3].full = True
+        with pytest.raises(errors.NoSpace):
+            await s[1].create(b"f", chunk(1))
