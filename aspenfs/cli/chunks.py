@@ -200,6 +200,24 @@ def release(settings: Settings) -> None:
         client.call("chunks.set", keep_until_ns=0)
 
 
+@chunks.command(
+    epilog=f"""\b
+Examples:
+  aspen chunks move --no-wait s3://other/demo && aspen chunks abandon s3://storage/demo
+
+Nothing is deleted. If the store comes back, `aspen chunks relocate URL` uses it again.
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("url")
+@click.pass_obj
+def abandon(settings: Settings, url: str) -> None:
+    """Stop waiting for a former store that is lost."""
+    with failures(), settings.client() as client:
+        client.call("chunks.abandon", url=url)
+    click.echo(f"{url} is abandoned\n  next: `aspen check --quick` names the files to restore or remove")
+
+
 def _status(client: Client) -> dict[str, Any]:
     """With the problems of all members, because the leader does the moving."""
     return {**client.call("chunks.status").result, "problems": client.call("status").result["problems"]}

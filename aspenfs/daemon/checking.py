@@ -30,6 +30,7 @@ from aspenfs.runtime.machine import identity, swap
 from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.machine.swap import STATE_DIRECTORY
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.runtime.objects.salvaging import rebuilt_rows
 from aspenfs.runtime.state import scrubbing
 from aspenfs.runtime.state.check import APPLIED_KEY, Summary
 from aspenfs.runtime.state.database import StateDb
@@ -130,7 +131,8 @@ def _salvaged(path: Path, blobs: BlobStore) -> Iterator[Finding]:
     def replaced(state: StateDb, lost: Sequence[bytes]) -> Sequence[tuple[bytes, Record]]:
         with state.snapshot() as snapshot:
             named.update(places(snapshot, lost))
-            return replacements(snapshot, lost, int.from_bytes(found.meta[APPLIED_KEY], "big"))
+            revision = int.from_bytes(found.meta[APPLIED_KEY], "big")
+            return [*replacements(snapshot, lost, revision), *rebuilt_rows(snapshot, revision)]
 
     salvage.rebuild(path, found, replaced)
     if unreadable:

@@ -1,17 +1,26 @@
 """`aspen check` on a stopped node: what it reports, and what --repair may change."""
 
 from collections.abc import Callable
+from contextlib import closing
 from mmap import PAGESIZE
 from pathlib import Path
 
+import lmdb
 import pytest
 
+from aspenfs.blobs.format import digest_of
 from aspenfs.blobs.store import BlobStore
 from aspenfs.daemon.checking import Finding, check_offline
 from aspenfs.daemon.paths import StateDirectory
+from aspenfs.filesystem.layout import BLOB_PREFIX
+from aspenfs.runtime.bucket import settings
+from aspenfs.runtime.bucket.port import Address
 from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.objects.rows import Manifest, registration
+from aspenfs.runtime.state.database import StateDb
 from tests.runtime.backup.backed_up import FILES, applied, on_a_node
 from tests.runtime.backup.test_recovering import a_survivor
+from tests.runtime.store.test_replay_floor import Node
 
 
 def check(directory: Path, *, repair: bool) -> list[Finding]:
@@ -63,3 +72,24 @@ def test_a_repair_gives_up_no_row_that_other_members_have(
     found = check(tmp_path, repair=True)
     assert "other nodes have what is damaged here" in found[-1].text
     assert not any(finding.mended for finding in found)
+
+
+@pytest.mark.parametrize("key", [settings.KEY, settings.COPY, BLOB_PREFIX + digest_of(FILES[b"two"])])
+def test_a_repair_loses_neither_the_key_of_the_objects_nor_a_location(tmp_path: Path, key: bytes) -> None:
+    digest, values = digest_of(FILES[b"two"]), []
+    place = settings.Place(1, Address("storage", "demo"), b"owner", b"k" * 32)
+
+    async def upload(node: Node) -> None:
+        await settings.change(node.store, lambda old: old.with_place(place))
+        await node.store.txn([], registration(Manifest.of_chunks(1, b"i" * 16, [(digest, FILES[b"two"])])))
+        await applied(node)
+        values.append(node.store.range(key, key + b"\0")[0][1].value)
+
+    on_a_node(tmp_path, upload)
+    with lmdb.open(str(tmp_path / "state"), max_dbs=8) as state, state.begin(write=True) as txn:
+        table = state.open_db(b"root", txn)
+        txn.put(key, bytes(txn.get(key, db=table) or b"")[::-1], db=table)
+    assert {finding.mended for finding in check(tmp_path, repair=True)} == {True}
+    assert check(tmp_path, repair=False) == []
+    with closing(StateDb(tmp_path / "state")) as repaired, repaired.snapshot() as snapshot:
+        assert [row.value for _, row in snapshot.scan(key, key + b"\0")] == values

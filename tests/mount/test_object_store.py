@@ -151,6 +151,14 @@ def test_check_mends_objects_and_names_foreign_ones(hosts: Cluster, bucket: Buck
     trio.run(bucket.put, "owner", marker)
     hosts.wait_for(lambda: "object store" not in problems(node))
 
+    assert "no former store" in refused(node, "chunks", "abandon", URL)
+    aspen(node, "backup", "-", "--keep-objects", "1d")  # so the move leaves its objects
+    aspen(node, "chunks", "move", "local")
+    assert "works" in refused(node, "chunks", "abandon", URL)
+    trio.run(bucket.delete, "owner")
+    aspen(node, "chunks", "abandon", URL)
+    hosts.wait_for(lambda: not node.call("chunks.status")["stores"])
+
 
 def test_a_thin_backup_is_only_read_or_copied(hosts: Cluster, bucket: Bucket, tmp_path: Path) -> None:
     node, reader, copier = hosts

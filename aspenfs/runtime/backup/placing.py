@@ -17,7 +17,7 @@ from aspenfs.filesystem.layout import BLOB_PREFIX
 from aspenfs.filesystem.locations import LOCATION_AT, location_in
 from aspenfs.kv import levels
 from aspenfs.kv.engine import Engine
-from aspenfs.kv.types import Record, cut, delete, merge, prefix_end, put
+from aspenfs.kv.types import Record, cut, delete, merge, prefix_end
 from aspenfs.limits import OBJECT_BYTES, OBJECT_CHUNKS_MAX, TXN_OPS_MAX
 from aspenfs.runtime.backup.refounding import Entries
 from aspenfs.runtime.bucket import ownership, settings
@@ -74,7 +74,7 @@ class Uploads:
         entries.run(entries.engine.level_command(levels.OBJECTS))
         old = settings.read(entries.engine)
         new = replace(old.with_place(replace(self._place, id=old.next_id)), target=old.next_id)
-        entries.change([put(settings.KEY, settings.pack(new))])
+        entries.change(settings.saving(new))
         for manifest in self._manifests(new.target):
             entries.change(rows.registration(manifest))
 
@@ -95,7 +95,7 @@ def forget_objects(entries: Entries) -> None:
         entries.change([merge(key, cut(LOCATION_AT)) for key, row in page if location_in(row)])
     for page in _pages(entries.engine, rows.KEYSPACE):
         entries.change([delete(key) for key, _ in page])
-    entries.change([put(settings.KEY, settings.pack(replace(old, places={}, target=LOCAL)))])
+    entries.change(settings.saving(replace(old, places={}, target=LOCAL)))
 
 
 def borrowed(state: rows.Rows, cluster_id: bytes) -> tuple[Address, ...]:

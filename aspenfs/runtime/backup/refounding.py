@@ -111,7 +111,7 @@ def refound(entries: Entries, node: int) -> None:
     entries.change([delete(key) for key in gone if engine.get(key) is not None])
     entries.change(list(_removals(engine)))
     if (chunks := settings.read(engine)).keep_until_ns:
-        entries.change([put(settings.KEY, settings.pack(replace(chunks, keep_until_ns=0)))])
+        entries.change(settings.saving(replace(chunks, keep_until_ns=0)))
     sessions = _sessions(engine)
     for lease, _, _ in engine.leases():
         if lease in sessions:

@@ -31,6 +31,7 @@ class Buckets:
         self._upload, self._cache_bytes = upload, cache_bytes
         self._open: dict[tuple[int, Address], Bucket] = {}
         self.settings = Settings()
+        self.in_doubt: set[int] = set()  # places whose marker was wrong or refused when it was last read
         self.changed: list[Callable[[], object]] = []  # called synchronously; they must not change the store
         store.observe(self._observe, (KEY[:2],))
         self.reload()
@@ -51,7 +52,10 @@ class Buckets:
     def owns(self, place_id: int) -> bool:
         """Whether this cluster may add and delete objects there. False for LOCAL."""
         place = self.settings.places.get(place_id)
-        return place is not None and place.owner == self._cluster_id
+        return place is not None and place.owner == self._cluster_id and not place.is_abandoned
+
+    def is_abandoned(self, place_id: int) -> bool:
+        return self.settings.places[place_id].is_abandoned
 
     def bucket(self, place_id: int) -> Bucket:
         place = self.settings.places[place_id]
@@ -61,8 +65,15 @@ class Buckets:
         return self._open[key]
 
     async def confirm(self, place_id: int) -> None:
-        """Checks the marker of a place. BucketError."""
-        await ownership.confirm(self.bucket(place_id), self.settings.places[place_id])
+        """Checks the marker of a place, unless it is abandoned. BucketError."""
+        if self.is_abandoned(place_id):
+            return
+        try:
+            await ownership.confirm(self.bucket(place_id), self.settings.places[place_id])
+        except errors.BucketRefused:
+            self.in_doubt.add(place_id)
+            raise
+        self.in_doubt.discard(place_id)
 
     def close(self) -> None:
         """Later requests connect again, with the logins that are saved by then."""

@@ -13,10 +13,11 @@ from typing import Final, Literal, Protocol
 import msgpack
 
 from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, Compare, Record, absent, compare_mod_revision, put
+from aspenfs.kv.types import EQUAL, Compare, Operation, Record, absent, compare_mod_revision, put
 from aspenfs.runtime.bucket.port import Address
 
 KEY: Final = b"c/chunks"
+COPY: Final = b"o/s"  # the same value, as a rule on another page: no object can be read without its key
 LOCAL: Final = 0  # as a target: the disks of the nodes
 KEY_BYTES: Final = 32
 
@@ -36,6 +37,7 @@ class Place:
     owner: bytes  # the id of the only cluster that may add and delete objects
     key: bytes = field(repr=False)
     mark: str = ""  # random, also in the marker object: identifies the prefix under any address
+    is_abandoned: bool = False  # its objects count as lost, and it gets no requests
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +62,7 @@ class Settings:
 def pack(settings: Settings) -> bytes:
     places = [
         {"id": one.id, "owner": one.owner, "key": one.key, "mark": one.mark, **one.address._asdict()}
+        | {"abandoned": one.is_abandoned}
         for one in settings.places.values()
     ]
     fields = {
@@ -78,13 +81,19 @@ def unpack(value: bytes) -> Settings:
     places = {}
     for one in row["places"]:
         address = Address(*(one[name] for name in Address._fields))
-        places[one["id"]] = Place(one["id"], address, one["owner"], one["key"], one["mark"])
+        places[one["id"]] = Place(
+            one["id"], address, one["owner"], one["key"], one["mark"], one.get("abandoned", False)
+        )
     return Settings(places, row["target"], row["upload"], row["cache_bytes"], row["keep_until_ns"])
 
 
 def read(rows: Rows) -> Settings:
     row = rows.get(KEY)
     return Settings() if row is None else unpack(row.value)
+
+
+def saving(settings: Settings) -> list[Operation]:
+    return [put(key, pack(settings)) for key in (KEY, COPY)]
 
 
 def unchanged(rows: Rows) -> Compare:
@@ -97,7 +106,7 @@ async def change(store: Store, edit: Callable[[Settings], Settings]) -> None:
     """Commits the result of `edit`, which is called again after a concurrent change."""
     # Rewriting equal settings would make every upload under way start again.
     while (new := edit(read(store))) != read(store):
-        if (await store.txn([unchanged(store)], [put(KEY, pack(new))])).succeeded:
+        if (await store.txn([unchanged(store)], saving(new))).succeeded:
             break
         await store.barrier()
     await store.committed()

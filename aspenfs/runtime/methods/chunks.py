@@ -52,6 +52,7 @@ class ChunksControl:
             "chunks.login": self._login,
             "chunks.logout": self._logout,
             "chunks.relocate": self._relocate,
+            "chunks.abandon": self._abandon,
         }
         self.handlers: dict[str, Handler] = {name: patient(method) for name, method in methods.items()}
 
@@ -154,9 +155,8 @@ class ChunksControl:
 
         def added(now: Settings) -> Settings:
             key = self._entropy.random_bytes(KEY_BYTES)
-            return now.with_place(
-                now.marked(mark) or Place(now.next_id, address, cluster.cluster_id, key, mark)
-            )
+            found = now.marked(mark) or Place(now.next_id, address, cluster.cluster_id, key, mark)
+            return now.with_place(replace(found, is_abandoned=False))
 
         await settings.change(self._store, added)
         place = settings.read(self._store).marked(mark)
@@ -195,10 +195,29 @@ class ChunksControl:
             raise errors.NotFound(
                 f"{address} has no objects of this cluster; `aspen chunks move` copies them"
             )
-        place = replace(old, address=address)
+        place = replace(old, address=address, is_abandoned=False)
         await self._save(place, login)
         await settings.change(self._store, lambda now: now.with_place(place))
         return str(old.address)
+
+    async def _abandon(self, call: Call) -> None:
+        """Gives up a former place that fails. Its key stays, so `chunks.relocate` can take it back."""
+        url = parse_url(str(call.params.get("url"))).url
+        await self._store.barrier()
+        now = self._buckets.settings
+        former = [one for one in self.used() if one != now.target and now.places[one].address.url == url]
+        if not former:
+            raise errors.NotFound(f"{url} is no former store; leave it first, with `aspen chunks move`")
+        failing = [one for one in former if now.places[one].is_abandoned or await self.probes.probe(one)]
+        if not failing:
+            raise errors.InvalidArgument(f"{url} works; `aspen chunks status` shows how far its move is")
+
+        def abandoned(latest: Settings) -> Settings:
+            for place in set(failing) - {latest.target}:
+                latest = latest.with_place(replace(latest.places[place], is_abandoned=True))
+            return latest
+
+        await settings.change(self._store, abandoned)
 
     # --- credentials ---
 

@@ -7,5 +7,6 @@ catalog     writes and reads objects with their rows
 uploading   packs new chunks into objects           backlog     the leader uploads what no writer does
 reading     ranged requests and read-ahead          cache       evicts chunks from the disk
 collecting  deletes, repacks and moves objects      strays      objects without a row
-verifying   `aspen check`
+verifying   `aspen check`                           salvaging   rebuilds damaged rows
+generations recognizes an old copy of the state
 """

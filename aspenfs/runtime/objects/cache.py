@@ -114,15 +114,24 @@ class Cache:
         await self._compact()
 
     async def _evict_segment(self, segment: int) -> bool:
-        """Whether any of its chunks has a location."""
+        """Whether any of its chunks can be evicted now or soon."""
         digests, has_located = self._blobs.digests(segment), False
         while some := list(islice(digests, OBJECT_CHUNKS_MAX)):
-            located = [one for one in some if not self._is_in_use(one) and self._catalog.location(one)]
+            located = list(filter(self._is_spare, some))
             has_located |= bool(located)
             if ready := [digest for digest in located if self._is_durable(digest)]:
                 await self._evict(ready)
             await trio.lowlevel.checkpoint()
         return has_located
+
+    def _is_spare(self, digest: bytes) -> bool:
+        """Whether a store has the chunk, and no write needs the local copy."""
+        location, buckets = self._catalog.location(digest), self._catalog.buckets
+        if location is None or self._is_in_use(digest):
+            return False
+        if location.place in buckets.in_doubt or buckets.is_abandoned(location.place):
+            return False
+        return self._catalog.can_upload or digest not in self._pins  # see `Tier._unborrow`
 
     def _is_durable(self, digest: bytes) -> bool:
         """Whether the next start finds the chunk's location before it replays any entry."""
@@ -135,7 +144,7 @@ class Cache:
         with self._pins.recording() as pinned_since:
             lasting = await catalog.lasting(digests)
         for digest in lasting - pinned_since if catalog.target else ():
-            if not self._is_in_use(digest) and (location := catalog.location(digest)):
+            if self._is_spare(digest) and (location := catalog.location(digest)):
                 self._blobs.delete([digest])
                 self.evicted_bytes += location.length
 

@@ -123,13 +123,15 @@ class Catalog:
     async def write(self, chunks: dict[bytes, bytes]) -> bool:
         """Stores the chunks as one object at the target, and registers it. Empties `chunks`, to free them.
 
-        False if the target or the fence has changed meanwhile. BucketError, and the errors of a transaction.
+        False if the target, its address or the fence has changed. BucketError, and errors of a transaction.
         """
         await self.store.barrier()  # without a majority, each attempt would leave a stray
         if not self.can_upload:
             return False
         place, fence = self.target, self.unchanged(rows.FENCE)
-        bucket = self.buckets.bucket(place)
+        bucket, address = self.buckets.bucket(place), self.buckets.settings.places[place].address
+        if place in self.buckets.in_doubt:  # the address may lead to another store by now
+            await self.buckets.confirm(place)
         manifest = Manifest.of_chunks(place, self._entropy.random_bytes(ID_BYTES), chunks.items())
         body = await self._in_thread(fmt.seal, self.key(place), manifest, chunks.values())
         chunks.clear()
@@ -139,7 +141,7 @@ class Catalog:
             del body  # an error may keep this frame for a long time
         self.uploads += 1
         self.uploaded_bytes += manifest.size
-        if place == self.target:
+        if place == self.target and address == self.buckets.settings.places[place].address:
             compares = [fence, self.unchanged(settings.KEY)]
             if (await self.store.txn(compares, rows.registration(manifest))).succeeded:
                 return True
@@ -149,6 +151,8 @@ class Catalog:
     async def read(self, wanted: Mapping[bytes, Location]) -> dict[bytes, bytes]:
         """Verified chunks of one object, by one request. Omits missing and damaged ones. BucketError."""
         first, last = min(wanted.values()), max(wanted.values())
+        if self.buckets.is_abandoned(first.place):
+            return {}
         key, size = self.key(first.place), last.offset + last.length + TAG_BYTES - first.offset
         try:
             data = await self.buckets.bucket(first.place).get(rows.name_of(first.object), first.offset, size)

@@ -22,13 +22,14 @@ from aspenfs.kv.types import Compare, Record
 from aspenfs.limits import OBJECT_GRACE_S, OBJECT_QUEUE_MAX, OBJECT_UPLOADS_MAX
 from aspenfs.runtime.bucket import settings
 from aspenfs.runtime.chunks.replicator import ChunkReplicator
-from aspenfs.runtime.objects import rows
+from aspenfs.runtime.objects import generations, rows
 from aspenfs.runtime.objects.catalog import PAGE_PAUSE_S, PAGE_ROWS, PASSING, Catalog, points_at
 from aspenfs.runtime.objects.rows import Manifest
 from aspenfs.seams import Clock
 
 logger = logging.getLogger(__name__)
 
+_SEARCH_AGAIN_S: Final = 5.0  # after a move has skipped chunks of a store that cannot be read
 _HOLDS: Final = rows.HOLDS, kv.prefix_end(rows.HOLDS)
 
 
@@ -46,6 +47,7 @@ class ObjectCollector:
         self._search_at: float | None = 0.0  # when all objects are examined
         self._confirmed: set[int] = set()  # places whose owner was read for the current batch
         self._undeletable: dict[int, errors.BucketError] = {}  # by place, in the latest batch
+        self._unreadable: set[int] = set()  # those of them that are not read either
         self._lost: tuple[bytes, errors.Unavailable] | None = None  # an object that cannot be moved
         self._error: errors.AspenError | None = None  # of the latest batch
         self.deleted = self.rewritten = 0
@@ -134,6 +136,7 @@ class ObjectCollector:
 
         self._confirmed.clear()
         self._undeletable.clear()
+        self._unreadable.clear()
         async with trio.open_nursery() as nursery:
             for _ in range(OBJECT_UPLOADS_MAX):
                 nursery.start_soon(work)
@@ -186,12 +189,25 @@ class ObjectCollector:
         """The chunks that can be had, in order: from this disk, from the object, or from other nodes."""
         chunks = await self._replicator.copies(filter(self._replicator.has, wanted))
         if len(chunks) < len(wanted):
-            chunks |= await self._catalog.read(wanted)
+            chunks |= await self._read(manifest.place, wanted)
             chunks |= await self._replicator.copies([digest for digest in wanted if digest not in chunks])
-        if lost := sum(digest not in chunks and self._is_named(digest) for digest in wanted):
+        if manifest.place in self._unreadable:
+            self._search_at = trio.current_time() + _SEARCH_AGAIN_S
+        elif lost := sum(digest not in chunks and self._is_named(digest) for digest in wanted):
             cause = f"{lost} chunks of {manifest.name} are missing or damaged: run `aspen check`"
             self._lost = manifest.key, errors.Unavailable(cause)
         return {digest: chunks[digest] for digest in wanted if digest in chunks}
+
+    async def _read(self, place: int, wanted: dict[bytes, Location]) -> dict[bytes, bytes]:
+        """Nothing if a former place fails: it may be gone for good, and the caches have the last copies."""
+        try:
+            return {} if place in self._unreadable else await self._catalog.read(wanted)
+        except errors.BucketError as error:
+            if place == self._catalog.target:
+                raise
+            self._undeletable[place] = error.with_traceback(None)
+            self._unreadable.add(place)
+            return {}
 
     async def _rewrite(self, manifest: Manifest, residents: dict[bytes, Location]) -> None:
         """Copies the chunks into a new object at the target."""
@@ -232,7 +248,7 @@ class ObjectCollector:
             defer = kv.put(manifest.deferral_key, I64(buckets.settings.keep_until_ns))
             return deferral is not None or (await store.txn(compares, [defer])).succeeded
         if is_own and manifest.place not in self._confirmed:
-            await buckets.confirm(manifest.place)
+            await generations.confirm(self._catalog, manifest.place)
             self._confirmed.add(manifest.place)
         # No row can come to point at an object again. So once this is durable, the object may go.
         result = await store.txn(compares, [kv.put(manifest.deferral_key, I64(0))])

@@ -3,6 +3,8 @@
     o/o <place> id   manifest   digest and length u32 of each chunk, in the object's order; never changed
     o/d <place> id   deferral   the object is empty, and kept for a backup until this time, i64 ns
     o/u <place>      totals     objects i64, their bytes i64
+    o/g <place>      generation i64, see `generations.py`
+    o/s              settings   a copy of c/chunks
     o/f              fence      no value: an upload that began before its last change cannot be registered
     o/h <lease>      hold       no value: a backup is running; attached to the lease
 
@@ -23,6 +25,7 @@ KEYSPACE: Final = b"o/"
 MANIFESTS: Final = b"o/o"
 DEFERRALS: Final = b"o/d"
 TOTALS: Final = b"o/u"
+GENERATIONS: Final = b"o/g"
 FENCE: Final = b"o/f"
 HOLDS: Final = b"o/h"
 

@@ -101,7 +101,8 @@ class Objects:
         """Why uploads, reads or the collection of objects fail on this node at present."""
         if (tier := self.tier) is None:
             return None
-        return tier.uploader.failure or tier.reader.failure or tier.collector.failure
+        of_upkeep = tier.collector.failure or tier.generations.failure
+        return tier.uploader.failure or tier.reader.failure or of_upkeep
 
     def figures(self) -> dict[str, int]:
         """Names that end in _total count since the start of this process."""

@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.kv.types import put
 from aspenfs.runtime.bucket.port import Listed
 from aspenfs.runtime.objects import format as fmt
-from aspenfs.runtime.objects import rows
+from aspenfs.runtime.objects import generations, rows
 from aspenfs.runtime.objects.catalog import Catalog
 from aspenfs.runtime.objects.rows import Manifest
 
@@ -52,7 +52,7 @@ async def sweep(catalog: Catalog, place: int, now_ns: int) -> None:
             if manifest is None:
                 continue
             if not is_fenced:
-                await catalog.buckets.confirm(place)
+                await generations.confirm(catalog, place)
                 await store.committed((await store.txn([], [put(rows.FENCE, b"")])).revision)
                 is_fenced = True
             if _has_row(catalog, listed.name):

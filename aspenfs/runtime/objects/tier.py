@@ -7,18 +7,21 @@ cache, and with upload=through at close(2) and fsync(2). Readers wait only for c
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import Final
 
 import trio
 
 from aspenfs import errors
 from aspenfs.filesystem import references
-from aspenfs.filesystem.locations import Location, location_in
-from aspenfs.kv.types import Event
-from aspenfs.limits import OBJECT_CHUNKS_MAX, OBJECT_GRACE_S, OBJECT_WAIT_S
+from aspenfs.filesystem.layout import BLOB_PREFIX
+from aspenfs.filesystem.locations import LOCATION_AT, Location, location_in
+from aspenfs.kv.types import Event, cut, exists, merge
+from aspenfs.limits import OBJECT_CHUNKS_MAX, OBJECT_GRACE_S, OBJECT_QUEUE_MAX, OBJECT_WAIT_S
+from aspenfs.runtime.bucket import settings
 from aspenfs.runtime.chunks.replicator import ChunkReplicator
 from aspenfs.runtime.machine.repeating import repeat
-from aspenfs.runtime.objects import rows, strays
+from aspenfs.runtime.objects import generations, rows, strays
 from aspenfs.runtime.objects.backlog import Backlog
 from aspenfs.runtime.objects.cache import IDLE_S, Cache, DiskSize
 from aspenfs.runtime.objects.catalog import Catalog
@@ -31,6 +34,7 @@ logger = logging.getLogger(__name__)
 
 PERIOD_S: Final = 1.0
 SWEEP_S: Final = 6 * 3600.0
+_UNBORROWED_A_STEP: Final = 16  # chunks, in memory together
 HEDGE_S: Final = 1.0  # a reader waits so long for the object store before the other nodes' caches are tried
 
 
@@ -42,14 +46,14 @@ class Tier:
                  sync: Callable[[], Awaitable[None]], disk_size: DiskSize) -> None:  # fmt: skip
         """Starts its tasks in `nursery`. `Objects` describes the options."""
         self.catalog, self._replicator = catalog, replicator
-        self.cache = Cache(
-            catalog, replicator, lambda one: is_in_use(one) or one in self.uploader, sync, disk_size
-        )
+        self.cache = Cache(catalog, replicator, self._must_stay, sync, disk_size)
         self._clock, self._is_in_use, self._leads = clock, is_in_use, leads
         self.uploader = Uploader(catalog, replicator.chunk_store, self._is_wanted, clock.monotonic_ns)
         self.reader = Reader(catalog, replicator.chunk_store, self._keep, nursery)
         self.backlog = Backlog(catalog, self.uploader, replicator, peers, leads)
         self.collector = ObjectCollector(catalog, replicator, clock, leads)
+        self.generations = generations.Generations(catalog, leads)
+        self._borrowed: set[bytes] = set()  # written on this node, and located in another cluster's objects
         self._unstored: dict[int, dict[bytes, None]] = {}  # by inode, in the order of the writes
         self._inodes: dict[bytes, set[int]] = {}  # the inverse
         self._to_sweep: set[int] = set()  # the targets since the last sweep
@@ -59,6 +63,8 @@ class Tier:
         nursery.start_soon(repeat, 3 * OBJECT_GRACE_S, self._sweep)
         for step in (self.backlog.step, self.collector.step, self.collector.sample, self.reader.spill):
             nursery.start_soon(repeat, PERIOD_S, step)
+        nursery.start_soon(repeat, PERIOD_S, self._unborrow)
+        nursery.start_soon(repeat, generations.PERIOD_S, self.generations.step)
         nursery.start_soon(repeat, 5 * PERIOD_S, self.reader.probe)
 
     def reset(self) -> None:
@@ -85,10 +91,34 @@ class Tier:
         is_named = references.count_in(self.catalog.row(digest)) > 0
         return is_named or self._is_in_use(digest) or self._replicator.is_pinned(digest)
 
+    def _must_stay(self, digest: bytes) -> bool:
+        return self._is_in_use(digest) or digest in self.uploader or digest in self._borrowed
+
     def added(self, digest: bytes, data: bytes, is_new: bool) -> None:
         # Even with a location: the writer may be restoring a file whose object was lost.
         if self.catalog.can_upload:
             self.uploader.add(digest, data, again=is_new)
+        elif self._is_borrowed(digest) and len(self._borrowed) < OBJECT_QUEUE_MAX:
+            self._borrowed.add(digest)
+
+    def _is_borrowed(self, digest: bytes) -> bool:
+        catalog = self.catalog
+        return bool(catalog.target and not catalog.can_upload and catalog.location(digest))
+
+    async def _unborrow(self) -> None:
+        """Moves chunks that were written again to the disks: the owner of their objects may delete those."""
+        catalog, waiting = self.catalog, iter(list(self._borrowed))
+        while some := list(islice(waiting, _UNBORROWED_A_STEP)):
+            await trio.lowlevel.checkpoint()
+            same_target = catalog.unchanged(settings.KEY)  # no node evicts a pinned chunk while this holds
+            written = [digest for digest in some if not self._is_in_use(digest)]
+            if chunks := await self._replicator.copies(list(filter(self._is_borrowed, written))):
+                await self._replicator.replicate(chunks)
+                keys = [BLOB_PREFIX + digest for digest in chunks]
+                cuts = [merge(key, cut(LOCATION_AT)) for key in keys]
+                if not (await catalog.store.txn([same_target, *map(exists, keys)], cuts)).succeeded:
+                    return
+            self._borrowed.difference_update(written)
 
     async def unlocated(self, digests: Sequence[bytes]) -> Sequence[bytes]:
         located = [digest for digest in digests if self.catalog.location(digest)]

@@ -91,7 +91,7 @@ class Verification:
         residents = self._catalog.residents(manifest)
         if not residents:
             return set()
-        if self._read:
+        if self._read or self._catalog.buckets.is_abandoned(manifest.place):
             return residents.keys() - await self._catalog.read(residents)
         try:
             await self._catalog.buckets.bucket(manifest.place).get(manifest.name, manifest.size - 1, 1)
