@@ -8,6 +8,7 @@ from functools import wraps
 from types import SimpleNamespace
 
 import trio
+import trio.testing
 
 from aspenfs.blobs.format import digest_of
 from aspenfs.filesystem.layout import BLOB_PREFIX
@@ -42,6 +43,7 @@ async def _inline(function, *arguments):
 
 async def later(seconds=OBJECT_GRACE_S * 1.1):
     await trio.sleep(2)
+    await trio.testing.wait_all_tasks_blocked()  # or the jump falls between periodic tasks of one instant
     trio.lowlevel.current_clock().jump(seconds)
     await trio.sleep(3)
 
