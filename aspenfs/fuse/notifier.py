@@ -29,8 +29,9 @@ from aspenfs.fuse import expiry, tap
 
 logger = logging.getLogger(__name__)
 
-# The kernel does not know the inode or name; or the mount is gone, and its caches with it.
-_HARMLESS = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ENODEV, errno.ENOTCONN, errno.EBADF})
+# The kernel does not know the inode or name; or the mount is gone, and its caches with it. libfuse returns
+# ENOSYS until it has handled INIT, before which the kernel has cached nothing.
+_HARMLESS = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ENODEV, errno.ENOTCONN, errno.EBADF, errno.ENOSYS})
 WORKERS: Final = 4  # threads; one of them never waits for a name
 NAMES_A_STEP: Final = 64
 INODES_A_STEP: Final = 16  # what waits behind one that the kernel holds up

@@ -206,6 +206,14 @@ def test_unknown_inodes_are_counted_and_silent(kernel: Kernel, caplog: pytest.Lo
     assert caplog.records == []
 
 
+def test_an_invalidation_before_init_is_silent(kernel: Kernel, caplog: pytest.LogCaptureFixture) -> None:
+    kernel.failure = OSError(errno.ENOSYS, "libfuse knows no protocol version yet")
+    notifier = kernel.notifier()
+    notifier.invalidate_inode(1, data=False)
+    assert notifier.stop(DEADLINE_S)
+    assert (len(kernel.told), caplog.records) == (1, [])
+
+
 def test_other_errors_are_logged_once_and_the_thread_lives_on(
     kernel: Kernel, caplog: pytest.LogCaptureFixture
 ) -> None:
