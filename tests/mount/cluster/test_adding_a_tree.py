@@ -34,6 +34,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     replace(source / "aspenfs/trees/__init__.py", r'(    "aspenfs\.trees\.cluster",\n)', rf"\1{line}")
     replace(source / "aspenfs/limits.py", r"^CHUNK_PIN_S = \d+", f"CHUNK_PIN_S = {PIN_S}")
     replace(source / "aspenfs/limits.py", r"^PROPOSAL_TIMEOUT_MS = [\d_]+", "PROPOSAL_TIMEOUT_MS = 2_900")
+    replace(source / "aspenfs/limits.py", r"^AHEAD_NO_SPACE_MS = [\d_]+", "AHEAD_NO_SPACE_MS = 2_800")
     compileall.compile_dir(source, quiet=1)  # once, and not in each daemon and command
     with Cluster(3) as cluster:
         for node in cluster:
