@@ -17,7 +17,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 from aspenfs.runtime.bucket.port import Address
 from aspenfs.runtime.bucket.retrying import S3Bucket
 from aspenfs.runtime.bucket.session import make_client
-from tests.mount.mounting import BIN, wait_for
+from tests.mount.mounting import ROOT, wait_for
 from tests.runtime.bucket.isolation import isolate_from_aws
 
 BUCKET: Final = "chunks"
@@ -27,7 +27,7 @@ _START_S: Final = 120.0
 
 
 def program(name: str) -> str:
-    found = shutil.which(name, path=f"{BIN.parent / 'servers/bin'}:{BIN}")
+    found = shutil.which(name, path=f"{ROOT}/.venv/servers/bin:{ROOT}/.venv/bin")
     assert found, f"{name} is missing: tools/test installs it"
     return found
 
