@@ -4,6 +4,7 @@ happens to the cluster, unless another host removes what it is mounted on."""
 import errno
 import os
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -105,6 +106,7 @@ def test_mounts_inside_stay_and_can_be_reached_without_a_majority(pair: Cluster)
     try:
         second.sh("echo more > files/there/other")
         pair.isolate(second)
+        time.sleep(1)  # it reads until its lease ends, after 0.64 s at most
         assert container.look() == MOUNTED
         for command in ("cat files/there/other", "stat files/there/other", "ls files/there"):
             with pytest.raises(Ended, match=os.strerror(errno.ETIMEDOUT)):
