@@ -1,6 +1,7 @@
 """Releases that do not know the feature level in force are kept out, and hear why."""
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -93,5 +94,7 @@ async def test_a_candidate_is_passed_on_as_the_leader_takes_it(tmp_path: Path, l
 
         first.network.handlers[JOIN] = noting
         second.network.check_level(first.id, level)
-        await running.join(await running.make_ticket(f"127.0.0.1:{second.network.ports[0]}"), "third")
+        # The greeting of a further link would bring back the leader's true level.
+        with patch.object(second.network, "check_level"):
+            await running.join(await running.make_ticket(f"127.0.0.1:{second.network.ports[0]}"), "third")
         assert [len(body) for body in passed] == [size]
