@@ -69,6 +69,11 @@ class Server(ABC):
             holder.close()
         shutil.rmtree(self.directory)
 
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
+
     def address(self, prefix: str) -> Address:
         return Address(BUCKET, prefix, self.endpoint)
 
