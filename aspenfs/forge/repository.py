@@ -143,7 +143,8 @@ class Repository:
             return key
         for pack, stored in reversed(list(self.packs.items())):
             if not stored.retired_ns and pack not in without and await self._has(pack, stored, name):
-                return PACK + self.id + pack
+                # The pack may have been removed while an index was read.
+                return PACK + self.id + pack if pack in self.packs else await self.find(name, without)
         return None
 
     async def _has(self, pack: bytes, stored: Stored, name: bytes) -> bool:
@@ -155,14 +156,9 @@ class Repository:
         if key is None:
             raise errors.NotFound(f"object {name.hex()}")
         if key.startswith(LOOSE):
-            stored = self.shelf.find(LOOSE, name)
-            if stored is None:
-                return await self.read(name)
-            return await read_loose(self.shelf.content(name, stored))
+            return await read_loose(self.content(LOOSE, name))
         pack = key[-OBJECT_BYTES:]
-        stored = self.packs.get(pack)
-        if stored is None:
-            return await self.read(name)
+        stored = self.packs[pack]
         index = await self.index(pack, stored)
         place = index.find(name)
         assert place is not None

@@ -7,12 +7,14 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from aspenfs import errors
 from aspenfs.forge import rows
 from aspenfs.forge.changing import RefChange, change_refs
+from aspenfs.forge.objects import locate
 from aspenfs.forge.ports import ROOT_USER
 from aspenfs.forge.reading import BLOB, COMMIT, GitObject, name_of
 from aspenfs.runtime.forge.collecting import is_collection_due
@@ -241,3 +243,70 @@ async def test_a_large_pack_is_never_published_without_its_parts(
     await shelf.remove(rows.PACK, name)
     assert await hosted.repository.content(rows.PACK, name).read(0, len(data)) == data
     assert hosted.chunks() == 3
+    unread = hosted.repository.content(rows.PACK, name)
+    await shelf.remove(rows.PACK, name)
+    with pytest.raises(errors.Stale, match="is gone"):
+        await unread.read(0, 1)
+
+
+@in_trio
+async def test_a_loose_blob_needs_no_other_object_after_a_gc(tmp_path: Path) -> None:
+    hosted = await with_deleted_branch(tmp_path)
+    await hosted.gc(force=True)
+    blob = GitObject(BLOB, CHILD[0].content)  # as a commit it would name a dropped parent
+    await hosted.take_loose(blob)
+    assert await hosted.has([blob])
+
+
+@in_trio
+async def test_a_gc_that_pushes_keep_undoing_gives_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.runtime.forge.collecting.ATTEMPTS", 1)
+    hosted = await with_deleted_branch(tmp_path)
+    before_transaction(hosted, 2, partial(NEEDS["ref"], hosted))
+    with pytest.raises(errors.Conflict, match="none was dropped"):
+        await hosted.gc()
+    assert await hosted.has(OLD + OLDER)
+
+
+@in_trio
+async def test_a_push_that_collections_keep_overtaking_gives_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repository = (await with_deleted_branch(tmp_path)).repository
+    monkeypatch.setattr(repository.chunks, "yield_to_loop", partial(repository.collection.begin, 1))
+    with pytest.raises(errors.Stale, match="keep changing"):
+        await repository.rely_on([name_of(MAIN[0])] * 100)
+
+
+@in_trio
+async def test_nothing_is_retired_for_a_pack_that_lacks_objects(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hosted = await Hosted(tmp_path).create()
+    await hosted.take_loose(MAIN[2])
+    monkeypatch.setattr("aspenfs.runtime.forge.scratch.Scratch.pack", AsyncMock(return_value=[]))
+    with pytest.raises(errors.Corrupt, match="left objects out"):
+        await hosted.gc()
+    assert await hosted.has([MAIN[2]])
+
+
+@in_trio
+async def test_a_read_follows_an_object_out_of_a_pack_that_is_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hosted = await Hosted(tmp_path).create()
+    await hosted.take(pack_of(*OLDER))
+    repository, [pack] = hosted.repository, hosted.packs()
+
+    async def read_late(*place: Any) -> bytes:
+        monkeypatch.undo()
+        await hosted.take(pack_of(OLDER[0]))
+        await repository.shelf.remove(rows.PACK, pack)
+        return await repository.chunks.read(*place)
+
+    repository._indexes.clear()
+    monkeypatch.setattr(repository.chunks, "read", read_late)
+    assert await (await locate(repository, name_of(OLDER[0]))).type() == COMMIT
+    assert pack not in hosted.packs()
