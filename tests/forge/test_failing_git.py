@@ -10,7 +10,8 @@ from aspenfs.runtime.forge import merging, mirroring
 from aspenfs.runtime.forge.bounded import run_bounded
 from aspenfs.runtime.forge.copies import run_git
 from aspenfs.runtime.forge.scratch import Scratch
-from tests.forge.hosted import in_trio
+from tests.forge.hosted import Hosted, in_trio
+from tests.forge.packs import commit_of, pack_of
 
 FULL = "echo 'fatal: No space left on device' >&2; exit 128"
 
@@ -74,3 +75,16 @@ async def test_the_findings_of_fsck_come_from_both_outputs(tmp_path: Path, insta
     install("echo missing; echo broken >&2; exit 2")
     code, printed = await run_git(tmp_path, "fsck")
     assert (code, printed.split()) == (2, ["missing", "broken"])
+
+
+@in_trio
+async def test_a_pack_is_refused_if_its_verifier_cannot_start(
+    tmp_path: Path, install: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    install("")
+    hosted = await Hosted(tmp_path).create()
+    with pytest.raises(errors.Corrupt, match="PermissionError"):
+        await hosted.take(pack_of(*commit_of(bytes(1 << 20))))
+    assert not hosted.packs()
+    assert "cannot be verified" in caplog.text
+    caplog.clear()

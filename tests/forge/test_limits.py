@@ -2,8 +2,10 @@
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
+from dulwich.errors import ApplyDeltaError
 
 from aspenfs import errors
 from aspenfs.forge import policy_file
@@ -11,13 +13,13 @@ from aspenfs.forge.changing import RefChange, change_refs
 from aspenfs.forge.items import APPROVE
 from aspenfs.forge.policy import CHECKS_MAX
 from aspenfs.forge.ports import Who
-from aspenfs.forge.reading import name_of
+from aspenfs.forge.reading import BLOB, OFS_DELTA, REF_DELTA, GitObject, name_of
 from aspenfs.forge.tracker import LABELS_MAX, REVIEWS_MAX
 from aspenfs.runtime.forge import pack_reader
 from aspenfs.runtime.forge.indexing import DiskFile, index_pack
 from tests.forge.forges import Bytes
 from tests.forge.hosted import Hosted, in_trio
-from tests.forge.packs import commit_of, entry, pack_of
+from tests.forge.packs import commit_of, entry, number, pack_of
 from tests.forge.teams import ADMIN, ANN, BOB, CI, FOR_MAIN, MAIN, Team, in_team
 
 
@@ -180,3 +182,30 @@ async def test_many_stored_objects_in_another_order_make_no_second_pack(tmp_path
     await hosted.take(pack_of(*reversed(objects)))
     assert len(hosted.packs()) == 1
     assert (await hosted.repository.rely_on([*map(name_of, objects), bytes(20)]))[1] == [bytes(20)]
+
+
+@in_trio
+async def test_long_deltas_and_many_refs_let_other_tasks_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hosted, size = await Hosted(tmp_path).create(), 17 << 16
+    repository, base = hosted.repository, GitObject(BLOB, b"d" * (1 << 16))
+    delta = entry(REF_DELTA, number(1 << 16) + number(size) + b"\x80" * 17, name_of(base))
+    commits = [commit_of(b"%d" % count)[0] for count in range(256)]
+    await hosted.take(pack_of(base, delta, *commits))
+    for count, commit in enumerate(commits):
+        await hosted.point(f"b{count}", commit)
+    monkeypatch.setattr(repository.chunks, "yield_to_loop", pause := AsyncMock())
+    large = GitObject(BLOB, b"d" * size)
+    assert await repository.read(name_of(large)) == large
+    assert pause.await_count == 1
+    await hosted.take(pack_of(base))  # each ref is looked for in it
+    assert pause.await_count == 2
+
+
+@pytest.mark.parametrize("distance", [0, 1, 100])
+def test_a_host_without_git_refuses_a_delta_whose_offset_is_no_object(tmp_path: Path, distance: int) -> None:
+    delta = entry(OFS_DELTA, b"\x01\x01\x01x", bytes([distance]))
+    (tmp_path / "pack").write_bytes(pack_of(entry(BLOB, b"a"), delta))
+    with pytest.raises((AssertionError, ApplyDeltaError)):
+        pack_reader.main("index", str(tmp_path / "pack"), str(tmp_path / "index"))

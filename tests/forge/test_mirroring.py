@@ -3,6 +3,7 @@
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -155,3 +156,15 @@ async def test_a_mirror_that_is_stopped_during_its_fetch_changes_no_ref(
     await mirroring.update(hosted.forge, hosted.host, hosted.repository)
     assert hosted.repository.refs.get(b"refs/heads/main") is None
     assert mirroring.find(hosted.repository) is None
+
+
+@in_trio
+async def test_refs_are_not_tried_one_by_one_without_a_majority(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    source = make(tmp_path / "source")
+    git(source, "branch", "second")
+    monkeypatch.setattr(mirroring, "change_refs", change := Mock(side_effect=errors.NoQuorum("cut off")))
+    assert "cut off" in (await update(await Hosted(tmp_path).create(), source)).error
+    assert change.call_count == 1
+    caplog.clear()

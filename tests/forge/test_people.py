@@ -3,6 +3,8 @@
 import grp
 import pwd
 
+import pytest
+
 from aspenfs.views.forge.people import People
 
 
@@ -14,3 +16,13 @@ def test_a_user_has_his_names_and_groups_and_no_others() -> None:
     assert f"@{user.pw_uid}" not in who.names
     assert people.who(987654).names == {"*", "987654"}
     assert people.who(987654, 0).names == {"*", "987654", "@0", "@root"}
+
+
+def test_the_cache_of_users_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("aspenfs.views.forge.people.USERS_MAX", 2)
+    people = People(lambda: 0, lambda: "n1")
+    root = people.who(0)
+    people.who(1)
+    assert people.who(0) is root
+    people.who(2)
+    assert people.who(0) is not root

@@ -155,3 +155,24 @@ async def test_an_admin_deletes_the_refs_of_a_closed_patch_for_good(team: Team) 
 async def test_a_push_of_the_same_head_changes_the_description(team: Team) -> None:
     await team.push(FOR_MAIN, await team.propose(), ANN, "description=better")
     assert team.tracker.body(1).strip() == "better"
+
+
+@in_team
+async def test_no_patch_is_opened_for_a_branch_that_is_deleted_meanwhile(team: Team) -> None:
+    async def delete() -> None:
+        await team.push(MAIN, "", ADMIN)
+        await team.forge.change("r", ADMIN, description="forces a second attempt")
+
+    head = await team.commit(team.first)
+    team.store.overtaking = delete
+    with pytest.raises(errors.Stale, match="main was deleted"):
+        await team.push(FOR_MAIN, head)
+    assert not await team.tracker.items("patch")
+
+
+@in_team
+async def test_a_patch_stays_open_when_its_branch_is_made_again(team: Team) -> None:
+    await team.propose()
+    await team.push(MAIN, "", ADMIN)
+    assert not (await team.push(MAIN, team.first)).patches
+    assert team.tracker.item(1).state == "open"

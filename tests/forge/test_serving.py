@@ -12,6 +12,7 @@ from starlette.routing import Router
 from aspenfs import errors
 from aspenfs.forge import pkt_line
 from aspenfs.forge.history import History
+from aspenfs.forge.reading import BLOB
 from aspenfs.runtime.control.command import Call
 from aspenfs.runtime.forge import mirroring
 from aspenfs.runtime.forge.copies import Copies
@@ -23,7 +24,7 @@ from aspenfs.runtime.http.client import Peer
 from aspenfs.runtime.methods.forge import forge_commands
 from aspenfs.runtime.pages.renderers import Renderers
 from aspenfs.views.forge.people import People
-from tests.forge.packs import pack_of
+from tests.forge.packs import entry, pack_of
 from tests.forge.paths import Paths
 from tests.forge.teams import ADMIN, MAIN, Team, in_team
 from tests.secrets.cores import Secrets
@@ -41,6 +42,7 @@ class Served:
         resources: Any = SimpleNamespace(status=lambda: {"mountpoint": "/mnt"}, node_names=dict)
         self.service = Service(team.forge, GitHost(tmp_path / "host"), people, self.secrets.core, resources)
         self._app = Router(routes(self.service), default=site(self.service))
+        self.answered, self.gone = trio.Event(), trio.Event()
 
     async def __call__(self, address: Any, body: Any = None, **headers: Any) -> Any:
         """The status and the body, as one text that ends with "[cut]" if the answer has no end."""
@@ -58,10 +60,14 @@ class Served:
         incoming, sent = [{"type": "http.request", "body": body or b""}], []
 
         async def receive() -> Any:
-            return incoming.pop() if incoming else await trio.sleep_forever()
+            if incoming:
+                return incoming.pop()
+            await self.gone.wait()
+            return {"type": "http.disconnect"}
 
         async def send(message: Any) -> None:
             sent.append(message)
+            self.answered.set()
 
         await self._app(scope, receive, send)
         text = b"".join(one.get("body", b"") for one in sent).decode()
@@ -218,3 +224,69 @@ async def test_output_of_git_that_was_cut_or_failed_is_not_shown(
         assert (await served(f"/forge/r/-/{page}")).startswith("413 ")
     with pytest.raises(errors.TooLarge):
         await Paths(team, tmp_path).read(f"r/commits/{head}/diff")
+
+
+@in_team
+async def test_a_download_ends_when_its_client_is_gone(
+    team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    served = Served(team, tmp_path, monkeypatch)
+    await served.secrets.init()
+    await team.push(MAIN, await team.commit(team.first, files={b"f": b"x" * 1_000}))
+    monkeypatch.setattr("aspenfs.runtime.forge.pages.files._PIECE_BYTES", 1)
+    served.gone.set()
+    assert (await served("/forge/r/-/raw/main/f")).endswith("[cut]")
+
+
+@in_team
+async def test_a_failing_git_gives_no_list_of_refs_or_commits(
+    team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    served, head = Served(team, tmp_path, monkeypatch), await team.propose()
+    await served.secrets.init()
+    (tmp_path / "git").write_text(
+        "#!/bin/sh\ncase $* in *merge-base*) exit 1;; esac\nprintf half; exit 128\n"
+    )
+    (tmp_path / "git").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert (await served("/forge/r.git/info/refs?service=git-upload-pack")).endswith("half[cut]")
+    assert "rev-list failed" in await served(f"/forge/r/-/compare?to={head}")
+
+
+def push_of(team: Team, pack: bytes) -> bytes:
+    command = f"{'0' * 40} {team.first} refs/heads/new\0report-status side-band-64k"
+    return pkt_line.line(command.encode()) + pkt_line.FLUSH + pack
+
+
+@in_team
+async def test_a_slow_push_keeps_its_connection_alive(
+    team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.runtime.forge.smart.pushing.KEEPALIVE_S", 0.01)
+    served = Served(team, tmp_path, monkeypatch)
+    team.store.overtaking = served.answered.wait
+    with trio.fail_after(60):
+        answer = await served("/forge/r.git/git-receive-pack", push_of(team, pack_of()))
+    assert answer.startswith("200 0005\1")
+    assert "ok refs/heads/new" in answer
+
+
+@in_team
+async def test_a_push_of_a_huge_object_is_refused(
+    team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    body = push_of(team, pack_of(entry(BLOB, b"", size=2 << 30)))
+    assert "keep it in files/" in await Served(team, tmp_path, monkeypatch)(
+        "/forge/r.git/git-receive-pack", body
+    )
+    assert not team.ref("refs/heads/new")
+
+
+@in_team
+async def test_the_user_of_the_daemon_mirrors_only_as_an_admin(
+    team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.runtime.methods.forge.os", SimpleNamespace(geteuid=lambda: 54_321))
+    command = forge_commands(Served(team, tmp_path, monkeypatch).service)["forge.mirror"]
+    with pytest.raises(errors.NotPermitted, match="not an admin"):
+        await command.handler(Call({"name": "r"}, b"", 54_321, raising(AssertionError()), lambda: None))

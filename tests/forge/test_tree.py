@@ -10,7 +10,7 @@ from aspenfs import errors
 from aspenfs.runtime.forge.indexing import index_small_pack
 from aspenfs.runtime.forge.spool import MEMORY_BYTES_MAX
 from aspenfs.views.forge.local import ABANDONED_NS
-from aspenfs.views.forge.workspace import DRAFTS_MAX, OPEN_FILES_MAX
+from aspenfs.views.forge.workspace import DRAFTS_MAX, OPEN_FILES_MAX, REFUSALS_MAX, Workspace
 from tests.forge.forges import Bytes
 from tests.forge.packs import commit_of, pack_of
 from tests.forge.paths import Paths, user
@@ -46,6 +46,9 @@ REFUSED: dict[type[Exception], list[tuple[Any, ...]]] = {
         ("link", OWN, f"{QUARANTINE}/f"),
     ],
     errors.InvalidArgument: [
+        ("open", "r.git/refs"),
+        ("open", "r/branches"),
+        ("readlink", "r.git/HEAD"),
         ("rename", OWN, "r.git/packed-refs"),
         ("rename", OWN, f"r.git/objects/pack/pack-{'1' * 40}.idx"),
         ("rename", OWN, "r.git/FETCH_HEAD", EXCHANGE),
@@ -56,6 +59,7 @@ REFUSED: dict[type[Exception], list[tuple[Any, ...]]] = {
         ("rename", OWN, BODY),
         ("rename", "r/issues/1-title/labels/bug", "r/patches/2-work/labels/bug"),
     ],
+    errors.NotFound: [("ino", "r.git/HEAD/below")],
     errors.DirectoryNotEmpty: [("rmdir", QUARANTINE)],
 }
 
@@ -272,3 +276,57 @@ async def test_df_and_getfattr_work_at_the_top(team: Team, tmp_path: Path) -> No
     tree = Paths(team, tmp_path).tree
     assert (await tree.statfs()).blocks == 100
     assert await tree.listxattr(tree.root) == []
+
+
+@in_team
+async def test_a_long_lock_does_not_become_head(team: Team, tmp_path: Path) -> None:
+    paths = Paths(team, tmp_path)
+    await paths.create("r.git/HEAD.lock", team.first.encode().ljust(2_000, b"\n"))
+    with pytest.raises(errors.InvalidArgument, match="2000 bytes"):
+        await paths.rename("r.git/HEAD.lock", "r.git/HEAD")
+
+
+@in_team
+async def test_a_change_without_a_caller_is_refused(team: Team, tmp_path: Path) -> None:
+    paths = Paths(team, tmp_path)
+    with pytest.raises(errors.AccessDenied):
+        await paths.tree.unlink_by(await paths.ino("r.git"), b"HEAD", None)
+
+
+@in_team
+async def test_deleting_a_repository_frees_its_unfinished_files(team: Team, tmp_path: Path) -> None:
+    paths = Paths(team, tmp_path)
+
+    def observe(revision: int, events: Any, origin: object) -> None:
+        for event in events:
+            paths.tree.on_change(event, False)
+
+    team.store.observe(observe)
+    await paths.create(OWN, b"unfinished")
+    ino = await paths.ino(OWN)
+    await team.forge.delete("r", ADMIN)
+    assert (await paths.tree.getattr(ino)).size == 0
+
+
+@in_team
+async def test_an_emptied_text_is_empty_for_an_open_that_overtakes_its_release(
+    team: Team, tmp_path: Path
+) -> None:
+    paths, seen = Paths(team, tmp_path), []
+
+    async def read() -> None:
+        seen.append(await paths.read(BODY))
+
+    await team.tracker.open_issue(ANN, "title", "former")
+    file = await paths.open(BODY, os.O_WRONLY | os.O_TRUNC)
+    team.store.overtaking = read
+    await file.release()
+    assert seen == [b""]
+    assert await paths.read("r/error") == b""
+
+
+def test_the_oldest_refusal_makes_room() -> None:
+    workspace = Workspace()
+    for uid in range(REFUSALS_MAX + 1):
+        workspace.note_refusal(b"r", uid, "no")
+    assert [workspace.refusal(b"r", uid) for uid in (0, 1, REFUSALS_MAX)] == ["", "no", "no"]

@@ -4,19 +4,25 @@ import errno
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
+import trio.testing
 
 from aspenfs import errors
+from aspenfs.forge.ledger import Ledger
+from aspenfs.kv.types import delete
 from aspenfs.runtime.forge import mirroring, upkeep
+from aspenfs.runtime.forge.copies import TIDY_S, Copies
 from aspenfs.runtime.forge.host import GitHost
 from aspenfs.runtime.forge.mirroring import Mirror
 from aspenfs.runtime.forge.pack_cache import disk_errors
 from aspenfs.runtime.forge.scratch import scratch_in
+from aspenfs.runtime.forge.spool import MEMORY_BYTES_MAX, FileSpool
 from tests.forge.gits import git, make
 from tests.forge.hosted import Hosted, in_trio
-from tests.forge.teams import ADMIN, Team, in_team
+from tests.forge.teams import ADMIN, ANN, Team, in_team
 from tests.runtime.store_cluster import until
 
 
@@ -81,3 +87,66 @@ async def test_only_a_full_disk_is_reported_as_one(tmp_path: Path, code: int, er
         async with scratch_in(tmp_path):
             raise OSError(code, "write")
     assert not list(await trio.Path(tmp_path).iterdir())
+
+
+@in_team
+async def test_a_repository_that_is_half_deleted_is_stale(team: Team) -> None:
+    await team.tracker.open_issue(ANN, "title")
+    await team.tracker.add_comment(1, ANN, "text")
+
+    async def push() -> None:
+        if team.forge.names():
+            team.store.overtaking = push
+        else:
+            await team.push("refs/heads/new", team.first)
+
+    team.store.overtaking = push
+    with pytest.raises(errors.Stale, match="r was deleted"):
+        await team.forge.delete("r", ADMIN)
+    ledger = Ledger(team.repository)
+    await team.store.txn([], [delete(ledger.comment_key(1, 1))])
+    with pytest.raises(errors.Stale, match="deleted"):
+        ledger.comments(1)
+    await team.forge.sweep_deleted()
+    with pytest.raises(errors.Stale, match="deleted"):
+        await team.commit()
+
+
+@in_team
+async def test_a_bug_in_one_repository_does_not_end_the_turn(
+    team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    await team.forge.create("s", ADMIN)
+    monkeypatch.setattr(upkeep, "remove_leftovers", Mock(side_effect=KeyError("bug")))
+    await upkeep.take_turn(team.forge, GitHost(tmp_path / "host"))
+    assert [one.message for one in caplog.records if one.exc_info] == [
+        "upkeep of r failed",
+        "upkeep of s failed",
+    ]
+    caplog.clear()
+
+
+def test_tidying_goes_on_after_an_error_of_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main() -> None:
+        copies = Copies(tmp_path)
+        monkeypatch.setattr(copies.cache, "tidy", Mock(side_effect=OSError(errno.EIO, "read")))
+        with trio.move_on_after(2.5 * TIDY_S):
+            await copies.keep_tidy()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert caplog.text.count("cannot be tidied") == 2
+    caplog.clear()
+
+
+def test_a_spool_on_a_full_disk_keeps_its_bytes_and_no_descriptor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spool = FileSpool(tmp_path)
+    spool.write(0, b"kept")
+    monkeypatch.setattr("aspenfs.runtime.forge.spool._write", write := Mock(side_effect=errors.NoSpace()))
+    with pytest.raises(errors.NoSpace):
+        spool.write(4, bytes(MEMORY_BYTES_MAX))
+    assert spool.read(0, 10) == b"kept"
+    assert Path(f"/proc/self/fd/{write.call_args.args[0]}").resolve().parent != tmp_path

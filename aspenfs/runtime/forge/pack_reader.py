@@ -61,9 +61,7 @@ def main(job: str, pack: str, target: str) -> None:
         data.check()
         with open(pack, "rb") as file:
             _check_layout(file, len(data))
-        entries = data.sorted_entries()
-        if len(entries) != len(data):
-            raise ValueError("a delta has no base")
+        entries = data.sorted_entries()  # raises if a delta has no base
         write_pack_index_v2(output, entries, data.get_stored_checksum())
 
 

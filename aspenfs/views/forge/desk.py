@@ -6,6 +6,7 @@ Such a *draft* is in this mount's memory, and only its user finds it. Renaming i
 import os
 import re
 import stat
+from abc import abstractmethod
 from collections.abc import Hashable, Mapping
 from typing import Final
 
@@ -38,9 +39,9 @@ class Desk(Shown):
         """What a new file of this name is."""
         raise errors.NotPermitted(self.advice)
 
+    @abstractmethod
     async def other(self, name: bytes, caller: Caller | None) -> Node:
-        """What is neither in `fields` nor a draft."""
-        raise errors.NotFound(name)
+        """What is neither in `fields` nor a draft. NotFound."""
 
     def file(self, name: bytes, field: Field, time_ns: int) -> FieldFile:
         return self.view.workspace.shared(FieldFile(field, (self.key, name), time_ns, self._swap(name)))

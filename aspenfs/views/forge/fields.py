@@ -5,6 +5,7 @@ The rules are the tracker's (`aspenfs/forge/tracker.py`). Not here: when a text 
 """
 
 import re
+from abc import abstractmethod
 from typing import Final
 
 from aspenfs import errors
@@ -37,9 +38,9 @@ class Field:
     def check(self, who: Who) -> None:
         """NotPermitted if `store` would refuse this user whatever the text."""
 
+    @abstractmethod
     async def store(self, who: Who, text: str, base: str) -> str:
         """Commits the text; the base of the same writer's next one. Stale: `base` does not hold any more."""
-        raise NotImplementedError
 
 
 class Policy(Field):

@@ -6,6 +6,7 @@ change has a number for each state of these, for the same reason.
 """
 
 import stat
+from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -34,8 +35,8 @@ class Node:
     kept = NAME_ANEW
     listing_version: int | None = None  # 0: the names never change
 
-    def attr(self, ino: int) -> Attr:
-        raise NotImplementedError
+    @abstractmethod
+    def attr(self, ino: int) -> Attr: ...
 
     def timeouts(self) -> Kept:
         return self.kept

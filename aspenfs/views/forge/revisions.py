@@ -5,6 +5,7 @@ Each commit has one directory, commits/ID; all other names are symbolic links. L
 few directories, so that `find` and `grep -r` end; a lookup finds more than a listing shows.
 """
 
+from abc import abstractmethod
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -127,8 +128,8 @@ class Blames(Branches):
 class ByCommit(Section):
     """A directory for the id of each commit; a shorter id is a link to it."""
 
-    def directory(self, commit: Commit) -> Node:
-        raise NotImplementedError
+    @abstractmethod
+    def directory(self, commit: Commit) -> Node: ...
 
     async def find(self, name: bytes, caller: Caller | None) -> Node:
         history = self.view.history

@@ -53,8 +53,8 @@ class Exchange:
 
     async def wait_gone(self) -> None:
         """After the body: returns when the client has closed the connection."""
-        while (await self._receive())["type"] != "http.disconnect":
-            pass
+        assert not self._has_more
+        await self._receive()  # ASGI has only http.disconnect left to send
 
     async def _raw(self) -> bytes:
         while self._has_more:
