@@ -199,17 +199,21 @@ class Orphans:
             self._decided = upto
         if self._decided <= self._acknowledged and not self._letting_go:
             return
-        # From now on this node refuses to open the due orphans that it does not have open.
-        holding = [ino for ino in due if self.is_open(ino)]
-        for ino in due:
-            if not self.is_open(ino):
-                del self.openable[ino]
+        # From now on this node refuses to open the due orphans that it does not hold.
+        holding = [ino for ino in due if self.is_open(ino) and not self._is_going(ino)]
+        for ino in set(due).difference(holding):
+            del self.openable[ino]
         while len(holding) > HOLDS_A_STEP:
             some, holding = holding[:HOLDS_A_STEP], holding[HOLDS_A_STEP:]
             if not await self._hold(some, None):
                 return
         if await self._hold(holding, self._decided):
             self._acknowledged = max(self._acknowledged, self._decided)
+
+    def _is_going(self, ino: int) -> bool:
+        """Whether its deletion began while this node had no session. A hold would keep an emptied file."""
+        row = self.store.get(orphan_key(ino))
+        return row is not None and row.value == ORPHAN_GOING
 
     async def _hold(self, inos: list[int], upto: int | None) -> bool:
         session, change = self.session, Transaction()
@@ -334,8 +338,8 @@ class Orphans:
     async def _empty(self, ino: int, others: list[Mounted]) -> int:
         """Deletes an orphan in several transactions. After the first one, no node can hold it."""
         record, row = self.store.get(inode_key(ino)), self.store.get(orphan_key(ino))
-        if record is None or row is None:
-            return 0
+        assert record is not None  # `_batch` has just read both
+        assert row is not None
         if row.value == ORPHAN_LIVE:
             change = Transaction()
             change.compares += (
