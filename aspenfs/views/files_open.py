@@ -100,7 +100,7 @@ class OpenFiles:
         if refused is not None and now - refused < REFUSED_NS:
             return
         if len(self.refused_once) >= REFUSED_MAX:
-            self.refused_once.clear()
+            del self.refused_once[next(iter(self.refused_once))]  # the oldest; newer ones await their retry
         self.refused_once[caller.pid] = now
         raise errors.Stale(f"inode {ino} has lost its name")
 

@@ -1,13 +1,17 @@
 """A file that is opened while its last name goes: its bytes stay for who holds it, or the open fails."""
 
+import os
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.views.files_open import REFUSED_MAX
 from tests.filesystem.volumes import CALLER, Setup, run
+from tests.views.subject import Mounted, User
 
 O_TRUNC = 0o1000
 
@@ -104,5 +108,58 @@ def test_an_orphan_that_nobody_holds_cannot_be_opened_again() -> None:
             with pytest.raises(errors.Stale):
                 await tree.open(attr.ino, flags, CALLER)
         assert not tree.open_files.counts
+
+    run(test)
+
+
+def test_the_retry_of_a_refused_open_succeeds_although_the_table_of_refusals_is_full() -> None:
+    async def test(setup: Setup) -> None:
+        ino, thread = (await Mounted(setup.tree).create(b"f", b"data")).ino, User()
+        setup.mount.known.add(ino)
+        file = await setup.tree.open(ino, os.O_RDONLY, thread)
+        await setup.tree.unlink(1, b"f")
+        await file.release()
+        for thread.pid in range(1, REFUSED_MAX + 2):
+            with pytest.raises(errors.Stale):
+                await setup.tree.open(ino, os.O_RDWR, thread)
+        assert len(setup.tree.open_files.refused_once) <= REFUSED_MAX
+        thread.pid -= 1
+        assert await (await setup.tree.open(ino, os.O_RDWR, thread)).read(0, 9) == b"data"
+
+    run(test)
+
+
+@pytest.mark.parametrize("step", ["before_lookup", "open"])
+def test_o_creat_makes_a_new_file_if_the_existing_one_is_removed_meanwhile(step: str) -> None:
+    async def test(setup: Setup) -> None:
+        at, owner = Mounted(setup.tree), setup.tree if step == "open" else setup.tree.gate
+        old, proceed = await at.create(b"f", b"old"), getattr(owner, step)
+
+        async def overtaken(*arguments: Any) -> Any:
+            await at.unlink(b"f")
+            return await proceed(*arguments)
+
+        with patch.object(owner, step, overtaken):
+            await at.write(b"f", b"new")
+        assert (await at.stat(b"f")).ino != old.ino
+        assert await at.read(b"f") == b"new"
+        assert not setup.tree.open_files.counts
+
+    run(test)
+
+
+def test_o_creat_gives_up_on_a_file_that_is_replaced_before_every_open() -> None:
+    async def test(setup: Setup) -> None:
+        at, proceed = Mounted(setup.tree), setup.tree.open
+        await at.create(b"f")
+
+        async def overtaken(*arguments: Any) -> Any:
+            await at.unlink(b"f")
+            await at.create(b"f", b"theirs")
+            return await proceed(*arguments)
+
+        with patch.object(setup.tree, "open", overtaken), pytest.raises(errors.Conflict):
+            await at.write(b"f", b"ours")
+        assert await at.read(b"f") == b"theirs"
 
     run(test)
