@@ -40,8 +40,7 @@ class PkiArea(Area):
         if not self._engine.is_open(path, operation):
             await who.check(operation, f"{self._mount}/{path}")
         response = await self._engine.handle(Request(operation, path, data, who.identity))
-        if response.errors:
-            raise errors.InvalidArgument("; ".join(response.errors))
+        assert not response.errors  # only the paths of single issuers and keys return errors; others raise
         return response
 
     def _row(self, who: Asker, role: str, name: str = "") -> str:

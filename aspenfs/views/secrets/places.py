@@ -6,6 +6,7 @@ An area is one mount of an engine, or sys/. It gets the rest of a path as text, 
 
 import re
 import stat
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -50,18 +51,20 @@ def directory(*, listed: bool) -> Found:
     return Found(stat.S_IFDIR | (0o700 if listed else 0o300))
 
 
-class Area:
+class Area(ABC):
     """The defaults are those of a place where nothing can be made or removed."""
 
+    @abstractmethod
     async def find(self, who: Asker, path: str) -> Found:
-        raise errors.NotFound(path)
+        """The attributes at a path. NotFound, also if the policies hide it."""
 
+    @abstractmethod
     async def names(self, who: Asker, path: str) -> Names:
         """What gives the names in a directory."""
-        raise errors.NotADirectory(path)
 
+    @abstractmethod
     async def open(self, who: Asker, path: str, flags: int) -> OpenFile:
-        raise errors.AccessDenied(path)
+        """Opens an existing file with the `flags` of open(2)."""
 
     async def create(self, who: Asker, path: str, flags: int) -> OpenFile:
         raise errors.AccessDenied(path)

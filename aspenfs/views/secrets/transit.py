@@ -48,8 +48,7 @@ class TransitArea(Area):
     async def _ask(self, who: Asker, operation: Operation, path: str, data: Mapping[str, Any]) -> Any:
         await who.check(operation, f"{self._mount}/{path}")
         response = await self._engine.handle(Request(operation, path, data, who.identity))
-        if response.errors:
-            raise errors.InvalidArgument("; ".join(response.errors))
+        assert not response.errors  # only backup and restore return errors; other paths raise
         return response.data
 
     async def find(self, who: Asker, path: str) -> Found:
