@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.blobs.collect import CollectStep
+from aspenfs.blobs.format import SEGMENT_HEADER_BYTES
 from aspenfs.blobs.store import BlobStore
 from aspenfs.limits import BLOB_OPEN_FILES_MAX
 from aspenfs.runtime.machine.disk import RealDisk
@@ -277,3 +278,49 @@ def test_a_walk_and_a_check_skip_a_segment_that_is_collected_meanwhile() -> None
     collect(store)
     for first, walk in zip(firsts, walks, strict=True):
         assert {first, *walk} == {*digests[:6], *digests[12:]}
+
+
+def test_a_damaged_copy_from_an_interrupted_collection_does_not_replace_the_original() -> None:
+    disk = SimDisk()
+    store, digests = filled(disk, 6)
+    store.delete(digests[1:])
+    store.close()
+    store = open_store(disk)
+    next(step for step in store.collect(1000) if step.copied_bytes)
+    store.sync()
+    newest = max(name for name in disk.list("blobs") if name.endswith(".segment"))
+    segment = f"blobs/{newest}"
+    disk.flip(segment, disk.open(segment).pread(SEGMENT_BYTES, 0).index(chunk(0)) + 100, 0)
+    collect(store)
+    assert "00000001.segment" not in disk.list("blobs")
+    assert store.stats().damaged == 1
+    assert store.get(digests[0]) == chunk(0)
+
+
+def test_a_tombstone_with_a_damaged_header_is_moved_and_still_deletes() -> None:
+    disk = SimDisk()
+    store, digests = filled(disk, 6)
+    store.close()
+    store = open_store(disk)
+    store.delete(digests[:1])
+    store.delete([store.put(chunk(6))])
+    store.close()
+    disk.flip("blobs/00000002.segment", SEGMENT_HEADER_BYTES, 0)
+    store = open_store(disk)
+    collect(store)
+    store.close()
+    assert "00000002.segment" not in disk.list("blobs")
+    assert list(open_store(disk).digests()) == digests[1:]
+
+
+def test_an_old_segment_is_read_while_unsynced_ones_use_all_handles() -> None:
+    disk = SimDisk()
+    store, digests = filled(disk, 1)
+    store.close()
+    store = open_store(disk)
+    digests += [store.put(chunk(n)) for n in range(1, 6 * BLOB_OPEN_FILES_MAX + 1)]
+    assert store.get(digests[0]) == chunk(0)
+    store.sync()
+    disk.crash()
+    disk.restart()
+    assert list(open_store(disk).digests()) == digests

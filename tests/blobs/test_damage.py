@@ -8,6 +8,7 @@ from crc32c import crc32c
 
 from aspenfs.blobs.format import (
     RECORD_HEADER_BYTES,
+    RECORD_MAGIC_BYTES,
     SEGMENT_HEADER_BYTES,
     TOMBSTONE,
     digest_of,
@@ -367,3 +368,26 @@ def test_recovery_stops_at_a_failing_disk_but_not_at_a_full_one() -> None:
         open_store(disk)
     disk.fail("pwrite", errno.ENOSPC)
     assert sorted(open_store(disk).digests()) == sorted(digests)
+
+
+def test_a_chunk_that_the_disk_cannot_read_is_quarantined_and_can_be_put_again() -> None:
+    disk = SimDisk()
+    store, digests = filled(disk, 1, close=False)
+    disk.fail("pread", errno.EIO, times=-1)
+    assert [type(finding.problem) for finding in store.verify(quarantine=True)] == [Corrupt]
+    disk.heal()
+    assert disk.open(f"blobs/quarantine/00000001-{at(0):08x}").size() == 0
+    assert not store.has(digests[0])
+    assert store.get(store.put(chunk(0))) == chunk(0)
+
+
+def test_the_search_for_the_next_record_passes_over_its_magic_in_data() -> None:
+    disk = SimDisk()
+    store = open_store(disk)
+    store.put(b"odd" + RECORD_MAGIC_BYTES)
+    store.sync()
+    digest = store.put(chunk(1))
+    store.close()
+    lose_table(disk)
+    disk.flip(FIRST, at(0), 0)
+    assert open_store(disk).get(digest) == chunk(1)

@@ -1,5 +1,7 @@
 """The bytes on disk: each field where docs/design/blobs.md says, and nothing believed unchecked."""
 
+from unittest.mock import patch
+
 import pytest
 
 from aspenfs.blobs.format import (
@@ -113,3 +115,16 @@ def test_a_table_of_another_segment_or_with_a_flipped_bit_is_none() -> None:
         assert Table.decode(bytes(bad), 9) is None
     for size in range(len(data)):
         assert Table.decode(data[:size], 9) is None
+
+
+def test_a_big_endian_host_writes_and_reads_the_same_table() -> None:
+    little, big = Table(), Table()
+    little.add_chunk(1, 2, 3)
+    swapped = 1 << 56, 2 << 24, 3 << 24  # the same numbers, as they lie in that host's memory
+    big.add_chunk(*swapped)
+    data = little.encode(9)
+    with patch("aspenfs.blobs.format.sys", byteorder="big"):
+        assert big.encode(9) == data
+        again = Table.decode(data, 9)
+    assert again is not None
+    assert list(again.chunks()) == list(big.chunks()) == [swapped]

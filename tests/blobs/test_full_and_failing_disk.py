@@ -1,13 +1,14 @@
 """No space, and syncs that fail."""
 
 import errno
+from unittest.mock import patch
 
 import pytest
 
 from aspenfs.blobs.format import digest_of
 from aspenfs.blobs.store import BlobStore
 from aspenfs.errors import NoSpace, StorageError, SyncFailed
-from aspenfs.sim.disk import SimDisk
+from aspenfs.sim.disk import SimDisk, SimFile
 
 SEGMENT_BYTES = 4096
 
@@ -212,3 +213,28 @@ def test_a_table_that_finds_no_room_is_done_without() -> None:
     disk.capacity_bytes += 10_000
     store.close()
     assert [open_store(disk).has(digest) for digest in digests] == [False] * 24 + [True] * 6
+
+
+def test_a_store_whose_directory_cannot_be_synced_does_not_open() -> None:
+    disk = SimDisk()
+    disk.fail("sync_directory", errno.EIO)
+    with pytest.raises(SyncFailed, match="aspen check"):
+        open_store(disk)
+
+
+def test_closing_after_a_failed_sync_closes_collected_segments_too() -> None:
+    disk, files = SimDisk(), list[SimFile]()
+
+    def opened(path: str, *, create: bool = False) -> SimFile:
+        files.append(SimDisk.open(disk, path, create=create))
+        return files[-1]
+
+    with patch.object(disk, "open", opened):
+        store = open_store(disk)
+        store.delete([store.put(chunk(n)) for n in range(7)])
+        store.sync()
+        disk.fail("sync_directory", errno.EIO)
+        with pytest.raises(SyncFailed):
+            list(store.collect())
+        store.close()
+    assert {file.closed for file in files} == {True}

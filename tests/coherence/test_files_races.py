@@ -10,8 +10,9 @@ from aspenfs import errors
 from aspenfs.filesystem import acl
 from aspenfs.vfs.tree import SetAttr, Usage
 from aspenfs.views.files import FilesTree
+from tests.coherence.holding import workers
 from tests.coherence.hosts import Hosts, run, together
-from tests.filesystem.volumes import CALLER
+from tests.filesystem.volumes import CALLER, losing_races
 from tests.views.subject import Mounted, whole
 
 SEEDS = range(20)
@@ -294,3 +295,19 @@ def test_extended_attributes_set_at_once_stay_within_their_bounds(seed: int) -> 
 
 async def read_all(host: Mounted, path: bytes) -> bytes:
     return await whole(await host.open(path, os.O_RDONLY))
+
+
+def test_an_access_time_that_fails_behind_uncommitted_work_is_written_next_time() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, _, directory = await workers(hosts)
+        ino = await a.create(directory, b"f", b"data")
+        await a.host.mounted.read(b"d/f")
+        read_ns = (await a.tree.getattr(ino)).atime_ns
+        assert a.delegations.is_under_way(ino)
+        with losing_races(a.volume):
+            await a.tree.stats.flush_atimes()
+        assert a.volume.inode(ino).atime < read_ns
+        await a.tree.sync()
+        assert a.volume.inode(ino).atime == read_ns
+
+    run(test)

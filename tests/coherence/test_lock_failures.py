@@ -1,7 +1,8 @@
 """Lock requests that fail or are refused: they leave no lock behind, and grant none to another process."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -12,8 +13,9 @@ from aspenfs.filesystem.lock_table import Lock
 from aspenfs.kv.types import put
 from aspenfs.limits import LOCK_HOSTS_MAX, LOCKS_MAX
 from aspenfs.views.kv import KVTree
-from tests.coherence.hosts import Host, Hosts, together, until
+from tests.coherence.hosts import Host, Hosts, run, together, until
 from tests.coherence.test_locks import CUT_OFF_S, lock, tries, with_hosts
+from tests.filesystem.volumes import losing_races
 from tests.views.subject import Mounted
 
 INO, OTHER_INO = 100, 101  # a lock needs no inode
@@ -206,5 +208,81 @@ def test_a_lock_on_a_key_shows_on_other_nodes_and_fences_writes() -> None:
                 await file.write(0, b"lost")
             await trio.sleep(1)
         assert await there.read(b"key") == b"locked"
+
+    with_hosts(test)
+
+
+def test_no_lock_is_granted_until_a_node_that_was_alone_has_published_its_own() -> None:
+    async def test(hosts: Hosts) -> None:
+        hosts.alone = True
+        a = await hosts.host(1)
+        assert await tries(a, INO, lock())
+        hosts.alone = a.rounds = False
+        b = await hosts.host(2)
+        pauses = patch.object(b.tasks, "pause", partial(trio.sleep, 0.1))  # fewer turns of the loop
+        with pauses, pytest.raises(errors.NoLocks, match="node 1"):
+            await b.tree.lock(INO, lock(), waits=False)
+        await a.tree.locks.publish()
+        assert not await tries(b, INO, lock())
+        assert await tries(b, OTHER_INO, lock())
+
+    run(test)
+
+
+def test_a_release_that_a_full_disk_refuses_on_a_node_alone_is_repeated() -> None:
+    async def test(hosts: Hosts) -> None:
+        a = await hosts.host(1)
+        assert await tries(a, INO, lock())
+        hosts.alone = True
+        with patch.object(a.volume, "txn", side_effect=errors.NoSpace("full")):
+            await a.tree.unlock(INO, lock())
+        assert table(a) == [(1, False)]
+        await trio.sleep(1)
+        assert table(a) == []
+
+    run(test)
+
+
+def test_a_request_that_loses_every_race_is_refused() -> None:
+    async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
+        with losing_races(a.volume), pytest.raises(errors.NoLocks, match="changed by others"):
+            await a.tree.lock(INO, lock(), waits=False)
+        assert await tries(b, INO, lock())
+
+    with_hosts(test)
+
+
+def test_an_unexpected_error_fails_one_request_and_the_queue_goes_on() -> None:
+    async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
+        bug, logged = KeyError("bug"), []
+
+        async def logging(work: Callable[[], Awaitable[None]]) -> None:
+            try:
+                await work()
+            except KeyError as error:
+                logged.append(error)
+
+        with patch.object(a.tasks, "spawn", lambda work: hosts.nursery.start_soon(logging, work)):
+            with patch.object(a.volume, "txn", side_effect=bug), pytest.raises(errors.NoLocks, match="bug"):
+                await a.tree.lock(INO, lock(), waits=True)
+            assert await tries(a, INO, lock(2))
+        assert logged == [bug]
+
+    with_hosts(test)
+
+
+def test_a_key_is_written_while_its_first_lock_is_under_way() -> None:
+    async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
+        at = Mounted(KVTree(a.store, hosts.clock, locks=a.tree.locks))
+        ino = (await at.create(b"key")).ino
+        assert await tries(a, INO, lock())  # raises the level
+        a.store.paused = True
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(at.tree.lock, ino, lock(), waits=False))
+            await until(lambda: at.tree.may_have_locks(ino))
+            nursery.start_soon(at.append, b"key", b"data")
+            await trio.sleep(1)
+            a.store.go_on()
+        assert await at.read(b"key") == b"data"
 
     with_hosts(test)

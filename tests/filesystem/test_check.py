@@ -1,14 +1,16 @@
 """The check and the salvage of files/: each kind of damage is named, and a repair keeps the data."""
 
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
 from aspenfs import errors
 from aspenfs.filesystem import layout
-from aspenfs.filesystem.check import Check, Problem, Scannable, unnamed_blobs
-from aspenfs.filesystem.damaged import places, replacements
+from aspenfs.filesystem.check import NAMES_KEPT, Check, Problem, Scannable, unnamed_blobs
+from aspenfs.filesystem.damaged import Readable, places, replacements
 from aspenfs.filesystem.layout import DIRENT, I64, ROOT, dirent_key, extent_key, inode_key, xattr_key
+from aspenfs.kv.keys import version_key
 from aspenfs.kv.types import Record, add, delete, merge, patch, put
 from tests.filesystem.volumes import MemoryBlobs, Setup, run
 from tests.views.subject import Mounted
@@ -177,6 +179,7 @@ class Damaged:
             [dirent_key(SUB, b"f"), dirent_key(TOP, b"sub"), inode_key(SUB)],
             f"files/<inode {SUB}>/f (the name)",
         ),
+        ([version_key(b"k/a", 7)], "an old version of the key k/a"),
         ([layout.USAGE_KEY], "a row of the store's own, 662f75"),
     ],
 )
@@ -184,5 +187,57 @@ def test_a_damaged_row_is_named_as_far_as_the_other_rows_allow(keys: list[bytes]
     async def test(setup: Setup) -> None:
         await filled(setup)
         assert str(places(Damaged(setup.store, keys), keys)[keys[0]]) == place
+
+    run(test)
+
+
+def test_damage_beyond_a_single_row_is_not_taken_for_absent_rows() -> None:
+    fails = Mock(side_effect=errors.Corrupt("data.mdb", 0, "a page is lost", "repair it"))
+    rows = Readable(Mock(get=fails, scan=fails))
+    with pytest.raises(errors.Corrupt):
+        rows.get(b"a")
+    with pytest.raises(errors.Corrupt):
+        list(rows.scan(b"a", b"b"))
+
+
+def test_a_scan_ends_at_a_damaged_row_after_its_range() -> None:
+    scan = Mock(side_effect=[errors.Corrupt("data.mdb", 0, "checksum", "repair it", b"c")])
+    assert list(Readable(Mock(scan=scan)).scan(b"a", b"b")) == []
+
+
+def test_damage_in_many_directories_is_named_in_bounded_memory() -> None:
+    async def test(setup: Setup) -> None:
+        at, paths = Mounted(setup.tree), [f"/{number}/f" for number in range(2 * NAMES_KEPT)]
+        for number in range(len(paths)):
+            await at.mkdir(b"%d" % number)
+            attr = await at.create(b"%d/f" % number)
+            await setup.store.txn([], [put(xattr_key(attr.ino, b"user.a"), b"")])
+        check = Check(setup.store, setup.blobs.has)
+        assert [problem.where for problem in check.problems()] == paths
+        assert len(check._names) == NAMES_KEPT
+        await repair(setup)
+
+    run(test)
+
+
+def test_a_name_whose_inode_is_lost_stays_for_the_salvage() -> None:
+    async def test(setup: Setup) -> None:
+        at = await filled(setup)
+        await setup.store.txn([], [delete(inode_key(FILE))])
+        with pytest.raises(errors.NotFound):
+            await at.unlink(b"top/sub/f")
+        await salvage(setup, inode_key(FILE))
+        assert await at.read(b"top/sub/f") == DATA
+
+    run(test)
+
+
+def test_an_append_to_a_file_whose_extents_are_lost_is_kept() -> None:
+    async def test(setup: Setup) -> None:
+        at = await filled(setup)
+        await setup.store.txn([], [delete(extent_key(FILE, 0))])
+        await at.append(b"top/sub/f", b"tail")
+        await repair(setup)
+        assert (await at.read(b"top/sub/f"))[len(DATA) :] == b"tail"
 
     run(test)

@@ -1,17 +1,26 @@
 """Edges: numbers at the ends of their ranges, files of very many extents, bytes that are lost."""
 
 import os
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from aspenfs import errors
 from aspenfs.filesystem.collecting import Collector
 from aspenfs.filesystem.content import EXTENTS_A_STEP
-from aspenfs.filesystem.layout import orphan_key
-from aspenfs.kv.types import put
-from aspenfs.limits import TXN_DELETED_KEYS_MAX, XATTR_BYTES_MAX, XATTR_VALUE_BYTES_MAX
+from aspenfs.filesystem.layout import BLOB_PREFIX, orphan_key
+from aspenfs.kv.types import prefix_end, put
+from aspenfs.limits import (
+    FILE_BYTES_MAX,
+    INLINE_EXTENT_BYTES_MAX,
+    TXN_DELETED_KEYS_MAX,
+    XATTR_BYTES_MAX,
+    XATTR_VALUE_BYTES_MAX,
+)
 from aspenfs.vfs.tree import SetAttr
 from tests.filesystem.volumes import CALLER, Setup, run
+from tests.views.subject import Mounted
 
 
 @pytest.mark.parametrize(
@@ -172,5 +181,89 @@ def test_an_orphan_row_without_an_inode_is_deleted() -> None:
         await setup.store.txn([], [put(orphan_key(99), b"")])
         assert setup.tree.orphans.recover() == await setup.tree.reap() == 1
         assert setup.store.get(orphan_key(99)) is None
+
+    run(test)
+
+
+async def write_together(setup: Setup, ino: int, *writes: tuple[int, bytes]) -> int:
+    """Writes pieces to `f` as a copy does, and checks its content. Returns the number of calls it took."""
+    writer, at, calls = setup.tree.writer, Mounted(setup.tree), 0
+    expected = bytearray(await at.read(b"f"))
+    pieces = [writer.piece(0, offset, data) for offset, data in writes]
+    while pieces:
+        calls += 1
+        for _ in await writer.write_some(ino, pieces):
+            writer.done_with(pieces.pop(0))
+    for offset, data in writes:
+        expected[offset : offset + len(data)] = data
+    assert await at.read(b"f") == expected
+    assert not setup.volume.pinned
+    return calls
+
+
+@pytest.mark.parametrize(
+    ("offsets", "calls"), [((0, 2), 1), ((-2, 0), 2), ((0, 1), 2)], ids=["adjacent", "same extent", "overlap"]
+)
+def test_pieces_at_the_end_of_a_full_inline_extent(offsets: tuple[int, int], calls: int) -> None:
+    async def test(setup: Setup) -> None:
+        ino = await scattered(setup, 0)
+        for _ in range(INLINE_EXTENT_BYTES_MAX // 4096):
+            await setup.tree.writer.write(ino, None, b"x" * 4096)
+        first, second = (INLINE_EXTENT_BYTES_MAX + offset for offset in offsets)
+        assert await write_together(setup, ino, (first, b"ab"), (second, b"cd")) == calls
+
+    run(test)
+
+
+def test_a_small_piece_over_more_extents_than_one_step_reads() -> None:
+    async def test(setup: Setup) -> None:
+        ino, data = await scattered(setup, EXTENTS_A_STEP), b"abc" * (EXTENTS_A_STEP + 1)
+        await write_together(setup, ino, (0, data), (len(data), b"tail"))
+
+    run(test)
+
+
+def test_pieces_are_written_up_to_the_largest_size() -> None:
+    async def test(setup: Setup) -> None:
+        ino, writer = await scattered(setup, 0), setup.tree.writer
+        pieces = [writer.piece(0, FILE_BYTES_MAX + offset, b"x") for offset in (-1, 0, 1)]
+        assert await writer.write_some(ino, pieces) == [FILE_BYTES_MAX - 1]
+        with pytest.raises(errors.TooLarge):
+            await writer.write_some(ino, pieces[1:])
+
+    run(test)
+
+
+def test_a_read_in_a_cluster_gives_up_on_a_chunk_that_stays_damaged() -> None:
+    async def test(setup: Setup) -> None:
+        at = Mounted(setup.tree)
+        await at.create(b"f", b"z" * 20_000)
+        with (
+            patch.object(setup.volume.replicas, "is_clustered", True),
+            patch.object(setup.blobs, "get", side_effect=errors.Corrupt("blobs", 0, "bad sector", "")),
+            pytest.raises(errors.Corrupt, match="bad sector"),
+        ):
+            await at.read(b"f")
+
+    run(test)
+
+
+def test_a_chunk_that_is_written_again_during_its_collection_stays_and_the_others_go() -> None:
+    async def test(setup: Setup) -> None:
+        at, collector = Mounted(setup.tree), Collector(setup.volume)
+        for name in (b"a", b"b"):
+            await at.create(name, name * 20_000)
+            await at.unlink(name)
+
+        async def overtaken(*parts: Any) -> Any:
+            del setup.volume.txn
+            await at.create(b"a", b"a" * 20_000)
+            return await setup.volume.txn(*parts)
+
+        setup.volume.txn = overtaken  # type: ignore[method-assign,assignment]
+        while await collector.collect():
+            pass
+        assert await at.read(b"a") == b"a" * 20_000
+        assert len(setup.store.range(BLOB_PREFIX, prefix_end(BLOB_PREFIX))) == len(setup.blobs.chunks) == 1
 
     run(test)

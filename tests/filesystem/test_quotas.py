@@ -16,6 +16,7 @@ from aspenfs.kv.types import put
 from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, SetAttr, Usage
 from tests.coherence.hosts import Hosts, run, together
 from tests.filesystem.administering import HOUR_MS, Admin, admins, alone_and_in_a_cluster
+from tests.filesystem.volumes import losing_races
 from tests.views.subject import ROOT
 
 
@@ -282,3 +283,28 @@ def test_usage_equals_a_recount_after_random_work_on_several_hosts(mode: str, se
         assert a.files.volume.inode_count() == 1 + len(set(a.walk().values()))
 
     run(test, seed)
+
+
+@alone_and_in_a_cluster
+async def test_each_step_gives_up_after_losing_every_race_and_can_be_repeated(a: Admin) -> None:
+    quotas, ino = a.files.quotas, (await a.mkdir(b"q")).ino
+    await a.create(b"q/f", b"data")
+    for step, usage in (
+        (partial(quotas.set, ino, 100, None), {b"q": (0, 1)}),
+        (quotas.walk, {b"q": (4, 2)}),
+        (partial(quotas.remove, ino), {}),
+    ):
+        with losing_races(a.files.volume), pytest.raises(errors.Conflict):
+            await step()
+        await step()
+        assert await a.usage() == usage
+
+
+@alone_and_in_a_cluster
+async def test_a_removed_quota_limits_nothing_even_before_its_walk(a: Admin) -> None:
+    await a.limit(b"q", bytes=10)
+    await a.create(b"q/f")
+    await a.files.quotas.remove((await a.stat(b"q")).ino)
+    for _ in range(3):
+        await a.files.writer.write((await a.stat(b"q/f")).ino, None, bytes(100))
+    assert await a.read(b"q/f") == bytes(300)

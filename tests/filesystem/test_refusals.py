@@ -19,6 +19,7 @@ from aspenfs.limits import (
 )
 from aspenfs.vfs.tree import FALLOC_ZERO_RANGE, OpenFile, SetAttr
 from aspenfs.views.kv import KVTree
+from aspenfs.views.kv_paths import CONTINUED, PIECE_BYTES
 from tests.coherence.test_locks import lock
 from tests.filesystem.volumes import Setup, run
 from tests.views.subject import ROOT, Mounted, User
@@ -31,6 +32,7 @@ async def prepared(setup: Setup, name: str) -> SimpleNamespace:
     tree = setup.tree if name == "files" else KVTree(setup.store, setup.clock)
     at = Mounted(tree)
     directory, attr = await at.mkdir(b"d"), await at.create(b"f", b"data", 0o4755)
+    await tree.setxattr(attr.ino, b"user.old", b"")
     await at.symlink(b"f", b"l")
     await setup.store.txn([], [put(b"k/long/" + b"a/" * (KEY_BYTES_MAX // 2 - 3) + b"z", b"")])
     return SimpleNamespace(tree=tree, at=at, d=directory.ino, f=attr.ino, file=await at.open(b"f"))
@@ -66,6 +68,7 @@ REFUSED: dict[str, list[tuple[type[Exception], Call]]] = {
         (errors.LoopDetected, lambda it: it.at.write(b"l", b"x")),
         (errors.NameTooLong, lambda it: it.at.symlink(b"x" * (SYMLINK_BYTES_MAX + 1), b"new")),
         (errors.NameTooLong, lambda it: it.at.rename(b"long", b"longer")),
+        (errors.NameTooLong, lambda it: it.at.mkdir(b"long/" + b"a/" * 400 + b"x" * PIECE_BYTES + CONTINUED)),
         (errors.NoAttribute, lambda it: it.tree.getxattr(it.tree.root, b"user.a")),
         (errors.NoLocks, lambda it: it.tree.lock(it.f, lock(), waits=False)),
         (errors.Stale, lambda it: it.tree.open(GONE, os.O_RDONLY, ROOT)),
@@ -105,6 +108,7 @@ IN_FILES: dict[str, Call] = {
     **IN_BOTH,
     "fallocate": lambda it: it.file.allocate(FALLOC_ZERO_RANGE, 0, 2, False),
     "link": lambda it: it.at.link(b"f", b"new"),
+    "removexattr": lambda it: it.tree.removexattr(it.f, b"user.old"),
     "session": lambda it: it.tree.orphans.round(),
     "setxattr": lambda it: it.tree.setxattr(it.f, b"user.a", b""),
     "tmpfile": lambda it: it.tree.make_unnamed(it.d, 0o600, os.O_RDWR, ROOT),

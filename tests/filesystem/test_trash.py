@@ -15,6 +15,7 @@ from aspenfs.limits import TRASH_PAUSE_S
 from aspenfs.trees import files_events
 from tests.coherence.hosts import Hosts, run, together
 from tests.filesystem.administering import HOUR_MS, Admin, admins, alone_and_in_a_cluster
+from tests.filesystem.volumes import losing_races
 from tests.views.subject import User
 
 
@@ -224,3 +225,16 @@ def test_only_removing_and_restoring_make_events(tmp_path: Path) -> None:
         ]  # fmt: skip
 
     run(test)
+
+
+@alone_and_in_a_cluster
+async def test_an_item_stays_when_restoring_or_emptying_loses_every_race(a: Admin) -> None:
+    await a.call("trash.keep", retention_ms=HOUR_MS)
+    await a.create(b"f", b"data")
+    await a.unlink(b"f")
+    await trio.sleep(5)
+    for call in (partial(a.restore, b"f"), partial(a.call, "trash.empty")):
+        with losing_races(a.files.volume), pytest.raises(errors.Conflict):
+            await call()
+    assert await a.restore(b"f") == (1, 0)
+    assert await a.read(b"f") == b"data"

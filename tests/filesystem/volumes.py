@@ -1,14 +1,18 @@
 """A file system on a MemoryStore, for tests of the domain: real code, memory below."""
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from unittest.mock import patch
 
 import blake3
 import trio
 
 from aspenfs import errors
 from aspenfs.filesystem.check import Check, Problem
+from aspenfs.filesystem.layout import USAGE_KEY
 from aspenfs.filesystem.volume import Volume
 from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.kv.types import absent
 from aspenfs.vfs.tree import Usage
 from aspenfs.views.files import FilesTree
 from tests.vfs.mounts import TestMount
@@ -75,3 +79,8 @@ def run(test: Callable[[Setup], Awaitable[None]]) -> None:
 def everything(setup: Setup) -> Iterator[bytes]:
     for key, _ in setup.store.scan(b"f/", b"f0"):
         yield key
+
+
+def losing_races(volume: Volume) -> AbstractContextManager[object]:
+    """Meanwhile the compares of each transaction fail, as if another node always came first."""
+    return patch.object(volume, "txn", lambda *_, **__: volume.store.txn([absent(USAGE_KEY)], []))

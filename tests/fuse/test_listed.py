@@ -18,3 +18,11 @@ def test_a_tree_whose_attributes_expire_soon_does_not_shorten_the_time_of_others
     assert known.is_fresh(1)
     assert not known.is_fresh(2)
     assert not known.is_fresh(3)
+
+
+def test_older_listings_are_forgotten_at_the_limit() -> None:
+    known = Listed(lambda inode: float("inf"))
+    for inode in range(listed.DIRECTORIES_MAX + 1):
+        known.began(inode)
+    assert not known.is_fresh(0)
+    assert known.is_fresh(listed.DIRECTORIES_MAX)

@@ -1,5 +1,6 @@
 """The event-loop hook on real mounts: turns, ends, fairness, and idleness. Speed is `tools/bench_loop`'s."""
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -10,12 +11,14 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pyfuse3
 import pytest
 import trio
 
-from aspenfs.fuse import loop, turns
+from aspenfs.fuse import idle, loop, turns
 from tests.fuse.toydaemon import DEADLINE_S, ToyDaemon
 
 pytestmark = pytest.mark.mount
@@ -405,3 +408,26 @@ def _wait_until(condition: Callable[[], bool], deadline_s: float = DEADLINE_S) -
     while not condition():
         assert time.monotonic() < end_s, "in vain"
         os.sched_yield()
+
+
+def test_a_handler_that_awaits_another_library_gets_trios_error_and_the_session_goes_on() -> None:
+    async def serve(request: bytes) -> None:
+        with pytest.raises(TypeError, match="unrecognized yield"):
+            await asyncio.sleep(0)
+
+    assert sorted(trio.run(lambda: _with_session(serve, b"ab", until=2))) == [b"a", b"b"]
+
+
+def test_the_hook_passes_on_the_names_that_it_does_not_replace() -> None:
+    hook = loop.Hook()
+    assert (hook.Event, hook.lowlevel.checkpoint) == (trio.Event, trio.lowlevel.checkpoint)
+
+
+def test_a_trio_without_the_cancel_status_is_detected() -> None:
+    async def main() -> None:
+        task = SimpleNamespace(_runner=trio.lowlevel.current_task()._runner)
+        with patch("aspenfs.fuse.idle.trio") as other:
+            other.lowlevel.current_task.return_value = task
+            assert idle.private_parts_missing() == "trio keeps its cancel status elsewhere"
+
+    trio.run(main)

@@ -198,3 +198,11 @@ def test_background_limits_are_raised_and_never_lowered(mountpoint: Path, fusect
         assert (control / "max_background").read_text() == "64\n"
         assert (control / "congestion_threshold").read_text() == "48\n"
         assert not mounts.raise_background_limits(connection, 64, 48, fusectl=mountpoint.parent)
+
+
+def test_abort_reports_a_forced_unmount_that_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    table = tmp_path / "mountinfo"
+    table.write_text(f"55 22 0:51 / {tmp_path}/gone rw - fuse.aspen demo rw\n")
+    monkeypatch.setattr(mounts, "MOUNTINFO", table)
+    with pytest.raises((FileNotFoundError, PermissionError)):
+        mounts.abort(51, fusectl=tmp_path)

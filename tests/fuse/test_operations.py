@@ -5,15 +5,18 @@ import fcntl
 import os
 import struct
 from typing import Any
+from unittest.mock import AsyncMock, Mock, call, patch
 
 import pytest
 import trio
 from pyfuse3 import FUSEError
 
+from aspenfs.fuse import tap
+from aspenfs.fuse.endless import EndlessFiles
 from aspenfs.fuse.locking import GETLK, lock_calls
 from aspenfs.fuse.operations import AttributeOverrides, Operations, errors_to_errno
 from aspenfs.fuse.ranges import COPY_FILE_RANGE, Ranges
-from aspenfs.fuse.raw import Request
+from aspenfs.fuse.raw import INTERRUPT, RawCalls, Request
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from tests.filesystem.volumes import CALLER, Setup, run
@@ -82,3 +85,55 @@ def test_getlk_reports_a_free_range_as_unlocked() -> None:
         assert await lock_calls(operations.fs)[GETLK](request) == struct.pack("=QQII", 2, 9, fcntl.F_UNLCK, 0)
 
     run(test)
+
+
+def test_an_error_in_one_forget_does_not_lose_the_rest_of_its_batch(caplog: pytest.LogCaptureFixture) -> None:
+    async def test(setup: Setup) -> None:
+        operations, inode, _ = await with_a_file(setup)
+        await operations.forget([(99 << 48, 1), (inode, 1)])
+        assert not operations.fs.inodes.knows(inode)
+
+    run(test)
+    assert "unexpected error in forget" in caplog.text
+
+
+def test_a_reply_without_room_for_the_second_dot_ends_before_it() -> None:
+    async def test(setup: Setup) -> None:
+        operations, _, _ = await with_a_file(setup)
+        with patch("pyfuse3.readdir_reply", side_effect=[True, False, True, True]) as reply:
+            for position in (0, 1):
+                assert await operations._list(ROOT_INODE, position, 4096, None)
+        assert [each.args[1] for each in reply.call_args_list] == [b".", b"..", b"..", b"f"]
+
+    run(test)
+
+
+def test_a_raw_request_whose_task_cannot_start_gets_one_eio(caplog: pytest.LogCaptureFixture) -> None:
+    async def main() -> None:
+        calls = RawCalls({GETLK: AsyncMock()})
+        with patch.object(tap, "take") as take, patch.object(tap, "reply") as reply:
+            async with trio.open_nursery() as nursery:
+                calls.start(nursery)
+                nursery.cancel_scope.cancel()
+            taker, header = take.call_args.args[1], tap.Header(0, GETLK, 7, 1, 0, 0, 0, 0, 0)
+            assert taker(header, b"")
+            assert not taker(header._replace(opcode=INTERRUPT, unique=8), struct.pack("=Q", 7))
+        assert reply.call_args_list == [call(7, error=errno.EIO)]
+
+    trio.run(main)
+    assert f"unexpected error in request {GETLK}" in caplog.text
+
+
+def test_an_unexpected_error_of_a_polled_file_wakes_its_poller(caplog: pytest.LogCaptureFixture) -> None:
+    async def main() -> None:
+        endless, woken = EndlessFiles(), trio.Event()
+        file = Mock(is_readable=AsyncMock(return_value=False), wait_readable=AsyncMock(side_effect=KeyError))
+        with trio.fail_after(60):
+            async with trio.open_nursery() as nursery:
+                endless.start(nursery)
+                assert await endless.poll(file, Mock(notify=woken.set)) == 0
+                await woken.wait()
+                nursery.cancel_scope.cancel()
+
+    trio.run(main)
+    assert "unexpected error in poll" in caplog.text

@@ -1,14 +1,21 @@
 """The end of a session: whatever the kernel is at, nothing stays mounted and nobody waits."""
 
+import errno
+import logging
 import os
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
+import trio
 
-from tests.fuse.toydaemon import DEADLINE_S, ToyDaemon
+from aspenfs.fuse import mounts, session
+from tests.fuse.toydaemon import DEADLINE_S, ROOT, ToyDaemon
 
 pytestmark = pytest.mark.mount
 
@@ -43,3 +50,35 @@ def test_sigterm_ends_a_daemon_whose_thread_waits_for_a_directory_that_its_clien
             assert client.wait(DEADLINE_S)
         assert not toy.mounted()
         assert os.listdir(toy.mountpoint) == []
+
+
+def test_a_mount_that_libfuse_refuses_names_its_mountpoint(tmp_path: Path) -> None:
+    code = f"""
+from aspenfs.fuse import session
+import pyfuse3, trio
+trio.run(lambda: session.serve(pyfuse3.Operations(), None, "{tmp_path}/gone", set(), spin_us=0, no_spin=bool,
+                               notifier=None, ready=print, stop=trio.Event()))
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT, timeout=120)
+    assert f"MountFailed: cannot mount at {tmp_path}/gone" in done.stderr
+
+
+def test_the_end_goes_on_when_the_connection_cannot_be_aborted(caplog: pytest.LogCaptureFixture) -> None:
+    with patch.object(mounts, "abort", side_effect=PermissionError("not root")):
+        session._abort(Mock(stop=lambda timeout_s: False), Mock(minor=51))
+    assert "the connection cannot be aborted: not root" in caplog.messages
+    assert "the kernel does not let go of the notifier" in caplog.messages
+
+
+def test_a_mount_is_ready_although_sysfs_is_read_only(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    ready = Mock()
+    with (
+        caplog.at_level(logging.INFO, session.log.name),
+        patch.object(session, "os", geteuid=lambda: 0),
+        patch.object(mounts, "set_read_ahead", side_effect=OSError(errno.EROFS, "read-only")),
+    ):
+        trio.run(session._announce, str(tmp_path), ready)
+    ready.assert_called_once()
+    assert "read-ahead stays as it is" in caplog.text

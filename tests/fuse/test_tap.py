@@ -188,3 +188,10 @@ finally: pyfuse3.close(unmount=True)
     assert done.returncode == 1
     assert "pyfuse3 was loaded before aspenfs.fuse" in done.stderr
     assert mounts.find_mount(str(tmp_path)) is None
+
+
+def test_a_change_of_a_reply_is_refused_when_the_table_is_full() -> None:
+    code = "from aspenfs.fuse import tap\nfor unique in range(1, 100): tap.patch(unique, 0, 1); print(unique)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT, timeout=60)
+    assert done.stdout.split()[-1] == "8"
+    assert "TapError: replies that were to be changed were never sent" in done.stderr

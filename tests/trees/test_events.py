@@ -1,12 +1,14 @@
 """Events whose type does not follow from the changed row alone."""
 
+from pathlib import Path
 from typing import Any
 
 import trio
 
 from aspenfs.events.stream.selection import Selection
 from aspenfs.events.stream.stream import Stream
-from aspenfs.trees import forge_events, secrets_events
+from aspenfs.trees import files_events, forge_events, secrets_events
+from tests.filesystem.volumes import Setup, run
 from tests.forge.hosted import in_trio
 from tests.forge.teams import ANN, Team, in_team
 from tests.kv.subject import FakeClock
@@ -35,3 +37,16 @@ async def test_a_comment_on_a_patch_is_an_event_of_patches(team: Team) -> None:
         team.tracker.add_comment(1, ANN, "a"), team.store, forge_events.decoder(team.store)
     )
     assert found.startswith("forge.patch.")
+
+
+def test_an_extended_attribute_of_the_root_is_an_event_with_an_empty_path(tmp_path: Path) -> None:
+    async def test(setup: Setup) -> None:
+        decoders = [files_events.decoder(setup.store, tmp_path)]
+        stream = Stream(setup.store, FakeClock(), "c", decoders, trio.lowlevel.checkpoint)
+        start = await stream.join()
+        await setup.tree.setxattr(setup.tree.root, b"user.a", b"b")
+        [event] = (await stream.read(start, Selection())).events
+        assert (event.type, event.subject) == ("files.attributes", "files/")
+        assert (event.data["path"], event.data["changed"]) == ("", ["xattrs"])
+
+    run(test)

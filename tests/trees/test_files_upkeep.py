@@ -2,6 +2,7 @@
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -103,3 +104,17 @@ def test_a_mount_without_a_session_yet_is_served(error: type[Exception]) -> None
         await files_upkeep.begin(resources(setup, has_network=True), setup.tree)
 
     run(test)
+
+
+def test_a_mount_begins_and_ends_without_a_majority(caplog: pytest.LogCaptureFixture) -> None:
+    async def main() -> None:
+        setup = Setup()
+        await setup.volume.format()
+        with patch.object(setup.tree.orphans, "round", trio.sleep_forever):
+            await files_upkeep.begin(resources(setup, has_network=True), setup.tree)
+        assert "served without a session yet: no answer within 10 s" in caplog.messages
+        with patch.object(setup.tree.stats, "flush_atimes", side_effect=errors.NoQuorum("cut off")):
+            await files_upkeep.end(resources(setup), setup.tree)
+        assert "left to the next start: cut off" in caplog.messages
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

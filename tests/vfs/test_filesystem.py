@@ -1,18 +1,24 @@
 """Inode numbers, lookup counts and handles, over real trees in memory."""
 
+import os
 import sys
 from collections.abc import Sequence
+from functools import partial
+from unittest.mock import AsyncMock, patch
 
 import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.filesystem.trash_restoring import Restoration
 from aspenfs.kv.types import Event, put
+from aspenfs.limits import ABSENT_NAMES_MAX
 from aspenfs.runtime.machine.system import SystemClock
-from aspenfs.vfs.coherence import Alone, Coherence
+from aspenfs.vfs.coherence import UNCACHED, Alone, Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import KNOWN_KEPT, ROOT_INODE
 from aspenfs.vfs.tree import SetAttr
+from aspenfs.views.files import FilesTree
 from aspenfs.views.kv import KVTree
 from tests.filesystem.volumes import CALLER, Setup, run
 from tests.vfs.mounts import shown
@@ -90,6 +96,7 @@ def test_a_handle_that_is_not_there_is_EBADF() -> None:
         fs = FileSystem([Setup().shown], 1)
         with pytest.raises(errors.BadHandle):
             fs.file(7)
+        assert fs.closed(7, owner=1) is None
         await fs.release(7)
 
     trio.run(main)
@@ -197,5 +204,72 @@ def test_a_file_is_no_subtree_and_a_removed_directory_has_no_dots() -> None:
         directory, _, _ = await fs.mkdir(files, b"d", 0o755, CALLER)
         await fs.rmdir(files, b"d")
         assert await fs.directories.dots(directory) == []
+
+    run(test)
+
+
+def test_only_a_known_directory_is_found_when_the_majority_is_lost_during_the_lookup() -> None:
+    async def test(setup: Setup) -> None:
+        fs = FileSystem([setup.shown], 1)
+        files, _, _ = await fs.lookup(ROOT_INODE, b"files")
+        known, _, attr = await fs.mkdir(files, b"known", 0o755, CALLER)
+        await setup.tree.mkdir(1, b"unknown", 0o755, CALLER)
+        with patch.object(setup.tree.gate, "before_lookup", side_effect=errors.NoQuorum()):
+            assert await fs.lookup(files, b"known") == (known, UNCACHED, attr)
+            with pytest.raises(errors.NoQuorum):
+                await fs.lookup(files, b"unknown")
+
+    run(test)
+
+
+def test_a_diverged_state_keeps_its_trees_and_refuses_names_in_them() -> None:
+    async def test(setup: Setup) -> None:
+        fs = FileSystem([setup.shown], 1)
+        with patch.object(setup.store, "get", side_effect=errors.Diverged()):
+            files, _, _ = await fs.lookup(ROOT_INODE, b"files")
+            with pytest.raises(errors.Diverged):
+                await fs.lookup(files, b"files")
+
+    run(test)
+
+
+def test_a_restored_file_that_is_open_loses_its_cached_link_count() -> None:
+    async def test(setup: Setup) -> None:
+        noted = Noted()
+        fs = FileSystem([partial(FilesTree, setup.volume, setup.tree.usage)], 1, Coherence(kernel=noted))
+        files, _, _ = await fs.lookup(ROOT_INODE, b"files")
+        tree = fs.inodes.locate(files)[0]
+        assert isinstance(tree, FilesTree)
+        await tree.trash.keep(10**12)
+        _, _, _, inode, _, _ = await fs.create(files, b"f", 0o644, os.O_RDWR, CALLER)
+        await fs.unlink(files, b"f")
+        await Restoration(tree.trash, tree.mount.invalidate_name, AsyncMock()).run(b"files/f")
+        assert noted.names == [(files, b"f")]
+        assert (inode, False) in noted.inodes
+
+    run(test)
+
+
+def test_after_too_many_absent_names_every_new_name_is_invalidated_for_two_periods() -> None:
+    store, noted = Alone(), Noted()
+    store.alone = False
+    coherence = Coherence(store, kernel=noted)
+    for number in range(ABSENT_NAMES_MAX + 2):
+        coherence.absent(ROOT_INODE, b"%d" % number)
+    for name in (b"first", b"second", b"third"):
+        coherence.entry_changed(ROOT_INODE, name, child_known=False)
+        coherence.tick()
+    assert noted.names == [(ROOT_INODE, b"first"), (ROOT_INODE, b"second")]
+
+
+def test_the_search_for_absent_names_goes_on_after_a_forgotten_directory() -> None:
+    async def test(setup: Setup) -> None:
+        fs = FileSystem([shown(KVTree(setup.store, setup.clock))], 1)
+        kv, _, _ = await fs.lookup(ROOT_INODE, b"kv")
+        directory, _, _ = await fs.mkdir(kv, b"d", 0o755, CALLER)
+        for parent in (directory, kv):
+            fs.coherence.absent(parent, b"none")
+        fs.inodes.forget(directory, 1)
+        assert [found async for found in fs.directories.names_held_absent()] == [(kv, b"none")]
 
     run(test)

@@ -354,3 +354,21 @@ def test_a_small_directory_is_read_without_waiting() -> None:
     with pytest.raises(StopIteration) as result:
         Listings(trio.lowlevel.checkpoint).after(Flat(*many(1000)), NODE, 0, 10).send(None)
     assert len(result.value.value) == 10
+
+
+def test_a_directory_outlasts_the_limit_only_while_a_pass_over_it_is_under_way() -> None:
+    async def main() -> None:
+        tree, others = Flat(*many(20)), [Flat(b"a") for _ in range(6)]  # just beyond the limit
+
+        async def list_others() -> None:
+            while others:
+                await rest(kept, others.pop())
+
+        kept = Listings(list_others, names_max=100, stretch_max=50, step=10)
+        position = (await kept.after(tree, NODE, 0, 100))[-1][1]
+        assert kept.end(tree, NODE, position)
+        others += [Flat(b"a") for _ in range(10)]
+        await list_others()
+        assert not kept.end(tree, NODE, position), "the kernel may have joined different listings"
+
+    trio.run(main)

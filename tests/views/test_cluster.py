@@ -173,6 +173,7 @@ def test_files_know_what_to_say_of_an_empty_status() -> None:
         (errors.NotSupported, lambda at, ino: at.tree.removexattr(ino, b"user.a")),
         (errors.NoLocks, lambda at, ino: at.tree.lock(ino, lock(), waits=True)),
         (errors.NotADirectory, lambda at, ino: at.names(b"leader")),
+        (errors.NotFound, lambda at, ino: at.read(b"stream")),
         (errors.Stale, lambda at, ino: at.tree.getattr(999)),
     ],
 )

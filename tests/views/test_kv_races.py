@@ -7,6 +7,7 @@ where a transaction has to travel to a leader.
 import os
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -308,5 +309,36 @@ def test_open_truncates_only_the_file_that_was_looked_up() -> None:
         kv.meanwhile(delete(b"k/f"), put(b"k/f", b"new"))
         await kv.tree.open(ino, os.O_WRONLY | os.O_TRUNC, ROOT)
         assert kv.keys() == {b"f": b"new"}
+
+    run(test)
+
+
+def test_a_new_key_that_is_opened_and_deleted_before_create_returns_keeps_both_files() -> None:
+    async def test(kv: Setup) -> None:
+        txn, seen = kv.store.txn, []
+
+        async def overtaken(*parts: Any, **named: Any) -> TxnResult:
+            result = await txn(*parts, **named)
+            seen.append((await kv.mounted.stat(b"f")).ino)
+            await txn([], [put(b"k/f", b"theirs")])
+            await txn([], [delete(b"k/f")])
+            return result
+
+        with patch.object(kv.store, "txn", overtaken):
+            made = await kv.mounted.create(b"f")
+        assert [(await kv.tree.getattr(ino)).size for ino in (made.ino, *seen)] == [0, 6]
+
+    run(test)
+
+
+def test_chmod_of_a_directory_by_another_node_keeps_the_time_of_its_last_entry() -> None:
+    async def test(kv: Setup) -> None:
+        await kv.store.txn([], [put(b"k/d/a", b"")])
+        await kv.mounted.stat(b"d")
+        await kv.store.txn([], [put(b"k/d/b", b"")])
+        before = await kv.mounted.stat(b"d")
+        await Mounted(KVTree(kv.store, kv.clock)).set(b"d", SetAttr(mode=0o700))
+        after = await kv.mounted.stat(b"d")
+        assert after.ctime_ns > after.mtime_ns == before.mtime_ns
 
     run(test)

@@ -2,12 +2,14 @@
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from aspenfs import errors
 from aspenfs.views.topics.drafts import DRAFTS_MAX, Budget, Drafts
 from tests.kv.subject import FakeClock
+from tests.views.subject import ROOT
 
 
 def test_drafts_are_bounded_and_expire_an_hour_after_their_last_write() -> None:
@@ -25,3 +27,15 @@ def test_drafts_are_bounded_and_expire_an_hour_after_their_last_write() -> None:
     assert drafts.names(1) == [b"0"]
     with pytest.raises(errors.NotFound):
         drafts.numbered(idle.serial)
+
+
+def test_drafts_share_one_limit_of_bytes() -> None:
+    with patch("aspenfs.views.topics.drafts.UNPUBLISHED_BYTES_MAX", 10):
+        drafts = Drafts(Budget(), FakeClock())
+    first, second = (drafts.create(1, name, ROOT) for name in (b"a", b"b"))
+    first.write(0, bytes(10))
+    with pytest.raises(errors.NoSpace):
+        second.write(0, b"x")
+    drafts.remove(1, b"a")
+    second.write(1, bytes(9))
+    assert second.is_incomplete

@@ -8,6 +8,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.events.topics.model import INLINE_BYTES_MAX, Message
 from aspenfs.events.topics.service import Topics
+from aspenfs.vfs.tree import Usage
 from aspenfs.views.topics.tree import TopicsTree
 from tests.events.topics.test_service import Node, alone
 from tests.views.subject import Mounted, User
@@ -69,3 +70,9 @@ async def test_a_stream_refuses_a_seek_to_what_it_has_dropped(node: Node, topics
         assert await file.read(0, 2) + await file.read(2, 2)
     with pytest.raises(errors.Stale):
         await file.read(0, 2)
+
+
+@alone
+async def test_a_mount_of_topics_alone_shows_the_space_of_the_disk(node: Node, topics: Topics) -> None:
+    usage = Usage(4096, 100, 50, 0, 0)
+    assert await TopicsTree(topics, Mock(clock=node.clock, usage=lambda: usage)).statfs() == usage

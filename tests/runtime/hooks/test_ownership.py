@@ -24,7 +24,8 @@ from aspenfs.runtime.hooks.ownership import BEAT_S, SILENCE_S, Ownership
 from aspenfs.runtime.hooks.running import Running
 from aspenfs.runtime.hooks.service import Service
 from aspenfs.runtime.hooks.warden import GRACE_S
-from aspenfs.views.hook_files import DRAFTS_MAX, HookFiles
+from aspenfs.vfs.tree import SetAttr
+from aspenfs.views.hook_files import DIRECTORY, DRAFTS_MAX, HookFiles
 from tests.kv.subject import FakeClock, FakeEntropy
 
 TEXT = 'events = ["kv.*"]\ntopic.name = "t"\n'
@@ -329,6 +330,10 @@ async def test_files_refuse_other_users_and_drafts_never_displace_a_hook(scene: 
         await files.unlink(b"h.toml", other)
     with pytest.raises(errors.AlreadyExists):
         files.create(b"h.toml", os.O_EXCL, owner)
+    with pytest.raises(errors.IsADirectory):
+        files.open(DIRECTORY, os.O_RDONLY, owner)
+    with pytest.raises(errors.NotSupported):  # truncate(2)
+        files.setattr((await files.lookup(b"h.toml")).ino, SetAttr(size=0), owner)
     for number in range(DRAFTS_MAX + 1):
         files.create(b"draft%d" % number, os.O_RDONLY, owner)
     for flags, error in ((1, errors.AlreadyExists), (2, errors.InvalidArgument)):  # no replace, exchange

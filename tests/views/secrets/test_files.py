@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.vfs.tree import SetAttr
+from aspenfs.vfs.tree import SetAttr, Usage
 from aspenfs.views.secrets.exchange import REQUEST_BYTES_MAX
+from aspenfs.views.secrets.places import same_process
+from aspenfs.views.secrets.tree import SecretsTree
 from tests.secrets.pki.place import certificate, csr
 from tests.views.secrets.user import REPLACE, User, as_root
 
@@ -66,6 +68,7 @@ REFUSED = [
     (errors.AccessDenied, "mkdir", "pki/roles/other"),
     (errors.AccessDenied, "rmdir", "pki/roles/web"),
     (errors.AccessDenied, "unlink", "pki/roles/web/a.example/key.pem"),
+    (errors.AccessDenied, "read", "pki/roles/web"),
     (errors.AccessDenied, "write", "pki/ca.pem"),
     (errors.TooLarge, "write", "pki/roles/web/csr/a.csr", TOO_MUCH),
 ]
@@ -324,3 +327,38 @@ def test_a_rule_for_one_secret_opens_no_directory_below_its_name() -> None:
             await user.stat("secret/a/b")
 
     as_root(main)
+
+
+def test_a_mount_of_secrets_alone_shows_the_space_of_the_disk() -> None:
+    async def main(root: User) -> None:
+        usage = Usage(4096, 100, 50, 0, 0)
+        assert await SecretsTree(root.api.core, {}, lambda: usage).statfs() == usage
+
+    as_root(main)
+
+
+def test_no_file_is_created_where_a_directory_has_appeared_since_the_lookup() -> None:
+    async def main(root: User) -> None:
+        await root.api("update", "secret/data/app/db", {"data": {}})
+        with pytest.raises(errors.IsADirectory):
+            await root.tree.create((await root.stat("secret")).ino, b"app", 0o600, REPLACE, root)
+
+    as_root(main)
+
+
+def test_a_secret_that_requires_check_and_set_is_edited_but_not_replaced() -> None:
+    async def main(root: User) -> None:
+        await root.write("secret/a", b"old")
+        await root.api("update", "secret/metadata/a", {"cas_required": True})
+        with pytest.raises(errors.InvalidArgument, match="required"):
+            await root.write("secret/a", b"new")
+        assert await root.read("secret/a") == b"old"
+        await root.write("secret/a", b"new", os.O_RDWR)
+        assert await root.read("secret/a") == b"new"
+
+    as_root(main)
+
+
+def test_threads_that_have_ended_are_not_taken_for_one_process() -> None:
+    beyond_pid_max = 1 << 23
+    assert not same_process(beyond_pid_max, beyond_pid_max + 1)
