@@ -8,6 +8,7 @@ one piece: one record, one system call.
 """
 
 import logging
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -49,7 +50,7 @@ def unreadable(peer: int) -> Iterator[None]:
         raise ProtocolError("a frame that this node failed to read; its log has the cause") from error
 
 
-class Channel:
+class Channel(ABC):
     """Owns the stream. `run` lives as long as the connection; `cause` says then why it ended."""
 
     def __init__(self, stream: TlsStream) -> None:
@@ -154,7 +155,7 @@ class Channel:
             parts = [b"".join(parts)]
         return parts, size
 
-    def _emptied(self) -> None:
+    def _emptied(self) -> None:  # noqa: B027 – optional
         """All that was queued has been sent. For subclasses."""
 
     # --- the life of it ---
@@ -208,9 +209,9 @@ class Channel:
     async def _say_farewell(self) -> None:
         await self.stream.send([self._farewell])
 
+    @abstractmethod
     async def _read(self) -> None:
         """Judges what comes in; ends by raising Broken or ProtocolError."""
-        raise NotImplementedError
 
     async def _watch_silence(self) -> None:
         """Once per ping interval: notices the other end's silence."""
@@ -225,5 +226,5 @@ class Channel:
             looked = now
             self._on_ping_interval()
 
-    def _on_ping_interval(self) -> None:
+    def _on_ping_interval(self) -> None:  # noqa: B027 – optional
         """Called once per ping interval. For subclasses."""

@@ -96,6 +96,7 @@ class Outgoing(Channel):
         self._asked: dict[int, _Asked] = {}
         self._asked_bytes = 0
         self._waiting = trio.lowlevel.ParkingLot()
+        self._waiting_count = 0  # includes requests that are woken and have not run yet
         self._retired = False
         self._renew_at = trio.current_time() + PEER_LINK_S_MAX * _chance.uniform(0.9, 1.0)
 
@@ -136,13 +137,14 @@ class Outgoing(Channel):
         return asked.answer
 
     async def _await_turn(self, size: int) -> None:
-        while self._asked and (len(self._asked) >= PEER_REQUESTS_MAX
-                               or self._asked_bytes + size > PEER_REQUESTS_BYTES_MAX):  # fmt: skip
+        while self._asked and not self.over.is_set() and (
+            len(self._asked) >= PEER_REQUESTS_MAX or self._asked_bytes + size > PEER_REQUESTS_BYTES_MAX
+        ):  # fmt: skip
+            self._waiting_count += 1
             try:
                 await self._waiting.park()
-            except trio.Cancelled:
-                self._waiting.unpark()  # what woke this one up may be for another
-                raise
+            finally:
+                self._waiting_count -= 1
         if self.over.is_set():
             raise self.failure(f"node {self.peer}: {self.cause}")
         self._waiting.unpark()  # there may be room for a further one
@@ -155,7 +157,7 @@ class Outgoing(Channel):
         self._end_if_retired()
 
     def _end_if_retired(self) -> None:
-        if self._retired and not self._asked and not self.queued_bytes:
+        if self._retired and not self._asked and not self._waiting_count and not self.queued_bytes:
             self.end("replaced by a newer connection")
 
     def _emptied(self) -> None:

@@ -113,7 +113,8 @@ class Incoming(Channel):
             self.push(frames.encode(Type.PONG, (sent,)))
         elif kind == Type.CANCEL:
             (number,) = frames.decode_numbers(payload, 1)
-            if scope := self._running.get(number):
+            # Its slot is free at once: the peer's next request may be in the same read.
+            if scope := self._running.pop(number, None):
                 scope.cancel()
         else:
             raise ProtocolError(f"a frame of type {kind} is not for the end that accepted")
@@ -139,7 +140,8 @@ class Incoming(Channel):
             with scope:
                 frame = await self._answer(number, kind, body)
         finally:
-            del self._running[number]
+            if not scope.cancel_called:
+                del self._running[number]
         if frame:
             self.push_now(*frame)
 

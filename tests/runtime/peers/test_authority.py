@@ -9,10 +9,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
 from aspenfs import errors
+from aspenfs.kv.types import delete, put
 from aspenfs.limits import CERTIFICATE_S
 from aspenfs.runtime.machine import identity
 from aspenfs.runtime.peers import ca, credentials
-from aspenfs.runtime.peers.authority import KEYS, RENEW, STATE, Row, read_row
+from aspenfs.runtime.peers.authority import KEYS, RENEW, ROW_KEY, STATE, Row, read_row
 from aspenfs.runtime.peers.ca import Authority
 from aspenfs.runtime.peers.credentials import Credentials
 from tests.runtime.peers.clusters import Member, Running, ShiftedClock, running_cluster
@@ -342,3 +343,64 @@ async def test_a_member_answers_about_its_state_and_nonsense_is_no_state(tmp_pat
 
         second.network.handlers[STATE] = nonsense
         assert not await first.certificates._fulfils(second.id, lambda state, voter: True)
+
+
+@in_trio
+async def test_a_founder_signs_but_does_not_rotate_before_its_ca_is_in_the_store(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path) as running:
+        first = await running.found()
+        await running.cluster.store.txn([], [delete(ROW_KEY)])
+        first.certificates.check_signs()
+        with pytest.raises(errors.NotSupported, match="no CA yet"):
+            await first.certificates.rotate(lambda line: None)
+
+
+@in_trio
+async def test_a_learner_has_no_keys_to_give_and_gets_no_certificate_once_removed(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path) as running:
+        first, second = await running.found(), await running.add("second")
+        with pytest.raises(errors.NotSupported, match=f"has no {identity.CA_KEY_FILE}"):
+            await second.network.handlers[KEYS](first.id, None)
+        running.cluster.write(second.id, running.cluster.table()[second.id]._replace(state="removed"))
+        request = ca.request(ca.keys_pem([credentials.make_node_key(second.directory)]), "second")
+        with pytest.raises(errors.AccessDenied, match="no member"):
+            await first.network.handlers[RENEW](second.id, request)
+
+
+@in_trio
+async def test_a_renewed_certificate_that_names_another_node_is_not_installed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with running_cluster(tmp_path) as running:
+        first, second = await running.found(), await running.add("second")
+        await settled(running)
+        before, renew = serial(second), first.network.handlers[RENEW]
+        first.network.handlers[RENEW] = lambda peer, request: renew(first.id, request)
+        running.clock.ahead_ns = CERTIFICATE_S * 10**9 * 3 // 4
+        second.certificates.stir()
+        await until(lambda: "the certificate that came names another node" in caplog.text)
+        assert serial(second) == before
+
+
+@in_trio
+async def test_a_rotation_that_another_overtakes_gives_way_and_is_resumed_with_the_same_ca(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.runtime.peers.authority._RETRY_S", 0.01)
+    async with running_cluster(tmp_path) as running:
+        first, cluster, lines = await running.found(), running.cluster, list[str]()
+        cluster.write(2, away := cluster.table()[1]._replace(addresses=()))
+
+        async def overtaken() -> None:
+            with pytest.raises(errors.Conflict, match="another rotation"):
+                await first.certificates.rotate(lines.append)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(overtaken)
+            await until(lambda: "waiting for node 2 to trust the new CA" in lines)
+            both = tuple(first.certificates.bundle)
+            new = ca.fingerprint(both[-1])
+            await cluster.store.txn([], [put(ROW_KEY, Row(both, new).pack())])
+        cluster.write(2, away._replace(state="removed"))
+        await first.certificates.rotate(lines.append)
+        await until(lambda: first.certificates.state() == ((new,), new, (new,)))

@@ -2,6 +2,8 @@
 
 import ssl
 from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -9,7 +11,7 @@ import trio
 from aspenfs import errors
 from aspenfs.limits import JOIN_FAILURES_MAX, MEMBERS_MAX
 from aspenfs.runtime.machine import identity
-from aspenfs.runtime.peers import ca, credentials, frames, tickets
+from aspenfs.runtime.peers import admission, ca, credentials, frames, tickets
 from aspenfs.runtime.peers.admission import Failures
 from aspenfs.runtime.peers.frames import Type
 from tests.kv.subject import FakeClock
@@ -359,3 +361,64 @@ def test_the_joiner_does_not_trust_just_anybody() -> None:
     authority = ca.new_authority("demo", 10**18)
     assert credentials.client_context([authority.certificate]).verify_mode == ssl.CERT_REQUIRED
     assert ENTROPY.random_bytes(1) is not None
+
+
+# --- races, and wrong answers ---
+
+
+@in_trio
+async def test_a_join_beyond_the_limit_is_refused_and_keeps_its_ticket(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admission, "JOINS_MAX", 1)
+    async with running_cluster(tmp_path) as running:
+        await running.found()
+        ticket, admit = await running.make_ticket(), running.cluster.admit
+
+        async def admit_slowly(*arguments: Any) -> None:
+            monkeypatch.setattr(running.cluster, "admit", admit)
+            with pytest.raises(errors.PeerRefused, match="joining just now"):
+                await running.join(ticket, "third")
+            await admit(*arguments)
+
+        monkeypatch.setattr(running.cluster, "admit", admit_slowly)
+        await running.join(await running.make_ticket(), "second")
+        await running.join(ticket, "third")
+        assert running.cluster.admissions == 2
+
+
+@in_trio
+async def test_an_admission_that_conflicts_is_tried_three_times(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running_cluster(tmp_path) as running:
+        await running.found()
+        monkeypatch.setattr(running.cluster, "admit", admit := AsyncMock(side_effect=errors.Conflict("")))
+        with pytest.raises(errors.PeerRefused, match="others took the ticket"):
+            await running.join(await running.make_ticket(), "second")
+        assert admit.await_count == 3
+
+
+@in_trio
+async def test_a_former_leader_admits_no_candidate_that_is_passed_on(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path) as running:
+        first = await running.found()
+        running.cluster.leader = 2
+        candidate = (b"", b"", bytes(identity.LOG_ID_BYTES), "new", ("127.0.0.1:1",), True)
+        with pytest.raises(errors.NotLeader) as caught:
+            await first.network.handlers[admission.JOIN](2, candidate)
+        assert caught.value.leader == 2
+
+
+@in_trio
+async def test_a_wrong_answer_makes_no_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_cluster(tmp_path) as running:
+        first = await running.found()
+        ticket, sign = await running.make_ticket(), first.certificates.sign
+        monkeypatch.setattr(first.certificates, "sign", lambda key, name: sign(key, name._replace(node_id=1)))
+        with pytest.raises(errors.ProtocolError, match="not for this node"):
+            await running.join(ticket, "second")
+        first.network.strangers = AsyncMock(return_value=frames.encode(Type.PONG, (0,)))
+        with pytest.raises(errors.ProtocolError, match="was not expected"):
+            await running.join(ticket, "second")
+        assert identity.read(tmp_path / "second") is None

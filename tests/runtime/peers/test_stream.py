@@ -175,3 +175,21 @@ async def test_both_directions_carry_much_at_once(shown: Credentials) -> None:
     async with pair(shown) as (client, server), trio.open_nursery() as nursery:
         nursery.start_soon(exchange, client)
         nursery.start_soon(exchange, server)
+
+
+@in_trio
+async def test_a_closed_stream_neither_sends_nor_receives(shown: Credentials) -> None:
+    async with pair(shown) as (client, _):
+        client.close()
+        with pytest.raises(Broken):
+            await client.send([frame(b"late")])
+        with pytest.raises(Broken, match="closed"):
+            await client.receive(100)
+
+
+@in_trio
+async def test_a_wakeup_without_data_is_no_end(shown: Credentials, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with pair(shown) as (client, server):
+        arrivals = [b"", frame(b"data")]
+        monkeypatch.setattr(trio.lowlevel, "wait_readable", lambda _: client.send([arrivals.pop(0)]))
+        assert list(map(bytes, await server.receive(100))) == [b"data"]
