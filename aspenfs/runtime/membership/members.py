@@ -40,6 +40,7 @@ State = Literal["joining", "member", "removed"]
 Act = Literal["promote", "demote", "remove", "lead"]
 _EQUAL: Final = 1
 _STEP_DOWN_S: Final = 2.0
+assert _STEP_DOWN_S < PROPOSAL_TIMEOUT_MS / 1000
 _LEAVE_S: Final = 3.0
 
 
@@ -204,7 +205,7 @@ class Members:
         if node not in self.configuration.learners:
             raise errors.InvalidArgument(f"node {node} is {self.role(node)}, not a learner")
         if not self._caught_up(node):
-            raise errors.Busy(f"node {node} has not caught up yet: it will be promoted when it has")
+            raise errors.Busy(f"node {node} has not caught up yet: try again when it has")
         await self._check_complete(node)
         await self._change(ChangeKind.ADD_VOTER, node)
         await self._write(node, state="member", promote=False)
@@ -272,11 +273,10 @@ class Members:
             return
         heir = self._heir()
         if heir is not None:
-            with trio.move_on_after(_STEP_DOWN_S):
-                try:
-                    await self.lead(heir)
-                except errors.AspenError as error:
-                    logger.info("leadership was not handed over: %s", error)
+            with trio.move_on_after(_STEP_DOWN_S):  # ends before `lead` gives up
+                await self.lead(heir)
+                return
+            logger.info("node=%d leadership was not handed over in %g s", heir, _STEP_DOWN_S)
 
     def _heir(self) -> int | None:
         """As the leader: of the other voters that are there, the one that has most of the log."""
@@ -326,10 +326,17 @@ class Members:
             consensus.wake()
             while consensus.revision < index or consensus.configuration.outgoing:
                 await trio.sleep(TICK_MS / 1000)
-                if consensus.term != term and consensus.revision < index:
+                # The next leader may have committed another entry at `index`.
+                if consensus.term != term and not self._is_in_effect(kind, node):
                     raise errors.NotLeader("leadership changed meanwhile: look at `aspen member list`")
             return
         raise errors.NoQuorum("the change of members has no majority yet: `aspen status` says why")
+
+    def _is_in_effect(self, kind: ChangeKind, node: int) -> bool:
+        configuration = self.configuration
+        if kind == ChangeKind.REMOVE:
+            return node not in configuration.members
+        return node in (configuration.voters if kind == ChangeKind.ADD_VOTER else configuration.learners)
 
     # --- changing: from anywhere ---
 
