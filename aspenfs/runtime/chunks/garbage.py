@@ -8,6 +8,7 @@ last name while this node was away. Candidates only: whether they go is decided 
 
 import logging
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -87,8 +88,9 @@ class GarbageSearch:
 
     async def _note_unnamed(self, digests: list[bytes]) -> None:
         for digest in digests:
-            if references.count(self._store, digest) <= 0 and digest not in self._pins:
-                self.unnamed(digest)
+            with suppress(errors.Corrupt):  # the store reports the damaged row, and its chunk stays
+                if references.count(self._store, digest) <= 0 and digest not in self._pins:
+                    self.unnamed(digest)
         await trio.sleep(PAUSE_S)
 
 

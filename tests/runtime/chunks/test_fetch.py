@@ -4,6 +4,7 @@ import os
 
 import pytest
 import trio
+import trio.testing
 
 from aspenfs import errors
 from aspenfs.blobs.format import digest_of
@@ -275,5 +276,17 @@ def test_a_request_for_more_than_fits_is_answered_in_parts() -> None:
             lacking = await nodes[2].replicator.fetcher.fill(map(digest_of, [*pieces, chunk(99)]))
             assert lacking == ([digest_of(chunk(99))], [])
             assert nodes[2].has(*pieces)
+
+    run(test)
+
+
+def test_a_read_on_a_node_that_is_stopping_fails_at_once() -> None:
+    async def test() -> None:
+        async with cluster(3) as nodes:
+            await written_without_node_3(nodes, chunk(1))
+            nodes[3].stop()
+            await trio.testing.wait_all_tasks_blocked()
+            with trio.fail_after(1), pytest.raises(errors.Unavailable, match="this node is stopping"):
+                await nodes[3].read(b"f")
 
     run(test)

@@ -1,5 +1,7 @@
 """Each node deletes its own copies of what nothing names, and none that somebody relies on."""
 
+from unittest.mock import Mock
+
 import pytest
 import trio
 
@@ -9,7 +11,7 @@ from aspenfs.filesystem.collecting import Collector
 from aspenfs.filesystem.layout import BLOB_PREFIX
 from aspenfs.limits import CHUNK_PIN_S
 from aspenfs.runtime.chunks import wire
-from aspenfs.runtime.chunks.garbage import PERIOD_S
+from aspenfs.runtime.chunks.garbage import PERIOD_S, ROWS
 from tests.runtime.chunks.blob_cluster import Cluster, chunk, cluster, run, until
 
 AFTER_PINS_S = 1.3 * CHUNK_PIN_S + 2 * PERIOD_S
@@ -252,5 +254,37 @@ def test_more_candidates_than_memory_holds_are_found_by_the_next_sweep() -> None
                 await nodes[2].collect()
                 await trio.sleep(PERIOD_S)
             assert nodes[2].blobs.stats().chunks == 0
+
+    run(test)
+
+
+def test_a_sweep_that_a_quarantine_interrupts_starts_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test() -> None:
+        async with cluster(2) as nodes:
+            node = nodes[2]
+            digests = {node.blobs.put(chunk(number, 4)) for number in range(2 * ROWS + 1)}
+            monkeypatch.setattr(node.store, "get", Mock(side_effect=errors.Diverged("in quarantine")))
+            await trio.sleep(AFTER_PINS_S)
+            assert not node.volume.garbage.candidates
+            monkeypatch.undo()
+            await until(lambda: set(node.volume.garbage.candidates) == digests)
+
+    run(test)
+
+
+def test_a_sweep_spares_the_chunk_of_a_damaged_row_and_continues(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test() -> None:
+        async with cluster(2) as nodes:
+            node, get = nodes[2], nodes[2].store.get
+            damaged, *others = (node.blobs.put(chunk(number)) for number in range(3))
+
+            def get_or_fail(key: bytes) -> object:
+                if key == BLOB_PREFIX + damaged:
+                    raise errors.Corrupt("data.mdb", 0, "a damaged row", "")
+                return get(key)
+
+            monkeypatch.setattr(node.store, "get", get_or_fail)
+            await trio.sleep(AFTER_PINS_S)
+            assert set(node.volume.garbage.candidates) == set(others)
 
     run(test)

@@ -1,5 +1,7 @@
 """A transaction is proposed only when a majority has the chunks that it names on disk."""
 
+from typing import Any
+
 import pytest
 import trio
 
@@ -7,7 +9,7 @@ from aspenfs import errors
 from aspenfs.blobs.format import digest_of
 from aspenfs.cluster.types import Configuration
 from aspenfs.limits import CHUNK_PIN_S, CHUNK_PUSH_BYTES_MAX, CHUNK_PUSH_QUEUE_MAX, MIB, PROPOSAL_TIMEOUT_MS
-from aspenfs.runtime.chunks import wire
+from aspenfs.runtime.chunks import push, wire
 from aspenfs.runtime.chunks.push import RENEW_S, has_majority
 from tests.filesystem.volumes import CALLER
 from tests.runtime.chunks.blob_cluster import Cluster, chunk, cluster, damage, on_disk, run, until
@@ -437,3 +439,48 @@ def test_a_node_with_a_full_disk_takes_no_chunk() -> None:
             assert not nodes[1].has(chunk(1))
 
     run(test)
+
+
+def test_a_chunk_that_is_put_before_the_replicator_runs_is_sent_when_it_does() -> None:
+    async def test() -> None:
+        async with cluster(2) as nodes:
+            nodes[1].stop()
+            nodes[1].start()
+            nodes[1].replicator.put(chunk(1))
+            await nodes.nursery.start(nodes[1].run)
+            await until(lambda: nodes[2].has(chunk(1)))
+
+    run(test)
+
+
+def test_a_forgotten_chunk_holds_no_memory_and_can_still_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(push, "CHUNK_FACTS_MAX", 2)
+
+    async def test() -> None:
+        async with cluster(2, off=[2]) as nodes:
+            for number in range(5):
+                nodes[1].replicator.put(chunk(number))
+            assert nodes[1].replicator.pusher._held_bytes == 2 * len(chunk(0))
+            nodes.network.down.clear()
+            await nodes[1].create(b"f", chunk(0))
+            assert holders(nodes, chunk(0)) == {1, 2}
+
+    run(test)
+
+
+def test_a_chunk_that_arrives_damaged_is_logged_and_sent_again(caplog: pytest.LogCaptureFixture) -> None:
+    async def test() -> None:
+        async with cluster(2) as nodes:
+            handlers = nodes.network.ports[2].handlers
+            receive = handlers[wire.PUT]
+
+            async def damage_once(sender: int, body: Any) -> Any:
+                handlers[wire.PUT] = receive
+                return await receive(sender, tuple((digest, data[::-1]) for digest, data in body))
+
+            handlers[wire.PUT] = damage_once
+            await nodes[1].create(b"f", chunk(1))
+            assert holders(nodes, chunk(1)) == {1, 2}
+
+    run(test)
+    assert f"node=2 chunk={digest_of(chunk(1)).hex()} was damaged on its way" in caplog.text

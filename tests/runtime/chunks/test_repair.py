@@ -1,5 +1,7 @@
 """A node that was away, is new, or did not get something finds out what it lacks, and fetches it."""
 
+from unittest.mock import Mock
+
 import pytest
 import trio
 
@@ -251,3 +253,22 @@ def test_repair_gives_way_to_those_who_read_and_write() -> None:
             assert busy > 1.5 * idle
 
     run(test)
+
+
+def test_repair_outlives_a_bug_but_not_a_failed_sync(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def test() -> None:
+        async with cluster(2) as nodes:
+            rows = Mock(side_effect=[KeyError("a bug"), errors.SyncFailed("no disk")])
+            monkeypatch.setattr(nodes[2].store, "range", rows)
+            nodes[2].replicator.repair.walk()
+            await trio.sleep(repair.AFTER_FAILURE_S / 2)
+            calls.append(rows.call_count)
+            await trio.sleep(repair.AFTER_FAILURE_S)
+
+    calls: list[int] = []
+    with pytest.RaisesGroup(errors.SyncFailed, flatten_subgroups=True):
+        run(test)
+    assert calls == [1]
+    assert "KeyError: 'a bug'" in caplog.text
