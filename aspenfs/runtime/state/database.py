@@ -419,7 +419,10 @@ class StateDb:
         while True:
             with self.snapshot() as snapshot:
                 if not READABLE:
-                    return snapshot.verify(pause)
+                    try:
+                        return snapshot.verify(pause)
+                    except lmdb.Error as error:
+                        raise translated(error, self._path) from error
                 try:
                     return verify_file(os.path.join(self._path, "data.mdb"), snapshot.txn.id(), pause)
                 except LookupError:
@@ -431,11 +434,12 @@ class StateDb:
         in the new state. The files of the old one are closed once no snapshot of it is open.
         """
         self._txn.abort()
-        self._environment.retire()
+        former = self._environment
         newer._databases.seals.found = self._databases.seals.found
         self._env, self._databases, self._root = newer._env, newer._databases, newer._root
         self._format, self._to_seal, self._all_sealed = newer._format, newer._to_seal, newer._all_sealed
         self._environment, self._path = newer._environment, newer._path
+        former.retire()  # only now, or `snapshot` in another thread would find the state closed
         self._written_index, self._in_doubt = newer._written_index, newer._in_doubt
         self.durable_index = newer.durable_index
         newer._txn.abort()

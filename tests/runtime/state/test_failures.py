@@ -1,5 +1,6 @@
 """Errors of LMDB and of the disk below it."""
 
+import errno
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -48,3 +49,44 @@ def test_the_map_does_not_shrink_for_ever(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(lmdb, "Environment", Mock(side_effect=[lmdb.MemoryError("map")] * 40))
     with pytest.raises(lmdb.MemoryError):
         readers.mapped(str(tmp_path), 1 << 40)
+
+
+def test_eio_while_loading_onto_a_full_disk_is_no_space(state: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    cut_short: Any = lmdb.Error("a short write")
+    cut_short.code = errno.EIO
+    monkeypatch.setattr(state, "_env", Mock(begin=Mock(side_effect=cut_short)))
+    with pytest.raises(errors.SyncFailed):
+        state.load([])
+    monkeypatch.setattr(state, "_free_bytes", lambda: 0)
+    with pytest.raises(errors.NoSpace):
+        state.load([])
+
+
+@pytest.mark.parametrize("interrupted", ["snapshot", "adopt"])
+def test_a_snapshot_that_races_with_a_replacement_is_of_the_new_state(
+    state: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interrupted: str
+) -> None:
+    newer, old, indices = database.StateDb(tmp_path / "newer"), state._environment, []
+    newer.apply([], 7)
+
+    def snapshot() -> None:
+        with state.snapshot() as found:
+            indices.append(found.applied_index)
+
+    def adopt_and_take(_: object) -> Any:
+        monkeypatch.undo()
+        state.adopt(newer)
+        return old.take()
+
+    def retire_and_snapshot(_: object) -> None:
+        monkeypatch.undo()
+        old.retire()
+        snapshot()
+
+    if interrupted == "snapshot":
+        monkeypatch.setattr(type(old), "take", adopt_and_take)
+        snapshot()
+    else:
+        monkeypatch.setattr(type(old), "retire", retire_and_snapshot)
+        state.adopt(newer)
+    assert indices == [7]

@@ -10,10 +10,12 @@ import pytest
 import trio
 
 from aspenfs.errors import Corrupt
-from aspenfs.runtime.state import scrubbing
+from aspenfs.runtime.state import database, scrubbing
 from aspenfs.runtime.state.check import verify_file
 from aspenfs.runtime.state.damage import Damage
 from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.longkeys import CHUNK
+from aspenfs.runtime.state.pages import Pages
 from aspenfs.runtime.store import salvage
 from tests.runtime.snapshots.snapshot_wire import META, record
 from tests.runtime.store.driver import until
@@ -127,3 +129,37 @@ def test_the_scrubber_reports_a_damaged_page_unless_the_file_grows_too_much(
 
     trio.run(main)
     assert len(reports) == (0 if grown else 1)
+
+
+def test_a_head_that_is_read_while_it_is_written_is_read_again(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def torn_once(pages: Pages) -> list[bytes]:
+        monkeypatch.undo()
+        return [bytes(len(head)) for head in pages._heads()]
+
+    monkeypatch.setattr(Pages, "_heads", torn_once)
+    assert len(salvage.collect(file).rows) == len(ROWS)
+
+
+def test_salvage_invents_no_key_for_a_row_whose_beginning_is_lost(state: StateDb, file: Path) -> None:
+    key = b"k/" + b"x" * CHUNK
+    state.apply([(key, record(b"long"))], 2)
+    with state._env.begin(write=True, db=state._root) as txn:
+        assert txn.delete(key[:CHUNK])
+    assert salvage.collect(file).rows.keys() == dict(ROWS).keys()
+
+
+def test_on_a_machine_with_another_page_layout_lmdb_reads_the_rows(
+    state: StateDb, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(database, "READABLE", False)
+    monkeypatch.delattr(database, "verify_file")
+    overwrite(file, "file", file.read_bytes().index(b"SMALL") + 5, b"!")  # its checksum
+    assert state.verify().damaged == (b"k/small",)
+    overwrite(file, "file", file.read_bytes().index(b"k/small") - 2, b"\0")  # the size of its key
+    with pytest.raises(Corrupt, match="not what was written"):
+        state.verify()
+    overwrite(file, "leaf", 10, b"\0")  # its flags
+    with pytest.raises(Corrupt, match="MDB_CORRUPTED"):
+        state.verify()

@@ -6,7 +6,10 @@ import signal
 import subprocess
 import sys
 import textwrap
+from contextlib import closing
 from pathlib import Path
+from queue import SimpleQueue
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,6 +17,7 @@ from aspenfs.errors import Corrupt
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import SEAL_ROWS
 from aspenfs.runtime.state import format as stateformat
+from aspenfs.runtime.state.applier import Applier
 from aspenfs.runtime.state.checksums import Seals, sealed
 from aspenfs.runtime.state.database import StateDb
 from aspenfs.runtime.state.longkeys import CHUNK
@@ -186,3 +190,22 @@ def test_after_a_sync_without_space_the_next_success_is_synced_in_full(tmp_path:
                           env={**os.environ, "LD_PRELOAD": str(library)}, capture_output=True, text=True,
                           check=False)  # fmt: skip
     assert (done.stdout.split(), done.stderr) == (["2", "3"], "")
+
+
+def test_sealing_on_a_full_disk_changes_nothing_and_stops_nothing(tmp_path: Path) -> None:
+    items, free_bytes = old(tmp_path, 10), Mock(return_value=0)
+    with closing(StateDb(tmp_path, free_bytes=free_bytes)) as state:
+        reports = SimpleQueue[object]()
+        applier = Applier(state, reports.put, reports.put, reports.put)
+        applier.request_sealing()
+        applier.request_sync()
+        applier.start(Mock(run_sync_soon=lambda report, value: report(value)))
+        assert reports.get(timeout=60) == []
+        applier.stop()
+        free_bytes.return_value = 1 << 40
+        state.apply([], 8)  # must not record that all values have seals
+        state.refresh()
+        assert (state.sealed, dict(state.items(b"", b""))) == (False, items)
+        state.seal_some()
+        state.refresh()
+        assert (state.sealed, dict(state.items(b"", b""))) == (True, items)
