@@ -63,3 +63,12 @@ def test_what_is_said_to_be_committed_is_believed_only_of_the_very_same_entry() 
     assert voter.commit == 0
     voter.step(Message(MessageType.PRE_VOTE_RESP, 1, 2, 1, 1, commit=2, reject=True))
     assert voter.commit == 2
+
+
+def test_a_candidate_that_applies_its_own_demotion_is_not_elected() -> None:
+    candidate = node(2, Configuration((1, 2)), LOG, applied=0)
+    candidate.step(Message(MessageType.TIMEOUT_NOW, 2, 1, 1))
+    assert [message.type for message in turn(candidate)] == [MessageType.VOTE]
+    candidate.apply_configuration(ConfigurationChange.decode(DEMOTION))
+    candidate.step(Message(MessageType.VOTE_RESP, 2, 1, 2))
+    assert candidate.role is Role.FOLLOWER

@@ -325,3 +325,29 @@ def test_a_snapshot_brings_its_leases_and_its_history_to_compact() -> None:
     command = engine.expire_command()
     assert command is not None
     assert command.body == (7,)
+
+
+def test_a_drawn_lease_id_that_is_taken_is_drawn_again() -> None:
+    engine, taken = an_engine(), an_engine().grant_command(1_000).body[0]  # both draw the same ids
+    engine.submit(engine.grant_command(1_000, taken))
+    engine.submit(engine.grant_command(1_000))
+    assert len(list(engine.leases())) == 2
+
+
+def test_an_operation_that_bypassed_the_checks_applies_no_part_of_its_transaction() -> None:
+    engine = an_engine()
+    with pytest.raises(AssertionError, match="unchecked operation"):
+        engine.submit(Command(commands.TXN, 0, None, ([], [put(b"k/a", b""), (99, b"k/a")], [])))
+    assert (engine.revision, engine.get(b"k/a")) == (0, None)
+
+
+def test_a_watcher_reads_no_history_from_a_closed_engine() -> None:
+    base = MemoryState()
+    earlier = an_engine(base)
+    run(earlier, put(b"k/a", b""))
+    settle(earlier, base)
+    engine = an_engine(base, index=earlier.revision)
+    watcher = engine.watch(b"k/", b"k0", from_revision=1)
+    engine.close(errors.Closed("stopped"))
+    with pytest.raises(errors.Closed):
+        trio.run(watcher.__anext__)

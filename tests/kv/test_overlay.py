@@ -1,5 +1,7 @@
 """The overlay: what is staged hides the base until the base has it."""
 
+from unittest.mock import Mock
+
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.overlay import Overlay
 from aspenfs.kv.state import Effect
@@ -149,3 +151,14 @@ def test_the_order_of_keys_does_not_grow_without_bound() -> None:
         if index % 100 == 0:
             assert len(shown(overlay)) == 5
     assert len(overlay._order) + len(overlay._fresh) < 3_000
+
+
+def test_a_walk_that_is_evicted_at_its_last_key_does_not_read_the_base_again() -> None:
+    base = Mock(wraps=MemoryState())
+    overlay = Overlay(base)
+    overlay.stage(1, [effect(b"a", b"")])
+    walk = overlay.items(b"a", b"a\0")
+    assert next(walk)[0] == b"a"
+    base.apply(overlay.pending(1))
+    overlay.evict(1)
+    assert (list(walk), base.items.call_count) == ([], 1)

@@ -46,3 +46,9 @@ def test_equal_records_have_equal_bytes_whatever_the_order_of_their_attributes()
 def test_anything_else_is_corrupt(data: bytes) -> None:
     with pytest.raises(errors.Corrupt):
         records.unpack(data)
+
+
+def test_attributes_that_are_no_map_are_corrupt() -> None:
+    packed = records.pack(PLAIN._replace(attributes={"a": 1}))
+    with pytest.raises(errors.Corrupt, match="no map"):
+        records.unpack(packed.replace(b"\x81\xa1a", b"\x92\xa1a"))  # an array of the same size

@@ -39,7 +39,7 @@ class KernelSync:
         self._context = context
         self._left = 0
         self._error: OSError | None = None
-        self._done: Done = _nobody
+        self._done: Done  # of the last `start`
 
     @classmethod
     def open(cls, directory: str | os.PathLike[str]) -> "KernelSync | None":
@@ -113,7 +113,3 @@ class KernelSync:
         """Blocks until the sync in flight has ended and its `done` was called. When `run` has ended."""
         while self._left:
             self._hear(blocking=True)
-
-
-def _nobody(error: OSError | None) -> None:
-    raise AssertionError("nobody asked")

@@ -2,6 +2,7 @@
 
 import subprocess
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.types import Operation, put
 from aspenfs.runtime.backup.recovering import Inspection, Recovered, force_new_cluster, inspect
+from aspenfs.runtime.backup.refounding import Entries, refound
 from aspenfs.runtime.consensus.driver import encode_configuration
 from aspenfs.runtime.log.wal import Wal
 from aspenfs.runtime.machine import identity, swap
@@ -277,3 +279,28 @@ def test_an_interrupt_before_the_last_step_leaves_the_node_as_it_was(tmp_path: P
         force_new_cluster(tmp_path, FakeClock(), SystemEntropy(), interrupt, segment_bytes=SEGMENT_BYTES)
     assert not list(tmp_path.glob("*" + swap.NEW))
     assert inspect(tmp_path) == before
+
+
+def test_a_node_that_died_while_it_installed_a_snapshot_is_recovered(tmp_path: Path) -> None:
+    index = a_survivor(tmp_path) + 100
+    with closing(StateDb(tmp_path / "state")) as state:
+        state.apply([], index)
+    (tmp_path / "state").rename(tmp_path / "state.new")
+    swap.commit(RealDisk(tmp_path), swap.Swap(("state",), log_index=index))
+    recovered(tmp_path)
+
+    async def test(node: Node) -> None:
+        assert node.store.revision > index
+        assert await read_file(node, b"one") == FILES[b"one"]
+
+    on(tmp_path, test)
+
+
+def test_refounding_deletes_an_unreadable_member_and_ignores_no_refused_entry(tmp_path: Path) -> None:
+    with closing(StateDb(tmp_path)) as state:
+        entries = Entries(state, FakeClock(), SystemEntropy())
+        entries.change([put(members.key_of(2), b"no member")])
+        refound(entries, 1)
+        assert entries.engine.get(members.key_of(2)) is None
+        with pytest.raises(errors.AspenError, match="lease"):
+            entries.change([put(b"k/a", b"", lease=7)])

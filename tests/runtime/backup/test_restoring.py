@@ -1,9 +1,11 @@
 """A backup becomes a new cluster: everything that was in the old one, and nothing that binds it to that."""
 
+import errno
 import io
 import random
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -241,3 +243,12 @@ def test_a_backup_of_a_restored_cluster_is_one_again(tmp_path: Path, backup: byt
     second = restored(again[0], tmp_path / "second")
     assert second.header.cluster_id == made.node.cluster_id
     assert (second.end.blobs, second.index > made.index) == (4, True)
+
+
+def test_a_disk_that_fills_up_at_the_commit_leaves_nothing(
+    tmp_path: Path, backup: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(swap, "commit", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    with pytest.raises(OSError, match="full"):
+        restored(backup, tmp_path)
+    assert not list(tmp_path.iterdir())

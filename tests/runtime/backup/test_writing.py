@@ -17,6 +17,7 @@ from aspenfs.kv import rows
 from aspenfs.kv.apply import state_hash
 from aspenfs.kv.types import put
 from aspenfs.limits import SNAPSHOT_AGE_MAX_S
+from aspenfs.runtime.backup import writing
 from aspenfs.runtime.backup.format import Kind, Reader
 from aspenfs.runtime.backup.reading import Progress, read
 from aspenfs.runtime.control.command import Call
@@ -236,5 +237,26 @@ def test_internal_rows_are_part_of_it(tmp_path: Path) -> None:
         found = [key for frame in frames if frame.kind == Kind.ROWS for key, _ in rows.unpack(frame.payload)]
         assert found == sorted(found)
         assert {key[:2] for key in found} >= {b"\0l", b"\0h", b"\0r", b"f/", b"k/", b"c/"}
+
+    on_a_node(tmp_path, test)
+
+
+def test_it_is_refused_while_the_state_lacks_committed_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def test(node: Node) -> None:
+        monkeypatch.setattr(writing, "APPLIED_WITHIN_S", 0)
+        monkeypatch.setattr(node.store, "applied", lambda revision: trio.Event().wait())
+        with pytest.raises(errors.Busy, match="does not follow the log"):
+            await taken(backup_of(node, tmp_path))
+
+    on_a_node(tmp_path, test)
+
+
+def test_a_chunk_that_changed_in_memory_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(node: Node) -> None:
+        monkeypatch.setattr(node.blobs, "read", lambda digest: b"other bytes")
+        with pytest.raises(errors.Corrupt, match="became another one"):
+            await taken(backup_of(node, tmp_path))
 
     on_a_node(tmp_path, test)

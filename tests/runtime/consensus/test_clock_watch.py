@@ -2,22 +2,26 @@
 
 import logging
 from collections.abc import Mapping
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, closing
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 import trio
 
 from aspenfs.daemon.cluster_status import _clock_figures
 from aspenfs.kv.types import put
+from aspenfs.limits import CLOCK_CLEAN_S
 from aspenfs.runtime.consensus.clock_watch import KIND, ClockWatch
 from aspenfs.runtime.machine.identity import Incarnation
 from aspenfs.runtime.membership.cluster_view import clock_problem
 from aspenfs.runtime.membership.peering import LatePeers
 from aspenfs.runtime.peers.network import PeerNetwork
 from aspenfs.runtime.store.node_store import NodeStore
+from tests.kv.subject import FakeClock
 from tests.runtime.peers.nodes import CLOCK, Row, make_authority, make_credentials
+from tests.runtime.store.driver import open_store
 from tests.runtime.store_cluster import StoreCluster, grown, until
 
 PERIOD_S = 0.1
@@ -226,3 +230,18 @@ def test_an_answer_that_is_none_is_passed_over(tmp_path: Path, told: Any) -> Non
 def test_without_doubts_there_is_no_problem() -> None:
     none: Mapping[int, Any] = {}
     assert clock_problem(none, names) is None
+
+
+def test_the_end_of_a_doubt_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    boot, awake = FakeClock(), FakeClock()
+    clocks = Mock(monotonic_ns=boot.monotonic_ns, awake_ns=awake.monotonic_ns)
+    with closing(open_store(tmp_path)) as store:
+        watch = ClockWatch(store.consensus, LatePeers(), clocks, 1)
+        boot.advance_ms(5_000)
+        for is_over in (False, True, True):
+            trio.run(watch.look)
+            assert watch.rates.leases_allowed() == is_over
+            assert caplog.text.count("node=1 clock: doubted no more") == is_over
+            boot.advance_ms(CLOCK_CLEAN_S * 1000)
+            awake.advance_ms(CLOCK_CLEAN_S * 1000)

@@ -4,15 +4,17 @@ import logging
 import socket
 from contextlib import ExitStack, asynccontextmanager
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
-from trio.testing import wait_all_tasks_blocked
+from trio.testing import MockClock, wait_all_tasks_blocked
 
 from aspenfs import errors
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_REQUESTS_MAX, KIB
 from aspenfs.runtime.control import protocol, server
 from aspenfs.runtime.control.command import Call, Command, Follower
+from aspenfs.runtime.control.patience import patient
 from tests.forge.hosted import in_trio
 from tests.runtime.control.test_followers import Numbers
 from tests.runtime.controlled import CLIENT, short_directory
@@ -20,7 +22,8 @@ from tests.secrets.engines import bench
 
 
 class Client:
-    def __init__(self, stream: Any) -> None:
+    def __init__(self, stream: Any, path: str = "") -> None:
+        self.path = path
         self.stream, self.receive = stream, server._Frames(stream).receive
 
     async def send(self, *messages: Any) -> None:
@@ -40,7 +43,7 @@ async def connected(command: Any) -> Any:
             path = str(directory / "ctl.sock")
             await nursery.start(server.ControlServer(bench().store, dict, {"m": command}).serve, path)
             async with await trio.open_unix_socket(path) as stream:
-                client = Client(stream)
+                client = Client(stream, path)
                 await client.send(protocol.hello(CLIENT))
                 await client.receive()
                 yield client
@@ -136,3 +139,37 @@ def test_a_socket_needs_its_directory(parent: str, error: type[Exception]) -> No
 
 def test_an_error_that_is_no_map_is_a_protocol_error() -> None:
     assert isinstance(protocol.decode_error("text"), errors.ProtocolError)
+
+
+@pytest.mark.parametrize("is_bug", [False, True])
+@in_trio
+async def test_a_failed_greeting_ends_only_its_connection_and_is_logged_if_it_is_a_bug(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_bug: bool
+) -> None:
+    async with connected(Command(AsyncMock(return_value=7))) as client:
+        async with await trio.open_unix_socket(client.path) as stream:
+            if is_bug:
+                monkeypatch.setattr(protocol, "read_hello", Mock(side_effect=KeyError("a bug")))
+            stream.socket.shutdown(socket.SHUT_RD)
+            await Client(stream).send(protocol.hello(CLIENT))
+        await client.send(request(1))
+        assert (await client.receive())["result"] == 7
+    assert ("a connection failed" in caplog.text) == is_bug
+
+
+@in_trio
+async def test_a_wakeup_without_data_ends_no_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    one, two = map(trio.SocketStream, trio.socket.socketpair())
+    arrivals = [b"", protocol.encode(request(1))]
+    monkeypatch.setattr(trio.lowlevel, "wait_readable", lambda _: one.send_all(arrivals.pop(0)))
+    async with one, two:
+        assert await Client(two).receive() == request(1)
+
+
+def test_a_slow_method_sends_a_sign_of_life_each_second() -> None:
+    async def slow(call: Call) -> None:
+        await trio.sleep(3.5)
+
+    item, handler = AsyncMock(), patient(slow)
+    trio.run(handler, Call({}, CLIENT, 0, item, lambda: None), clock=MockClock(autojump_threshold=0))
+    assert [call.args for call in item.await_args_list] == [(None,)] * 3

@@ -37,6 +37,7 @@ def test_a_greeting_with_a_wrong_field_is_refused_by_its_name(field: str) -> Non
     ("params", "words"),
     [
         ({"sequence": -1}, "sequence must be 0 to"),
+        ({"compares": 1}, "compares must be a list"),
         ({"compares": [1]}, "a compare must be a map"),
         ({"compares": [{"target": "age", "operator": "<"}]}, "target 'age'"),
         ({"else": [1]}, "an operation must be a map"),

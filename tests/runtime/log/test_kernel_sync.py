@@ -3,17 +3,21 @@
 import errno
 import logging
 import os
+import select
 import subprocess
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
+import trio.testing
 
 from aspenfs import errors
 from aspenfs.kv.types import put
 from aspenfs.runtime.log.kernel_sync import Descriptor, Done, KernelSync
+from aspenfs.runtime.log.syncer import Syncer
 from aspenfs.runtime.log.wal import Wal
 from aspenfs.runtime.machine.disk import RealDisk, RealFile
 from aspenfs.runtime.store import chores, pipeline
@@ -380,3 +384,43 @@ def test_a_sync_that_somebody_else_makes_is_waited_for_by_the_thread(tmp_path: P
 
 def test_a_probe_that_fails_leaves_syncs_to_the_thread(tmp_path: Path) -> None:
     assert KernelSync.open(tmp_path / "missing") is None
+
+
+def test_a_probe_that_ends_with_an_error_leaves_syncs_to_the_thread(tmp_path: Path) -> None:
+    class Failing(Noted):
+        fails = OSError(errno.EINVAL, "not for this file system")
+
+    assert Failing.open(tmp_path) is None
+
+
+def test_a_wakeup_without_a_result_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    kernel, file, results = opened(tmp_path), written(tmp_path, "f"), list[OSError | None]()
+
+    async def wake_once(descriptor: int) -> None:
+        monkeypatch.undo()
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            monkeypatch.setattr(trio.lowlevel, "wait_readable", wake_once)
+            nursery.start_soon(kernel.run)
+            await trio.testing.wait_all_tasks_blocked()
+            kernel.start([file], results.append)
+            await until(lambda: results)
+            nursery.cancel_scope.cancel()
+
+    assert select.select([kernel._context.fileno], [], [], 60)[0]
+    kernel._context.poll()  # the signal of the probe
+    trio.run(main)
+    file.close()
+    assert results == [None]
+
+
+def test_a_request_to_sync_a_dead_log_reports_the_failure_in_a_later_turn(tmp_path: Path) -> None:
+    failure, loop, failed = errors.SyncFailed("no disk"), Mock(), Mock()
+    syncer = Syncer(Mock(begin_sync=Mock(side_effect=failure)), (), Mock(), failed, int, int)
+    syncer.use_kernel(opened(tmp_path), None)
+    syncer.start(loop)
+    syncer.request()
+    syncer.stop()
+    failed.assert_not_called()
+    loop.run_sync_soon.assert_called_once_with(failed, failure)

@@ -7,6 +7,7 @@ import pytest
 from crc32c import crc32c
 
 from aspenfs.errors import Corrupt, NoSpace, StorageError, SyncFailed
+from aspenfs.runtime.log import format as logformat
 from aspenfs.runtime.log.format import FIRST_FRAME, FRAME_HEADER_BYTES, segment_name
 from aspenfs.runtime.log.wal import Kind, Wal, verify
 from aspenfs.sim.disk import SimDisk
@@ -370,3 +371,36 @@ def test_a_file_that_only_resembles_a_segment_is_left_alone() -> None:
     disk.open(f"wal/{name}", create=True)
     assert open_wal(disk, segment_bytes=SMALL).last_index == 21
     assert name in disk.list("wal")
+
+
+def test_a_header_of_another_kind_of_file_is_refused() -> None:
+    disk = _synced_log()
+    file = disk.open(f"wal/{segment_name(1)}")
+    header = b"notalog!" + file.pread(44, 8)
+    file.pwrite(header + crc32c(header).to_bytes(4, "little"), 0)
+    with pytest.raises(Corrupt, match="not a log segment"):
+        open_wal(disk)
+
+
+@pytest.mark.parametrize(
+    ("previous", "cut", "cause"), [(1, None, "two segments follow the same one"), (2, -1, "offset 512")]
+)
+def test_a_begin_frame_that_forks_the_log_or_has_half_a_vote_is_refused(
+    previous: int, cut: int | None, cause: str
+) -> None:
+    disk = _synced_log()
+    file, tag = disk.open(f"wal/{segment_name(3)}"), logformat.segment_tag(CLUSTER, 3)
+    old = logformat.read_frame(file, tag, FIRST_FRAME)
+    assert old is not None
+    payload = previous.to_bytes(8, "little") + old.payload[8:cut]
+    fields = old.previous, old.synced, old.writer_id, old.kind, old.term, old.index
+    file.pwrite(logformat.encode_frame(FIRST_FRAME, tag, *fields, payload)[0], FIRST_FRAME)
+    with pytest.raises(Corrupt, match=cause):
+        open_wal(disk, segment_bytes=SMALL)
+
+
+def test_a_replay_does_not_end_silently_before_the_last_entry() -> None:
+    wal = open_wal(_synced_log(), segment_bytes=SMALL)
+    wal._last_index += 1
+    with pytest.raises(Corrupt, match="entry 22 is missing"):
+        list(wal.replay(1))

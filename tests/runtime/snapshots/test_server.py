@@ -5,13 +5,14 @@ import threading
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
 import trio.testing
 
 from aspenfs import limits
-from aspenfs.errors import ProtocolError
+from aspenfs.errors import Diverged, ProtocolError
 from aspenfs.kv.apply import state_hash
 from aspenfs.runtime.snapshots.blocks import digest_of, next_block
 from aspenfs.runtime.snapshots.server import SnapshotServer
@@ -235,3 +236,15 @@ def test_an_empty_state_is_one_empty_block(tmp_path: Path) -> None:
         assert next_block(snapshot, b"") == (b"", 0, b"", True)
         assert (snapshot.applied_index, snapshot.term) == (0, 0)
     state.close()
+
+
+def test_it_ends_when_its_sender_goes_into_quarantine(tmp_path: Path) -> None:
+    async def test(setup: Setup) -> None:
+        refusal = Mock(return_value=None)
+        setup.server = SnapshotServer(setup.state, FakeEntropy(), lambda: setup.free_bytes, refusal)
+        number = (await setup.opened())["id"]
+        refusal.return_value = Diverged("in quarantine")
+        setup.server.expire()
+        assert "gone" in await setup.read(number)
+
+    on(tmp_path, test)

@@ -2,8 +2,10 @@
 
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -223,3 +225,74 @@ def test_a_walk_beyond_a_bound_is_given_up(
         assert why not in await looked.found(1)
 
     on(tmp_path, test, percent=SLOW, poll_s=0.001)
+
+
+def test_a_walk_hurries_when_the_file_grows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    hurried, walk = threading.Event(), checkpoints._Pin.walk
+    monkeypatch.setattr(checkpoints, "DIGEST_HURRY_BYTES", -1)
+    monkeypatch.setattr(checkpoints._Pin, "hurry", lambda pin: hurried.set())
+    monkeypatch.setattr(checkpoints._Pin, "walk", lambda pin: walk(pin) if hurried.wait(20) else None)
+
+    async def test(looked: Looked) -> None:
+        looked.applier.request(index := looked.checkpoint())
+        assert isinstance(await looked.found(index), Digest)
+
+    on(tmp_path, test, poll_s=0.001)
+
+
+def test_any_failure_of_a_walk_counts_as_an_unreadable_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(checkpoints, "digest_of", Mock(side_effect=KeyError("a bug")))
+
+    async def test(looked: Looked) -> None:
+        looked.applier.request(index := looked.checkpoint())
+        assert (await looked.found(index))[:2] == (index, checkpoints.UNREADABLE)
+
+    on(tmp_path, test)
+    assert "KeyError: 'a bug'" in caplog.text
+
+
+def test_a_checkpoint_that_waits_for_its_walk_ends_with_its_state(tmp_path: Path) -> None:
+    async def test(looked: Looked) -> None:
+        pin = checkpoints._Pin(looked.state, 0, SLOW)
+        looked.checkpoints._take(pin)
+        looked.checkpoints.forget()
+        assert looked.checkpoints.find(0) == "another state took its place"
+        assert looked.state._environment._snapshots == 0
+
+    on(tmp_path, test)
+
+
+def test_a_checkpoint_at_any_stage_of_a_shutdown_pins_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    looked, make_pin, pins = Looked(tmp_path), checkpoints._Pin, []
+
+    def kept_pin(*arguments: Any) -> object:
+        pins.append(make_pin(*arguments))  # or the garbage collector would end it
+        return pins[-1]
+
+    async def main() -> Callable[[int], object]:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(looked.checkpoints.run)
+            await trio.testing.wait_all_tasks_blocked()
+            [reached] = looked.applier.at_checkpoint  # as the applier's thread has copied it
+            nursery.cancel_scope.cancel()
+        reached(0)
+        return reached
+
+    monkeypatch.setattr(checkpoints, "_Pin", kept_pin)
+    with closing(looked.state):
+        reached = trio.run(main)
+        reached(0)
+    reached(0)
+    assert (len(pins), looked.state._environment._snapshots, looked.checkpoints._next) == (2, 0, None)
+
+
+def test_entries_after_a_checkpoint_are_applied_without_the_thread(tmp_path: Path) -> None:
+    looked = Looked(tmp_path)
+    with closing(looked.state):
+        looked.checkpoint()
+        looked.write(1)
+        assert looked.applier.apply_now(2) == [1, 2]

@@ -2,7 +2,9 @@
 
 import errno
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -344,3 +346,25 @@ def test_observers_hear_of_what_is_in_the_log_only(tmp_path: Path) -> None:
 
     trio.run(main)
     assert heard == [[b"f/a"], [b"f/c"]]
+
+
+def test_a_failing_observer_is_logged_and_the_write_stands(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with closing(open_store(tmp_path)) as store:
+        store.observe(Mock(side_effect=KeyError("a bug")))
+        trio.run(store.txn, [], [put(b"k/a", b"")])
+        assert store.get(b"k/a") is not None
+    assert "KeyError: 'a bug'" in caplog.text
+
+
+def test_a_batch_that_ends_after_a_failure_trims_no_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with closing(open_store(tmp_path)) as store:
+        trio.run(store.txn, [], [put(b"k/a", b"")])
+        store.pipeline.sync_now()
+        monkeypatch.setattr(store._storage.wal, "trim", trim := Mock())
+        store.health.fail(errors.SyncFailed("no disk"))
+        store.pipeline.apply_now()
+        trim.assert_not_called()

@@ -1,10 +1,12 @@
 """One real store as node 2. The test plays its leader, message by message."""
 
 import errno
+import logging
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -278,3 +280,47 @@ def test_damage_beyond_one_row_begins_a_quarantine_even_if_its_file_cannot_be_wr
     trio.run(main)
     store.replacement.suspend(MARKER._replace(index=9))  # the first cause stays
     assert store.quarantine == MARKER
+
+
+def test_a_refused_message_does_not_stop_the_store(
+    store: NodeStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    with monkeypatch.context() as patch:
+        patch.setattr(store.consensus.replica, "receive", Mock(side_effect=errors.Overloaded("too much")))
+        append(store, b"", commit=0)
+    append(store, b"", commit=0)
+    assert (store.health.failure, store.consensus.last_index) == (None, 1)
+    assert "refused: too much" in caplog.text
+
+
+def test_an_offer_of_the_leader_supersedes_a_state_that_was_just_fetched(
+    store: NodeStore, wire: Wire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fetch_state, wanted = client.SnapshotClient.fetch, []
+    offer = Message(MessageType.SNAP, 2, 1, 1, snapshot=Snapshot(9, 1, store.consensus.configuration))
+
+    async def fetch_and_offer(self: Any, source: Any, index: int, progress: Any) -> client.Fetched:
+        wanted.append(index)
+        fetched = await fetch_state(self, source, index, progress)
+        store.consensus.receive(1, [offer])
+        return fetched
+
+    async def main() -> None:
+        async with running(store), trio.open_nursery() as nursery:
+            nursery.start_soon(catching_up.CatchingUp(store, wire.end(2), store.directory).run)
+            store.replacement.suspend(MARKER)
+            await until(lambda: wanted == [0, 9])
+            nursery.cancel_scope.cancel()
+
+    monkeypatch.setattr(client.SnapshotClient, "fetch", fetch_and_offer)
+    trio.run(main)
+    assert (store.revision, store.quarantine) == (0, MARKER)
+
+
+def test_the_last_member_stops_at_an_unreadable_state(tmp_path: Path) -> None:
+    with closing(open_store(tmp_path)) as store:
+        divergence_of(store, Wire())
+        store.consensus.report_unreadable(errors.Corrupt("data.mdb", 0, "a torn page", ""))
+        with pytest.raises(errors.Corrupt, match="a torn page"):
+            store.get(b"k/a")

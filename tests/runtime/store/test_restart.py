@@ -10,9 +10,10 @@ import trio
 from aspenfs import errors
 from aspenfs.kv.types import put
 from aspenfs.runtime.log.wal import Kind, Wal
+from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.state import quarantine, recovery
 from aspenfs.sim.disk import SimDisk
-from tests.runtime.store.driver import fill, hash_of, load, open_store, running, until
+from tests.runtime.store.driver import SEGMENT_BYTES, fill, hash_of, load, open_store, running, until
 
 ENTRIES = 8
 
@@ -119,3 +120,13 @@ def test_a_start_refuses_a_quarantine_of_a_later_format(tmp_path: Path) -> None:
     (tmp_path / quarantine.FILE_NAME).write_text('{"format": 2}')
     with pytest.raises(errors.Corrupt, match="format 2"):
         open_store(tmp_path)
+
+
+def test_the_empty_entry_of_a_leader_is_replayed(tmp_path: Path) -> None:
+    with closing(open_store(tmp_path)) as store:
+        cluster_id = store.identity.cluster_id
+    with closing(Wal.open(RealDisk(tmp_path), "wal", cluster_id, segment_bytes=SEGMENT_BYTES)) as wal:
+        wal.append(Kind.ENTRY, 1, 1, b"")
+    with closing(open_store(tmp_path)) as store:
+        store.pipeline.apply_now()
+        assert (store.revision, store.state.applied_index) == (1, 1)
