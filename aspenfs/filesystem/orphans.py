@@ -218,14 +218,16 @@ class Orphans:
     async def _hold(self, inos: list[int], upto: int | None) -> bool:
         session, change = self.session, Transaction()
         change.compares.append(session.is_ours)
+        # The deletion of an orphan that is older than the session does not wait for this node.
+        older = [ino for ino in inos if self.openable.get(ino, session.created) < session.created]
+        change.compares += [compare_value(orphan_key(ino), EQUAL, ORPHAN_LIVE) for ino in older]
         change.then += session.holds(inos, session.lease)
         gone = list(islice(self._letting_go, HOLDS_A_STEP - len(inos)))
         change.then += [delete(hold_key(ino, self.store.node_id)) for ino in gone]
         if upto is not None:
             change.then.append(merge(session.key, max_(0, upto)))
         if not await change.apply(self.volume):
-            session.created = 0  # it has ended: the next session holds the orphans that still exist
-            return False
+            return False  # the next round holds those that still exist, in a new session if this one ended
         self._letting_go.difference_update(gone)
         for ino in inos:
             # One that got a name meanwhile needs no row, which would keep it when it loses that name.

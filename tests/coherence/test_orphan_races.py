@@ -70,6 +70,28 @@ def test_an_orphan_whose_deletion_takes_many_rounds_is_not_kept_as_an_empty_file
     with_hosts(test)
 
 
+def test_a_hold_that_the_start_of_a_deletion_overtakes_keeps_no_empty_file() -> None:
+    async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
+        file = await large_orphan_that_lost_its_hold(hosts, a, b)
+        orphans, truncate = b.tree.orphans, a.tree.content.truncate
+        orphans.held.clear()
+        await orphans.session.refresh([])  # as if other orphans had filled that transaction
+        created, b.store.paused = orphans.session.created, True
+
+        async def after_the_hold(ino: int, size: int) -> None:
+            await together(orphans.round, lambda: leap_soon(b))
+            await truncate(ino, size)
+
+        with patch.object(a.tree.content, "truncate", after_the_hold):
+            await a.tree.reap()
+        await hosts.everywhere()
+        with pytest.raises(errors.Stale):
+            await file.read(0, 10)
+        assert orphans.session.created == created
+
+    with_hosts(test)
+
+
 def test_a_large_orphan_that_is_written_before_its_last_step_is_deleted_next_time() -> None:
     async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         await large_orphan_that_lost_its_hold(hosts, a, b)
