@@ -17,6 +17,7 @@ from aspenfs.cluster.leases import LeaseTable
 from aspenfs.cluster.log import ENTRY_OVERHEAD_BYTES, LOST_ELSEWHERE, RaftLog
 from aspenfs.cluster.membership import Changer, ConfigurationChange
 from aspenfs.cluster.messages import Message, MessageType, Outbox
+from aspenfs.cluster.pacing import Pacer
 from aspenfs.cluster.progress import Progress, ProgressState, ProgressTracker
 from aspenfs.cluster.readonly import ReadRequest, ReadRounds
 from aspenfs.cluster.types import NOBODY, Configuration, Entry, EntryKind, Limits, ReadState, Snapshot
@@ -47,6 +48,7 @@ class Leader:
         self.transferred_in_term = False  # a transfer was started, so no lease counts any more
         self.leases = LeaseTable(members)
         self._node_id = outbox.sender
+        self.pacer = Pacer(self._node_id, members, self.leases, limits.busy_commits)
         self._members, self._outbox, self._limits = members, outbox, limits
         self._snapshot, self._step_down = snapshot, step_down
         self._reads = ReadRounds()
@@ -56,7 +58,7 @@ class Leader:
         self._pending_change = log.last_index
         self._transferee: int = NOBODY
         self._leaving = 0  # if set, this node has lost its vote and leads until this index is committed
-        self._append_due = False
+        self._append_due = self._has_deferred = self._deferred_due = False
         self._slices: dict[int, list[Entry]] = {}  # of this turn's appends, by first index
         self._alone = members.configuration == Configuration((self._node_id,))
         members.begin_term(self._node_id)
@@ -84,6 +86,8 @@ class Leader:
     def tick(self) -> None:
         """Sends heartbeats; steps down if no quorum has answered for an election timeout (Raft §6.2)."""
         self._tick_leases()
+        self.pacer.tick()
+        self.send_deferred()
         self._heartbeat_elapsed += 1
         self._quorum_elapsed += 1
         if self._quorum_elapsed >= ELECTION_TICKS:
@@ -156,12 +160,29 @@ class Leader:
 
     # --- sending ---
 
+    def send_deferred(self) -> None:
+        """Has this turn send all deferred appends."""
+        self.pacer.end_period()
+        if self._has_deferred:
+            self._append_due = self._deferred_due = True
+
+    def note_request(self, node: int) -> None:
+        """Defers no appends to `node` for a while, because it has a proposal or a read in flight."""
+        self.pacer.note_request(node)
+        self._append_due |= self._has_deferred
+
     def _send_appends(self) -> None:
-        """Sends each member as many entries as flow control allows."""
-        self._append_due = False
-        log = self.log
+        """Sends each member as many entries as flow control allows, unless they can be deferred."""
+        log, pacer = self.log, self.pacer
+        may_defer = pacer.is_busy and not (self._deferred_due or self.transferring or self.change_pending)
+        self._append_due = self._has_deferred = self._deferred_due = False
+        waiting = pacer.waiting()
+        quorum = pacer.quorum(waiting) if may_defer and log.committed < log.last_index else ()
         for node, progress in self._members.progress.items():
             if node == self._node_id:
+                continue
+            if may_defer and node not in waiting and (node not in quorum or progress.next > log.last_index):
+                self._has_deferred = True
                 continue
             even_empty = progress.wanted or progress.could_use_commit(log.committed)
             progress.wanted = False
@@ -274,6 +295,7 @@ class Leader:
         index = self.leases.limit(self._members.quorum_of(_match))
         if index > self.log.committed and self.can_commit_by_count(index):
             self.log.commit_to(index)
+            self.pacer.count_commit()
             self.committed_in_term = self._append_due = True
 
     # --- reads ---

@@ -36,6 +36,7 @@ _CONFIGURATION: Final = int(EntryKind.CONFIGURATION)
 _LEADERLESS_WAIT_NS: Final = 2_000 * NS_PER_MS  # an election with a majority takes less
 _LOG_BYTES_MAX_ALONE: Final = 1 << 20
 _EARLY_WRITE_BYTES: Final = 256 << 10  # queued proposals that are worth a write during a sync
+_REQUESTS: Final = frozenset((MessageType.PROP, MessageType.READ_INDEX, MessageType.LEASE))
 _LEASE_MESSAGES: Final = frozenset((MessageType.LEASE, MessageType.LEASE_GRANT, MessageType.LEASE_RECALL))
 
 
@@ -181,6 +182,8 @@ class Replica:
         if self.raft.stopped is not None:
             raise self.raft.stopped.with_traceback(None)
         kind = message.type
+        if kind in _REQUESTS and self.raft.leadership is not None:
+            self.raft.leadership.note_request(message.sender)
         if kind == MessageType.PROP:
             self.queue.receive(message)
         elif kind == MessageType.PROP_RESP:
@@ -199,6 +202,17 @@ class Replica:
         self.proposals.tick()
         self.reads.tick()
         self.pump()
+
+    @property
+    def is_deferring(self) -> bool:
+        """Whether the owner should call `send_deferred` every RAFT_DEFER_MS. Only a tick makes it true."""
+        return self.raft.leadership is not None and self.raft.leadership.pacer.is_busy
+
+    def send_deferred(self) -> None:
+        """Sends the appends that a busy leader has deferred. A tick does so too."""
+        if self.raft.leadership is not None:
+            self.raft.leadership.send_deferred()
+            self.pump()
 
     def _expire(self) -> None:
         now_ns = self._now()

@@ -88,3 +88,4 @@ class Limits(NamedTuple):
     inflight_bytes_max: int = limits.RAFT_INFLIGHT_BYTES_MAX
     uncommitted_bytes_max: int = limits.RAFT_UNCOMMITTED_BYTES_MAX
     unapplied_bytes_max: int = limits.RAFT_UNAPPLIED_BYTES_MAX
+    busy_commits: int = limits.RAFT_BUSY_COMMITS

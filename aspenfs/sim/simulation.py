@@ -76,7 +76,7 @@ def plan(seed: int, steps: int, nodes: int = 0, topics: bool = False, files: boo
     if seed % 4 == 0:  # the other seeds stay the runs that they have always been
         kinds += (UPGRADE,)
     swarm = Swarm(kinds, int(log_uniform(rng, 80 * MS, 3 * SECOND)))
-    settings = _settings(rng)
+    settings = _settings(rng, is_busy=seed % 5 == 0)
     mix = Mix(clients=1, readers=0, think_ns=SECOND) if topics or files else _mix(rng)
     if not files:
         return Plan(seed, steps, nodes or chosen, settings, swarm, mix, topics=topics)
@@ -86,13 +86,14 @@ def plan(seed: int, steps: int, nodes: int = 0, topics: bool = False, files: boo
     return Plan(seed, steps, nodes, settings, swarm, mix, topics=topics, files=_file_mix(rng))
 
 
-def _settings(rng: random.Random) -> Settings:
+def _settings(rng: random.Random, *, is_busy: bool) -> Settings:
+    """`is_busy`: leaders defer appends at any rate of commits, and until the next tick."""
     segment_bytes = rng.choice((32, 64, 256)) * KIB
     # In proportion to the segments, as the real bounds are: what is written at once fits into one.
     limits = Limits(
         append_bytes_max=segment_bytes // 16, inflight_messages_max=rng.choice((1, 4, 256)),
         inflight_bytes_max=segment_bytes // 4, uncommitted_bytes_max=segment_bytes // 4)  # fmt: skip
-    raft = functools.partial(Raft, limits=limits)
+    raft = functools.partial(Raft, limits=limits._replace(busy_commits=0) if is_busy else limits)
     quality = Quality(
         delay_mean_ns=int(log_uniform(rng, MS // 10, 30 * MS)), drop=rng.choice((0.0, 0.0, 0.01, 0.1)),
         duplicate=rng.choice((0.0, 0.0, 0.05)), hold=rng.choice((0.0, 0.0, 0.01)),

@@ -29,7 +29,7 @@ from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.state import Outcome, nothing_changed
-from aspenfs.limits import TICK_MS
+from aspenfs.limits import RAFT_DEFER_MS, TICK_MS
 from aspenfs.runtime.consensus.pending import PendingEntries
 from aspenfs.runtime.log.syncer import Syncer
 from aspenfs.runtime.log.wal import Kind, Wal
@@ -149,7 +149,11 @@ class Consensus:
             if self.replica.alone:
                 await trio.sleep(_IDLE_TICK_SECONDS)
             else:
-                await trio.sleep(TICK_MS / 1000)
+                due = trio.current_time() + TICK_MS / 1000
+                while self.replica.is_deferring and trio.current_time() + RAFT_DEFER_MS / 1000 < due:
+                    await trio.sleep(RAFT_DEFER_MS / 1000)
+                    self._guarded(self.replica.send_deferred)
+                await trio.sleep_until(due)
                 self._guarded(self.replica.tick)
 
     def _guarded(self, act: Callable[[], object]) -> None:

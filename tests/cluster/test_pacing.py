@@ -1,0 +1,112 @@
+"""A busy leader defers the appends that no caller waits for, and no others."""
+
+import pytest
+
+from aspenfs.cluster.membership import ChangeKind, ConfigurationChange, MemberChange
+from aspenfs.cluster.types import Role
+from aspenfs.limits import RAFT_BUSY_COMMITS
+from tests.cluster.replicas import Replicas
+
+
+def commits(cluster: Replicas, node: int = 1, count: int = 1) -> bool:
+    results = []
+    for _ in range(count):
+        results.append(cluster[node].propose(b"a"))
+        cluster.settle()
+    return all(results)
+
+
+def busy(count: int = 3, learners: tuple[int, ...] = ()) -> Replicas:
+    cluster = Replicas(count, learners)
+    leader = cluster.elect()
+    assert commits(cluster, count=RAFT_BUSY_COMMITS)
+    cluster.tick()
+    assert leader.replica.is_deferring
+    leader.appends.clear()
+    return cluster
+
+
+def end_period(cluster: Replicas) -> None:
+    cluster[1].replica.send_deferred()
+    cluster.settle()
+
+
+def is_applied_everywhere(cluster: Replicas) -> bool:
+    return {node.revision for node in cluster.nodes.values()} == {cluster[1].raft.last_index}
+
+
+@pytest.mark.parametrize(("count", "learners"), [(1, (2,)), (2, ()), (3, ()), (3, (4,)), (4, ()), (5, ())])
+def test_a_commit_takes_one_append_to_each_voter_of_a_bare_majority(count, learners):
+    cluster = busy(count, learners)
+    assert commits(cluster, count=10)
+    assert list(cluster[1].appends.values()) == [10] * (count // 2)
+    cluster[1].appends.clear()
+    end_period(cluster)
+    assert is_applied_everywhere(cluster)
+    assert set(cluster[1].appends.values()) == {1}
+
+
+def test_a_calm_tick_ends_the_deferral():
+    cluster = busy()
+    assert commits(cluster, count=RAFT_BUSY_COMMITS - 1)
+    cluster.tick()
+    assert is_applied_everywhere(cluster)
+    assert commits(cluster)
+    assert is_applied_everywhere(cluster)
+
+
+@pytest.mark.parametrize("proposer", [2, 3])
+def test_a_proposer_forms_the_majority_and_gets_its_commits_for_two_periods(proposer):
+    cluster = busy()
+    assert commits(cluster, proposer, 10)
+    assert cluster[1].appends.keys() == {proposer}
+    for is_notified in (True, False):
+        end_period(cluster)
+        assert commits(cluster)
+        assert (cluster[proposer].revision == cluster[1].revision) is is_notified
+
+
+@pytest.mark.parametrize("reader", [2, 3])
+def test_a_reader_does_not_wait_for_the_period(reader):
+    cluster = busy()
+    assert commits(cluster)
+    read = cluster[reader].read()
+    cluster.settle()
+    assert read == [cluster[1].revision]
+
+
+def test_nothing_is_deferred_to_the_holder_of_a_lease():
+    cluster = busy()
+    cluster[3].read(b"a")
+    for _ in range(3):
+        end_period(cluster)
+    assert commits(cluster)
+    assert cluster[3].replica.can_read(b"a")
+
+
+def test_a_silent_voter_delays_one_commit_by_one_period():
+    cluster = busy()
+    assert commits(cluster)
+    cluster.cut = set(cluster[1].appends)
+    assert not commits(cluster)
+    end_period(cluster)
+    assert cluster[1].revision == cluster[1].raft.last_index
+    assert commits(cluster, count=10)
+
+
+def test_a_transfer_is_not_deferred():
+    cluster = busy()
+    assert commits(cluster)
+    cluster[1].replica.transfer_leader(3)
+    cluster[1].replica.pump()
+    cluster.settle()
+    assert cluster[3].raft.role is Role.LEADER
+    assert not cluster[1].replica.is_deferring
+
+
+def test_a_removed_member_receives_its_removal():
+    cluster = busy()
+    cluster[1].replica.change_configuration(ConfigurationChange((MemberChange(ChangeKind.REMOVE, 3),)))
+    cluster[1].replica.pump()
+    cluster.settle()
+    assert not cluster[3].raft.is_member
