@@ -1,13 +1,21 @@
-"""Pacer: chooses the appends that a busy leader defers, because no caller waits for them.
+"""The work that a busy leader defers, so that a commit costs fewer messages and syncs.
 
-Belongs here: when a leader is busy, and which members need entries and commits at once. Not here: sending
-(`leader.py`), the timer (the owner). Rules: docs/design/cluster.md.
+Belongs here: which members need entries and commits at once (`Pacer`), and whether proposals wait for a
+commit (`CommitTimer`). Not here: sending (`leader.py`), periods (the owner). Rules: docs/design/cluster.md.
 
 A deferred append is like a slow one, so safety does not depend on anything in this file.
 """
 
+from collections.abc import Callable
+from typing import Final
+
 from aspenfs.cluster.leases import LeaseTable
+from aspenfs.cluster.log import RaftLog
 from aspenfs.cluster.progress import ProgressTracker
+
+_UNCOMMITTED_MIN: Final = 3  # entries; fewer callers gain more from commits that overlap
+_SYNCS_MAX: Final = 4  # the longest commit that proposals wait for, in durations of a sync
+_SAMPLES: Final = 8  # that an average spans
 
 
 class Pacer:
@@ -42,3 +50,40 @@ class Pacer:
         others = [node for node in voters if node != self._leader]
         others.sort(key=lambda node: (progress[node].match, node in waiting), reverse=True)
         return others[: len(voters) // 2]
+
+
+class CommitTimer:
+    """Compares the time until a leader's entries are committed with the time until its own disk has them.
+
+    Holding proposals back until a commit makes batches larger, but on a slow network it costs a round trip.
+    """
+
+    def __init__(self, log: RaftLog, monotonic_ns: Callable[[], int]) -> None:
+        self._log, self._now = log, monotonic_ns
+        self._index = self._began_ns = 0  # of the entry that is being timed
+        self._sync_ns: int | None = None
+        self._syncs_ns = self._commits_ns = 0  # decaying sums
+
+    def observe(self) -> None:
+        """Call it in each turn."""
+        log = self._log
+        if not self._index:
+            return
+        elapsed_ns = self._now() - self._began_ns
+        if self._sync_ns is None and log.persisted >= self._index:
+            self._sync_ns = elapsed_ns
+        if self._sync_ns is not None and log.committed >= self._index:
+            self._syncs_ns += self._sync_ns - self._syncs_ns // _SAMPLES
+            self._commits_ns += elapsed_ns - self._commits_ns // _SAMPLES
+            self._index = 0
+
+    def start(self) -> None:
+        """Times the entry that was just appended, unless an earlier one is being timed."""
+        if not self._index:
+            self._index, self._began_ns, self._sync_ns = self._log.last_index, self._now(), None
+
+    @property
+    def is_worth_waiting(self) -> bool:
+        """Whether several entries wait for their commit, and commits take little longer than syncs."""
+        uncommitted = self._log.last_index - self._log.committed
+        return uncommitted >= _UNCOMMITTED_MIN and self._commits_ns < _SYNCS_MAX * self._syncs_ns

@@ -45,6 +45,7 @@ class ProposalQueue:
 
     def _clear(self) -> None:
         self._entries: list[tuple[int, bytes]] = []
+        self._unanswered: dict[int, Message] = {}  # the last accepted PROP of each node
         self.size_bytes = 0  # 0 only if the queue is empty
 
     @property
@@ -56,7 +57,10 @@ class ProposalQueue:
         return self._accepted.get(node, 0) if self._accepted_term == self._raft.term else 0
 
     def receive(self, message: Message) -> None:
-        """Accepts the proposals of a PROP that continue the sender's sequence, and answers it."""
+        """Accepts the proposals of a PROP that continue the sender's sequence.
+
+        Their answer shares a frame with the next append. A refusal or a repetition is answered at once.
+        """
         raft, node = self._raft, message.sender
         if raft.leadership is None or message.term != raft.term:
             self._answer(message, 0, redirect=raft.leader)
@@ -81,6 +85,9 @@ class ProposalQueue:
                 self._accepted, self._accepted_term = {}, raft.term
             self._accepted[node] = last
             self.add(payloads)
+            if not gap:
+                self._unanswered[node] = message
+                return
         self._answer(message, last, redirect=raft.node_id if gap else 0)
 
     def _answer(self, request: Message, last: int, *, redirect: int) -> None:
@@ -97,17 +104,17 @@ class ProposalQueue:
             self._entries.append((_PROPOSAL, payload))
             self.size_bytes += len(payload)
 
-    def append_batch(self, bytes_min: int = 0) -> None:
-        """Moves one batch into the log, if at least `bytes_min` are queued and the leader admits it.
+    def append_batch(self, bytes_min: int = 0) -> int:
+        """Moves one batch into the log, if `bytes_min` are queued and the leader admits it; its length.
 
         Proposals of a leadership that has ended are dropped; their proposers repeat them in the next term.
         """
         raft, entries = self._raft, self._entries
         if raft.leadership is None or raft.term != self._term:
             self._clear()
-            return
+            return 0
         if self.size_bytes < bytes_min:
-            return
+            return 0
         count, size, count_max = 0, 0, min(len(entries), RAFT_APPEND_ENTRIES_MAX)
         while count < count_max and size < self._batch_bytes:
             size += len(entries[count][1])
@@ -116,9 +123,13 @@ class ProposalQueue:
         try:
             raft.leadership.propose(batch)
         except errors.AspenError:  # overloaded, or in a transfer: a later pump tries again
-            return
+            return 0
         del entries[:count]
         self.size_bytes -= size
+        while self._unanswered:
+            node, request = self._unanswered.popitem()
+            self._answer(request, self._accepted[node], redirect=0)
+        return count
 
 
 def _starts_incarnation(number: int, last: int) -> bool:

@@ -16,6 +16,7 @@ from typing import Final, Protocol
 from aspenfs import errors
 from aspenfs.cluster.membership import ConfigurationChange
 from aspenfs.cluster.messages import Message, MessageType, Ready
+from aspenfs.cluster.pacing import CommitTimer
 from aspenfs.cluster.proposals import Proposal, ProposalQueue, ProposalTracker
 from aspenfs.cluster.raft import Raft
 from aspenfs.cluster.reads import Read, ReadOwner, ReadTracker, Scope
@@ -89,6 +90,7 @@ class Replica:
         self.reads = ReadTracker(
             raft, owner, self._completions, monotonic_ns, self._is_keeping_up, incarnation=incarnation
         )
+        self._timer = CommitTimer(raft.log, monotonic_ns)
         self._leader_seen_ns = monotonic_ns()
         self._written = self._synced = 0  # tickets
         self._after_sync: deque[tuple[int, Sequence[Message]]] = deque()  # by ticket
@@ -297,12 +299,12 @@ class Replica:
     def pump(self) -> None:
         """Does all work that is possible now."""
         raft = self.raft
+        self._timer.observe()
         while True:
             if self.proposals.unsent:
                 self.proposals.send_batch()
             if self.queue.size_bytes:
-                # A sync in flight cannot commit new entries, and one write for all after it is cheaper.
-                self.queue.append_batch(_EARLY_WRITE_BYTES if self._written > self._synced else 0)
+                self._append_proposals()
             if self.reads.queued:
                 self.reads.start_round()
             if self._stalled is not None and not self._carry_out(self._stalled):
@@ -311,6 +313,12 @@ class Replica:
                 break
             self._carry_out(raft.ready())
         self._run_callbacks()
+
+    def _append_proposals(self) -> None:
+        """A sync or commit in flight cannot cover new entries, and one write for all after it is cheaper."""
+        is_early = self._written > self._synced or (self._timer.is_worth_waiting and self.is_deferring)
+        if self.queue.append_batch(_EARLY_WRITE_BYTES if is_early else 0) > 1:
+            self._timer.start()
 
     def _carry_out(self, ready: Ready) -> bool:
         """Runs the steps of docs/design/cluster.md. On a full disk it keeps `ready` and returns False."""

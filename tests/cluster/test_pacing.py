@@ -3,6 +3,7 @@
 import pytest
 
 from aspenfs.cluster.membership import ChangeKind, ConfigurationChange, MemberChange
+from aspenfs.cluster.messages import MessageType
 from aspenfs.cluster.types import Role
 from aspenfs.limits import RAFT_BUSY_COMMITS
 from tests.cluster.replicas import Replicas
@@ -36,7 +37,9 @@ def is_applied_everywhere(cluster: Replicas) -> bool:
 
 
 @pytest.mark.parametrize(("count", "learners"), [(1, (2,)), (2, ()), (3, ()), (3, (4,)), (4, ()), (5, ())])
-def test_a_commit_takes_one_append_to_each_voter_of_a_bare_majority(count, learners):
+def test_a_commit_takes_one_append_to_each_voter_of_a_bare_majority(
+    count: int, learners: tuple[int, ...]
+) -> None:
     cluster = busy(count, learners)
     assert commits(cluster, count=10)
     assert list(cluster[1].appends.values()) == [10] * (count // 2)
@@ -46,7 +49,7 @@ def test_a_commit_takes_one_append_to_each_voter_of_a_bare_majority(count, learn
     assert set(cluster[1].appends.values()) == {1}
 
 
-def test_a_calm_tick_ends_the_deferral():
+def test_a_calm_tick_ends_the_deferral() -> None:
     cluster = busy()
     assert commits(cluster, count=RAFT_BUSY_COMMITS - 1)
     cluster.tick()
@@ -56,7 +59,7 @@ def test_a_calm_tick_ends_the_deferral():
 
 
 @pytest.mark.parametrize("proposer", [2, 3])
-def test_a_proposer_forms_the_majority_and_gets_its_commits_for_two_periods(proposer):
+def test_a_proposer_forms_the_majority_and_gets_its_commits_for_two_periods(proposer: int) -> None:
     cluster = busy()
     assert commits(cluster, proposer, 10)
     assert cluster[1].appends.keys() == {proposer}
@@ -67,7 +70,7 @@ def test_a_proposer_forms_the_majority_and_gets_its_commits_for_two_periods(prop
 
 
 @pytest.mark.parametrize("reader", [2, 3])
-def test_a_reader_does_not_wait_for_the_period(reader):
+def test_a_reader_does_not_wait_for_the_period(reader: int) -> None:
     cluster = busy()
     assert commits(cluster)
     read = cluster[reader].read()
@@ -75,7 +78,7 @@ def test_a_reader_does_not_wait_for_the_period(reader):
     assert read == [cluster[1].revision]
 
 
-def test_nothing_is_deferred_to_the_holder_of_a_lease():
+def test_nothing_is_deferred_to_the_holder_of_a_lease() -> None:
     cluster = busy()
     cluster[3].read(b"a")
     for _ in range(3):
@@ -84,7 +87,7 @@ def test_nothing_is_deferred_to_the_holder_of_a_lease():
     assert cluster[3].replica.can_read(b"a")
 
 
-def test_a_silent_voter_delays_one_commit_by_one_period():
+def test_a_silent_voter_delays_one_commit_by_one_period() -> None:
     cluster = busy()
     assert commits(cluster)
     cluster.cut = set(cluster[1].appends)
@@ -94,7 +97,7 @@ def test_a_silent_voter_delays_one_commit_by_one_period():
     assert commits(cluster, count=10)
 
 
-def test_a_transfer_is_not_deferred():
+def test_a_transfer_is_not_deferred() -> None:
     cluster = busy()
     assert commits(cluster)
     cluster[1].replica.transfer_leader(3)
@@ -104,9 +107,45 @@ def test_a_transfer_is_not_deferred():
     assert not cluster[1].replica.is_deferring
 
 
-def test_a_removed_member_receives_its_removal():
+def test_a_removed_member_receives_its_removal() -> None:
     cluster = busy()
     cluster[1].replica.change_configuration(ConfigurationChange((MemberChange(ChangeKind.REMOVE, 3),)))
     cluster[1].replica.pump()
     cluster.settle()
     assert not cluster[3].raft.is_member
+
+
+def test_the_answer_to_a_proposal_leaves_with_its_append() -> None:
+    cluster = busy()
+    cluster[1].propose(b"a")
+    cluster[2].propose(b"b")
+    proposal = cluster.sent.pop()
+    cluster.sent.clear()
+    cluster[1].replica.receive(proposal)
+    cluster[1].replica.pump()
+    assert MessageType.PROP_RESP not in [one.type for one in cluster.sent]
+    cluster[1].sync()
+    assert [one.type for one in cluster.sent if one.to == 2] == [MessageType.PROP_RESP, MessageType.APP]
+
+
+@pytest.mark.parametrize(
+    ("count", "round_trip_ns", "calm_ticks", "is_held"),
+    [(3, 100, 0, True), (2, 100, 0, False), (3, 1_000, 0, False), (3, 100, 1, False)],
+)
+def test_proposals_wait_for_a_large_quick_commit_of_a_busy_leader(
+    count: int, round_trip_ns: int, calm_ticks: int, is_held: bool
+) -> None:
+    cluster = busy()
+    cluster.tick(calm_ticks)
+    leader = cluster[1]
+    for _ in range(2):
+        cluster.settle()
+        leader.propose(*[b"a"] * count)
+        cluster.now_ns += 100
+        leader.sync()
+        cluster.now_ns += round_trip_ns
+    last = leader.raft.last_index
+    results = leader.propose(b"b")
+    assert (leader.raft.last_index == last) is is_held
+    cluster.settle()
+    assert results == [last + 1]

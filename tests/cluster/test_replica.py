@@ -78,9 +78,7 @@ def test_a_proposal_inside_a_fetched_state_does_not_hold_back_later_ones(cluster
     leader, follower = cluster[1], cluster[2]
     follower.replica.suspend(DIVERGED)
     first = follower.propose(b"a")
-    leader.replica.receive(cluster.sent.pop())
-    assert cluster.sent.pop().type is MessageType.PROP_RESP
-    leader.replica.pump()
+    cluster.lost = lambda message: message.type is MessageType.PROP_RESP
     cluster.settle()
     follower.revision, follower.applied = leader.revision, leader.applied.copy()
     follower.replica.resume()
