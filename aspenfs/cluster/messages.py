@@ -142,9 +142,9 @@ def from_wire(value: object) -> Message:
     if not isinstance(value, (tuple, list)) or len(value) != _FIELDS:
         raise errors.InvalidArgument(f"a message is an array of {_FIELDS}")
     number, to, sender, term, log_term, index, commit, entries, reject, reject_hint, context, snapshot = value
-    for field in (number, to, sender, term, log_term, index, commit, reject_hint):
-        if type(field) is not int or not 0 <= field <= NUMBER_MAX:
-            raise errors.InvalidArgument("a number in a message is not one, or out of range")
+    numbers = number, to, sender, term, log_term, index, commit, reject_hint
+    if set(map(type, numbers)) != {int} or min(numbers) < 0 or max(numbers) > NUMBER_MAX:
+        raise errors.InvalidArgument("a number in a message is not one, or out of range")
     kind = _TYPES.get(number)
     if kind is None:
         raise errors.InvalidArgument(f"no message is of type {number}")
@@ -159,8 +159,8 @@ def from_wire(value: object) -> Message:
         raise errors.InvalidArgument("SNAP has a snapshot, and nothing else has")
     if snapshot is not None:
         snapshot = _read_snapshot(snapshot)
-    return Message(kind, to, sender, term, log_term, index, commit, entries, reject, reject_hint, context,
-                   snapshot)  # fmt: skip
+    return _new(Message, (kind, to, sender, term, log_term, index, commit, entries, reject, reject_hint,
+                          context, snapshot))  # fmt: skip
 
 
 def _read_entries(kind: MessageType, values: tuple[object, ...] | list[object], index: int, log_term: int,

@@ -466,6 +466,5 @@ class Raft:
         snapshot = follower.take_fetch() if follower.fetch_due else None
         committed = log.take_committed(RAFT_APPLY_BYTES_MAX) if self._can_apply else []
         must_sync = bool(entries) or hard_state is not None or truncate_after is not None
-        return Ready(
-            truncate_after, entries, hard_state, must_sync, messages, after_sync, snapshot, committed, reads
-        )
+        return tuple.__new__(Ready, (truncate_after, entries, hard_state, must_sync, messages, after_sync,
+                                     snapshot, committed, reads))  # fmt: skip

@@ -37,6 +37,7 @@ _CONFIGURATION: Final = int(EntryKind.CONFIGURATION)
 _LEADERLESS_WAIT_NS: Final = 2_000 * NS_PER_MS  # an election with a majority takes less
 _LOG_BYTES_MAX_ALONE: Final = 1 << 20
 _EARLY_WRITE_BYTES: Final = 256 << 10  # queued proposals that are worth a write during a sync
+_APPENDS: Final = frozenset((MessageType.APP, MessageType.APP_RESP))
 _REQUESTS: Final = frozenset((MessageType.PROP, MessageType.READ_INDEX, MessageType.LEASE))
 _LEASE_MESSAGES: Final = frozenset((MessageType.LEASE, MessageType.LEASE_GRANT, MessageType.LEASE_RECALL))
 
@@ -92,6 +93,7 @@ class Replica:
         )
         self._timer = CommitTimer(raft.log, monotonic_ns)
         self._leader_seen_ns = monotonic_ns()
+        self._batch_count = 0  # of the entries that were applied together last
         self._written = self._synced = 0  # tickets
         self._after_sync: deque[tuple[int, Sequence[Message]]] = deque()  # by ticket
         self._truncated: deque[tuple[int, int]] = deque()  # ticket of the write, last index that it kept
@@ -104,6 +106,11 @@ class Replica:
     def proposed_bytes(self) -> int:
         """The size of this node's unresolved proposals."""
         return self.proposals.size_bytes
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether proposals come one at a time: none is unresolved, and the last batch had only one."""
+        return not self.proposals.size_bytes and self._batch_count == 1
 
     @property
     def is_stalled(self) -> bool:
@@ -184,6 +191,9 @@ class Replica:
         if self.raft.stopped is not None:
             raise self.raft.stopped.with_traceback(None)
         kind = message.type
+        if kind in _APPENDS:  # first, because most messages are these
+            self.raft.step(message)
+            return
         if kind in _REQUESTS and self.raft.leadership is not None:
             self.raft.leadership.note_request(message.sender)
         if kind == MessageType.PROP:
@@ -238,7 +248,9 @@ class Replica:
         while truncated and truncated[0][0] <= ticket:
             truncated.popleft()
         # The sync does not cover entries that a later truncation has replaced.
-        index = min(index, raft.last_index, *(to for _, to in truncated))
+        index = min(index, raft.log.last_index)
+        for _, kept in truncated:
+            index = min(index, kept)
         term = raft.log.term_at(index)
         while self._after_sync and self._after_sync[0][0] <= ticket:
             _, messages = self._after_sync.popleft()
@@ -389,7 +401,7 @@ class Replica:
                 owner.committed(entry.index - 1)
                 self.raft.suspend(applied=entry.index - 1)
                 return
-        last = committed[-1].index
+        last, self._batch_count = committed[-1].index, len(committed)
         owner.committed(last)
         self.raft.applied_to(last)
 

@@ -82,7 +82,7 @@ def decode(data: bytes | bytearray | memoryview) -> Command:
         raise _unknown(f"a command of format {fields[0]}")
     if len(fields) != 5 or fields[0] != FORMAT:
         raise errors.InvalidArgument("not a command of a known format")
-    command = Command(*fields[1:])
+    command = tuple.__new__(Command, fields[1:])
     try:
         _check(command, len(data))
     except (TypeError, ValueError, IndexError, KeyError, AttributeError, OverflowError) as error:

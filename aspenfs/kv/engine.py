@@ -33,6 +33,7 @@ Observer = Callable[[int, Sequence[Event], object], None]
 _new = tuple.__new__
 _NS_PER_MS = 1_000_000
 _NEVER = 1 << 63
+_CONCERNED_MAX = 256  # combinations of keyspaces whose observers are cached
 _COMPACT_EVERY = 1_000  # revisions of history above HISTORY_REVISIONS that make a compaction due
 
 
@@ -63,6 +64,7 @@ class Engine:
         self._hub = Hub(self.overlay, index, event_factory)
         # Replaced, never changed in place: an observer may be added or ended during a notification.
         self._observers: list[tuple[Observer, frozenset[bytes]]] = []
+        self._concerned: dict[frozenset[bytes], list[Observer]] = {}  # a cache, by an entry's keyspaces
         self._waiters: list[tuple[int, int, Signal]] = []  # a heap; the number keeps order among equals
         self._waited = 0
         self._closed: errors.AspenError | None = None
@@ -226,10 +228,13 @@ class Engine:
 
     def _notify(self, index: int, events: Sequence[Event], origin: object) -> None:
         failure = None
-        keyspaces = {event[0][:2] for event in events}
-        for observer, wanted in self._observers:
-            if wanted and wanted.isdisjoint(keyspaces):
-                continue
+        keyspaces = frozenset([event[0][:2] for event in events])
+        concerned = self._concerned.get(keyspaces)
+        if concerned is None:
+            concerned = [one for one, wanted in self._observers if not wanted or wanted & keyspaces]
+            if len(self._concerned) < _CONCERNED_MAX:
+                self._concerned[keyspaces] = concerned
+        for observer in concerned:
             try:
                 observer(index, events, origin)
             except Exception as error:  # the entry stands, and the other observers must get it
@@ -362,9 +367,11 @@ class Engine:
         """See Store.observe. An observer must not submit commands."""
         entry = observer, frozenset(keyspaces)
         self._observers = [*self._observers, entry]
+        self._concerned.clear()
 
         def end() -> None:
             self._observers = [one for one in self._observers if one is not entry]
+            self._concerned.clear()
 
         return end
 

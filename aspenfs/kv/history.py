@@ -77,11 +77,11 @@ def compaction(state: State, index: int, revision: int) -> tuple[int, list[Effec
     for looked_at, (row_key, row) in enumerate(rows):
         if looked_at == COMPACT_REVISIONS_MAX or len(effects) >= COMPACT_EFFECTS_MAX:
             return 1, effects
-        for change in _changes(row):
-            if change.replaced:
-                effects.append((keys.version_key(change.key, change.replaced), None))
-            if change.deleted:
-                effects.append((keys.version_key(change.key, row.mod_revision), None))
+        for key, replaced, deleted in msgpack.unpackb(row.value):
+            if replaced:
+                effects.append((keys.version_key(key, replaced), None))
+            if deleted:
+                effects.append((keys.version_key(key, row.mod_revision), None))
         effects.append((row_key, None))
     return 0, effects
 

@@ -7,6 +7,7 @@ All little-endian. Equal records have equal bytes. Packing and unpacking a recor
 attributes costs about a microsecond: it is on the path of every lookup.
 """
 
+import threading
 from struct import Struct
 from struct import error as StructError
 
@@ -26,6 +27,16 @@ _pack, _unpack, _head = _FIRST.pack, _FIRST.unpack_from, _HEADER.size
 _new = tuple.__new__
 
 
+class _Packers(threading.local):
+    """One packer for each thread: a new one costs more than the rest of a record."""
+
+    def __init__(self) -> None:
+        self.pack_pairs = msgpack.Packer().pack_map_pairs
+
+
+_packers = _Packers()
+
+
 def pack(record: Record) -> bytes:
     """The stored bytes of `record`."""
     value, create, mod, version, lease, ordinal, attributes = record
@@ -38,7 +49,7 @@ def pack(record: Record) -> bytes:
         parts.append(_LEASE.pack(lease))
     if attributes:
         flags |= _ATTRIBUTED
-        packed = msgpack.packb({name: attributes[name] for name in sorted(attributes)})
+        packed = _packers.pack_pairs(sorted(attributes.items()))
         parts += (_LENGTH.pack(len(packed)), packed)
     parts[0] = _HEADER.pack(FORMAT, flags, ordinal, create, mod, version)
     parts.append(value)
@@ -75,7 +86,7 @@ def _unpack_full(data: bytes | memoryview, first: int, counts: tuple[int, int, i
                 raise _corrupt("the attributes of a record are no map")
     except (StructError, ValueError, TypeError, msgpack.UnpackException) as error:
         raise _corrupt(f"attributes or lease of a record: {error}") from error
-    return Record(bytes(data[offset:]), *counts, lease, ordinal, attributes)
+    return _new(Record, (bytes(data[offset:]), *counts, lease, ordinal, attributes))
 
 
 def _corrupt(cause: str) -> errors.Corrupt:

@@ -42,7 +42,7 @@ class Outcome(NamedTuple):
 
 def internal(index: int, value: bytes) -> Record:
     """The record of an internal key written by the entry `index`."""
-    return Record(value, index, index, 1, 0, 0, NO_ATTRIBUTES)
+    return tuple.__new__(Record, (value, index, index, 1, 0, 0, NO_ATTRIBUTES))
 
 
 def first(state: State, start: bytes, end: bytes, *, reverse: bool = False) -> tuple[bytes, Record] | None:

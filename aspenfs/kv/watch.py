@@ -114,6 +114,8 @@ class _Idle:
             for reader in self._wide:
                 if reader.wants(key):
                     found[reader] = None
+        if not found:
+            return []
         taken = [reader for reader in found if reader.next_revision <= batch.revision]
         for reader in taken:
             self.discard(reader)

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol, cast
 
 import msgpack
-import outcome
 import trio
 
 from aspenfs import errors
@@ -24,7 +23,7 @@ from aspenfs.cluster.progress import ProgressView
 from aspenfs.cluster.raft import Raft
 from aspenfs.cluster.reads import Scope
 from aspenfs.cluster.replica import Replica
-from aspenfs.cluster.types import Configuration, Done, Entry, EntryKind, HardState, Role, Snapshot
+from aspenfs.cluster.types import Configuration, Entry, EntryKind, HardState, Role, Snapshot
 from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
@@ -41,6 +40,7 @@ logger = logging.getLogger(__name__)
 
 _IDLE_TICK_SECONDS = 0.25  # a node alone sends no heartbeats
 _VOTE_BYTES = 8
+_PROPOSAL: Final = int(EntryKind.PROPOSAL)
 
 SinceIndex = tuple[int, Any]  # an index, and the value that holds from it on
 
@@ -62,6 +62,28 @@ class _Alone:
 
     def flush(self) -> None:
         pass
+
+
+class _Waiter:
+    """The result of one request to the replica, for one task. Cheaper than a `trio.Event`."""
+
+    _task: trio.lowlevel.Task | None = None
+    _is_resolved = False
+
+    def resolve(self, result: object) -> None:
+        self._result, self._is_resolved = result, True
+        if self._task is not None:
+            trio.lowlevel.reschedule(self._task)
+
+    async def wait(self) -> object:
+        if not self._is_resolved:
+            self._task = trio.lowlevel.current_task()
+            await trio.lowlevel.wait_task_rescheduled(self._abort)
+        return self._result
+
+    def _abort(self, _: object) -> trio.lowlevel.Abort:
+        self._task = None
+        return trio.lowlevel.Abort.SUCCEEDED
 
 
 class Consensus:
@@ -202,8 +224,13 @@ class Consensus:
 
         After a cancellation the command may still be applied.
         """
-        return await self._answer(lambda resolve: self.replica.propose(
-            encoded, (command, origin), resolve, repeatable=command.dedup is not None))  # fmt: skip
+        waiter, is_idle = self._new_waiter(), self.replica.is_idle
+        self.replica.propose(encoded, (command, origin), waiter.resolve, repeatable=command.dedup is not None)
+        if is_idle:
+            self._guarded(self.replica.pump)  # saves a turn of the loop; there is no batch to wait for
+        else:
+            self.wake()
+        return await waiter.wait()
 
     def raise_level(self, known: Callable[[int], int]) -> bool:
         """Proposes the highest feature level that all members support; False if it is in effect already.
@@ -218,33 +245,19 @@ class Consensus:
 
     async def read_index(self, inodes: Scope = None) -> int:
         """An evaluated index at which `inodes` were current after the call began. NoQuorum."""
-        index = await self._answer(lambda resolve: self.replica.read(resolve, inodes))
+        waiter = self._new_waiter()
+        self.replica.read(waiter.resolve, inodes)
+        self.wake()
+        index = await waiter.wait()
         if isinstance(index, errors.AspenError):
             raise index.with_traceback(None)
         assert isinstance(index, int)
         return index
 
-    async def _answer(self, ask: Callable[[Done], object]) -> object:
-        """Passes a callback to `ask`, and waits for the result that the replica gives it."""
+    def _new_waiter(self) -> _Waiter:
         if self.run_inline:
             raise errors.NoQuorum("this node does not run: there is nobody to agree with")
-        task = trio.lowlevel.current_task()
-        waits = True
-
-        def resolve(result: object) -> None:
-            nonlocal waits
-            if waits:
-                waits = False
-                trio.lowlevel.reschedule(task, outcome.Value(result))
-
-        def give_up(_: object) -> trio.lowlevel.Abort:
-            nonlocal waits
-            waits = False
-            return trio.lowlevel.Abort.SUCCEEDED
-
-        ask(resolve)
-        self.wake()
-        return await trio.lowlevel.wait_task_rescheduled(give_up)
+        return _Waiter()
 
     # --- Owner ---
 
@@ -271,8 +284,10 @@ class Consensus:
             frames.append((int(Kind.HARD_STATE), hard_state.term, 0, vote))
         frames += [(kind, term, index, data) for term, index, kind, data in entries]
         wal.append_many(frames)
-        for entry in entries:
-            self.note_term(entry.index, entry.term)
+        noted = 0
+        for term, index, _, _ in entries:
+            if term != noted:
+                self.note_term(index, noted := term)
         self.ticket += 1
         return self.ticket
 
@@ -294,7 +309,7 @@ class Consensus:
             command, origin = cast("tuple[Command, object]", context)
         elif command is None:
             try:
-                command = commands.decode(data[HEADER.size:] if entry.kind == EntryKind.PROPOSAL else data)
+                command = commands.decode(data[HEADER.size:] if entry.kind == _PROPOSAL else data)
             except errors.InvalidArgument as error:  # alike on all nodes of any release: it changes nothing
                 logger.error("index=%d not a command: %s", entry.index, error)
                 self._accept(entry.index, nothing_changed(error))

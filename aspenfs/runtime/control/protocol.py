@@ -96,7 +96,7 @@ def decode(payload: bytes) -> Message:
                                   max_map_len=CONTROL_ITEMS_MAX, max_ext_len=0)
     except (ValueError, msgpack.exceptions.UnpackException) as error:  # UnicodeDecodeError is a ValueError
         raise errors.ProtocolError(f"not msgpack that is allowed here: {error}") from None
-    if not isinstance(message, dict) or not all(isinstance(key, str) for key in message):
+    if not isinstance(message, dict) or not set(map(type, message)) <= {str}:
         raise errors.ProtocolError("a message must be a map with text keys")
     return message
 

@@ -33,6 +33,7 @@ KEYSPACE = b"k/"
 KEYSPACE_END = types.prefix_end(KEYSPACE)
 _PREFIX_BYTES = len(KEYSPACE)
 _NUMBER_MAX = (1 << 63) - 1
+_READS = (types.GET, types.RANGE)
 _OPERATORS = {"=": types.EQUAL, "!=": types.NOT_EQUAL, "<": types.LESS, ">": types.GREATER}
 _NUMBER_TARGETS = {"create": types.compare_create_revision, "mod": types.compare_mod_revision,
                    "version": types.compare_version}
@@ -130,7 +131,9 @@ def _operation(body: Any) -> Operation:
 
 
 def _several(params: Mapping[str, Any], name: str, read: Callable[[Any], T]) -> list[T]:
-    bodies = params.get(name, [])
+    if name not in params:
+        return []
+    bodies = params[name]
     if not isinstance(bodies, list):
         raise errors.InvalidArgument(f"{name} must be a list")
     if len(bodies) > TXN_OPS_MAX:
@@ -239,18 +242,21 @@ class _Keys:
         compares = _several(params, "compares", _compare)
         then, else_ = _several(params, "then", _operation), _several(params, "else", _operation)
         # What only reads is not remembered: it may be repeated, and its result may be large.
-        writes = any(operation[0] not in (types.GET, types.RANGE) for operation in chain(then, else_))
-        result = await self._store.txn(compares, self._stamped(then), self._stamped(else_),
-                                       dedup=_dedup(call) if writes else None)
+        is_remembered = "sequence" in params and any(one[0] not in _READS for one in chain(then, else_))
+        result = await self._store.txn(compares, self._stamped(then), else_ and self._stamped(else_),
+                                       dedup=_dedup(call) if is_remembered else None)
         call.accepted()
         await self._store.committed(result.revision)
-        responses = []
+        responses: list[dict[str, int] | None] = []
         ran = then if result.succeeded else else_
         for number, (operation, response) in enumerate(zip(ran, result.responses, strict=True)):
-            found = _found(operation, response)
-            for page in _pages(found):
-                await call.item({"response": number, "records": page})
-            responses.append(_summary(operation, response, found))
+            if operation[0] in _READS:
+                found = _found(operation, response)
+                for page in _pages(found):
+                    await call.item({"response": number, "records": page})
+                responses.append({"count": len(found)})
+            else:
+                responses.append(None if response is None else {"count": int(response)})
         return {"revision": result.revision, "succeeded": result.succeeded, "responses": responses}
 
     def _stamped(self, operations: Sequence[Operation]) -> list[Operation]:
@@ -339,17 +345,7 @@ def _take(found: Iterator[Found], count: int) -> Iterator[Found]:
 def _found(operation: Operation, response: Any) -> list[Found]:
     if operation[0] == types.GET:
         return [] if response is None else [(operation[1], response)]
-    return list(response) if operation[0] == types.RANGE else []
-
-
-def _summary(operation: Operation, response: Any, found: Sequence[Found]) -> dict[str, int] | None:
-    match operation[0]:
-        case types.GET | types.RANGE:
-            return {"count": len(found)}
-        case types.DELETE | types.DELETE_RANGE:
-            return {"count": int(response)}
-        case _:
-            return None
+    return list(response)
 
 
 class _Leases:

@@ -10,8 +10,7 @@ one piece: one record, one system call.
 import logging
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import trio
@@ -36,17 +35,21 @@ _MESSAGE_OVERHEAD: Final = 16
 _NOW_BYTES_MAX: Final = 16 * 1024  # that a socket surely takes, and one record holds
 
 
-@contextmanager
-def unreadable(peer: int) -> Iterator[None]:
-    """What bytes of a peer bring to light in our own reading of them ends that connection, and is logged."""
-    try:
-        yield
-    except (ProtocolError, Broken):
-        raise
-    except AspenError as error:
-        raise ProtocolError(str(error)) from None
-    except Exception as error:
-        log.exception("peers: node=%d a frame could not be read", peer)
+class FrameGuard:
+    """Turns any error in reading a peer's frame into one that ends only that connection; logs a bug."""
+
+    def __init__(self, peer: int) -> None:
+        self._peer = peer
+
+    def __enter__(self) -> None:
+        """A class, because `contextmanager` would cost as much as decoding the frame."""
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if not isinstance(error, Exception) or isinstance(error, ProtocolError | Broken):
+            return
+        if isinstance(error, AspenError):
+            raise ProtocolError(str(error)) from None
+        log.error("peers: node=%d a frame could not be read", self._peer, exc_info=error)
         raise ProtocolError("a frame that this node failed to read; its log has the cause") from error
 
 
@@ -104,9 +107,9 @@ class Channel(ABC):
         if self._writing or self._frames or self.queued_bytes > _NOW_BYTES_MAX or self.nursery is None:
             self._filled.set()
             return
-        parts, size = self._take()
-        self._send_now(parts[0])
-        self.queued_bytes -= size
+        self._send_now(frames.encode_messages(self._messages))
+        self._messages.clear()
+        self.queued_bytes = 0
         self._drained.set()
 
     def _send_now(self, data: bytes) -> None:

@@ -35,7 +35,7 @@ from aspenfs.runtime.machine.identity import Incarnation
 from aspenfs.runtime.peers import addresses, ca, frames
 from aspenfs.runtime.peers.addresses import Address
 from aspenfs.runtime.peers.ca import NodeName
-from aspenfs.runtime.peers.channel import Channel, unreadable
+from aspenfs.runtime.peers.channel import Channel, FrameGuard
 from aspenfs.runtime.peers.frames import Hello, LinkKind, Parts, Type, Welcome
 from aspenfs.runtime.peers.stream import Broken, TlsStream
 
@@ -172,9 +172,10 @@ class Outgoing(Channel):
     # --- what comes in ---
 
     async def _read(self) -> None:
+        guard = FrameGuard(self.peer)
         while True:
             for frame in await self.stream.receive(PEER_FRAME_BYTES_MAX):
-                with unreadable(self.peer):
+                with guard:
                     self._take_in(*frames.split(frame))
 
     def _take_in(self, kind: int, payload: memoryview) -> None:

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from itertools import count
 from typing import Any, NamedTuple
 
+import msgpack
 import trio
 from cryptography import x509
 
@@ -84,6 +85,7 @@ class PeerNetwork:
         self.deliver = deliver
         self.handlers: dict[str, Handler] = {}
         self._gathers = gathers
+        self._pack = msgpack.Packer().pack  # a new one costs more than a message
         self._gathered: dict[int, Channel] = {}  # channels whose messages wait for `flush`
         self.strangers: Strangers | None = None  # answers clients without a certificate (`admission.py`)
         self.ports: list[int] = []  # listened on, while `run` runs
@@ -111,7 +113,7 @@ class PeerNetwork:
         """Raft messages: in order while connected; may be lost, never blocks. With `gathers` they wait for
         `flush`."""
         link = self._links.get((to, LinkKind.MESSAGES))
-        if link is None or link.channel is None or not link.channel.push_message(frames.pack(message)):
+        if link is None or link.channel is None or not link.channel.push_message(self._pack(message)):
             self._report_lost(to)
         elif self._gathers:
             self._gathered[to] = link.channel

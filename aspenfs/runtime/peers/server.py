@@ -36,7 +36,7 @@ from aspenfs.limits import (
 from aspenfs.runtime.peers import addresses, ca, frames
 from aspenfs.runtime.peers.addresses import Address
 from aspenfs.runtime.peers.ca import NodeName
-from aspenfs.runtime.peers.channel import Channel, unreadable
+from aspenfs.runtime.peers.channel import Channel, FrameGuard
 from aspenfs.runtime.peers.frames import Hello, Parts, Request, Type, Welcome
 from aspenfs.runtime.peers.links import UNSENT_BYTES
 from aspenfs.runtime.peers.stream import Broken, TlsStream
@@ -93,9 +93,10 @@ class Incoming(Channel):
         self._running: dict[int, trio.CancelScope] = {}
 
     async def _read(self) -> None:
+        guard = FrameGuard(self.peer)
         while True:
             for frame in await self.stream.receive(PEER_FRAME_BYTES_MAX):
-                with unreadable(self.peer):
+                with guard:
                     messages = self._take_in(*frames.split(frame))
                 if messages:
                     self._owner.deliver(self.peer, messages)

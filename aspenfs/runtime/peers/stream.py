@@ -151,6 +151,11 @@ class TlsStream:
         They are valid until the next call, except that one larger than the buffer is the caller's.
         ProtocolError for a length of 0 or above the bound; Broken at the end of the connection.
         """
+        if self._start == self._end:
+            self._start = self._end = 0
+            if self._broken is None and not self._incoming.pending and not self._tls.pending():
+                await self._fill()  # as below, without looking for frames in empty buffers
+            self._decrypt()
         while True:
             frames, wanted = self._cut(frame_bytes_max)
             if frames:
