@@ -51,7 +51,7 @@ class Network(Protocol):
     def send(self, to: int, message: Message) -> None: ...
 
     def flush(self) -> None:
-        """Transmits the buffered messages; called after each turn."""
+        """Transmits the buffered messages; called before entries are evaluated, and after each turn."""
 
 
 class _Alone:
@@ -106,7 +106,7 @@ class Consensus:
         self.unreadable: Final[list[Callable[[errors.Corrupt], object]]] = []
         self.snapshot_wanted: Final[list[Callable[[Snapshot, int], object]]] = []
         self.configuration_changed: Final[list[Callable[[Configuration], object]]] = []
-        self._sync_due = False  # at the end of this turn
+        self._sync_due = self._has_messages = False  # for `_start_io`
         self.run_inline = True  # no task runs, so `wake` pumps by itself
 
     def start(self, raft: Raft, monotonic_ns: Callable[[], int], incarnation: int,
@@ -185,7 +185,11 @@ class Consensus:
         except Exception as error:
             self._failed(error)
             return
-        # Send first: the other members' syncs end later than the local one.
+        self._start_io()
+
+    def _start_io(self) -> None:
+        """Sends first, because the other members' syncs end later than the local one."""
+        self._has_messages = False
         self._network.flush()
         if self._sync_due:
             self._sync_due = False
@@ -297,9 +301,12 @@ class Consensus:
         self._sync_due = True
 
     def send(self, to: int, message: Message) -> None:
+        self._has_messages = True
         self._network.send(to, message)
 
     def apply(self, entry: Entry, context: object) -> object:
+        if self._has_messages or self._sync_due:
+            self._start_io()  # the disk and the other members work while this node evaluates
         data, command = entry.data, self._pending.take(entry)
         if not data:
             self._accept(entry.index, nothing_changed(None))
