@@ -131,6 +131,19 @@ class Node(Mount):
     def figure(self, name: str) -> int:
         return int(self.call("status")["figures"][name])
 
+    def catch_up(self) -> None:
+        """Returns when this node has applied all earlier commits and has invalidated its kernel's caches.
+
+        Cached names, stat(2), cluster/, `stale` mounts and unsealing pass no barrier, and that of open(2)
+        covers one file only. That of a listing covers everything.
+        """
+        self.sh("ls files")
+        assert wait_for(lambda: not self.figure("invalidations_pending"), WAIT_S)
+
+    def wait_leaderless(self) -> None:
+        """Waits until this node, cut off from the majority, has no leader, and so no lease to read under."""
+        assert wait_for(lambda: self.call("status")["leader"] is None, WAIT_S)
+
     # --- life ---
 
     @property

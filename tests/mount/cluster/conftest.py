@@ -42,10 +42,8 @@ def cluster(shared_cluster: Cluster) -> Iterator[Cluster]:
     shared_cluster.wait_healthy()
     shared_cluster[1].sh("find files kv -mindepth 1 -delete")
     assert len(set(shared_cluster.digests().values())) == 1
-    # No kernel may show the next test a deleted name.
-    shared_cluster.wait_for(
-        lambda: not any(node.call("status")["figures"]["invalidations_pending"] for node in shared_cluster)
-    )
+    for node in shared_cluster:
+        node.catch_up()  # no kernel may show the next test a deleted name
     shared_cluster.rest()
 
 

@@ -69,6 +69,7 @@ def test_a_tree_in_one_module_and_one_line(cluster: Cluster) -> None:
     assert [chunks(node) for node in cluster] == [1, 1, 1]
     assert [read(node, "large") for node in cluster] == [large] * 3
     first.kill()
+    cluster.wait_leader(but=first)  # an election may outlast the shortened timeout
     assert read(second, "large") == large
     first.start()
     cluster.wait_healthy()

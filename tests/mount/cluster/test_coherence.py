@@ -173,7 +173,7 @@ def steps():
 """) as step:  # fmt: skip
         assert step() == "in"
         first.sh("rmdir files/cwd")
-        second.sh("ls files")  # a barrier: the second host has applied the removal
+        second.catch_up()
         time.sleep(KEPT_S + 0.2)
         assert step() == "0"
         assert step() == "gone"
@@ -374,9 +374,11 @@ def test_git_in_one_work_tree_from_two_hosts_in_turn(cluster: Cluster) -> None:
             f"echo {n} >> files/work/f && echo {n} > files/work/g{n} && {git} add -A && {git} commit -qm {n}"
         )
         other = (first, second)[1 - n % 2]
+        other.catch_up()  # git replaces the index and refs, whose names the other kernel has cached
         assert other.sh(f"{git} status --porcelain") == ""
         assert other.sh(f"{git} log -1 --format=%s").strip() == str(n)
     first.sh(f"{git} checkout -qb side && rm files/work/g1 && {git} commit -qam side")
+    second.catch_up()
     second.sh(f"{git} checkout -q main && {git} merge -q side && {git} gc -q")
     assert third.sh(f"{git} fsck --strict 2>&1; {git} status --porcelain; ls files/work").split() == [
         "f", *(f"g{n}" for n in range(2, 9))

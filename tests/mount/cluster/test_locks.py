@@ -116,7 +116,7 @@ def test_a_killed_holder_and_an_interrupted_waiter_leave_nothing_behind(cluster:
     with running(first, "hold", "flock", "files/f") as holder:
         assert says(holder) == "locked"
         assert not is_free(second)
-        third.sh("ls files")  # a barrier, which cluster/ does not run
+        third.catch_up()
         shown = third.sh("cat cluster/locks")
         assert "n1" in shown
         assert "flock  exclusive  all" in shown

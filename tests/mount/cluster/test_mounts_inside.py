@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.mount.cluster.test_catching_up import WHOLE_STATE, outrun_log
+from tests.mount.cluster.test_coherence import KEPT_S
 from tests.mount.cluster.test_divergence import spoil
 from tests.mount.clusters import Cluster, Ended, Node
 from tests.mount.networks import usable_network, without_mounts
@@ -106,7 +107,8 @@ def test_mounts_inside_stay_and_can_be_reached_without_a_majority(pair: Cluster)
     try:
         second.sh("echo more > files/there/other")
         pair.isolate(second)
-        time.sleep(1)  # it reads until its lease ends, after 0.64 s at most
+        second.wait_leaderless()
+        time.sleep(KEPT_S)  # cached names expire, so that the kernel looks them up again
         assert container.look() == MOUNTED
         for command in ("cat files/there/other", "stat files/there/other", "ls files/there"):
             with pytest.raises(Ended, match=os.strerror(errno.ETIMEDOUT)):

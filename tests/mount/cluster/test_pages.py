@@ -4,7 +4,6 @@ import json
 from pathlib import Path
 
 from tests.mount.clusters import Cluster, Node
-from tests.mount.mounting import wait_for
 from tests.mount.networks import free_port
 from tests.runtime.http.test_certificate import make
 
@@ -37,5 +36,5 @@ def test_a_session_holds_on_every_node_and_shows_the_health_without_a_majority(t
         assert curl(one, "/forge/demo/-/issues/new", "-d", "title=Everywhere").startswith("HTTP/1.1 303")
         assert "Everywhere" in curl(two, "/forge/demo/-/issues/1")
         one.kill()
-        assert wait_for(lambda: (two.status() or {}).get("leader", "?") is None, 60)
+        two.wait_leaderless()
         assert "not healthy" in curl(two, "/cluster")

@@ -22,12 +22,14 @@ def test_a_minority_refuses_writes_and_fresh_reads_and_stale_mounts_go_on_readin
     first, second, third = cluster
     # Each waits in a directory of its own: the kernel has a directory locked while it waits for a name in it.
     first.sh("echo there > files/there; echo there > kv/there; mkdir files/elsewhere")
+    third.catch_up()
     third.stop()
     third.start("consistency=stale")
     third.sh("cat files/there kv/there")
     cluster.isolate(first)
     cluster.part(second, third)
-    cluster.wait_for(lambda: cluster.leader() is None)
+    for node in cluster:
+        node.wait_leaderless()
     with ThreadPoolExecutor() as pool:
         begun = time.monotonic()
         waiting = [

@@ -23,7 +23,7 @@ def test_a_survivor_goes_on_as_a_new_cluster(own_cluster: Cluster) -> None:
 
     two.kill()
     three.kill()
-    cluster.wait_for(lambda: cluster.leader() is None)
+    one.wait_leaderless()
     backup = str(one.base / "survivor.aspen")
     assert "majority" in one.refused("backup", backup)
     assert not os.path.exists(backup)

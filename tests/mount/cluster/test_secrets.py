@@ -15,6 +15,8 @@ def opened(cluster: Cluster) -> Cluster:
     """The cluster with its secrets open on every node."""
     if not json.loads(cluster[1].aspen("secrets", "read", "sys/init", "--json"))["initialized"]:
         KEYS[0] = json.loads(cluster[1].aspen("secrets", "init", "--json"))["keys_base64"]
+        for node in cluster:
+            node.catch_up()
     unseal(cluster[1], "--cluster")
     return cluster
 

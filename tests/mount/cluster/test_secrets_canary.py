@@ -192,6 +192,7 @@ def test_no_secret_is_in_any_byte_that_three_hosts_keep(own_cluster: Cluster) ->
     canary.needles.add("the root token", made["root_token"])
     for number, share in enumerate(made["keys"], 1):
         canary.needles.add(f"share {number}", bytes.fromhex(share)[:-1])
+    two.catch_up()
     unseal(two, made["keys"][:3])
     with closing(Api(one)) as api:
         through_kv(api, canary)

@@ -54,6 +54,8 @@ async def cluster_with_members(directory: Path) -> AsyncIterator[tuple[StoreClus
             )
             wire.handlers[node, CHANGE] = members.answer  # type: ignore[assignment]  # NodeId is an int
             await members.introduce(f"n{node}", [f"192.0.2.{node}:7420"], b"", 1)
+        for store in cluster.stores.values():
+            await store.barrier()  # each has the rows of the others
         yield cluster, everybody
 
 
@@ -101,6 +103,7 @@ def test_leader_is_removed_while_others_write(tmp_path: Path) -> None:
                 so_far = written
                 await until(lambda: written > so_far + 20)
                 nursery.cancel_scope.cancel()
+            await cluster.stores[staying[0]].barrier()
             assert everybody[staying[0]].table()[leader].state == "removed"
 
     trio.run(main)

@@ -39,6 +39,7 @@ class Nodes:
 
     async def write_level(self, node: int, level: int) -> None:
         """As a node of another release, or a leader of release 0.1.0, leaves the row."""
+        await self.cluster.stores[1].barrier()
         row = rows.pack(self.members[1].table()[node]._replace(level=level))
         await self.cluster.stores[1].txn([], [put(rows.key_of(node), row)])
 
