@@ -13,7 +13,6 @@ from aspenfs.cli.output import EXIT_CODES_HELP, failures, flush, local_time, pri
 from aspenfs.cli.table import print_table
 from aspenfs.runtime.peers import addresses
 
-_TTL_MS = 15 * 60_000
 _MS_PER_S, _NS_PER_S = 1_000, 1_000_000_000
 
 

@@ -25,18 +25,16 @@ DIRECT_IO_ALLOW_MMAP: Final = 1 << 36  # files past the page cache can be mapped
 
 
 class Handshake:
-    """Bits to set in, and to clear from, the reply to INIT. `agreed` are those of `wanted` that the kernel
-    offered; 0 before it has asked."""
+    """Bits to set in, and to clear from, the reply to INIT."""
 
     def __init__(self, wanted: int, unwanted: int = 0) -> None:
         self.wanted, self.unwanted = wanted, unwanted
-        self.agreed = 0
 
     def initialised(self, header: tap.Header, arguments: bytes) -> bool:
         """Sees the kernel's INIT; libfuse answers it. A `tap.Taker`."""
         _, _, _, flags, flags2 = _INIT_IN.unpack_from(arguments.ljust(_INIT_IN.size, b"\0"))
         offered = flags | (flags2 << 32 if flags & _INIT_EXT else 0)
-        self.agreed = agreed = self.wanted & offered
+        agreed = self.wanted & offered
         extended = _INIT_EXT if agreed > _WORD else 0
         tap.patch(header.unique, _FLAGS_AT, agreed & _WORD | extended, self.unwanted & _WORD)
         if agreed > _WORD:

@@ -262,20 +262,3 @@ def set_read_ahead(directory: str | os.PathLike[str], kib: int) -> None:
     if mount is None:
         raise OSError(errno.ENOENT, "nothing is mounted here", os.fspath(directory))
     (BDI / f"{mount.major}:{mount.minor}" / "read_ahead_kb").write_text(f"{kib}\n")
-
-
-def raise_background_limits(
-    connection: int, max_background: int, congestion_threshold: int, *, fusectl: Path = FUSECTL
-) -> bool:
-    """More read-aheads and asynchronous requests at once than the kernel's 12; never lowers. For root.
-
-    False, with nothing changed, where fusectl is not mounted or does not show the connection.
-    """
-    control = fusectl / str(connection)
-    wanted = {"max_background": max_background, "congestion_threshold": congestion_threshold}
-    if not all((control / name).exists() for name in wanted):
-        return False
-    for name, value in wanted.items():
-        if int((control / name).read_text()) < value:
-            (control / name).write_text(f"{value}\n")
-    return True

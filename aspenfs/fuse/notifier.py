@@ -167,7 +167,7 @@ class Notifier:
         with self._changed:
             inodes = self._inodes
             noted = inodes.get(inode)
-            if noted is None and not self._has_room():
+            if noted is None and not self._admit():
                 return
             if noted is None:
                 _count_up(self._untold, inode)
@@ -252,8 +252,8 @@ class Notifier:
         if self._idle:
             self._changed.notify()
 
-    def _has_room(self) -> bool:
-        """False if the note is not needed: everything will be told, or nothing any more."""
+    def _admit(self) -> bool:
+        """Returns True if another inode may be queued. A full queue invalidates all inodes instead."""
         if self._everything or self._stopping:
             return False
         if len(self._inodes) < self._pending_max:

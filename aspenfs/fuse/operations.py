@@ -20,7 +20,6 @@ from aspenfs import errors
 from aspenfs.fuse import tap
 from aspenfs.fuse.endless import EndlessFiles
 from aspenfs.fuse.listed import Listed
-from aspenfs.limits import KIB
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, CacheTimeouts
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
@@ -29,7 +28,6 @@ from aspenfs.vfs.tree import Attr, NeverThere, SetAttr
 log = logging.getLogger(__name__)
 
 Method = TypeVar("Method", bound=Callable[..., Awaitable[Any]])
-READDIR_BYTES: Final = 32 * KIB  # what getdents(2) of the C library asks for
 DIRENTPLUS_BYTES_MIN: Final = 160  # linux/fuse.h, struct fuse_direntplus and a short name
 DOTS: Final = 2  # . and .. come before a directory's own entries, at positions 1 and 2
 FUSEError = pyfuse3.FUSEError

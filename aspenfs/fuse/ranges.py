@@ -32,7 +32,6 @@ _LSEEK_IN: Final = struct.Struct("=QQI4x")  # handle, offset, whence
 # Handle and offset of the source; inode, handle and offset of the target; length, flags.
 _COPY_FILE_RANGE_IN: Final = struct.Struct("=7Q")
 _CREATE_IN: Final = struct.Struct("=IIII")  # flags, mode, umask, open flags; then a name that means nothing
-_STATX_IN: Final = struct.Struct("=I4xQII")  # flags, handle, flags and mask of statx(2)
 _U64: Final = struct.Struct("=Q")
 _WRITE_OUT: Final = struct.Struct("=I4x")  # bytes
 # struct fuse_entry_out: inode, generation, seconds and ns for which the entry and the attributes are good;

@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, NewType
 
 Revision = NewType("Revision", int)  # index of the log entry that made it; first entry is 1
-LeaseId = NewType("LeaseId", int)
 Attributes = Mapping[str, int | bytes | str]
 
 NO_ATTRIBUTES: Attributes = {}

@@ -101,10 +101,6 @@ class History:
             if not call.taken_back
         ]
 
-    def open_calls(self) -> list[Operation]:
-        """Those that have neither returned nor been refused."""
-        return [operation for operation in self.operations() if not operation.known]
-
 
 class Unique:
     """Values that no two writes share, so that a read tells which write it saw."""

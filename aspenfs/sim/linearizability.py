@@ -176,7 +176,7 @@ class _Search:
                 one = known[number := operation_at[place]]
                 self.steps += 1
                 fits, after = model.step(self.state, one, one.result)
-                if fits and self._is_new(placed := self.placed | 1 << number, after, self.used):
+                if fits and self._visit(placed := self.placed | 1 << number, after, self.used):
                     self._push(place)
                     self.state, self.placed = after, placed
                     place = following[0]
@@ -217,10 +217,11 @@ class _Search:
             self.steps += 1
             fits, after = self.model.step(self.state, one, UNKNOWN)
             used = self.used | 1 << number
-            if fits and after != self.state and self._is_new(self.placed, after, used):
+            if fits and after != self.state and self._visit(self.placed, after, used):
                 self.waiting.append(_Loose(after, used, (*self.chain, number)))
 
-    def _is_new(self, placed: int, state: Hashable, used: int) -> bool:
+    def _visit(self, placed: int, state: Hashable, used: int) -> bool:
+        """Records a point of the search. Returns False if an earlier one covers it."""
         sets = self.seen.setdefault((placed, state), [])
         if any(fewer & used == fewer for fewer in sets):
             return False

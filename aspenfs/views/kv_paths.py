@@ -134,17 +134,6 @@ def _continuation(prefix: bytes, name: bytes) -> Child | None:
     return Child(None, directory)
 
 
-def component_names(component: bytes) -> list[bytes]:
-    """The names of one component: one, or continuation directories and the rest."""
-    names = []
-    while len(name := escape(component)) > NAME_BYTES_MAX:
-        piece = first_piece(component)
-        names.append(escape(piece) + CONTINUED)
-        component = component[len(piece):]
-    names.append(name)
-    return names
-
-
 def levels(prefix: bytes) -> Iterator[Level]:
     """The directories that lead to the directory `prefix`, and it, from the top."""
     start, parent = 0, b""

@@ -7,7 +7,6 @@ from click.testing import CliRunner, Result
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
 from aspenfs.runtime.control.command import Call
-from aspenfs.runtime.control.protocol import SOCKET_NAME
 from tests.runtime.controlled import Daemon, short_directory
 
 SHOWN = {"id": 1, "partitions": [{"first": 0, "end": 5}]}
@@ -25,7 +24,7 @@ def run(line: str, *answers: Any) -> tuple[Result, list[Any]]:
         return answer
 
     methods = {f"topic.{name}": handle for name in ("show", "publish", "read", "download")}
-    with short_directory() as directory, Daemon(directory / SOCKET_NAME, extra=methods):
+    with short_directory() as directory, Daemon(directory / "ctl.sock", extra=methods):
         arguments = ["--state-dir", str(directory), "--timeout", "60", "topic", *line.split()]
         return CliRunner().invoke(aspen, arguments), requests
 

@@ -187,19 +187,6 @@ def test_set_read_ahead_changes_the_mount_and_nothing_else(mountpoint: Path) -> 
         mounts.set_read_ahead(mountpoint, 1024)
 
 
-@on_mount
-def test_background_limits_are_raised_and_never_lowered(mountpoint: Path, fusectl: Path) -> None:
-    with ToyDaemon(mountpoint) as toy:
-        toy.run_in_mount("os.stat(m)")  # the reply to INIT sets the limits too: let it come first
-        connection = toy.ask("connection")["connection"]
-        assert mounts.raise_background_limits(connection, 64, 48, fusectl=fusectl)
-        assert mounts.raise_background_limits(connection, 20, 10, fusectl=fusectl)
-        control = fusectl / str(connection)
-        assert (control / "max_background").read_text() == "64\n"
-        assert (control / "congestion_threshold").read_text() == "48\n"
-        assert not mounts.raise_background_limits(connection, 64, 48, fusectl=mountpoint.parent)
-
-
 def test_abort_reports_a_forced_unmount_that_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     table = tmp_path / "mountinfo"
     table.write_text(f"55 22 0:51 / {tmp_path}/gone rw - fuse.aspen demo rw\n")

@@ -8,7 +8,6 @@ from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
 from aspenfs.views.kv_paths import (
     VALUE_NAME,
     child,
-    component_names,
     escape,
     is_continuation,
     key_of,
@@ -123,7 +122,7 @@ def test_what_unescapes_is_the_escape_of_it(name: bytes) -> None:
 def test_names_of_a_long_component_share_what_its_bytes_share(size: int, byte: bytes, tail: bytes) -> None:
     component = byte * size
     longer = component + tail.replace(b"/", b"")
-    short, long_ = component_names(component), component_names(longer)
+    short, long_ = path_of(component), path_of(longer)
     # A directory that one of them is in is the directory of both, as far as pieces are full in both.
     assert long_[: len(short) - 1] == short[:-1]
 

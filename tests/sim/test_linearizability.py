@@ -281,7 +281,7 @@ def test_history_survives_being_written_down() -> None:
     file = io.StringIO()
     save(recorded.operations(), file)
     assert list(load(file.getvalue().splitlines())) == recorded.operations()
-    assert [one.name for one in recorded.open_calls()] == ["append"]
+    assert [one.name for one in recorded.operations() if not one.known] == ["append"]
 
 
 def test_unique_values_are_unique() -> None:

@@ -61,7 +61,7 @@ class Fetcher:
         self._background = trio.CapacityLimiter(CHUNK_FETCH_REQUESTS_MAX)
         self._load: dict[int, int] = {}  # requests under way
         self._failed_ns: dict[int, int] = {}
-        self.fetched_bytes = self.fetched_chunks = 0
+        self.fetched_bytes = 0
         self.active_ns = 0  # when a reader waited last
 
     def start(self, nursery: trio.Nursery) -> None:
@@ -203,7 +203,6 @@ class Fetcher:
             logger.error("node=%d chunk=%s is not what it sent", node, want.digest.hex())
             return
         self.fetched_bytes += len(data)
-        self.fetched_chunks += 1
         if want.waiting:
             want.data = data
         want.found, want.kept = True, self.keep(want.digest, data)

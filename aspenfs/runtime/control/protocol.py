@@ -28,7 +28,6 @@ GREETING = "aspen-control"
 VERSION = 1
 HEADER_BYTES = 4
 CLIENT_ID_BYTES = 16
-SOCKET_NAME = "ctl.sock"
 SOCKET_PATH_BYTES_MAX = 107  # sun_path of Linux is 108 bytes with its closing NUL
 _BEFORE_ID, _BEFORE_ITEM = b"\x82\xa2id", b"\xa4item"  # msgpack: a map of two, and its keys
 

@@ -192,12 +192,12 @@ class KvArea(Area):
         self._writers.setdefault(secret, []).append(writer)
 
     def closed(self, secret: str, writer: "Writer") -> None:
-        self.is_made(secret)
+        self.forget_new(secret)
         self._writers[secret].remove(writer)
         if not self._writers[secret]:
             del self._writers[secret]
 
-    def is_made(self, secret: str) -> None:
+    def forget_new(self, secret: str) -> None:
         """It has a version now, or never gets one."""
         self._new.pop(secret, None)
 
@@ -273,7 +273,7 @@ class Writer(Draft):
             self._committing = False
         if self._seen is not None:
             self._seen = number
-        self._area.is_made(self._secret)
+        self._area.forget_new(self._secret)
 
     async def flush(self, thread: int = 0) -> None:
         if same_process(thread, self._who.identity.pid or 0):
