@@ -32,7 +32,7 @@ def verify(
         segment = segments.segments.get(number)
         if segment is None:
             continue
-        table = segments.table(segment)
+        table = segments.files.table(segment)
         for offset, size in list(table.damaged):
             what = "the segment's header" if offset < SEGMENT_HEADER_BYTES else "a stretch of lost records"
             advice = "its chunks are missing: restore them from a peer or a backup"
@@ -43,9 +43,9 @@ def verify(
                 continue
             digest: bytes | None = None
             try:
-                header = segments.header(location)
+                header = segments.files.header(location)
                 digest = header.digest
-                segments.chunk(location, header)
+                segments.files.chunk(location, header)
             except Corrupt as problem:
                 damaged.add(location)
                 if quarantine:
@@ -68,11 +68,11 @@ def walk(segments: SegmentSet, index: BlobIndex, only: int | None) -> Iterator[b
         segment = segments.segments.get(number)
         if segment is None:
             continue
-        for prefix, offset, _ in segments.table(segment).chunks():
+        for prefix, offset, _ in segments.files.table(segment).chunks():
             location = location_of(number, offset)
             if number in segments.segments and index.contains(prefix, location):
                 try:
-                    digest = segments.header(location).digest
+                    digest = segments.files.header(location).digest
                 except Corrupt:
                     continue  # who reads it, or `verify`, finds that out
                 yield digest
@@ -83,13 +83,13 @@ def _clear(segments: SegmentSet, segment: Segment, table: Table) -> None:
         for offset, size in table.damaged:
             _put_aside(segments, segment, offset, size)
         table.damaged = []
-        segments.replace_table(segment, table)
+        segments.files.replace_table(segment, table)
     segment.kept = False
 
 
 def _put_aside(segments: SegmentSet, segment: Segment, offset: int, size: int) -> None:
     try:
-        data = segments.raw(segment, offset, size)
+        data = segments.files.raw(segment, offset, size)
     except Corrupt:
         data = b""  # the disk does not give the bytes at all
-    segments.save_aside(f"{segment.id:08x}-{offset:08x}", data)
+    segments.files.save_aside(f"{segment.id:08x}-{offset:08x}", data)

@@ -79,7 +79,7 @@ class _Move:
     ) -> None:
         self.tombstones = 0  # still needed: their chunk lies in a segment that is still there
         self._segments, self._index, self._damaged = segments, index, damaged
-        self._segment, self._table = segment, segments.table(segment)
+        self._segment, self._table = segment, segments.files.table(segment)
         self._step_bytes = step_bytes
         self._base = location_of(segment.id, 0)
 
@@ -126,14 +126,14 @@ class _Move:
     def _move_chunk(self, prefix: int, location: int) -> int:
         """Bytes copied: 0 if another good copy is there (an earlier collection was interrupted)."""
         segments = self._segments
-        header = segments.header(location)
-        chunk = segments.chunk(location, header)
+        header = segments.files.header(location)
+        chunk = segments.files.chunk(location, header)
         for other in self._index.find(prefix):
             if other >> 32 != location >> 32 and other >> 32 in segments.segments:
                 try:
-                    there = segments.header(other)
+                    there = segments.files.header(other)
                     if there.digest == header.digest:
-                        segments.chunk(other, there)
+                        segments.files.chunk(other, there)
                         return 0
                 except Corrupt:
                     self._damaged.add(other)
@@ -147,7 +147,7 @@ class _Move:
             if self._is_needed(tombstone):
                 cost += _RECORD_COST
                 try:
-                    digest = segments.header(self._base | tombstone.offset).digest
+                    digest = segments.files.header(self._base | tombstone.offset).digest
                 except Corrupt:
                     digest = bytes(32)  # for readers of the file only; the location is what counts
                 segments.append_tombstone(digest, tombstone.target, tombstone.length)

@@ -48,14 +48,14 @@ class SegmentFiles:
     def table(self, segment: Segment) -> fmt.Table:
         table = segment.table  # read once: `sync` may be sealing this segment
         if table is None:
-            table = self._read_table(segment.id)
+            table = self.read_table(segment.id)
         if table is None:  # gone bad since it was opened: the segment still knows
-            table = scan(self._file(segment), segment.id).table
+            table = scan(self.open(segment), segment.id).table
         return table
 
-    def _read_table(self, number: int) -> fmt.Table | None:
+    def read_table(self, number: int) -> fmt.Table | None:
         try:
-            file = self._disk.open(self._path(fmt.table_name(number)))
+            file = self._disk.open(self.path(fmt.table_name(number)))
         except FileNotFoundError:
             return None
         try:
@@ -65,14 +65,14 @@ class SegmentFiles:
         finally:
             file.close()
 
-    def _write_table(self, segment: Segment) -> None:
+    def write_table(self, segment: Segment) -> None:
         """Only for segments whose bytes are durable. Without room the table stays in memory."""
         table = segment.table
         if table is None:
             return
         data = table.encode(segment.id)
         try:
-            file = self._disk.open(self._path(fmt.table_name(segment.id)), create=True)
+            file = self._disk.open(self.path(fmt.table_name(segment.id)), create=True)
             try:
                 file.pwrite(data, 0)
                 file.truncate(len(data))
@@ -84,7 +84,7 @@ class SegmentFiles:
 
     def replace_table(self, segment: Segment, table: fmt.Table) -> None:
         segment.table = table
-        self._write_table(segment)
+        self.write_table(segment)
 
     # --- reading ---
 
@@ -111,13 +111,16 @@ class SegmentFiles:
 
     def _pread(self, segment: Segment, size: int, offset: int) -> bytes:
         try:
-            return (segment.file or self._file(segment)).pread(size, offset)
+            return (segment.file or self.open(segment)).pread(size, offset)
         except OSError as error:
             if error.errno not in (errno.EIO, errno.ENOENT):  # out of handles or memory: try again
                 raise StorageError(f"{segment.path}: {error.strerror}") from error
             raise Corrupt(segment.path, offset, f"can not be read: {error.strerror}", _ADVICE) from error
 
-    def _file(self, segment: Segment) -> DiskFile:
+    # --- handles ---
+
+    def open(self, segment: Segment) -> DiskFile:
+        """The segment's handle. That of a sealed segment may be closed by the next call."""
         file = segment.file
         if file is None:
             while len(self._opened) >= limits.BLOB_OPEN_FILES_MAX:
@@ -134,9 +137,28 @@ class SegmentFiles:
             self._opened.append(segment)
         return file
 
+    def add(self, segment: Segment) -> None:
+        """Registers a new segment, whose file is open."""
+        self._opened.append(segment)
+        self.segments[segment.id] = segment
+
+    def detach(self, segment: Segment) -> DiskFile:
+        """Hands the segment's handle over to the caller, who closes it."""
+        file = self.open(segment)
+        self._opened.remove(segment)
+        segment.file = None
+        return file
+
+    def close(self) -> None:
+        for segment in self._opened:
+            if segment.file is not None:
+                segment.file.close()
+                segment.file = None
+        self._opened.clear()
+
     # --- removing, saving ---
 
-    def _unlink(self, segment: Segment, *, with_table: bool) -> None:
+    def unlink(self, segment: Segment, *, with_table: bool) -> None:
         if segment.file is not None:
             segment.file.close()
             segment.file = None
@@ -144,11 +166,11 @@ class SegmentFiles:
         self._disk.unlink(segment.path)
         if with_table:
             with contextlib.suppress(FileNotFoundError):  # never written for want of room
-                self._disk.unlink(self._path(fmt.table_name(segment.id)))
+                self._disk.unlink(self.path(fmt.table_name(segment.id)))
 
     def save_aside(self, name: str, data: bytes) -> None:
         """Into `quarantine/`, durable: bytes that nobody could read, for whoever wants to try."""
-        home = self._path("quarantine")
+        home = self.path("quarantine")
         try:
             self._disk.make_directory(home)
             file = self._disk.open(f"{home}/{name}", create=True)
@@ -162,7 +184,7 @@ class SegmentFiles:
         except OSError as error:
             raise write_error(f"{home}/{name}", error) from error
 
-    def _path(self, name: str) -> str:
+    def path(self, name: str) -> str:
         return f"{self._directory}/{name}" if self._directory else name
 
 

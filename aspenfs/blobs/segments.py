@@ -31,12 +31,14 @@ _REMOVED_MAX: Final = 8
 _JOIN_BYTES: Final = 16 << 10  # up to here copying into one buffer is cheaper than a second write
 
 
-class SegmentSet(SegmentFiles):
+class SegmentSet:
     """All segments of one directory, the current one among them once something was appended."""
 
     def __init__(self, disk: Disk, directory: str, segment_bytes: int) -> None:
         assert fmt.SEGMENT_HEADER_BYTES < segment_bytes < 1 << 32
-        super().__init__(disk, directory)
+        self._disk, self._directory = disk, directory
+        self.files = SegmentFiles(disk, directory)
+        self.segments = self.files.segments
         self.segment_bytes = segment_bytes
         self.dropped_bytes = 0
         self.total_bytes = 0  # of all segments
@@ -63,16 +65,16 @@ class SegmentSet(SegmentFiles):
         tables = {_id_of(name, fmt.TABLE_SUFFIX) for name in names} - {0}
         self._next_id = max(segments | tables, default=0) + 1
         for orphan in sorted(tables - segments):
-            self._disk.unlink(self._path(fmt.table_name(orphan)))
+            self._disk.unlink(self.files.path(fmt.table_name(orphan)))
         scanned = False
         for number in sorted(segments, reverse=True):
-            segment = Segment(number, self._path(fmt.segment_name(number)))
-            table = self._read_table(number) if number in tables else None
+            segment = Segment(number, self.files.path(fmt.segment_name(number)))
+            table = self.files.read_table(number) if number in tables else None
             if table is None:
                 scanned = True
                 table = self._scan(segment)
                 if table is None:
-                    self._unlink(segment, with_table=number in tables)
+                    self.files.unlink(segment, with_table=number in tables)
                     continue
             segment.end = segment.synced = table.end
             segment.full = segment.sealed = True
@@ -84,7 +86,7 @@ class SegmentSet(SegmentFiles):
 
     def _scan(self, segment: Segment) -> fmt.Table | None:
         """The table of a segment that has none; None if the segment holds nothing."""
-        file = self._file(segment)
+        file = self.files.open(segment)
         try:
             header = fmt.decode_segment_header(file.pread(fmt.SEGMENT_HEADER_BYTES, 0))
             if header is not None:
@@ -101,7 +103,7 @@ class SegmentSet(SegmentFiles):
             except OSError as error:
                 self._fail_sync(error)
         segment.table = table
-        self._write_table(segment)
+        self.files.write_table(segment)
         return table
 
     def _check_header(self, segment: Segment, header: fmt.SegmentHeader) -> None:
@@ -179,7 +181,7 @@ class SegmentSet(SegmentFiles):
         self.total_bytes += segment.end - offset
 
     def _begin(self) -> Segment:
-        segment = Segment(self._next_id, self._path(fmt.segment_name(self._next_id)))
+        segment = Segment(self._next_id, self.files.path(fmt.segment_name(self._next_id)))
         self._next_id += 1
         try:
             segment.file = self._disk.open(segment.path, create=True)
@@ -192,8 +194,7 @@ class SegmentSet(SegmentFiles):
             raise write_error(segment.path, error) from error
         segment.table = fmt.Table()
         segment.synced = 0
-        self._opened.append(segment)
-        self.segments[segment.id] = segment
+        self.files.add(segment)
         self.total_bytes += segment.end
         self._names_changed += 1
         self._finish_current()
@@ -249,7 +250,7 @@ class SegmentSet(SegmentFiles):
         for segment, full, end in work:
             segment.synced = max(segment.synced, end)
             if full:
-                self._write_table(segment)
+                self.files.write_table(segment)
                 segment.sealed = True
                 self._unsealed.pop(segment.id, None)
         for number, (change, file) in list(self._removed.items()):
@@ -300,10 +301,8 @@ class SegmentSet(SegmentFiles):
         The next `sync` frees its blocks: that takes long, and not from the event loop's time.
         """
         assert segment.sealed
-        file = self._file(segment)
-        self._opened.remove(segment)
-        segment.file = None
-        self._unlink(segment, with_table=True)
+        file = self.files.detach(segment)
+        self.files.unlink(segment, with_table=True)
         del self.segments[segment.id]
         self.total_bytes -= segment.end
         self._removed[segment.id] = (self._names_changed + 1, file)
@@ -316,11 +315,7 @@ class SegmentSet(SegmentFiles):
             if not self._failed:
                 self.sync()
         finally:
-            for segment in self._opened:
-                if segment.file is not None:
-                    segment.file.close()
-                    segment.file = None
-            self._opened.clear()
+            self.files.close()
             for _, file in self._removed.values():
                 file.close()
             self._removed.clear()

@@ -141,7 +141,7 @@ class BlobStore:
             prefix = prefix_of(digest)
             for location in self._places(prefix):
                 try:
-                    header = self._segments.header(location)
+                    header = self._segments.files.header(location)
                     if header.digest != digest:
                         continue
                     length = header.length
@@ -181,7 +181,7 @@ class BlobStore:
         for location in self._places(prefix_of(digest)):
             if location not in self._damaged:
                 try:
-                    header = self._segments.header(location)
+                    header = self._segments.files.header(location)
                 except Corrupt:
                     self._damaged.add(location)
                     continue
@@ -193,10 +193,10 @@ class BlobStore:
         problem: Corrupt | None = None
         for location in self._places(prefix_of(digest)):
             try:
-                header = self._segments.header(location)
+                header = self._segments.files.header(location)
                 if header.digest != digest:
                     continue
-                chunk = self._segments.chunk(location, header)
+                chunk = self._segments.files.chunk(location, header)
             except Corrupt as error:
                 self._damaged.add(location)
                 problem = problem or error

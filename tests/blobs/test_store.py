@@ -220,7 +220,7 @@ def test_more_segments_than_file_handles(tmp_path) -> None:  # type: ignore[no-u
     store = BlobStore.open(RealDisk(tmp_path), segment_bytes=1024, cache_bytes=0)
     for _ in range(2):
         assert [store.get(digest) for digest in digests] == [chunk(n, 1000) for n in range(count)]
-    assert len(store._segments._opened) <= BLOB_OPEN_FILES_MAX
+    assert len(store._segments.files._opened) <= BLOB_OPEN_FILES_MAX
     store.close()
 
 

@@ -294,7 +294,7 @@ def damage(node: Node, data: bytes) -> None:
     (location,) = (
         place
         for place in blobs._index.find(prefix_of(digest_of(data)))
-        if blobs._segments.header(place).digest == digest_of(data)
+        if blobs._segments.files.header(place).digest == digest_of(data)
     )
     node.disk.flip(blobs._segments.segments[location >> 32].path, (location & 0xFFFFFFFF) + 100, 3)
 
