@@ -11,8 +11,7 @@ from typing import Final, NamedTuple
 from aspenfs.filesystem import layout
 from aspenfs.filesystem.layout import DIRECTORY, Inode, inode_key
 from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import EQUAL, Compare, Operation, add, compare_field, merge, patch
-from aspenfs.kv.writers import Rows
+from aspenfs.kv.types import EQUAL, Compare, Operation, RowLookup, add, compare_field, merge, patch
 
 AMOUNT: Final = struct.Struct("<qq")
 
@@ -44,13 +43,13 @@ def pending_key(directory: int) -> bytes:
     return layout.PENDING_PREFIX + pack_u64(directory)
 
 
-def limits_of(rows: Rows, quota: int) -> Amount | None:
+def limits_of(rows: RowLookup, quota: int) -> Amount | None:
     """None if there is no such quota."""
     row = rows.get(limits_key(quota))
     return None if row is None else Amount(*AMOUNT.unpack(row.value))
 
 
-def usage_of(rows: Rows, quota: int) -> Amount:
+def usage_of(rows: RowLookup, quota: int) -> Amount:
     """Without this node's uncommitted work."""
     row = rows.get(usage_key(quota))
     return NOTHING if row is None else Amount(*AMOUNT.unpack(row.value))

@@ -10,8 +10,7 @@ from aspenfs.filesystem import layout
 from aspenfs.filesystem.layout import IN_TRASH, TRASH_PREFIX, Inode
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.store import Store
-from aspenfs.kv.types import Operation, Record, merge, patch, put
-from aspenfs.kv.writers import Rows
+from aspenfs.kv.types import Operation, Record, RowLookup, merge, patch, put
 
 _KEY: Final = struct.Struct(">3sQqQ")  # then the name
 _VALUE: Final = struct.Struct("<q?Q")  # then the row of a directory
@@ -53,7 +52,7 @@ def span(ino: int) -> tuple[bytes, bytes]:
     return TRASH_PREFIX + pack_u64(ino), TRASH_PREFIX + pack_u64(ino + 1)
 
 
-def retention_ns(rows: Rows) -> int:
+def retention_ns(rows: RowLookup) -> int:
     """0 while the trash is off."""
     row = rows.get(layout.RETENTION_KEY)
     return 0 if row is None else int.from_bytes(row.value[:8], "little")
@@ -63,7 +62,7 @@ def flagged(ino: int, flags: int) -> Operation:
     return merge(layout.inode_key(ino), patch(layout.FLAGS, bytes([flags])))
 
 
-def inode_of(rows: Rows, item: Item) -> Inode | None:
+def inode_of(rows: RowLookup, item: Item) -> Inode | None:
     """None if the item cannot be restored: it has been, or its file lost its last name without a trash."""
     if item.directory_row:
         return None if item.restored_as else layout.unpack_inode(item.directory_row)

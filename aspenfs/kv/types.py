@@ -7,8 +7,8 @@ as it stands) and because a request makes several of them: a frozen dataclass co
 much to build (ADR 0002). Make them with the functions below, never by hand.
 """
 
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, NewType
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, NewType, Protocol
 
 Revision = NewType("Revision", int)  # index of the log entry that made it; first entry is 1
 Attributes = Mapping[str, int | bytes | str]
@@ -26,6 +26,16 @@ class Record(NamedTuple):
     lease: int  # 0 = none
     ordinal: int
     attributes: Attributes
+
+
+class RowLookup(Protocol):
+    def get(self, key: bytes, /) -> Record | None: ...
+
+
+class RowReader(RowLookup, Protocol):
+    """A store or a snapshot."""
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]: ...
 
 
 # --- compares: (target, operator, key, operand) ---

@@ -7,12 +7,12 @@ Belongs here: the row, and the evaluation of a GROUP. Not here: accepting (`ahea
 """
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.kv import journal, keys, txn
 from aspenfs.kv.state import Outcome, State, nothing_changed
-from aspenfs.kv.types import Compare, Operation, Record, prefix_end, put
+from aspenfs.kv.types import Compare, Operation, Record, RowLookup, prefix_end, put
 
 PREFIX: Final = b"f/w"
 END: Final = prefix_end(PREFIX)
@@ -23,10 +23,6 @@ class Writer(NamedTuple):
 
     lease: int
     position: int
-
-
-class Rows(Protocol):
-    def get(self, key: bytes, /) -> Record | None: ...
 
 
 def key_of(node: int) -> bytes:
@@ -41,7 +37,7 @@ def unpack(row: Record | None) -> Writer | None:
     return None if row is None else Writer(row.lease, int.from_bytes(row.value, "little"))
 
 
-def find(rows: Rows, node: int) -> Writer | None:
+def find(rows: RowLookup, node: int) -> Writer | None:
     return unpack(rows.get(key_of(node)))
 
 

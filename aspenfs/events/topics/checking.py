@@ -7,9 +7,10 @@ from itertools import chain
 from aspenfs import errors
 from aspenfs.events.topics import rows
 from aspenfs.events.topics.model import Topic
+from aspenfs.kv.types import RowReader
 
 
-def faults(state: rows.Readable) -> Iterator[tuple[str, str]]:
+def faults(state: RowReader) -> Iterator[tuple[str, str]]:
     """(where, what is wrong), in a state that stands still."""
     named: Counter[bytes] = Counter()
     for key, row in chain(rows.under(state, rows.TOPIC), rows.under(state, rows.DELETED)):
@@ -29,7 +30,7 @@ def faults(state: rows.Readable) -> Iterator[tuple[str, str]]:
         yield f"topics: payload {upload.hex()}", "a message names it, but it is missing"
 
 
-def _partitions(state: rows.Readable, topic: Topic, named: Counter[bytes]) -> Iterator[str]:
+def _partitions(state: RowReader, topic: Topic, named: Counter[bytes]) -> Iterator[str]:
     for partition, span in zip(topic.partitions, rows.spans(topic), strict=True):
         count = size = 0
         for message in rows.messages(state, span):
@@ -43,7 +44,7 @@ def _partitions(state: rows.Readable, topic: Topic, named: Counter[bytes]) -> It
             )
 
 
-def _groups(state: rows.Readable, topic: Topic) -> Iterator[str]:
+def _groups(state: RowReader, topic: Topic) -> Iterator[str]:
     prefix = rows.group_key(topic.id)
     for key, row in rows.under(state, prefix):
         name, group = key[len(prefix) :].decode(), rows.unpack_group(row.value)

@@ -12,11 +12,20 @@ from aspenfs import errors
 from aspenfs.events.topics import rows
 from aspenfs.events.topics.group import Group
 from aspenfs.events.topics.model import SEGMENT_BYTES, Message, Topic, weight
-from aspenfs.kv.types import EQUAL, Compare, Operation, compare_mod_revision, delete, delete_range, put
+from aspenfs.kv.types import (
+    EQUAL,
+    Compare,
+    Operation,
+    RowReader,
+    compare_mod_revision,
+    delete,
+    delete_range,
+    put,
+)
 
 
 class Draft:
-    def __init__(self, state: rows.Readable, now_ms: int, time_ns: int, no_space: str = "") -> None:
+    def __init__(self, state: RowReader, now_ms: int, time_ns: int, no_space: str = "") -> None:
         """`now_ms` is log time, `time_ns` the wall clock, `no_space` the store's message on a full disk."""
         self.state, self._time_ns, self._no_space = state, time_ns, no_space
         self.published: set[str] = set()  # names of topics

@@ -15,6 +15,7 @@ from aspenfs.events.topics.draft import Draft
 from aspenfs.events.topics.group import NEVER
 from aspenfs.events.topics.model import Partition, Settings, Stored, Topic, weight
 from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.types import RowReader
 from aspenfs.limits import MIB
 
 _REMOVED_MAX: Final = 2_000  # messages or rows, by one request
@@ -29,7 +30,7 @@ def _expiry_ms(settings: Settings, partition: Partition, oldest: Stored) -> int:
     return oldest.log_ms + settings.max_age_ms if settings.max_age_ms else NEVER
 
 
-def trim_due_ms(state: rows.Readable, topic: Topic) -> int:
+def trim_due_ms(state: RowReader, topic: Topic) -> int:
     settings, due_ms = topic.settings, NEVER
     if settings.max_age_ms or settings.max_messages or settings.max_bytes:
         for partition, span in zip(topic.partitions, rows.spans(topic), strict=True):
@@ -64,7 +65,7 @@ def trim(draft: Draft, key: bytes) -> bool:
     return count >= _REMOVED_MAX or size >= _REMOVED_BYTES_MAX
 
 
-def _surviving(state: rows.Readable, span: rows.Span) -> Iterator[Stored]:
+def _surviving(state: RowReader, span: rows.Span) -> Iterator[Stored]:
     """`rows.messages` without the lost and unreadable rows: a damaged topic can be deleted too."""
     for key, row in state.scan(rows.segment_key(*span[:3]), rows.segment_key(*span[:2], span.end)):
         end = int.from_bytes(key[-8:], "big") + 1
@@ -72,12 +73,12 @@ def _surviving(state: rows.Readable, span: rows.Span) -> Iterator[Stored]:
             yield from rows.messages(state, span._replace(end=end), end - len(rows.unpack(row.value)[-1]))
 
 
-def sweep_due_ms(state: rows.Readable) -> int:
+def sweep_due_ms(state: RowReader) -> int:
     times = [rows.unpack(row.value)[0] for _, row in islice(rows.under(state, rows.UNUSED), _REMOVED_MAX)]
     return min(times, default=NEVER)
 
 
-def has_old_producers(state: rows.Readable, now_ms: int) -> bool:
+def has_old_producers(state: RowReader, now_ms: int) -> bool:
     return any(state.scan(rows.PRODUCER, _producers_end(now_ms)))
 
 

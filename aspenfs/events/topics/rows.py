@@ -5,7 +5,7 @@ Not here: what changes them (`requests.py`).
 
 from collections.abc import Callable, Iterator, Sequence
 from struct import Struct
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgpack
 
@@ -13,7 +13,7 @@ from aspenfs import errors
 from aspenfs.events.topics.group import Group, Lane, Member, Pending
 from aspenfs.events.topics.model import GroupSettings, Partition, Settings, Stored, Topic
 from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import Record, prefix_end
+from aspenfs.kv.types import Record, RowReader, prefix_end
 
 KEYSPACE: Final = b"q/"
 CLOCK: Final = b"q/c"  # log time, last token; every transaction of the sequencer compares and writes it
@@ -33,11 +33,6 @@ _DIGEST_BYTES: Final = 32
 
 _Value = TypeVar("_Value")
 _packer = msgpack.Packer()
-
-
-class Readable(Protocol):
-    def get(self, key: bytes) -> Record | None: ...
-    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]: ...
 
 
 class Span(NamedTuple):
@@ -66,7 +61,7 @@ def segment_key(topic_id: int, partition: int, last: int) -> bytes:
     return SEGMENT + pack_u64(topic_id) + partition.to_bytes(2, "big") + pack_u64(last)
 
 
-def under(state: Readable, prefix: bytes) -> Iterator[tuple[bytes, Record]]:
+def under(state: RowReader, prefix: bytes) -> Iterator[tuple[bytes, Record]]:
     return state.scan(prefix, prefix_end(prefix))
 
 
@@ -139,7 +134,7 @@ def lanes(topic: Topic, group: Group, dead: Topic | None) -> Sequence[Span]:
     return [*spans(topic), Span(dead.id if dead else 0, 0, first, group.redriven)]
 
 
-def messages(state: Readable, span: Span, offset: int = 0) -> Iterator[Stored]:
+def messages(state: RowReader, span: Span, offset: int = 0) -> Iterator[Stored]:
     """The stored messages of `span` from `offset` on, lazily. Corrupt if one is missing before another."""
     topic_id, partition, first, end = span
     offset = max(offset, first)

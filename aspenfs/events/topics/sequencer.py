@@ -15,7 +15,7 @@ from aspenfs.events.topics.ports import Chunks, Host
 from aspenfs.events.topics.waitlist import Waitlist
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.store import Store
-from aspenfs.kv.types import Operation
+from aspenfs.kv.types import Operation, RowReader
 from aspenfs.kv.watch import Signal
 from aspenfs.seams import Clock
 
@@ -63,7 +63,7 @@ class Promise:
 class LogTime:
     """The time in the clock row, continued by this node's boot clock. No wall clock has a part in it."""
 
-    def __init__(self, state: rows.Readable, clock: Clock) -> None:
+    def __init__(self, state: RowReader, clock: Clock) -> None:
         self._state, self._clock = state, clock
         self._ahead_ms = -(clock.monotonic_ns() // 1_000_000)
         self._written_ms = 0

@@ -17,7 +17,7 @@ from aspenfs.filesystem.layout import BLOB_PREFIX
 from aspenfs.filesystem.locations import LOCATION_AT, location_in
 from aspenfs.kv import levels
 from aspenfs.kv.engine import Engine
-from aspenfs.kv.types import Record, cut, delete, merge, prefix_end
+from aspenfs.kv.types import Record, RowReader, cut, delete, merge, prefix_end
 from aspenfs.limits import OBJECT_BYTES, OBJECT_CHUNKS_MAX, TXN_OPS_MAX
 from aspenfs.runtime.backup.refounding import Entries
 from aspenfs.runtime.bucket import ownership, settings
@@ -98,7 +98,7 @@ def forget_objects(entries: Entries) -> None:
     entries.change(settings.saving(replace(old, places={}, target=LOCAL)))
 
 
-def borrowed(state: rows.Rows, cluster_id: bytes) -> tuple[Address, ...]:
+def borrowed(state: RowReader, cluster_id: bytes) -> tuple[Address, ...]:
     """The prefixes of other clusters that a state depends on."""
     now = settings.read(state)
     return tuple(

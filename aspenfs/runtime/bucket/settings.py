@@ -8,12 +8,12 @@ The row is not sealed, because files must be readable while the secrets are. It 
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final, Literal, Protocol
+from typing import Final, Literal
 
 import msgpack
 
 from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, Compare, Operation, Record, absent, compare_mod_revision, put
+from aspenfs.kv.types import EQUAL, Compare, Operation, RowLookup, absent, compare_mod_revision, put
 from aspenfs.runtime.bucket.port import Address
 
 KEY: Final = b"c/chunks"
@@ -22,10 +22,6 @@ LOCAL: Final = 0  # as a target: the disks of the nodes
 KEY_BYTES: Final = 32
 
 Upload = Literal["behind", "through"]
-
-
-class Rows(Protocol):
-    def get(self, key: bytes, /) -> Record | None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +83,7 @@ def unpack(value: bytes) -> Settings:
     return Settings(places, row["target"], row["upload"], row["cache_bytes"], row["keep_until_ns"])
 
 
-def read(rows: Rows) -> Settings:
+def read(rows: RowLookup) -> Settings:
     row = rows.get(KEY)
     return Settings() if row is None else unpack(row.value)
 
@@ -96,7 +92,7 @@ def saving(settings: Settings) -> list[Operation]:
     return [put(key, pack(settings)) for key in (KEY, COPY)]
 
 
-def unchanged(rows: Rows) -> Compare:
+def unchanged(rows: RowLookup) -> Compare:
     """A condition that holds until the settings change."""
     row = rows.get(KEY)
     return absent(KEY) if row is None else compare_mod_revision(KEY, EQUAL, row.mod_revision)

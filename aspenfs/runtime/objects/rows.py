@@ -14,12 +14,12 @@
 
 import struct
 from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from aspenfs.filesystem.layout import BLOB_PREFIX
 from aspenfs.filesystem.locations import LOCATION, LOCATION_AT, Location
 from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import Operation, Record, add, delete, merge, patch, prefix_end, put
+from aspenfs.kv.types import Operation, Record, RowReader, add, delete, merge, patch, prefix_end, put
 
 KEYSPACE: Final = b"o/"
 MANIFESTS: Final = b"o/o"
@@ -35,13 +35,6 @@ HEAD_BYTES: Final = 12
 TAG_BYTES: Final = 16
 ENTRY: Final = struct.Struct("<32sI")
 _TOTALS: Final = struct.Struct("<qq")
-
-
-class Rows(Protocol):
-    """A store or a snapshot."""
-
-    def get(self, key: bytes) -> Record | None: ...
-    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]: ...
 
 
 class Manifest(NamedTuple):
@@ -104,11 +97,11 @@ def manifest_key(place: int, object_id: bytes = b"") -> bytes:
     return MANIFESTS + pack_u64(place) + object_id
 
 
-def objects(state: Rows) -> Iterator[Manifest]:
+def objects(state: RowReader) -> Iterator[Manifest]:
     return (Manifest.of_row(*found) for found in state.scan(MANIFESTS, prefix_end(MANIFESTS)))
 
 
-def totals(state: Rows, place: int) -> tuple[int, int]:
+def totals(state: RowReader, place: int) -> tuple[int, int]:
     """The number of objects at a place, and their bytes."""
     row = state.get(TOTALS + pack_u64(place))
     return (0, 0) if row is None else _TOTALS.unpack(row.value)

@@ -9,12 +9,12 @@ from collections import Counter
 from aspenfs.filesystem.layout import BLOB_PREFIX, I64
 from aspenfs.filesystem.locations import LOCATION
 from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import NO_ATTRIBUTES, Record
+from aspenfs.kv.types import NO_ATTRIBUTES, Record, RowReader
 from aspenfs.runtime.bucket import settings
 from aspenfs.runtime.objects import rows
 
 
-def rebuilt_rows(state: rows.Rows, revision: int) -> list[tuple[bytes, Record]]:
+def rebuilt_rows(state: RowReader, revision: int) -> list[tuple[bytes, Record]]:
     """The missing rows that follow from the others. A chunk gets the count 0, which `Check` corrects."""
     row = state.get(settings.KEY) or state.get(settings.COPY)
     if row is None:
