@@ -59,7 +59,7 @@ def check(general: x509.SubjectAlternativeName | None, constraints: Sequence[x50
             same = [one for one in constraint.permitted_subtrees or () if type(one) is type(name)]
             forbidden = [one for one in constraint.excluded_subtrees or () if type(one) is type(name)]
             if (same and not any(_is_within(name, one) for one in same)) or any(
-                _is_within(name, one) or _covers(name, one) for one in forbidden
+                _is_within(name, one) or _may_overlap(name, one) for one in forbidden
             ):
                 raise errors.InvalidArgument(
                     f"{names.shown(str(name.value))} is outside of the name constraints of the issuer"
@@ -83,12 +83,17 @@ def _is_within(name: x509.GeneralName, subtree: x509.GeneralName) -> bool:
     return False
 
 
-def _covers(name: x509.GeneralName, subtree: x509.GeneralName) -> bool:
-    """Whether `name` is a wildcard that matches the domain of `subtree`."""
-    if not isinstance(name, x509.DNSName):
-        return False
-    pattern, domain = name.value.lower(), subtree.value.lower()
-    return pattern.count(".") == domain.count(".") and fnmatchcase(domain, pattern)
+def _may_overlap(name: x509.GeneralName, subtree: x509.GeneralName) -> bool:
+    """Whether `name` is a wildcard that matches the domain of `subtree`, or cannot be compared with it."""
+    match name, subtree:
+        case x509.DNSName(), x509.DNSName():
+            pattern, domain = name.value.lower(), subtree.value.lower()
+            return pattern.count(".") == domain.count(".") and fnmatchcase(domain, pattern)
+        case x509.UniformResourceIdentifier(), x509.UniformResourceIdentifier():
+            return not _host(name.value)
+        case x509.OtherName(), x509.OtherName():
+            return name.type_id == subtree.type_id
+    return False
 
 
 def _is_below(host: str, domain: str) -> bool:
