@@ -16,8 +16,10 @@ from tests.kv.subject import FakeClock, FakeEntropy
 from tests.secrets.auth.test_leases import subject
 from tests.secrets.cores import Secrets
 from tests.secrets.engines import ask, bench
+from tests.secrets.pki.place import Place
 from tests.secrets.test_races import Contested
-from tests.secrets.transit.api import Api, b64
+from tests.secrets.transit.api import Api, b64, vault_backup
+from tests.secrets.transit.test_nodes import slow
 
 REFUSALS = (errors.AccessDenied, errors.Conflict, errors.InvalidArgument, errors.NotFound)
 
@@ -30,6 +32,7 @@ class Races:
         get_many, commit = SealedStorage.get_many, SealedStorage.commit
 
         async def read(*arguments: Any) -> Any:
+            await self._step()
             found = await get_many(*arguments)
             await self._step()
             return found
@@ -192,7 +195,7 @@ async def test_a_secret_that_is_removed_during_a_request_is_whole_or_absent(race
         operation, _, path = line.partition(" ")
         request = ask(one, operation, path) if path else one.tidy(place.clock.time_ns() + 10**18)
         answer, _ = await race(request, ask(other, "delete", "metadata/a"))
-        if operation == "read":
+        if operation == "read" and answer is not None:  # None: removed before the first read
             assert answer.data[path.removesuffix("/a")] == (None if answer.status == 404 else {"b": None})
         assert not list(place.storage.walk())
 
@@ -272,3 +275,93 @@ async def test_a_node_that_loses_every_race_drops_no_key_and_spends_no_token() -
             await request
     store.is_contested = False
     assert await is_valid(secrets, token)
+
+
+@in_trio
+async def test_a_lease_that_is_renewed_after_upkeep_has_listed_it_goes_on(races: Any) -> None:
+    for race in races:
+        at = subject()
+        lease = await at.begin()
+        await race(
+            at.leases.tidy(at.place.clock.time_ns() + 120 * 10**9),
+            at.ask("renew", lease_id=lease, increment=600),
+        )
+        assert not await at.after(500)
+        assert await at.after(200)
+
+
+@in_trio
+async def test_an_unwrap_during_the_expiry_gets_the_secret_or_a_refusal(races: Any) -> None:
+    for race in races:
+        secrets = await Secrets().init()
+        wrapped = await secrets("update", "sys/wrapping/wrap", {"a": "b"}, wrap_ttl_s=60)
+        answer, _ = await race(
+            secrets("update", "sys/wrapping/unwrap", {"token": (wrapped.wrap_info or {})["token"]}),
+            Upkeep(secrets.core).tidy(secrets.clock.time_ns() + 120 * 10**9),
+        )
+        assert answer is None or answer.data == {"a": "b"}
+
+
+@in_trio
+async def test_a_certificate_is_issued_or_refused_while_its_mount_is_emptied(races: Any) -> None:
+    for race in races:
+        place = Place()
+        root, storage = await place.with_root(), place.bench.storage
+        issued, _ = await race(
+            Place(place.bench).write("issue/web", common_name="www.example.com"),
+            storage.commit(dict.fromkeys(storage.walk())),
+        )
+        assert issued is None or issued["issuing_ca"] == root["certificate"]
+
+
+@in_trio
+async def test_an_export_during_the_deletion_has_the_key_or_is_refused(races: Any) -> None:
+    for race in races:
+        api = Api()
+        await api("keys/k", exportable=True)
+        whole = await api.read("export/encryption-key/k/1")
+        exported, _ = await race(Api(api.place).read("export/encryption-key/k/1"), delete_key(api))
+        assert exported in (None, whole)
+
+
+@in_trio
+async def test_an_encryption_whose_new_key_is_deleted_at_once_is_refused(races: Any) -> None:
+    outcomes = set()
+    for race in races:
+        api = Api()
+        ciphertext, deleted = await race(api.encrypt("k", "text"), delete_key(Api(api.place)))
+        assert deleted or await api.decrypt("k", ciphertext) == b"text"
+        outcomes.add(bool(ciphertext))
+    assert outcomes == {False, True}
+
+
+@in_trio
+async def test_a_restore_that_upkeep_takes_for_abandoned_leaves_no_version(races: Any) -> None:
+    for race in races:
+        api = Api()
+        restored, _ = await race(
+            api.response("restore/k", backup=vault_backup("k", b64(bytes(32)))),
+            Api(api.place).engine.tidy(api.place.clock.time_ns() + 10**15),
+        )
+        assert await api.encrypt("k", "text") if restored else not api.rows()
+
+
+@in_trio
+async def test_two_nodes_finish_the_same_interrupted_deletion(races: Any) -> None:
+    for race in races:
+        api, storage = slow(bench())
+        await api("keys/k")
+        storage.stop_after = 2
+        with pytest.raises(errors.NoQuorum):
+            await delete_key(api)
+        await race(*(Api(api.place).engine.tidy(api.place.clock.time_ns()) for _ in range(2)))
+        assert not api.rows()
+
+
+@in_trio
+async def test_two_revocations_of_one_token_both_succeed(races: Any) -> None:
+    for race in races:
+        secrets = await Secrets().init()
+        token = await new_token(secrets)
+        assert all(await race(*(secrets("update", "auth/token/revoke", {"token": token}) for _ in range(2))))
+        assert not await is_valid(secrets, token)

@@ -222,6 +222,9 @@ class KeyStore:
                 if former is not None:
                     await self._purge(former.key.id)
                 return True
+        # `finish_removals` may have removed the note before the last versions were written.
+        await self.storage.commit(_leave(key))
+        await self._purge(key.id)
         raise _changes_all_the_time(key.name)
 
     async def finish_removals(self, now_ns: int) -> None:
