@@ -181,3 +181,17 @@ def test_vaults_paths_of_audit_devices() -> None:
             await secrets("delete", "sys/audit/other")
 
     run(main)
+
+
+def test_a_request_to_another_tree_has_one_record_for_all_its_checks() -> None:
+    async def main() -> None:
+        secrets, trail = await audited()
+        token = await secrets.token('path "topics/a" { capabilities = ["read"] }')
+        trail.take()
+        asker = await secrets.core.admit(Credentials(token=token), "topics")
+        await asker.check(Operation.READ, "topics/a")
+        with pytest.raises(errors.AccessDenied):
+            await asker.check(Operation.READ, "topics/b")
+        assert trail.take() == [("read", "ok", 0)]
+
+    run(main)

@@ -132,3 +132,10 @@ def test_numbers_that_make_no_sense_are_refused_by_name(shares: int, threshold: 
     with pytest.raises(errors.InvalidArgument, match=field):
         holder.found(shares, threshold)
     assert holder.term == 0
+
+
+def test_shares_of_other_secrets_prove_nothing_even_with_their_own_root() -> None:
+    (holder, own), (_, other) = founded(1, 1), founded(1, 1)
+    with pytest.raises(errors.AccessDenied, match="not those of these secrets"):
+        holder.prove("root", other.shares[0], 1, other.root)
+    assert holder.prove("root", own.shares[0], 1, own.root) == 0

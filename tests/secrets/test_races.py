@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -14,7 +15,9 @@ from aspenfs.secrets.kv.engine import KvEngine
 from aspenfs.secrets.kv.rows import Value
 from aspenfs.secrets.mounts import Mount, Mounts
 from aspenfs.secrets.storage import SealedStorage
+from tests.forge.hosted import in_trio
 from tests.kv.subject import FakeClock, FakeEntropy
+from tests.secrets.auth import test_leases, test_tokens
 from tests.secrets.cores import Secrets
 from tests.secrets.engines import Bench, ask, bench, run
 from tests.secrets.kv.test_imports import METADATA, VALUES
@@ -148,3 +151,60 @@ def test_a_request_that_loses_every_race_fails_and_can_be_repeated(line: str, da
         await secrets(operation, path, data, token=token)
 
     run(main)
+
+
+@in_trio
+async def test_a_renewal_that_loses_every_race_does_not_extend_the_lease(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    at = test_leases.subject()
+    lease = await at.begin()
+    monkeypatch.setattr(at.place.storage, "commit", AsyncMock(side_effect=errors.Conflict))
+    with pytest.raises(errors.Conflict, match="try again"):
+        await at.ask("renew", lease_id=lease, increment=600)
+    monkeypatch.undo()
+    assert await at.after(62)
+
+
+@in_trio
+async def test_a_parent_is_revoked_even_if_its_busy_child_cannot_be_orphaned(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    at = test_tokens.subject()
+    parent = await at.make()
+    child = await at.make(await at.tokens.authenticate(parent), num_uses=1_000)
+    commit = at.place.storage.commit
+
+    async def commit_after_a_use(*arguments: Any) -> int:
+        with monkeypatch.context() as patch:
+            patch.setattr(at.place.storage, "commit", commit)
+            await at.tokens.authenticate(child)
+        return await commit(*arguments)
+
+    monkeypatch.setattr(at.place.storage, "commit", commit_after_a_use)
+    with pytest.raises(errors.Conflict, match="a child of this token"):
+        await ask(at.tokens, "update", "revoke-orphan", {"token": parent})
+    monkeypatch.undo()
+    assert (await at.works(parent), await at.works(child)) == (False, True)
+
+
+@in_trio
+async def test_a_patch_ends_if_it_loses_every_race_or_the_store_refuses_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    place = bench()
+    one, other = (KvEngine(place.storage, place.clock) for _ in range(2))
+    write = one.versions.write
+
+    async def write_second(*arguments: Any) -> Any:
+        await ask(other, "update", "data/a", {"data": {"other": 2}})
+        return await write(*arguments)
+
+    await ask(one, "update", "data/a", {"data": {}})
+    monkeypatch.setattr(one.versions, "write", write_second)
+    with pytest.raises(errors.Conflict):
+        await ask(one, "patch", "data/a", {"data": {"one": 1}})
+    assert ((await ask(one, "read", "data/a")).data or {})["data"] == {"other": 2}
+    monkeypatch.setattr(place.storage, "commit", AsyncMock(side_effect=errors.InvalidArgument("refused")))
+    with pytest.raises(errors.InvalidArgument, match="refused"):
+        await ask(other, "patch", "data/a", {"data": {"one": 1}})

@@ -4,6 +4,7 @@ import base64
 from typing import Any
 
 import pytest
+import trio
 
 from aspenfs import errors
 from aspenfs.kv.types import prefix_end
@@ -170,3 +171,8 @@ def test_keys_are_derived_while_another_request_empties_the_cache() -> None:
         assert (await seal.derive([first, second]))[0] == key
 
     run(main)
+
+
+def test_a_share_before_init_is_refused_with_advice() -> None:
+    with pytest.raises(errors.InvalidArgument, match="aspen secrets init"):
+        trio.run(Secrets().core.seal.unseal, bytes(32))

@@ -143,8 +143,6 @@ def _is_selected(selection: Selection, slot: Slot) -> bool:
 
 
 def _open_value(slot: Slot, key: bytes) -> Value:
-    if slot.value == "":
-        return slot.value  # has no other form
     try:
         return unseal(slot.value if isinstance(slot.value, str) else "?", key, slot.path)
     except errors.InvalidArgument as error:

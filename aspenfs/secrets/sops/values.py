@@ -114,7 +114,7 @@ def unseal(text: str, key: bytes, path: str) -> Value:
     """InvalidArgument, without any value in it, if `text` is not sealed, or with another key or for another
     path."""
     if not text:
-        return text
+        return text  # an empty text has no sealed form
     found = _SEALED.fullmatch(text.strip())
     if found is None:
         raise errors.InvalidArgument("is not encrypted, and should be")

@@ -6,6 +6,7 @@ called. What a caller got wrong raises InvalidArgument.
 
 import base64
 import hashlib
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -64,7 +65,7 @@ class Signing:
         return data if self.prehashed else hashlib.new(HASHES[self.hash], data).digest()
 
 
-class Material:
+class Material(ABC):
     """`private` and `public` give the text that Vault exports; `form` is "", "raw", "der" or "pem"."""
 
     def __repr__(self) -> str:
@@ -83,8 +84,8 @@ class Material:
         """False whatever is wrong with the signature."""
         raise NotImplementedError
 
-    def private(self, form: str) -> str:
-        raise NotImplementedError
+    @abstractmethod
+    def private(self, form: str) -> str: ...
 
     def public(self, form: str) -> str:
         raise errors.InvalidArgument("this type of key has no public key")

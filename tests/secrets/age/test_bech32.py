@@ -53,3 +53,14 @@ def test_any_text_is_a_key_or_refused(text: str) -> None:
     except errors.InvalidArgument:
         return
     assert bech32.encode(prefix, data) == text.lower()
+
+
+@pytest.mark.parametrize("values", [[0], [0, 1]], ids=["a whole character", "a set bit"])
+def test_wrong_padding_is_refused_despite_a_right_checksum(
+    monkeypatch: pytest.MonkeyPatch, values: list[int]
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(bech32, "_regrouped", lambda *_: list(values))
+        text = bech32.encode("a", b"")
+    with pytest.raises(errors.InvalidArgument, match="the last character"):
+        bech32.decode(text)

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from aspenfs import errors
 from tests.secrets.engines import run
-from tests.secrets.pki.place import Place, certificate, csr
+from tests.secrets.pki.place import Openssl, Place, certificate, csr
 
 
 def test_an_exported_root_shows_its_key_once_and_an_internal_one_never() -> None:
@@ -367,5 +367,26 @@ def test_what_is_wrong_is_named_and_nothing_is_written(path: str, data: dict[str
             await place.write(path, **{"common_name": "Root", "key_type": "ec", **data})
         assert message in str(caught.value)
         assert place.bench.storage.names() == []
+
+    run(main)
+
+
+def test_an_issuer_cannot_be_made_to_sign_crls_against_its_certificate(openssl: Openssl) -> None:
+    line = "req -x509 -newkey ed25519 -nodes -keyout - -subj /CN=Root -addext keyUsage=keyCertSign"
+    bundle = openssl.run(*line.split()).stdout
+
+    async def main() -> None:
+        place = Place()
+        await place.write("issuers/import/bundle", pem_bundle=bundle)
+        with pytest.raises(errors.InvalidArgument, match="no key usage CRLSign"):
+            await place.ask("patch", "issuer/default", usage="crl-signing")
+
+    run(main)
+
+
+def test_a_mailbox_that_no_certificate_can_hold_is_refused() -> None:
+    async def main() -> None:
+        with pytest.raises(errors.InvalidArgument, match="alternative name is not possible"):
+            await Place().with_root(alt_names="Ann<ann@example.com")
 
     run(main)

@@ -199,6 +199,7 @@ RULE = f"age: {RECIPIENTS[0]}"
         ("creation_rules: [{path_regex: x}]", "no creation rule fits a.yaml"),
         ("creation_rules: [{}]", "number 1: there is nobody to encrypt for"),
         (f"creation_rules: [{{key_groups: [{{{RULE}}}, {{{RULE}}}], shamir_threshold: 3}}]", "from 2 to 2"),
+        ("creation_rules: [{key_groups: [5]}]", "key_groups: is not a list of mappings"),
         ("other: 1", "no creation rule fits a.yaml"),
     ],
 )

@@ -153,3 +153,7 @@ def test_no_nonce_is_used_twice() -> None:
 
 def test_what_is_opened_shows_no_value() -> None:
     assert "hunter2" not in repr(opened(sealed(PLAIN)))
+
+
+def test_an_empty_text_opens_although_it_is_not_sealed() -> None:
+    assert opened(sealed('a: ""\n')).plain == b'a: ""\n'

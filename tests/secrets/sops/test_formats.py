@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.secrets.sops import formats
+from aspenfs.secrets.sops import formats, yaml_scalars
 from aspenfs.secrets.sops.metadata import KEYS_MAX
+from aspenfs.secrets.sops.values import Empty
 from tests.secrets.sops.sealing import opened, original, sealed
 
 AWKWARD = {"a": "x #y", "b": "one\ntwo", "c": " padded ", "d": '"quoted"', "e": "end\\", "f": "x;y", "g": ""}
@@ -89,3 +90,7 @@ def test_damaged_metadata_is_named(change: Any, cause: str) -> None:
 def test_damaged_flat_metadata_is_named(name: str, cause: str) -> None:
     with pytest.raises(errors.InvalidArgument, match=cause):
         opened(sealed("a=1\n", "dotenv") + f"sops_{name}=x\n".encode(), "dotenv")
+
+
+def test_empty_containers_are_written_as_yaml_without_quotes() -> None:
+    assert [yaml_scalars.write(empty, '"') for empty in (Empty.LIST, Empty.MAPPING)] == ["[]", "{}"]

@@ -292,3 +292,25 @@ def test_whatever_stands_in_a_field_of_a_backup_has_an_answer(path: str, value: 
             await api.read("keys/a")
 
     run(main)
+
+
+def test_versions_below_a_gap_count_as_trimmed_unless_they_are_needed() -> None:
+    async def main() -> None:
+        api, entry = Api(), {"key": b64(bytes(32)), "time": "2021-07-08T18:21:51Z"}
+        policy = {"keys": dict.fromkeys("134", entry), "latest_version": 4}
+        await api.refused("restore", "version 2 is missing", backup=vault_backup("k", "", **policy))
+        await api("restore", backup=vault_backup("k", "", min_decryption_version=3, **policy))
+        assert (await api.read("keys/k"))["min_available_version"] == 3
+
+    run(main)
+
+
+def test_an_rsa_key_that_is_shorter_than_its_type_is_refused() -> None:
+    async def main() -> None:
+        api = Api()
+        await api("keys/k", type="rsa-2048", **OPEN)
+        whole = json.loads(base64.b64decode(await backup_of(api, "k")))
+        whole["policy"]["type"] = 4  # rsa-4096
+        await api.refused("restore/longer", "rsa-4096", backup=b64(json.dumps(whole)))
+
+    run(main)
