@@ -26,9 +26,8 @@ class Inode:
         self.name = ""  # the last one given to it
 
     def write(self, data: bytes | memoryview, offset: int) -> None:
+        """Within its size: the disk resizes it first, and counts the space."""
         end = offset + len(data)
-        if end > len(self.data):
-            self.resize(end)
         self.data[offset:end] = data
         first = offset // SECTOR
         last = -(-end // SECTOR)

@@ -117,8 +117,6 @@ class Faults:
 
     def _bring_back(self, machine: Machine) -> None:
         """The supervisor of a machine: what goes down is started again."""
-        if machine.gone:
-            return
         delay = 10 * MS if self._healed else int(log_uniform(self._restarts, 20 * MS, 5 * SECOND))
         self.cluster.scheduler.after(delay, lambda: self.cluster.start(machine.node), "restart")
 

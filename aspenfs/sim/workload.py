@@ -282,8 +282,7 @@ class Client:
         key = arguments[0]
 
         def answered(seen: Any, revision: int) -> None:
-            if self.call is not call:
-                return
+            assert self.call is call, "a read is answered after its end"
             history.returns(call, seen[0])
             self.cluster.invariants.answered(revision)
             self.workload.answers.append(
@@ -352,7 +351,8 @@ class Client:
             """Whatever it was, it is not known whether it took place."""
             if self.call is not call or self._try != attempt:
                 return
-            if isinstance(result, (TxnResult, *_REFUSALS)):
+            # The refusal of a repetition leaves the outcome of the earlier attempts unknown.
+            if isinstance(result, TxnResult) or (number == 1 and isinstance(result, _REFUSALS)):
                 ended(result)
                 return
             self._try += 1

@@ -1,13 +1,22 @@
 """files/ with delegations under the simulator's faults. `tools/simulate --files` runs more."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
+import trio
 
+from aspenfs.filesystem import grants, layout
+from aspenfs.kv import levels
+from aspenfs.kv.types import put
 from aspenfs.sim.faults import Swarm
-from aspenfs.sim.files import FileMix
-from aspenfs.sim.scheduler import SECOND
+from aspenfs.sim.file_mistakes import first_free_number
+from aspenfs.sim.file_nodes import MemberStore
+from aspenfs.sim.files import FileMix, FileWorkload
+from aspenfs.sim.invariants import Violation
+from aspenfs.sim.scheduler import SECOND, Streams
 from aspenfs.sim.simulation import plan, run
+from tests.sim.scenario import Answer, Scenario
 
 STEPS = 10_000
 
@@ -29,3 +38,34 @@ def test_runs_accept_recall_revoke_and_lose(nowsync: float) -> None:
         if not missing:
             break
     assert not missing
+
+
+def test_a_damaged_row_fails_the_run() -> None:
+    with Scenario(1) as scenario:
+        scenario.put(scenario.leader(), layout.inode_key(layout.ROOT), b"no inode")
+        with pytest.raises(Violation, match=r"^files-rows:"):
+            FileWorkload(scenario.cluster, Streams(1), FileMix()).check()
+
+
+def test_the_store_reports_leader_and_level_of_its_process_and_no_chunks() -> None:
+    with Scenario() as scenario:
+        store = MemberStore(scenario[1])
+        assert (store.has_leader, store.level) == (False, levels.FIRST)
+        scenario[scenario.leader()].raise_level(lambda node: levels.KNOWN)
+        scenario.put(1, b"k/a", b"")
+        assert (store.has_leader, store.level) == (True, levels.KNOWN)
+        assert store.chunk_bytes([put(b"k/a", b"inline")]) == 0
+
+
+def test_a_task_that_pauses_lets_virtual_time_pass() -> None:
+    """Otherwise a loop that polls would stop the simulation."""
+    with Scenario() as scenario:
+        store, answer = MemberStore(scenario[1]), Answer(scenario)
+        store.serve(store.pause, answer.came)
+        answer.result()
+        assert scenario.now_ms > 0
+
+
+def test_the_sabotage_of_numbers_takes_none_of_a_living_grant(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(grants, "read", Mock(side_effect=[Mock(), None]))
+    assert trio.run(first_free_number, Mock(_store=Mock(node_id=1))) == (1 << 32) + 1

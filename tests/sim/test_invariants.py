@@ -5,7 +5,9 @@ from collections.abc import Callable, Sequence
 import pytest
 
 from aspenfs.cluster.types import Configuration, Entry, EntryKind, HardState, Role
+from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.sim.invariants import Invariants, Violation
+from aspenfs.sim.state import SimState
 
 ALONE, VOTED = Configuration((1,)), HardState(2, 1)
 LOG = [Entry(2, index, EntryKind.NORMAL, b"") for index in (1, 2, 3)]
@@ -57,3 +59,31 @@ def test_a_broken_rule_is_named(check: str, report: Callable[[Invariants], objec
     record.looked_at(1, Role.LEADER, 2, 2, ALONE)
     with pytest.raises(Violation, match=f"^{check}:"):
         report(record)
+
+
+def test_a_truncation_at_the_end_of_the_log_breaks_no_rule() -> None:
+    record = Invariants()
+    record.wrote(1, LOG, VOTED, Role.LEADER)
+    record.truncates(1, 3, Role.LEADER)
+    assert record.node(1).last == 3
+
+
+def test_an_ignored_commit_beyond_the_log_commits_nothing() -> None:
+    record = Invariants(frozenset({"commit-in-log", "commit-own-term"}))
+    record.looked_at(1, Role.LEADER, 2, 1, ALONE)
+    assert record.committed == {}
+
+
+def test_a_commit_after_a_gap_is_noticed() -> None:
+    record = Invariants(frozenset({"snapshot-committed", "commit-durable"}))
+    record.snapshot_installed(1, 3, 2)
+    write(record, 1, 2, 4)
+    with pytest.raises(Violation, match=r"^commit-contiguous:"):
+        record.looked_at(1, Role.FOLLOWER, 2, 4, ALONE)
+
+
+def test_a_row_that_no_entry_wrote_is_noticed() -> None:
+    state = SimState()
+    state.apply([(b"k/a", Record(b"", 1, 1, 1, 0, 0, NO_ATTRIBUTES))], 0, {})
+    with pytest.raises(Violation, match=r"^state-hash:"):
+        Invariants().check_state(1, state, 0)

@@ -343,3 +343,8 @@ def test_agrees_with_brute_force(part: int) -> None:
         assert (verdict.outcome == "linearizable") == expected, (seed, operations)
         verdicts[expected] += 1
     assert min(verdicts.values()) > 20  # both kinds were met
+
+
+def test_an_append_without_an_answer_may_explain_a_size() -> None:
+    rows = (1, "append", (7, b"ab"), None, 1, None), (2, "size", (7,), 2, 2, 3)
+    assert check(history(*rows), Inode()).explain() == "linearizable: 2 operations"

@@ -5,9 +5,14 @@ same seeds with the right parts pass (`test_seeds.py`).
 """
 
 
+from dataclasses import replace
+
 import pytest
 
+from aspenfs.sim.invariants import Violation
 from aspenfs.sim.sabotage import SABOTAGES, search
+from aspenfs.sim.scheduler import SECOND
+from tests.sim.scenario import Scenario
 
 pytestmark = pytest.mark.timeout(600)  # up to a quarter of a minute of one core
 
@@ -49,3 +54,23 @@ def test_nothing_of_it_is_left_behind() -> None:
         with sabotage.applied():
             assert all(owner.__dict__[name] is value for owner, name, value in sabotage.patches)
         assert [owner.__dict__[name] for owner, name, _ in sabotage.patches] == before
+
+
+def test_a_search_without_a_mistake_finds_nothing() -> None:
+    assert search(replace(SABOTAGES["no-barrier"], patches=[], seeds=1, steps=100)) is None
+
+
+def test_a_leader_among_three_that_counts_its_unsynced_log_is_caught() -> None:
+    with Scenario() as scenario:
+        leader = scenario.leader()
+        scenario.settle()
+        scenario.down(scenario.others(leader)[0])
+        scenario[leader].machine.stall_until_ns = 1_000 * SECOND
+        with SABOTAGES["count-unsynced"].applied(), pytest.raises(Violation, match=r"^commit-durable:"):
+            scenario.put(leader, b"k/a", b"")
+
+
+def test_a_log_that_truncates_wrongly_still_rejects_an_append_after_a_gap() -> None:
+    """Otherwise a run could fail for another mistake than the one that the sabotage names."""
+    with Scenario() as scenario, SABOTAGES["truncate-committed"].applied():
+        assert scenario[1].raft.log.maybe_append(9, 1, [], 1) is None

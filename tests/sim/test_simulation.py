@@ -9,10 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from aspenfs.cluster.messages import Message, MessageType
+from aspenfs.cluster.types import Configuration, Snapshot
+from aspenfs.sim.cluster import Cluster, shown
 from aspenfs.sim.faults import KINDS, UPGRADE, Swarm
 from aspenfs.sim.sabotage import SABOTAGES, adjusted
 from aspenfs.sim.scheduler import MS
 from aspenfs.sim.simulation import Plan, describe, plan, run, shrink
+from aspenfs.sim.workload import Mix
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -102,3 +106,20 @@ def test_command_line_runs_a_seed_and_many(tmp_path: Path) -> None:
     caught = simulate("--sabotage", "no-barrier")
     assert caught.returncode == 0, caught.stdout + caught.stderr
     assert "stale-read" in caught.stdout
+
+
+def test_run_that_has_no_event_left_ends_and_fails() -> None:
+    def destroy(cluster: Cluster) -> None:
+        if all(one.engine.level > 1 for one in cluster.processes()):  # until then a timer tries to raise it
+            for node in cluster.machines:
+                cluster.lose(node, "destroyed")
+
+    idle = replace(plan(1, 100_000, 3), swarm=Swarm((), MS), mix=Mix(clients=0, readers=0))
+    result = run(idle, watch=destroy)
+    assert result.check == "liveness-leader"
+    assert result.events < idle.steps
+
+
+def test_transcript_names_a_snapshot() -> None:
+    message = Message(MessageType.SNAP, 2, 1, 3, snapshot=Snapshot(9, 2, Configuration((1, 2))))
+    assert shown(message) == "SNAP term=3 snapshot=9@2"

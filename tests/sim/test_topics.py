@@ -1,11 +1,23 @@
 """Topics, retention and the journal under the simulator's faults. `tools/simulate --topics` runs more."""
 
+import random
+from contextlib import closing
+from unittest.mock import AsyncMock
+
 import pytest
 
 from aspenfs.events.stream import entries
 from aspenfs.events.stream.envelope import Event, Position
 from aspenfs.events.topics import retention
+from aspenfs.events.topics.service import Topics
+from aspenfs.kv import levels
+from aspenfs.sim.invariants import Violation
+from aspenfs.sim.journal import JournalWorkload
+from aspenfs.sim.scheduler import Streams
+from aspenfs.sim.services import Clients
 from aspenfs.sim.simulation import plan, run
+from aspenfs.sim.topics import TopicWorkload
+from tests.sim.scenario import Scenario
 
 SEEDS, STEPS = [2, 3, 5], 15_000
 
@@ -33,3 +45,26 @@ def test_the_checks_notice(
 ) -> None:
     monkeypatch.setattr(*sabotage)
     assert any(run(plan(seed, STEPS, 3, topics=True)).check == check for seed in SEEDS)
+
+
+@pytest.mark.parametrize(("nodes", "level"), [(1, levels.KNOWN), (3, levels.KNOWN), (3, levels.FIRST)])
+def test_the_journal_is_followed_if_all_releases_have_one(nodes: int, level: int) -> None:
+    with Scenario(nodes) as scenario, closing(Clients(scenario.cluster, random.Random(1))) as clients:
+        scenario[1].machine.knows_level = level
+        scenario.leader()
+        journal = JournalWorkload(clients)
+        journal.start()
+        scenario.pass_ms(5_000)
+        clients.stop()
+        scenario.until(lambda: not clients.busy, 60_000)
+        journal.check()
+        assert any(journal.seen.values()) == (level == levels.KNOWN)
+
+
+def test_a_delivery_after_its_acknowledgement_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Topics, "ack", AsyncMock(return_value=[]))
+    monkeypatch.setattr(retention, "_expiry_ms", lambda *_: 1 << 50)
+    with Scenario(1) as scenario, closing(TopicWorkload(scenario.cluster, Streams(1))) as workload:
+        workload.retention.start()
+        with pytest.raises(Violation, match=r"^retention-double:"):
+            scenario.pass_ms(60_000)

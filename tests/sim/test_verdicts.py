@@ -2,12 +2,16 @@
 
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from aspenfs.events.stream import entries
-from aspenfs.events.topics import checking
+from aspenfs.events.stream.envelope import GAP, Event
+from aspenfs.events.topics import checking, rows
+from aspenfs.sim import journal, retention
 from aspenfs.sim.invariants import Violation
+from aspenfs.sim.revisions import LogChange
 from aspenfs.sim.simulation import Simulation, plan, run
 
 
@@ -72,3 +76,47 @@ def test_an_inconsistent_state_is_noticed(
     with pytest.raises(Violation) as raised:
         finished.topics.check()
     assert raised.value.check == check
+
+
+def test_a_message_that_is_stored_twice_is_noticed(finished: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(checking, "faults", lambda state: [])
+    monkeypatch.setattr(rows, "messages", lambda *_: [Mock(inline=b"a 0000", offset=at) for at in (0, 1)])
+    with pytest.raises(Violation, match=r"^topic-double:"):
+        finished.topics.check()
+
+
+def test_a_group_that_goes_back_is_noticed(finished: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    log = finished.cluster.log
+    again = LogChange(max(log) + 1, [event for change in log.values() for event in change.events])
+    monkeypatch.setitem(log, again.revision, again)
+    with pytest.raises(Violation, match=r"^topic-offsets:"):
+        finished.topics.check()
+
+
+def test_a_gap_in_place_of_kept_events_is_noticed(finished: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    gap = Event(GAP, "", {"from_revision": 1, "to_revision": max(finished.cluster.log)})
+    monkeypatch.setattr(finished.topics.journal, "seen", {"hasty": [gap]})
+    with pytest.raises(Violation, match=r"^journal-gap:"):
+        finished.topics.check()
+
+
+def test_a_journal_trimmed_far_below_its_limit_is_noticed(
+    finished: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(entries, "oldest", lambda store: store.revision)
+    monkeypatch.setattr(journal, "_BYTES_MAX", 1 << 30)
+    with pytest.raises(Violation, match=r"^journal-size: trimmed"):
+        finished.topics.check()
+
+
+def test_retention_excuses_no_missed_lost_or_moved_message(
+    finished: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    workload, topic = finished.topics.retention, "max_messages"
+    with pytest.raises(Violation, match=r"^retention-missed:"):
+        workload._check(topic, set())
+    monkeypatch.setitem(workload.published, topic, 9_999)
+    with pytest.raises(Violation, match=r"^retention-offsets: .* of 9999 messages"):
+        workload._check(topic, set(range(9_999)))
+    with pytest.raises(Violation, match=r"^retention-offsets: .* is at 2"):
+        retention._offsets(topic, [Mock(inline=b"0000000001", offset=2)])

@@ -1,5 +1,6 @@
 """The simulated world: time, chance, clocks, network, syncs that take time, the state database."""
 
+import errno
 import random
 from collections.abc import Callable
 
@@ -290,3 +291,13 @@ def test_synced_state_stays_and_a_snapshot_takes_its_place_for_good() -> None:
     other.lose_power(random.Random(1))
     assert (other.applied_index, other.durable_index, other.meta("m")) == (5, 5, b"1")
     assert other.digest() == state.digest()
+
+
+def test_a_planned_fault_hits_an_allocation_that_needs_no_space() -> None:
+    disk = SimDisk()
+    file = disk.open("f", create=True)
+    file.pwrite(b"kept", 0)
+    disk.fail("allocate", errno.EIO)
+    with pytest.raises(OSError, match="Input/output"):
+        file.allocate(2)
+    assert file.pread(9, 0) == b"kept"
