@@ -340,3 +340,33 @@ def test_a_terminal_shows_progress_and_gets_its_cursor_back(monkeypatch: pytest.
         reporter.say("keys", 1, 2, "1,000")
     assert "keys 1,000" in terminal.getvalue()
     assert "\x1b[?25h" in terminal.getvalue()
+
+
+def test_a_backup_may_begin_with_a_part_of_its_header(place: Path, whole: bytes) -> None:
+    async def send(call: Call) -> None:
+        for data in (whole[:3], whole[3:]):
+            await Sender(data).handle(call)
+
+    with Daemon(place / "ctl.sock", extra={"backup": send}):
+        assert run(place, "backup", str(place / "b")).exit_code == 0
+    assert (place / "b").read_bytes() == whole
+
+
+def test_a_recovery_counts_the_chunks_that_were_only_on_other_nodes(tmp_path: Path) -> None:
+    a_survivor(tmp_path)
+    for path in (tmp_path / "blobs").iterdir():
+        path.unlink()
+    assert "LOST: 4 chunks" in run(tmp_path, "recover", "--force-new-cluster", "--yes").stderr
+
+
+def test_a_restore_warns_of_a_thin_backup_whose_time_is_over(tmp_path: Path) -> None:
+    backup = tmp_path / "b"
+
+    async def take(node: Node) -> None:
+        backup.write_bytes((await taken(backup_of(node, tmp_path / "old"), keep_ms=1))[0])
+
+    (tmp_path / "old").mkdir()
+    on_a_node(tmp_path / "old", take)
+    result = run(tmp_path / "new", "restore", str(backup))
+    assert result.exit_code == 0, result.output
+    assert "objects are not kept any more" in result.stderr

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -128,3 +129,20 @@ def test_the_queue_of_a_lock_is_read_again_after_an_outage(path: Path) -> None:
         queues = claims.follow(client, b"l/")
         assert next(queues) == []
         assert [claim.lease for claim in next(queues)] == [7]
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "code", "text"),
+    [
+        ("connect", PermissionError, REFUSED, "only root and the user who runs the daemon"),
+        ("sendall", TimeoutError, UNREACHABLE, "not answer"),
+    ],
+)
+def test_a_socket_that_is_forbidden_or_not_read_is_named(
+    path: Path, monkeypatch: pytest.MonkeyPatch, call: str, error: type[OSError], code: int, text: str
+) -> None:
+    connection = Mock()
+    getattr(connection, call).side_effect = error
+    monkeypatch.setattr("aspenfs.cli.client.socket", Mock(socket=lambda *_: connection))
+    assert text in Aspen(path.parent)("kv get a", code)
+    connection.close.assert_called()

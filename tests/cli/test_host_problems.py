@@ -21,6 +21,7 @@ from aspenfs.cli import (
     git_remote,
     install_system,
     mount,
+    remount,
     secrets_sops_files,
     status,
     unanswered,
@@ -306,3 +307,15 @@ def test_a_user_learns_how_root_frees_a_killed_daemon(
     mount.free_dying(str(mountpoint), StateDirectory(tmp_path))  # a mount that answers is not aborted
     with pytest.raises(Exception, match="connections/77/abort"):
         mount.free_dying(str(mountpoint), StateDirectory(tmp_path))
+
+
+@pytest.mark.usefixtures("mountpoint")
+def test_a_remount_reports_the_refusal_of_the_kernel(tmp_path: Path) -> None:
+    """No daemon is visible, so `nowsync` cannot be compared. The kernel refuses since nothing is mounted."""
+    with pytest.raises(OSError, match=r"(Invalid argument|not permitted): .*/mnt"):
+        remount.remount(str(tmp_path / "mnt"), ["remount,ro,nowsync"])
+
+
+def test_a_parent_outside_the_pid_namespace_is_not_taken_for_mount_8(monkeypatch: pytest.MonkeyPatch) -> None:
+    replace_os(monkeypatch, mount, getppid=lambda: 0)  # as for the first process of a container
+    assert mount._called_by_mount() is False

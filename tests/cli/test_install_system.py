@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from aspenfs.cli import install_system
 from aspenfs.cli.aspen import aspen
 from aspenfs.cli.install_system import LINKS, UNIT, copies
 from aspenfs.daemon import installed
@@ -101,3 +102,24 @@ def test_programs_of_root_that_others_may_change_are_named(
         monkeypatch.setattr(installed, "program", lambda name, program=program: program)
         said = install(tmp_path / program.name).stderr
         assert ("others may change /" in said) is is_named
+
+
+def test_a_script_of_the_administrator_is_neither_replaced_nor_removed(tmp_path: Path) -> None:
+    (tmp_path / "sbin").mkdir()
+    (tmp_path / "sbin/mount.aspen").write_text("# wraps aspenfs")
+    assert "sbin/mount.aspen" in install(tmp_path, code=1).stderr
+    install(tmp_path, "--remove")
+    assert files(tmp_path) == {"sbin/mount.aspen": "# wraps aspenfs"}
+
+
+def test_only_a_new_unit_of_the_running_system_needs_a_reload(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    image, system = tmp_path / "image", tmp_path / "system"
+    image.mkdir()
+    system.mkdir()
+    monkeypatch.setattr(install_system, "_SYSTEMD_RUNS", tmp_path)
+    assert "daemon-reload" not in install(image).output
+    monkeypatch.setattr(install_system, "UNIT", str(system / UNIT))
+    assert "daemon-reload" in install(system).output
+    assert "daemon-reload" not in install(system).output

@@ -11,11 +11,13 @@ import pytest
 from click.testing import _NamedTextIOWrapper
 
 from aspenfs import errors
-from aspenfs.cli import backup, check, founding, join, kv_watch, lock, member
+from aspenfs.cli import backup, check, chunks, chunks_access, founding, join, kv_watch, lock, member
 from aspenfs.cli.client import Event
 from aspenfs.cli.output import Failure, shown
 from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.runtime.machine import identity
 from tests.cli.calling import REFUSED, USAGE, Aspen
+from tests.cli.test_join import TICKET
 from tests.runtime.controlled import Daemon, short_directory
 
 HOOK = {"name": "h", "handler": "exec", "state": "failing", "node": "n1", "delivered": 0, "failed": 1,
@@ -42,6 +44,7 @@ def answering(method: str = "none", items: Any = (), result: Any = None, store: 
         ("ticket revoke ab --json", ("ticket.revoke", [], {"id": "abcd"}), 0, '"abcd"}'),
         ("patch diff r 1", ("tracker.diff", [b"half"], {"cut": True}), REFUSED, "refs/patches/1/head"),
         ("topic lag t", ("topic.groups", [{"group": "g", "partitions": [], "redriven": 2}]), 0, "left: 2"),
+        ("quota list", ("quota.list", [], {"counting": True}), 0, "its usage may be higher"),
         ("secrets get a", ("secrets.request", [], {"errors": ["one", "two"]}), REFUSED, "one; two"),
     ],
 )
@@ -131,3 +134,77 @@ def test_a_join_that_stops_waiting_says_that_the_host_is_a_member(
     with pytest.raises(SystemExit, match="130"):
         join._until_in_step(Mock(), Mock(), False, Mock())
     assert "catches up by itself" in capsys.readouterr().err
+
+
+@pytest.fixture
+def unmounted(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """The command. Its `init` and `join` start no daemon, bind no port and contact no object store."""
+    monkeypatch.setattr(founding.Wanted, "mount", lambda _, options: None)
+    monkeypatch.setattr(founding, "_check_listen", Mock())
+    monkeypatch.setattr("aspenfs.cli.mount.FUSE_DEVICE", "/dev/null")
+    monkeypatch.setattr(chunks_access, "vet", Mock())
+    monkeypatch.setattr(chunks_access, "located", lambda _: Mock(endpoint="", region=""))
+    with short_directory() as directory:
+        yield Aspen(directory / "state")
+
+
+def test_init_warns_of_an_address_that_no_other_host_reaches(
+    tmp_path: Path, unmounted: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aspenfs.runtime.peers.settings._reachable", lambda _: ())
+    assert "no other host finds it there" in unmounted(f"init c {tmp_path}")
+
+
+def test_init_keeps_the_cluster_if_the_move_to_its_store_fails(tmp_path: Path, unmounted: Any) -> None:
+    printed = unmounted(f"init c {tmp_path} --advertise 127.0.0.1:1 --chunks s3://bucket/p", REFUSED)
+    assert "`aspen chunks move s3://bucket/p` tries again" in printed
+    assert identity.read(unmounted.state) is not None
+
+
+def test_a_join_succeeds_with_warnings_of_a_failed_login_and_a_taken_name(
+    tmp_path: Path, unmounted: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    members = [{"name": "twin"}, {"name": "twin", "state": "here", "role": "voter"}]
+    status = {"members": members, "chunks": {"stores": [{"url": "s3://bucket/p"}]}}
+    monkeypatch.setattr(join, "_status", lambda _: status)
+    monkeypatch.setattr(
+        join, "_become_member", lambda *_: Mock(identity=SimpleNamespace(name="c", node_id=2))
+    )
+    line = f"join {TICKET} {tmp_path} --advertise 127.0.0.1:1 --name twin"
+    assert "another member is called twin too" in unmounted(line)
+    warning, result = unmounted(f"{line} --json").splitlines()
+    assert "cannot use the object store: no daemon answers" in warning
+    assert json.loads(result).items() >= {"cluster": "c", "node": 2, "name": "twin", "role": "voter"}.items()
+
+
+def test_the_bar_of_a_join_shows_the_lag() -> None:
+    reporter = join._Joining(quiet=False)
+    reporter._bar = bar = Mock()
+    reporter.show({"role": "learner", "lag": 1200}, None)
+    assert bar.call_args.args[0] == "catching up: 1,200 entries behind"
+
+
+def test_an_interrupted_move_says_that_it_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chunks, "follow_move", Mock(side_effect=KeyboardInterrupt))
+    with answering("chunks.move") as aspen:
+        assert "goes on" in aspen("chunks move local", 130)
+
+
+def test_a_share_that_is_typed_is_sent_and_not_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    status = {"initialized": True, "t": 3, "progress": 2}
+    ask = Mock(side_effect=[{"data": {**status, "sealed": sealed}} for sealed in (True, False)])
+    monkeypatch.setattr("aspenfs.cli.secrets.ask", ask)
+    monkeypatch.setattr(_NamedTextIOWrapper, "isatty", lambda _: True)
+    printed = Aspen(tmp_path)("secrets unseal", stdin="canary\n")
+    assert "share 3 of 3" in printed
+    assert "canary" not in printed
+    assert ask.call_args.args[-1]["key"] == "canary"
+
+
+def test_allow_does_not_replace_a_policy_that_it_cannot_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask = Mock(side_effect=Failure("permission denied", name="AccessDenied"))
+    monkeypatch.setattr("aspenfs.cli.secrets_access.ask", ask)
+    assert "permission denied" in Aspen(tmp_path)("secrets allow root secret/a", REFUSED)
+    ask.assert_called_once()

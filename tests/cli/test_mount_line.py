@@ -50,3 +50,10 @@ def test_the_line_for_fstab_is_found_there_again(fstab: Path, directory: StateDi
 def test_a_line_of_another_node_is_not_taken(fstab: Path) -> None:
     fstab.write_text("demo /mnt/aspen aspen state_dir=/srv/second 0 0\n")
     assert mount_line.mount_line("demo", USUAL) == "mount -t aspen demo MOUNTPOINT"
+
+
+def test_a_user_without_a_home_has_no_usual_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    for name in ("HOME", "XDG_STATE_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    assert f"state_dir={ROOT_STATE_DIR}" in mount_line.mount_line("demo", USUAL)

@@ -1,15 +1,18 @@
 """Which failures end an import, and which cost one secret."""
 
+from functools import partial
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
+import trio
 
 from aspenfs import errors
 from aspenfs.cli.output import Failure
 from aspenfs.cli.secrets_import import Import
 from aspenfs.cli.secrets_source import Refused, Source
-from aspenfs.cli.secrets_taking import FAILED, Here, Taking
+from aspenfs.cli.secrets_taking import DIFFERS, FAILED, Here, Result, Taking
+from tests.secrets.transit.api import Api
 
 
 def importing(failure: Any) -> Any:
@@ -50,3 +53,13 @@ def test_a_mount_of_another_type_and_a_deleted_version_are_not_taken() -> None:
     answer["errors"] = ["refused here"]
     with pytest.raises(errors.InvalidArgument, match="refused here"):
         here("update", "app/a")
+
+
+def test_a_key_that_cannot_be_compared_is_reported_and_kept() -> None:
+    api = Api()
+    trio.run(partial(api, "keys/k", exportable=True))
+    there = Mock(object=lambda path: trio.run(api.read, path.removeprefix("transit/")))
+    here = Mock(find=lambda _: {"exportable": False})
+    result = Taking(there, here, overwrites=False, looks_only=False).key("transit", "k")
+    assert result == Result(DIFFERS, "it may not be exported here")
+    here.assert_called_once_with("read", "sys/mounts")

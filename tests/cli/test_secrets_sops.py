@@ -9,11 +9,13 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest.mock import Mock
 
 import pytest
 from ruamel.yaml import YAML
 
 from aspenfs.cli.secrets_sops_files import memory_directory
+from aspenfs.cli.secrets_sops_keys import unwrap
 from tests.cli.calling import USAGE, Aspen
 from tests.secrets.sops.sealing import KEYS, RECIPIENTS, VECTORS, original, sealed
 
@@ -385,3 +387,17 @@ def test_options_choose_what_is_encrypted_and_the_owner_stays(tmp_path: Path) ->
     assert (found["db"]["user"], found["db"]["password"][:4]) == ("app", "ENC[")
     assert found["sops"]["mac_only_encrypted"]
     assert (path.stat().st_uid, path.stat().st_gid) == owner
+
+
+def test_rotate_does_not_guess_the_key_group_of_a_new_recipient(run: Run, tmp_path: Path) -> None:
+    group = f"{{age: [{RECIPIENTS[0]}]}}"
+    (tmp_path / ".sops.yaml").write_text(f"creation_rules: [{{key_groups: [{group}, {group}]}}]")
+    (tmp_path / "app.yaml").write_text(PLAIN)
+    run("encrypt", "-i", "app.yaml")
+    assert "several key groups" in run("rotate", "--add-age", RECIPIENTS[1], "app.yaml", code=1).stderr
+
+
+def test_gpg_gets_only_keys_of_its_own_kind(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SOPS_GPG_EXEC", "/bin/echo")
+    assert unwrap(Mock(kind="pgp", wrapped=""))
+    assert unwrap(Mock(kind="kms", wrapped="")) is None

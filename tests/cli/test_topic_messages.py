@@ -1,11 +1,17 @@
 """`aspen topic` against a daemon that has no leader, or whose retention is faster than the reader."""
 
+import threading
+from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
+import pytest
 from click.testing import CliRunner, Result
 
 from aspenfs import errors
+from aspenfs.cli import topic, topic_messages, topic_workers
 from aspenfs.cli.aspen import aspen
+from aspenfs.events.topics.model import PAYLOAD_BYTES_MAX
 from aspenfs.runtime.control.command import Call
 from tests.runtime.controlled import Daemon, short_directory
 
@@ -44,3 +50,28 @@ def test_a_reader_reports_what_retention_has_removed_and_goes_on() -> None:
     result, _ = run("consume t", SHOWN, messages, errors.NotFound("removed"), [])
     assert (result.exit_code, result.stdout) == (0, "kept\n")
     assert result.stderr == "aspen: partition 0: retention removed 0 to 2\naspen: t/0/3: removed\n"
+
+
+def test_a_line_without_an_end_is_not_read_beyond_the_limit(tmp_path: Path) -> None:
+    with open(tmp_path / "input", "w+b", buffering=0) as file:
+        size = file.truncate(2 * PAYLOAD_BYTES_MAX)
+        with pytest.raises(errors.TooLarge):
+            next(topic_messages.records(file.fileno(), b"\n"))
+        assert file.tell() < size
+
+
+def test_a_terminal_gets_a_hint_how_to_end_the_input(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(topic, "os", Mock(isatty=lambda _: True))
+    topic._input([], None, null=False)
+    assert "end with Ctrl-D" in capsys.readouterr().err
+
+
+def test_a_member_sends_heartbeats_and_its_fencing_does_not_stop_those_of_others() -> None:
+    job = topic_workers.Job("t", "g", "true", Mock(), 0, 0, follow=True)
+    worker = topic_workers._Worker(job, "w", threading.Event())
+    worker._receive(Mock(call=Mock(return_value=Mock(result=7))), 1, 0)
+    client = Mock(call=Mock(side_effect=errors.Stale))
+    worker.renew(client)
+    client.call.assert_called_once_with("topic.heartbeat", topic="t", group="g", member=7)

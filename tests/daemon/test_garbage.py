@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -81,3 +82,19 @@ def test_garbage_of_earlier_lives_and_beyond_memory_is_collected(blobs: BlobStor
         assert setup.blobs.chunks == {}
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_compaction_that_meets_another_is_tried_again_without_a_complaint(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    blobs = Mock(collect=Mock(side_effect=[errors.Busy(), []]))
+
+    async def main() -> None:
+        setup = Setup()
+        await setup.volume.format()
+        with trio.move_on_after(60):
+            await GarbageCollection(setup.volume, blobs, nothing).run()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert blobs.collect.call_count == 2
+    assert not caplog.records

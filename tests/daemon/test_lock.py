@@ -4,10 +4,12 @@ import os
 import signal
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from aspenfs import errors
+from aspenfs.daemon import lock
 from aspenfs.daemon.lock import StateLock, holder_pid
 from aspenfs.daemon.paths import StateDirectory
 
@@ -76,3 +78,12 @@ def test_unreadable_pid_file_leaves_the_holder_unnamed(directory: StateDirectory
 def test_missing_directory_is_the_disks_error(directory: StateDirectory) -> None:
     with pytest.raises(FileNotFoundError):
         StateLock.acquire(StateDirectory(directory.path / "missing"))
+
+
+def test_a_process_that_ends_during_the_search_for_the_mount_is_named_so(
+    directory: StateDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ended = 1 << 30  # above any pid
+    monkeypatch.setattr(lock, "mounts", Mock(namespaces=lambda: [(ended, [Mock(mountpoint="/m")])]))
+    with StateLock.acquire(directory):
+        assert f"process {ended} (ended since)" in lock._why_busy(directory, 77)

@@ -2,6 +2,7 @@
 
 from functools import partial
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -86,3 +87,19 @@ def test_the_end_of_a_tree_comes_after_its_work_and_in_spite_of_other_trees(
     assert sorted(steps[:2]) == ["run a", "run b"]
     assert steps[2:] == ["end a", "end b"]
     assert "a/: left to the next start" in caplog.text
+
+
+def test_no_further_tree_ends_after_a_failed_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    end = AsyncMock(side_effect=errors.SyncFailed("lost"))
+
+    async def main() -> None:
+        made = mounted(
+            monkeypatch, *(TreeRecord(name=name, make=partial(named, name), end=end) for name in "ab")
+        )
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(made.run)
+            with pytest.raises(errors.SyncFailed):
+                await made.end()
+
+    trio.run(main)
+    end.assert_awaited_once()

@@ -12,12 +12,14 @@ from aspenfs import errors
 from aspenfs.blobs.store import BlobStore
 from aspenfs.daemon import telemetry
 from aspenfs.daemon.checking import OnlineCheck
+from aspenfs.daemon.damaged import DamagedRows
 from aspenfs.forge import checking
 from aspenfs.runtime.state.database import StateDb
 from aspenfs.trees import cluster_stream
 from aspenfs.views.hook_files import HookFiles
 from tests.daemon.test_checking_offline import check
 from tests.runtime.backup.backed_up import applied, on_a_node
+from tests.runtime.store_cluster import until
 
 
 def damaged(*arguments: Any, **options: Any) -> None:
@@ -55,3 +57,17 @@ def test_an_online_check_reports_a_state_that_is_damaged_or_stands_still() -> No
     store.applied = stand_still
     with pytest.raises(errors.Busy, match="does not follow the log"):
         trio.run(OnlineCheck(store, Mock())._check, call, clock=MockClock(autojump_threshold=0))
+
+
+def test_a_damaged_row_whose_name_cannot_be_read_is_shown_by_its_key(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def main() -> None:
+        rows = DamagedRows(Mock(snapshot=damaged, damage=Mock(rows=[b"k/a"])))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(rows.run)
+            await until(lambda: "they have no names" in caplog.text)
+            nursery.cancel_scope.cancel()
+        assert "the row 6b2f61" in str(rows.problem())
+
+    trio.run(main)

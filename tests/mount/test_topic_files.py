@@ -202,6 +202,7 @@ def test_pages_show_the_lag_to_tokens_that_may_read_the_topic(host: Mount, topic
     assert visitor.get(page.link("p")).text("#partitions/tr") == "0 3 0 3 worker-1"
     assert visitor.get("/topics/hidden", 404).text() == visitor.get("/topics/none", 404).text()
     visitor.get(f"/topics/{topic.name}/<script>%ff", 404)
+    assert visitor.request("POST", "/topics", headers={"origin": url}).status == 405
     assert "No topics match" in visitor.get("/topics?q=hidden").text()
 
 

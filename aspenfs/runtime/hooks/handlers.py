@@ -9,7 +9,7 @@ import os
 import shlex
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, TypeVar, assert_never
+from typing import Final, TypeVar
 
 import trio
 
@@ -75,8 +75,6 @@ class Handlers:
             case Forward(secret):
                 link.use(await self._secret(secret))
                 return partial(_within, hook.timeout_s, link.send)
-            case _:
-                assert_never(handler)
 
     def check_topic(self, topic: str) -> None:
         """NotPermitted."""

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import pytest
 import trio
@@ -14,7 +15,7 @@ from aspenfs.events.topics.model import Message
 from aspenfs.events.topics.service import Topics
 from aspenfs.events.topics.upkeep import Upkeep
 from aspenfs.kv.types import delete, put
-from aspenfs.limits import MIB, PROPOSAL_TIMEOUT_MS
+from aspenfs.limits import MIB, NAME_BYTES_MAX, PROPOSAL_TIMEOUT_MS
 from aspenfs.runtime.methods.topics import topic_commands
 from aspenfs.trees.topics import TREE
 from tests.events.topics.test_service import Node, alone
@@ -241,3 +242,66 @@ def test_deleting_a_damaged_topic_frees_its_rows_and_chunks(offset: int, is_lost
         assert not any(node.chunks.counts.values())
 
     alone(check)()
+
+
+@alone
+async def test_the_sequencer_creates_a_topic_once(node: Node, topics: Topics) -> None:
+    await topics.create("t")
+    await topics.publish("t", [Message(b"kept")])
+    with pytest.raises(errors.AlreadyExists, match="aspen topic set"):
+        await topics.courier.ask("create", "t", 2, {})
+    assert [one.inline for one in topics.read("t", 0, 0, 9)] == [b"kept"]
+
+
+@alone
+async def test_a_group_needs_room_for_the_name_of_its_dead_letters(node: Node, topics: Topics) -> None:
+    with pytest.raises(errors.NameTooLong, match="dead-letter topic"):
+        await topics.create_group("t" * (NAME_BYTES_MAX - 1), "g")
+
+
+@alone
+async def test_a_trim_that_arrives_after_the_deletion_finds_no_work(node: Node, topics: Topics) -> None:
+    await topics.create("t")
+    await topics.delete("t")
+    assert await topics.courier.ask("trim", rows.topic_key("t")) is False
+
+
+@alone
+async def test_a_disk_without_its_reserve_refuses_an_ack_too(node: Node, topics: Topics) -> None:
+    await topics.create("t")
+    await topics.create_group("t", "g")
+    await topics.publish("t", [Message(b"")])
+    (delivery,) = await topics.receive("t", "g")
+    commit, node.chunks.txn = node.chunks.txn, AsyncMock(side_effect=[errors.NoSpace("full")] * 2)
+    with pytest.raises(errors.NoSpace):
+        await topics.ack("t", "g", [delivery.id])
+    node.chunks.txn = commit
+    assert await topics.ack("t", "g", [delivery.id]) == []
+
+
+@alone
+async def test_a_waiting_consumer_must_join_a_group_that_has_become_partitioned(
+    node: Node, topics: Topics
+) -> None:
+    async def replace_group(*_: object) -> None:
+        await topics.delete_group("t", "g")
+        await topics.create_group("t", "g", mode=model.PARTITIONED)
+        await topics.publish("t", [Message(b"")])
+
+    await topics.create("t")
+    await topics.create_group("t", "g")
+    with patch.object(topics, "changed", replace_group), pytest.raises(errors.InvalidArgument, match="join"):
+        await topics.receive("t", "g", wait_s=60)
+
+
+@alone
+async def test_upkeep_reports_a_failed_turn_and_goes_on(node: Node, topics: Topics) -> None:
+    await topics.create("t", max_messages=1)
+    await topics.publish("t", [Message(b"old"), Message(b"new")])
+    failures: list[Exception] = []
+    with patch.object(topics.courier, "ask", side_effect=errors.NoQuorum):
+        node.spawn(Upkeep(topics, failures.append).run)
+        await wait_all_tasks_blocked()
+    await trio.sleep(10)
+    assert list(map(type, failures)) == [errors.NoQuorum]
+    assert [one.inline for one in topics.read("t", 0, 0, 9)] == [b"new"]

@@ -6,11 +6,13 @@ import os
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from aspenfs import errors
 from aspenfs.kv.memory_store import MemoryStore
@@ -318,3 +320,43 @@ async def test_a_full_file_is_synced_and_closed_and_the_head_waits_for_a_quorum(
         await trail.publish()
     assert [call.args for call in write.await_args_list] == [(trail.head,)] * 2
     os.close(trail._file)
+
+
+def replace_os(monkeypatch: pytest.MonkeyPatch, **functions: Any) -> None:
+    monkeypatch.setattr("aspenfs.runtime.audit.trail.os", SimpleNamespace(**vars(os) | functions))
+
+
+def test_a_file_whose_first_line_is_cut_short_is_removed(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trail = place.open()
+    replace_os(monkeypatch, write=lambda descriptor, line: os.write(descriptor, line[:9]))
+    with pytest.raises(errors.NoSpace):
+        trail.check_room()
+    assert not files(place.directory)
+    monkeypatch.undo()
+    record(trail)
+    assert place.findings(trail.head.link) == []
+
+
+@in_trio
+async def test_a_node_starts_with_a_trail_that_it_cannot_write(
+    place: Place, caplog: pytest.LogCaptureFixture
+) -> None:
+    (place.directory / f"{1:016d}.jsonl").mkdir(parents=True)
+    trail = place.open()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(trail.run)
+        await wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    assert "no secret is read or written: Is a directory" in caplog.text
+    with pytest.raises(errors.Unavailable):
+        trail.check_room()
+
+
+def test_an_access_is_recorded_if_the_name_of_its_command_cannot_be_read(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replace_os(monkeypatch, pread=Mock(side_effect=ProcessLookupError))
+    record(place.open(), uid=0, pid=os.getpid())
+    assert place.records()[-1]["command"] == ""

@@ -5,6 +5,7 @@ import os
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 import trio
@@ -356,3 +357,16 @@ async def test_a_pause_stops_an_owner_that_would_win_every_race(scene: Scene) ->
         patch.setattr(store, "txn", overtaken)
         await scene.registry.pause("h", True)
     assert scene.registry.progress("h").paused
+
+
+@staged
+async def test_a_pause_that_loses_every_race_is_refused(scene: Scene) -> None:
+    lost = patch.object(scene.registry.store, "txn", return_value=Mock(succeeded=False))
+    with lost, pytest.raises(errors.Busy, match="try again"):
+        await scene.registry.pause("h", True)
+
+
+def test_the_status_leaves_hooks_out_while_the_state_cannot_be_read() -> None:
+    service = Service(Mock(), Mock())
+    service._running = Mock(problems=Mock(side_effect=errors.Diverged("in quarantine")))
+    assert service.problems() == ()

@@ -1,18 +1,21 @@
 """Why a node cannot run a hook, or take a forwarded event."""
 
 import socket
+import ssl
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
+import msgpack
 import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from aspenfs import errors
 from aspenfs.events.hooks.declaration import Forward
-from aspenfs.runtime.hooks import forward, handlers, inlet, program, webhook
+from aspenfs.runtime.hooks import forward, handlers, host_file, inlet, program, webhook
 from tests.forge.hosted import in_trio
 from tests.secrets.cores import Secrets
 
@@ -87,5 +90,54 @@ def test_the_oldest_silent_connection_makes_room_for_a_new_one() -> None:
                 nursery.start_soon(connect, number)
                 await wait_all_tasks_blocked()
             assert ended == {0: b""}
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+@in_trio
+async def test_a_host_file_on_a_hung_disk_allows_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = threading.Event()
+    monkeypatch.setattr(host_file, "load", lambda _: disk.wait())
+    monkeypatch.setattr(handlers, "_BLOCKED_S", 0.01)
+    subject = handlers.Handlers(Mock(status=lambda: {"mountpoint": "/m"}, hooks_file="/h"), Mock(), Mock())
+    try:
+        with pytest.raises(errors.NotPermitted, match="/h: no answer"):
+            await subject.allowance()
+    finally:
+        disk.set()
+
+
+@in_trio
+async def test_a_forward_gives_up_on_a_receiver_that_stays_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forward, "PEER_HANDSHAKE_S", 0.01)
+    key, certificate = forward.new_identity()
+    authority, link = ssl.PEM_cert_to_DER_cert(certificate.decode()), forward.Link()
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        link.use(forward.Ticket((address,), (authority,), key + certificate).encode())
+        outcome = await link.send(Mock(series="s", body=b"{}"))
+    assert (outcome.error, outcome.is_final) == (f"{address}: no handshake in 0.01 s", False)
+
+
+@in_trio
+async def test_a_bug_in_one_connection_is_logged_and_spares_the_daemon(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    subject = inlet.Inlet(Mock(store=Mock(range=Mock(side_effect=KeyError("a bug")))), Mock(), "c")
+    await subject._accepted(Mock())
+    assert "KeyError: 'a bug'" in caplog.text
+
+
+def test_a_ticket_has_a_limited_number_of_connections() -> None:
+    async def main() -> None:
+        subject = inlet.Inlet(Mock(), Mock(), "c")
+        idle = Mock(receive=lambda _: trio.Event().wait())
+        extra = AsyncMock(receive=AsyncMock(return_value=[msgpack.packb({})]))
+        async with trio.open_nursery() as nursery:
+            for _ in range(inlet.LINKS_MAX):
+                nursery.start_soon(subject._receive, idle, b"ticket")
+            await wait_all_tasks_blocked()
+            await subject._receive(extra, b"ticket")
+        assert b"connections at most" in extra.send.await_args.args[0][0]
 
     trio.run(main, clock=MockClock(autojump_threshold=0))

@@ -1,6 +1,7 @@
 """Pace: of many busy tasks one goes on in each turn of the loop, and none of them notices."""
 
 import time
+import types
 from collections.abc import Coroutine
 from typing import Any
 
@@ -99,3 +100,20 @@ def test_tasks_can_be_cancelled_whether_they_wait_or_are_in_line(tasks: int) -> 
 
     trio.run(main)
     assert ended == tasks
+
+
+def test_an_exception_thrown_from_outside_reaches_the_coroutine() -> None:
+    @types.coroutine
+    def suspend() -> Any:
+        yield
+
+    async def wait() -> None:
+        with pytest.raises(KeyError):
+            await suspend()
+
+    outer = paced(Pace(), wait())
+    outer.send(None)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("aspenfs.runtime.http.pace._SAME_TURN_S", 0)  # no loop runs that could give a turn
+        with pytest.raises(StopIteration):
+            outer.throw(KeyError())

@@ -320,3 +320,7 @@ def test_a_bug_is_a_500_that_tells_nothing(caplog: pytest.LogCaptureFixture) -> 
 def test_no_answer_is_kept_by_caches() -> None:
     with vault(Echo()) as server:
         assert b"cache-control: no-store\r\n" in server.raw(b"GET /v1/a HTTP/1.1\r\nHost: x\r\n\r\n")
+
+
+def test_an_empty_path_is_not_found() -> None:
+    assert refused("GET", "/v1//") == (404, "")

@@ -67,3 +67,8 @@ def test_an_endless_match_is_ended_and_the_rest_of_the_page_is_plain_text() -> N
     assert Budget().run("slow", lambda: "tried again") is None
     assert highlight("def <", "a.py", budget) == ["def &lt;"]
     assert markdown("*<*", budget) == '<pre class="wrap">*&lt;*</pre>'
+
+
+def test_absolute_links_and_those_of_a_text_without_a_file_stay_as_they_are() -> None:
+    assert 'href="https://example.com/a#b"' in rendered("[x](https://example.com/a#b)")
+    assert 'href="../2"' in markdown("[x](../2)", Budget(60))

@@ -2,12 +2,15 @@
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from aspenfs import errors
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.runtime.pages.process import PAGE_BYTES_MAX
 from aspenfs.runtime.pages.renderers import Renderers
 from aspenfs.runtime.pages.sessions import SESSION_S, Sessions
 from aspenfs.runtime.pages.visit import local_address
@@ -62,3 +65,20 @@ def test_a_failure_of_the_renderer_is_logged_and_not_shown(
         trio.run(Renderers([package]).render, "missing.html", {})
     assert cause in caplog.text
     caplog.clear()
+
+
+def test_a_page_that_is_too_large_is_replaced_by_advice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "large/templates").mkdir(parents=True)
+    (tmp_path / "large/filters.py").write_text("FILTERS = {}")
+    (tmp_path / "large/templates/page").write_text("{{ 'x' * size }}")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    page = trio.run(Renderers(["large"]).render, "page", {"size": PAGE_BYTES_MAX + 1})
+    assert b"too large to show" in page[:200]
+
+
+def test_a_visitor_does_not_wait_for_ever_for_a_renderer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("aspenfs.runtime.pages.renderers.PROCESSES_MAX", 0)
+    with pytest.raises(errors.Overloaded, match="too busy"):
+        trio.run(Renderers([]).render, "page", {}, clock=MockClock(autojump_threshold=0))

@@ -1,0 +1,82 @@
+"""A whole node without its mount: the problems in its status, and failures at its start and its end."""
+
+from collections.abc import Generator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, Mock, patch
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.blobs.store import BlobStore
+from aspenfs.cluster.clock_rates import ClockRates, Rate
+from aspenfs.daemon.cluster_status import BlobFacts
+from aspenfs.daemon.node import Node
+from aspenfs.daemon.options import parse_mount
+from aspenfs.daemon.paths import StateDirectory
+from aspenfs.runtime.store.node_store import NodeStore
+from tests.forge.hosted import in_trio
+
+
+@contextmanager
+def opened(path: Path, name: str = "demo") -> Generator[Node, None, None]:
+    """Closes the stores also if the constructor fails, which ends the process of a daemon."""
+    node = Node.__new__(Node)
+    try:
+        Node.__init__(node, parse_mount(name, str(path / "mnt"), [], environ={}, uid=0), StateDirectory(path))
+        yield node
+    finally:
+        with closing(node.blobs):
+            node.store.close()
+
+
+def causes(node: Node) -> str:
+    return "\n".join(problem["cause"] for problem in node._cluster_view()["problems"])
+
+
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [
+        ((ClockRates, "doubts", {2: Rate(90_000, 91_000, 1)}), "clocks run apart"),
+        ((Node, "_blob_facts", lambda _: BlobFacts(unavailable=3)), "3 chunks of files are on no node"),
+        ((Node, "_blob_facts", lambda _: BlobFacts(waiting_for_room=3)), "fetched when there is room"),
+        ((BlobStore, "stats", lambda _: Mock(damaged=2)), "2 blobs are damaged"),
+        ((NodeStore, "condition", "failed"), "the store has stopped"),
+    ],
+)
+@in_trio
+async def test_the_status_names_the_problem(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: Any, cause: str
+) -> None:
+    monkeypatch.setattr(*fault)
+    with opened(tmp_path) as node:
+        assert cause in causes(node)
+
+
+@in_trio
+async def test_the_status_names_an_expired_certificate(tmp_path: Path) -> None:
+    with opened(tmp_path) as node:
+        assert causes(node) == ""
+        with patch.object(node.peering, "certificates", Mock(expires_ns=1)):
+            assert causes(node) == "the certificate of this node has expired"
+
+
+@in_trio
+async def test_the_state_of_another_cluster_is_refused(tmp_path: Path) -> None:
+    with opened(tmp_path):
+        pass
+    with pytest.raises(errors.InvalidArgument, match="'demo', not 'prod'"), opened(tmp_path, "prod"):
+        pass
+
+
+@in_trio
+async def test_a_failed_handover_fails_the_end_only_if_a_sync_failed(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    step_down = AsyncMock(side_effect=[errors.NoQuorum(), errors.SyncFailed("lost")])
+    node = Mock(trees=AsyncMock(), members=Mock(step_down=step_down))
+    await Node._finish(node)
+    assert "another node becomes the leader" in caplog.text
+    with pytest.raises(errors.SyncFailed):
+        await Node._finish(node)
