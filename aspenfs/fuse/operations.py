@@ -285,7 +285,9 @@ class Operations(pyfuse3.Operations):
         request = tap.unique()
         fh, target, keep, inode, timeouts, attr = await self.fs.create(parent_inode, name, mode, flags, ctx)
         await self._done(parent_inode)
-        if not target.needs_flush and not self.fs.coherence.needs_flush:
+        if target.is_local:
+            tap.patch(request, CREATE_FLAGS_AT, FOPEN_NOFLUSH)
+        elif not target.needs_flush and not self.fs.coherence.needs_flush:
             self.fs.coherence.omit_flush()
             tap.patch(request, CREATE_FLAGS_AT, FOPEN_NOFLUSH)
         info = pyfuse3.FileInfo(fh=pyfuse3.FileHandleT(fh), direct_io=target.direct_io, keep_cache=keep)
@@ -349,9 +351,12 @@ class Operations(pyfuse3.Operations):
             coherence.omit_opendir()
             raise errors.NotImplementedHere("opendir")
         request = tap.unique()
+        tree, ino = self.fs.inodes.locate(inode)
+        same = await tree.compare_listing(ino)
         fh = await self.fs.directories.opendir(inode)
         if coherence.keeps_listings():
-            fresh = self.listed.is_fresh(inode) and coherence.listing_is_kept(inode)
+            fresh = self.listed.is_fresh(inode) if same is None else same
+            fresh = fresh and coherence.listing_is_kept(inode)
             tap.patch(request, OPEN_FLAGS_AT, FOPEN_CACHE_DIR | (FOPEN_KEEP_CACHE if fresh else 0))
         return fh
 

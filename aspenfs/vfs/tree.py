@@ -124,6 +124,7 @@ class OpenFile:
     appends = False  # O_APPEND, as of the last write
     keep_cache = True  # pages that the kernel cached earlier are still right
     needs_flush = False  # call `flush` at each close(2), even on a node alone
+    is_local = False  # without locks, and no write waits for other nodes: close(2) needs no `flush`
     endless = False  # like a pipe: no offsets, and `read` is called once it is readable; needs `direct_io`
 
     async def is_readable(self) -> bool:
@@ -282,6 +283,11 @@ class Tree:
 
     def listing_version(self, ino: int) -> int | None:
         """A number that changes whenever the names in a directory change; None: not known."""
+        return None
+
+    async def compare_listing(self, ino: int) -> bool | None:
+        """At OPENDIR: whether the names are unchanged since the last one, so that the kernel may use the
+        listing that it has. None: its age decides (`fuse/listed.py`)."""
         return None
 
     async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:

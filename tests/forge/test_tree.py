@@ -1,6 +1,7 @@
 """forge/ under the calls that git and editors rarely make."""
 
 import os
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -330,3 +331,20 @@ def test_the_oldest_refusal_makes_room() -> None:
     for uid in range(REFUSALS_MAX + 1):
         workspace.note_refusal(b"r", uid, "no")
     assert [workspace.refusal(b"r", uid) for uid in (0, 1, REFUSALS_MAX)] == ["", "no", "no"]
+
+
+@in_team
+async def test_the_kernel_keeps_a_listing_of_refs_only_while_it_is_right(team: Team, tmp_path: Path) -> None:
+    paths, heads = Paths(team, tmp_path), "r.git/refs/heads"
+    opendir = partial(paths.tree.compare_listing, await paths.ino(heads))
+    assert await opendir() is False
+    await paths.listdir(heads)
+    await team.push("refs/heads/unlisted", team.first)
+    assert await opendir() is True
+    await team.push("refs/heads/alias", f"ref: {MAIN}", ADMIN)
+    await paths.listdir(heads)
+    await team.push("refs/heads/alias", "", ADMIN)
+    assert await opendir() is False
+    await team.push("refs/heads/alias", f"ref: {MAIN}", ADMIN)
+    assert await opendir() is False
+    assert await paths.tree.compare_listing(await paths.ino("r.git/objects")) is None

@@ -136,7 +136,7 @@ class Directory(Bare):
             return self._packed(caller) if path == b"packed-refs" else self._ref(path)
         if path in LASTING_DIRECTORIES:
             return Directory(area, path)
-        if NEVER.fullmatch(path):
+        if NEVER.fullmatch(path) or path.startswith(b"objects/tmp_objdir-"):  # only this kernel makes one
             raise NeverThere(path)
         if path == b"config":
             return Fixed(area, path, CONFIG, LASTING)

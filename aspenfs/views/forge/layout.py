@@ -4,6 +4,9 @@ import re
 from typing import Final
 
 # warnAmbiguousRefs: git would look for six refs with the name of each object id that it is given.
+# alternateRefsCommand: the only alternate is the repository itself, seen from the quarantine of a push.
+# Git has read those refs already, and would start `git for-each-ref` to read them again.
+# multiPackIndex: there is none, and each process would look for it.
 # The timeouts, in ms: a lock is held during a commit, and all patches for a branch take the same one.
 CONFIG: Final = b"""\
 # Made by aspenfs. `aspen forge set` changes what can be changed.
@@ -16,6 +19,8 @@ CONFIG: Final = b"""\
 \tcheckStat = default
 \ttrustctime = true
 \twarnAmbiguousRefs = false
+\talternateRefsCommand = true
+\tmultiPackIndex = false
 \tfilesRefLockTimeout = 2000
 \tpackedRefsTimeout = 2000
 \thooksPath = /dev/null

@@ -113,6 +113,8 @@ Local = LocalFile | LocalDirectory
 class LocalOpen(OpenFile):
     """A descriptor."""
 
+    is_local = True
+
     def __init__(self, file: LocalFile, *, direct_io: bool = False) -> None:
         self.file, self.direct_io = file, direct_io
         self.keep_cache = False  # a writer has bypassed the pages

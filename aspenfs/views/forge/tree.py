@@ -11,7 +11,7 @@ from aspenfs.kv.types import Event
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
 from aspenfs.views.forge.area import Area, Owner
-from aspenfs.views.forge.bare import directory_key, top_key
+from aspenfs.views.forge.bare import Directory, directory_key, top_key
 from aspenfs.views.forge.folders import Folder
 from aspenfs.views.forge.layout import LASTING_DIRECTORIES
 from aspenfs.views.forge.local import Host
@@ -35,6 +35,7 @@ class ForgeTree(Tree):
     ) -> None:
         self.forge, self.host, self.people, self._usage, self._mount = forge, host, people, usage, mount
         self._listings: dict[int, Sequence[bytes]] = {}  # of directories that are read
+        self._opened: dict[int, Sequence[bytes]] = {}  # the names at the last OPENDIR
         self._areas: dict[bytes, Area] = {}
         self._numbers = Numbers(Folder(forge, self.area, mount.barrier))
 
@@ -98,6 +99,15 @@ class ForgeTree(Tree):
 
     def listing_version(self, ino: int) -> int | None:
         return self._numbers.node(ino).version_of_names()
+
+    async def compare_listing(self, ino: int) -> bool | None:
+        """Each git process lists refs/, which rarely changes: it has only symbolic refs and locks."""
+        node = self._numbers.node(ino)
+        if not isinstance(node, Directory) or not node.path.startswith(b"refs"):
+            return None
+        former, self._opened[ino] = self._opened.get(ino), await node.names()
+        # The names may have differed while the kernel read them.
+        return self._opened[ino] == former == self._listings.get(ino)
 
     def parent_of(self, ino: int) -> int:
         return ROOT  # only d_ino of `..` shows it: the kernel knows the directories above
@@ -186,6 +196,7 @@ class ForgeTree(Tree):
     def forgotten(self, ino: int) -> None:
         self._numbers.forget(ino)
         self._listings.pop(ino, None)
+        self._opened.pop(ino, None)
 
     def replaced(self) -> None:
         self.forge.forget()

@@ -53,3 +53,17 @@ def test_what_one_host_pushes_another_clones(cluster: Cluster, repository: str) 
         "1",
     ]
     assert third.sh(f"git -C {path(third, repository)} fsck --full 2>&1") == ""
+
+
+def test_a_push_lists_no_refs_twice_and_others_list_a_symbolic_ref_at_once(
+    cluster: Cluster, repository: str
+) -> None:
+    first, second, _ = cluster
+    bare, made = path(first, repository), work(first, f"w-{repository}")
+    trace = first.sh(f"GIT_TRACE=1 git -C {made} push -q {bare} main 2>&1")
+    assert "rev-list" in trace
+    assert "for-each-ref" not in trace
+    listing = f"git -C {path(second, repository)} for-each-ref --format='%(refname:short)'"
+    assert second.sh(f"{listing}; {listing}").split() == ["main", "main"]
+    first.sh(f"git -C {bare} symbolic-ref refs/heads/alias refs/heads/main")
+    assert second.sh(listing).split() == ["alias", "main"]
