@@ -20,7 +20,6 @@ from cryptography.hazmat.primitives.serialization import (
 from aspenfs import errors
 
 PrivateKey = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey
-PublicKey = rsa.RSAPublicKey | ec.EllipticCurvePublicKey | ed25519.Ed25519PublicKey
 Hash = hashes.SHA256 | hashes.SHA384 | hashes.SHA512
 
 _DER_BYTES_MAX: Final = 5_000  # of an RSA key of 8192 bits: some 4,700
