@@ -84,13 +84,15 @@ class Delegations:
 
     # --- reading ---
 
-    async def barrier(self, inodes: Collection[int] | None = None, *, every_holder: bool = False) -> int:
+    async def barrier(self, inodes: Collection[int] | None = None, *, every_holder: bool = False,
+                      scope: Collection[int] | None = None) -> int:  # fmt: skip
         """Waits until local reads of `inodes` show every change that has returned on any node; the revision.
 
         None stands for all committed changes, and asks no holder. `every_holder` also asks one with `wsync`,
-        for the files that it has created or written and not closed yet. NoQuorum.
+        for the files that it has created or written and not closed yet. `scope`: the parts of `inodes` that
+        are read, if not all (`scopes.py`). NoQuorum.
         """
-        await self._store.barrier(inodes)
+        await self._store.barrier(scope or inodes)
         if inodes and every_holder and not self._store.alone:
             await self._demand(COMMIT, inodes)
         elif inodes and self.has_nowsync_peers():

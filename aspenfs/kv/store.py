@@ -65,8 +65,16 @@ class Store(Protocol):
         Only keyspaces with history (`k/`, `c/`, `t/`) can be read at an old revision; others raise Compacted.
         """
 
-    def range(self, start: bytes, end: bytes, *, limit: int = 0, revision: int | None = None,
-              keys_only: bool = False, reverse: bool = False) -> list[tuple[bytes, Record]]:
+    def range(
+        self,
+        start: bytes,
+        end: bytes,
+        *,
+        limit: int = 0,
+        revision: int | None = None,
+        keys_only: bool = False,
+        reverse: bool = False,
+    ) -> list[tuple[bytes, Record]]:
         """Keys in [start, end) in byte order with their records; `end` b'' = no end; `limit` 0 = all.
 
         `reverse` starts at the greatest key. With `keys_only` the records carry empty values.
@@ -75,9 +83,15 @@ class Store(Protocol):
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
         """As `range`, lazily, for long walks. Changes made meanwhile may or may not be seen."""
 
-    async def txn(self, compares: Sequence[Compare], then: Sequence[Operation],
-                  else_: Sequence[Operation] = (), *, dedup: Dedup | None = None,
-                  origin: object = None) -> TxnResult:
+    async def txn(
+        self,
+        compares: Sequence[Compare],
+        then: Sequence[Operation],
+        else_: Sequence[Operation] = (),
+        *,
+        dedup: Dedup | None = None,
+        origin: object = None,
+    ) -> TxnResult:
         """Evaluates all compares; runs `then` if they hold, else `else_`. Returns when *accepted*.
 
         On a node that may accept on its own it does not suspend: between reading state and the
@@ -124,7 +138,8 @@ class Store(Protocol):
         """Whether local reads of these inodes of `files/` (None: of any key) see every committed change.
 
         That takes a running lease, and no unapplied entry that changes them or ends a delegation. This
-        node's own groups do not count. Call it after reading, with no await in between.
+        node's own groups do not count. Call it after reading, with no await in between. `inodes` may also
+        stand for single names (`filesystem/scopes.py`).
         """
 
     async def barrier(self, inodes: Collection[int] | None = None) -> int:

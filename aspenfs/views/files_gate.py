@@ -10,7 +10,7 @@ Not here: the operations (`files.py`, `files_open.py`), and reporting to the ope
 from collections.abc import Callable, Collection
 
 from aspenfs import errors
-from aspenfs.filesystem import layout
+from aspenfs.filesystem import layout, scopes
 from aspenfs.filesystem.joining import Joiner
 from aspenfs.filesystem.volume import Volume
 from aspenfs.filesystem.writing import Writer
@@ -45,13 +45,15 @@ class Gate:
             await self._store.barrier()
             return
         key = layout.dirent_key(parent, name)
+        scope = scopes.of_name(key)
         # The first barrier may bring another inode. One that the second brings has come during this call.
         for _ in range(2):
             row, revision = self._store.get(key), self._store.revision
             if row is None:  # even with `wsync`, a new file is open before its commit
-                await self._delegations.barrier((parent,), every_holder=True)
+                await self._delegations.barrier((parent,), every_holder=True, scope=scope)
             else:
-                await self._delegations.barrier((parent, layout.DIRENT.unpack(row.value)[0]))
+                ino = layout.DIRENT.unpack(row.value)[0]
+                await self._delegations.barrier((parent, ino), scope=(*scope, ino))
             if self._store.revision == revision or self._store.get(key) == row:
                 return
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from aspenfs.cluster.messages import HEADER
 from aspenfs.cluster.types import Entry, EntryKind
-from aspenfs.filesystem import layout
+from aspenfs.filesystem import layout, scopes
 from aspenfs.kv import commands, types
 from aspenfs.kv.commands import Command
 
@@ -70,13 +70,13 @@ class PendingEntries:
 
 
 def inodes_changed_by(command: Command) -> Set[int] | None:
-    """The inodes whose rows `command` may change; a name belongs to its directory.
+    """The inodes whose rows `command` may change, and which parts of them (`filesystem/scopes.py`).
 
     None stands for all: the command may end a delegation, or its keys depend on the state.
     """
     if command.kind not in (commands.TXN, commands.GROUP):
         return frozenset() if command.kind in _WITHOUT_KEYS else None
-    inodes = set()
+    inodes = set[int]()
     for operation in commands.operations_of(command):
         code, key = operation[:2]
         if code in (types.GET, types.RANGE):
@@ -85,7 +85,7 @@ def inodes_changed_by(command: Command) -> Set[int] | None:
         if is_wide or key[:3] == layout.GRANT_PREFIX:
             return None
         if key[:3] in _BY_INODE:
-            inodes.add(int.from_bytes(key[3:11], "big"))
+            inodes.update(scopes.changed_by(operation))
     return inodes
 
 

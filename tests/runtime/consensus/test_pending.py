@@ -7,10 +7,12 @@ import trio
 
 from aspenfs.cluster.messages import HEADER
 from aspenfs.cluster.types import Entry, EntryKind
+from aspenfs.filesystem import layout, marks, scopes
+from aspenfs.filesystem.namespace import parent_edits
 from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import Command
 from aspenfs.kv.keys import pack_u64
-from aspenfs.kv.types import Operation, delete, delete_range, get, put
+from aspenfs.kv.types import Operation, delete, delete_range, get, merge, patch, put
 from aspenfs.runtime.consensus.pending import PendingEntries, inodes_changed_by
 from tests.runtime.store_cluster import store_cluster
 
@@ -42,7 +44,28 @@ def proposal(node: int, command: Command) -> Entry:
     ],
 )
 def test_the_keys_of_a_command_name_its_inodes(command: Command, inodes: set[int] | None) -> None:
-    assert inodes_changed_by(command) == inodes
+    scope = inodes_changed_by(command)
+    assert (scope and {number for number in scope if 0 < number < 1 << 48}) == inodes
+
+
+@pytest.mark.parametrize(
+    ("operation", "waits"),
+    [
+        (put(layout.dirent_key(7, b"other"), b""), False),
+        (put(layout.dirent_key(8, b"name"), b""), False),
+        (merge(layout.inode_key(7), *parent_edits(1, 1, 5)), False),
+        (put(layout.dirent_key(7, b"name"), b""), True),
+        (delete(layout.dirent_key(7, b"name")), True),
+        (delete_range(b"f/d" + SEVEN, b"f/d" + EIGHT), True),
+        (marks.write(7, 20), True),
+        (merge(layout.inode_key(7), *parent_edits(1, 0, 5), patch(layout.MODE, bytes(4))), True),
+        (put(layout.xattr_key(7, b"system.posix_acl_access"), b""), True),
+        (delete(layout.inode_key(7)), True),
+    ],
+)
+def test_a_lookup_waits_for_its_name_and_for_mark_and_permissions(operation: Operation, waits: bool) -> None:
+    scope = scopes.of_name(layout.dirent_key(7, b"name"))
+    assert PendingEntries(1, bool).affects(proposal(2, txn(operation)), scope) is waits
 
 
 @pytest.mark.parametrize(
