@@ -4,7 +4,8 @@ A WRITE is answered from a *run* in memory, which the next ones extend, in two c
 
 - The kernel splits a cached write at the end of a page, and sends the second part after the reply to the
   first. If each part of an append were a transaction, another node's append could land between them.
-- A *stream* of small writes would cost every node a transaction for each, and be stored in small chunks.
+- A *stream* of small writes would cost every node a transaction for each, and be stored in small chunks. In
+  a file that several nodes change, each would also wait for its commit.
 
 A file has one run at a time, so the writers of one node never conflict with each other. Not here: what a
 write does to a file (`writing.py`), and which calls end a run (`views/files_gate.py`).
@@ -18,12 +19,13 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.filesystem.volume import Tasks
 from aspenfs.filesystem.writing import Writer
-from aspenfs.limits import CHUNK_BYTES_MAX, FILE_BYTES_MAX
+from aspenfs.limits import CHUNK_BYTES_MAX, FILE_BYTES_MAX, KIB
 
 PAGE_BYTES: Final = 4096  # the kernel's
 PAUSES_MAX: Final = 10  # of about a millisecond, for which the second part of an append is awaited
 STREAM_WRITES: Final = 8  # consecutive writes before a stream: small files stay in the log, without chunks
 STREAM_S: Final = 0.025  # for which the run of a stream stays open
+CACHED_APPENDS_BYTES: Final = 64 * KIB  # end a run, so that it has room for both parts of a split append
 
 
 class _Run:
@@ -35,6 +37,8 @@ class _Run:
         self.parts: list[bytes] = []
         self.is_open = True  # its transaction has not begun
         self.is_answered = False  # the WRITE of some part has returned
+        self.is_split = False  # its last part may be the first one of an append
+        self.is_due = False  # it waits only for the second one
         self.failure: errors.AspenError | None = None  # of such parts
 
     def can_take(self, offset: int, size: int, appends: bool) -> bool:
@@ -73,22 +77,25 @@ class Joiner:
             run = self.runs[ino] = _Run(ino, offset, appends, tasks)
         run.parts.append(data)
         run.end += len(data)
-        is_splittable = appends and cached  # never a stream, whose runs may end after any WRITE
-        expects_more = _may_be_split(offset, len(data)) if is_splittable else self._extend_streak(run, offset)
-        if not (may_defer and expects_more):
+        is_splittable = appends and cached
+        run.is_split = is_splittable and _may_be_split(offset, len(data))
+        is_full = run.end - run.start >= (CACHED_APPENDS_BYTES if is_splittable else CHUNK_BYTES_MAX)
+        streams = self._extend_streak(run, offset) and not (is_full or run.is_due)
+        if not (may_defer and (streams or run.is_split)):
             await self._write(run)
         elif not run.is_answered:
-            run.is_answered = True
-            tasks.spawn(partial(self._expire, tasks, run, is_splittable))
+            run.is_answered, run.is_due = True, not streams
+            tasks.spawn(partial(self._expire, tasks, run))
 
     def _extend_streak(self, run: _Run, offset: int) -> bool:
-        """Counts the write at `offset`. True if it is part of a stream in a held file, and more fits."""
+        """Counts the write at `offset`. True if it is part of a stream."""
         end, count = self._streaks.get(run.ino, (0, 0))
         count = count + 1 if offset == end else 1
         self._streaks[run.ino] = run.end, count
-        if count <= STREAM_WRITES or run.end - run.start >= CHUNK_BYTES_MAX:
-            return False
-        return run.is_answered or self._writer.volume.delegations.holds(run.ino)
+        delegations = self._writer.volume.delegations
+        if count > 1 and (run.is_answered or delegations.policy.is_contended(run.ino)):
+            return True
+        return count > STREAM_WRITES and delegations.holds(run.ino)
 
     def forget(self, ino: int) -> None:
         """Ends the file's stream."""
@@ -107,13 +114,13 @@ class Joiner:
         for run in [run for run in self.runs.values() if run.is_open]:
             self._end(run, None)
 
-    async def _expire(self, tasks: Tasks, run: _Run, is_split: bool) -> None:
-        if is_split:
-            for _ in range(PAUSES_MAX):  # not a deadline: a stall of the daemon must not tear the append
-                if run.is_open:
-                    await tasks.pause()
-        else:
+    async def _expire(self, tasks: Tasks, run: _Run) -> None:
+        if not run.is_due:
             await tasks.wait(run.due, STREAM_S)
+            run.is_due = True
+        for _ in range(PAUSES_MAX):  # not a deadline: a stall of the daemon must not tear the append
+            if run.is_open and run.is_split:
+                await tasks.pause()
         if run.is_open:
             with suppress(errors.AspenError):  # `on_failure` has got it
                 await self._write(run)

@@ -50,6 +50,10 @@ class TakingPolicy:
         self.note_contended(inodes)
         self._yields.update(dict.fromkeys(inodes, self._now() + _YIELD_NS))
 
+    def is_contended(self, ino: int) -> bool:
+        """Whether another node has changed or recalled the inode lately."""
+        return ino in self._contended
+
     def is_losing(self, ino: int) -> bool:
         """Whether this node's last proposed changes of an inode failed because of other nodes' changes."""
         return self._conflicts.get(ino, 0) >= _CONFLICTS_MAX
