@@ -172,10 +172,10 @@ class Notifier:
             if noted is None:
                 _count_up(self._untold, inode)
                 self._note(inode)
+                self._wake()  # once: a further thread would find no work
             if data and not noted:
                 _count_up(self._old_pages, inode)
             inodes[inode] = data or bool(noted)
-            self._wake()
 
     def invalidate_entry(self, parent_inode: int, name: bytes) -> None:
         """`name` in `parent_inode` now means another inode, or none, or exists where it did not."""
