@@ -25,6 +25,7 @@ PAGE_BYTES: Final = 4096  # the kernel's
 PAUSES_MAX: Final = 10  # of about a millisecond, for which the second part of an append is awaited
 STREAM_WRITES: Final = 8  # consecutive writes before a stream: small files stay in the log, without chunks
 STREAM_S: Final = 0.025  # for which the run of a stream stays open
+SHARED_STREAM_S: Final = 0.1  # in a contended file, whose writer then stands still for a commit
 CACHED_APPENDS_BYTES: Final = 64 * KIB  # end a run, so that it has room for both parts of a split append
 
 
@@ -116,7 +117,8 @@ class Joiner:
 
     async def _expire(self, tasks: Tasks, run: _Run) -> None:
         if not run.is_due:
-            await tasks.wait(run.due, STREAM_S)
+            is_shared = self._writer.volume.delegations.policy.is_contended(run.ino)
+            await tasks.wait(run.due, SHARED_STREAM_S if is_shared else STREAM_S)
             run.is_due = True
         for _ in range(PAUSES_MAX):  # not a deadline: a stall of the daemon must not tear the append
             if run.is_open and run.is_split:

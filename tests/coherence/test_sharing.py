@@ -45,7 +45,7 @@ def test_a_thousand_appends_of_two_hosts_take_few_commits(access: int, seed: int
         one, other = [await each.tree.open(ino, access | os.O_APPEND, CALLER) for each in (a, b)]
         entries, lines = len(hosts.log), [b"a" * 49 + b"\n", b"b" * 49 + b"\n"]
         await together(partial(append, one, lines[0], 500), partial(append, other, lines[1], 500))
-        assert len(hosts.log) - entries <= 20
+        assert len(hosts.log) - entries <= 12
         assert a.sent[RECALL] + b.sent[RECALL] <= 2
         assert sorted((await a.read(ino)).splitlines(keepends=True)) == sorted(lines * 500)
 
