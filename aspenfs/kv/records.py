@@ -7,7 +7,6 @@ All little-endian. Equal records have equal bytes. Packing and unpacking a recor
 attributes costs about a microsecond: it is on the path of every lookup.
 """
 
-import threading
 from struct import Struct
 from struct import error as StructError
 
@@ -25,16 +24,8 @@ _PLAIN = FORMAT  # format and flags of a plain record, read as one little-endian
 _FIRST = Struct("<HHQQQ")
 _pack, _unpack, _head = _FIRST.pack, _FIRST.unpack_from, _HEADER.size
 _new = tuple.__new__
-
-
-class _Packers(threading.local):
-    """One packer for each thread: a new one costs more than the rest of a record."""
-
-    def __init__(self) -> None:
-        self.pack_pairs = msgpack.Packer().pack_map_pairs
-
-
-_packers = _Packers()
+# A new packer costs more than the rest of a record. Several threads pack, so each takes one from this list.
+_idle_packers: list[msgpack.Packer] = []
 
 
 def pack(record: Record) -> bytes:
@@ -49,7 +40,12 @@ def pack(record: Record) -> bytes:
         parts.append(_LEASE.pack(lease))
     if attributes:
         flags |= _ATTRIBUTED
-        packed = _packers.pack_pairs(sorted(attributes.items()))
+        try:
+            packer = _idle_packers.pop()
+        except IndexError:
+            packer = msgpack.Packer()
+        packed = packer.pack_map_pairs(sorted(attributes.items()))
+        _idle_packers.append(packer)
         parts += (_LENGTH.pack(len(packed)), packed)
     parts[0] = _HEADER.pack(FORMAT, flags, ordinal, create, mod, version)
     parts.append(value)
