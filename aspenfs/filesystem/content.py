@@ -49,6 +49,7 @@ from aspenfs.limits import (
     CHUNK_FETCH_AHEAD_MAX,
     FILE_BYTES_MAX,
     MIB,
+    SMALL_CHUNK_BYTES,
     TXN_OPS_MAX,
 )
 
@@ -127,6 +128,8 @@ class Content:
             if replicas.objects is not None:
                 low, high = self._read_ahead.advance(ino, offset, end)
             ahead = self._absent(ino, low, min(high, file_size))
+            if replicas.objects is not None and file_size < SMALL_CHUNK_BYTES:
+                ahead += self._absent_of_small(self._read_ahead.neighbours(ino))
             for at, digest in enumerate(wanted):
                 if not self.blobs.has(digest) and digest not in chunks:  # it may have come meanwhile
                     others = [*wanted[at + 1 :], *ahead]
@@ -140,6 +143,12 @@ class Content:
         extents = self.overlapping(ino, start, end, CHUNK_FETCH_AHEAD_MAX)
         digests = dict.fromkeys(extent.digest for extent in extents if extent.data is None)
         return [digest for digest in digests if not self.blobs.has(digest)]
+
+    def _absent_of_small(self, inodes: range) -> Iterator[bytes]:
+        for ino in inodes:
+            with suppress(errors.NotFound, errors.Corrupt):  # another file's damage must not fail a read
+                if (size := self.volume.inode(ino).size) < SMALL_CHUNK_BYTES:
+                    yield from self._absent(ino, 0, size)
 
     def overlapping(self, ino: int, start: int, end: int, limit: int = 0) -> list[Extent]:
         """The extents with a byte in [start, end), in order; with a limit, no more than some that many."""

@@ -1,4 +1,4 @@
-"""Which bytes of a file to fetch from an object store before a reader asks for them.
+"""Which bytes of a file, and which small files, to fetch from an object store before a reader asks for them.
 
 Only reads that miss the local disk are seen. The window grows with the length of a sequential run, so neither
 `head` nor a random reader pays for bytes that it will not read.
@@ -11,6 +11,9 @@ from aspenfs.limits import CHUNK_BYTES_MAX, OBJECT_AHEAD_BYTES
 _FILES_MAX: Final = 256
 _SLACK_BYTES: Final = 2 * CHUNK_BYTES_MAX  # a chunk misses only once, and the kernel reorders its reads
 _GROWTH: Final = 4
+_BLOCK_INODES: Final = 32
+_BLOCKS_MAX: Final = 16
+_BLOCK_MISSES: Final = 3  # then the rest of the block is fetched
 
 
 class _Run(NamedTuple):
@@ -24,6 +27,21 @@ class ReadAhead:
 
     def __init__(self) -> None:
         self._runs: dict[int, _Run] = {}
+        self._misses: dict[int, int] = {}  # by block of inode numbers
+
+    def neighbours(self, ino: int) -> range:
+        """Notes a read of a small file; the inodes to fetch now, which are mostly none.
+
+        Files that were created together have adjacent numbers, and tend to be read together."""
+        block = ino // _BLOCK_INODES
+        misses = self._misses[block] = self._misses.pop(block, 0) + 1
+        if len(self._misses) > _BLOCKS_MAX:
+            del self._misses[next(iter(self._misses))]
+        if misses == _BLOCK_INODES // 2:
+            block += 1
+        elif misses != _BLOCK_MISSES:
+            return range(0)
+        return range(block * _BLOCK_INODES, (block + 1) * _BLOCK_INODES)
 
     def advance(self, ino: int, start: int, end: int) -> tuple[int, int]:
         """Notes a read of [start, end); the range to fetch now, which is mostly empty."""

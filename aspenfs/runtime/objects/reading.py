@@ -15,7 +15,7 @@ import trio
 from aspenfs import errors
 from aspenfs.blobs.store import BlobStore
 from aspenfs.filesystem.locations import Location
-from aspenfs.limits import KIB, OBJECT_AHEAD_BYTES, OBJECT_RANGE_BYTES, OBJECT_READS_MAX
+from aspenfs.limits import KIB, OBJECT_AHEAD_BYTES, OBJECT_RANGE_BYTES, OBJECT_READS_MAX, SMALL_CHUNK_BYTES
 from aspenfs.runtime.objects.catalog import Catalog
 from aspenfs.runtime.objects.rows import manifest_key
 
@@ -23,7 +23,6 @@ UNREAD_S: Final = 5.0  # then a chunk that was read ahead goes to the disk
 _UNREAD_BYTES_MAX: Final = OBJECT_AHEAD_BYTES * 3 // 2
 _REQUESTED_MAX: Final = 4_096  # chunks; beyond it nothing is read ahead
 _GAP_BYTES_MAX: Final = 128 * KIB  # reading across such a gap is cheaper than another request
-_SMALL_BYTES: Final = 128 * KIB  # a chunk below it is taken for a whole file
 _OBJECTS_REMEMBERED: Final = 16
 
 
@@ -67,13 +66,21 @@ class Reader:
         return request.chunks.get(digest)
 
     def read_ahead(self, digests: Sequence[bytes]) -> None:
-        wanted = {}
-        for digest in digests[: max(0, _REQUESTED_MAX - len(self._requests))]:
-            is_near = digest in self._requests or digest in self._unread or self._blobs.has(digest)
-            if not is_near and (location := self._catalog.location(digest)):
-                wanted[digest] = location
-        for run in _runs(wanted.items()):
+        digests = digests[: max(0, _REQUESTED_MAX - len(self._requests))]
+        located = {digest: at for digest in digests if (at := self._catalog.location(digest))}
+        if sum(at.length for at in located.values()) >= OBJECT_RANGE_BYTES:
+            located |= self._rest_of_object(next(reversed(located.values())))
+        for run in _runs(item for item in located.items() if not self._is_near(item[0])):
             self._start(run, is_ahead=True)
+
+    def _is_near(self, digest: bytes) -> bool:
+        return digest in self._requests or digest in self._unread or self._blobs.has(digest)
+
+    def _rest_of_object(self, last: Location) -> dict[bytes, Location]:
+        """A long read takes each object by one request: a part may cost the store as much as the whole."""
+        manifest = self._catalog.manifest(manifest_key(last.place, last.object))
+        residents = self._catalog.residents(manifest) if manifest else {}
+        return {digest: at for digest, at in residents.items() if at.offset > last.offset}
 
     def _neighbours(self, location: Location) -> list[bytes]:
         """Chunks that are likely to be read next, judging by a second miss in one object.
@@ -89,12 +96,12 @@ class Reader:
             manifest := self._catalog.manifest(manifest_key(before.place, before.object))
         ):
             return []
-        is_sequential, is_small = _follows(before, location), location.length < _SMALL_BYTES
+        is_sequential, is_small = _follows(before, location), location.length < SMALL_CHUNK_BYTES
         return [
             digest
             for digest, other in manifest.locations().items()
             if (is_sequential and other.offset > location.offset)
-            or (is_small and other.length < _SMALL_BYTES)
+            or (is_small and other.length < SMALL_CHUNK_BYTES)
         ]
 
     def _start(self, wanted: dict[bytes, Location], *, is_ahead: bool) -> None:

@@ -37,6 +37,17 @@ async def test_a_sequential_reader_is_served_by_parallel_requests_and_a_random_o
 
 
 @virtual
+async def test_a_long_read_ahead_ends_with_an_object():
+    async with site(cache_bytes=256 * MIB) as s:
+        pieces = chunks(17, size=MIB)
+        await s.store(f=pieces)
+        s[1].objects.tier.reader.read_ahead(list(map(digest_of, pieces[:9])))
+        await trio.sleep(1)
+        catalog = s[1].objects.tier.catalog
+        assert (catalog.downloads, catalog.downloaded_bytes // MIB) == (2, 16)
+
+
+@virtual
 async def test_small_files_bring_their_neighbours():
     async with site(cache_bytes=64 * MIB) as s:
         pieces = chunks(50)
@@ -45,6 +56,22 @@ async def test_small_files_bring_their_neighbours():
             assert await s[1].read(b"f%d" % number) == pieces[number]
         await until(lambda: s[1].has(*pieces))
         assert s.bucket.requests["get"] == 3
+
+
+@virtual
+async def test_small_files_in_objects_of_their_own_are_fetched_ahead_of_a_reader_of_many():
+    async with site(cache_bytes=64 * MIB) as s:
+        pieces = chunks(60)
+        for number, piece in enumerate(pieces):
+            await s.store(**{f"f{number}": [piece]})
+        await s.store(large=[chunk(99, MIB)])
+        s.bucket.delay_s, catalog = 0.1, s[1].objects.tier.catalog
+        with trio.fail_after(1.5):
+            for number, piece in enumerate(pieces):
+                assert number > 2 or catalog.downloads == number
+                assert await s[1].read(b"f%d" % number) == piece
+        await trio.sleep(1)
+        assert catalog.downloads == len(pieces)
 
 
 @virtual
@@ -159,6 +186,7 @@ def test_read_ahead_forgets_the_file_that_was_read_longest_ago():
     ahead = ReadAhead()
     for ino in range(1000):
         ahead.advance(ino, 0, MIB)
+        assert not ahead.neighbours(ino % 100 * 1000)
     assert ahead.advance(999, MIB, 2 * MIB) == (5 * MIB, 10 * MIB)
     assert ahead.advance(0, MIB, 2 * MIB) == (2 * MIB, 2 * MIB)
 
