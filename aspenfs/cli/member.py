@@ -160,7 +160,8 @@ Examples:
 
 \b
 Removing needs a majority of the voters that are left in and those that were there. The files in the removed
-node's state directory stay; to make that host a member again, empty it and join with a new ticket.
+node's state directory stay; to make that host a member again, empty it and join with a new ticket. The node
+deletes its saved credentials for object stores as soon as it finds that it was removed.
 
 {EXIT_CODES_HELP}""")
 @_WHICH

@@ -145,7 +145,8 @@ class Node:
                                is_in_use=self._is_in_use, leads=lambda: self.store.consensus.leading,
                                sync=self.blob_sync, disk_size=self._disk_size)  # fmt: skip
         self.chunks = ChunksControl(self.store, self.buckets, self.objects, self.peers, directory.path,
-                                    SystemEntropy(), partial(name_of, self.members))  # fmt: skip
+                                    SystemEntropy(), partial(name_of, self.members),
+                                    self._was_removed)  # fmt: skip
         self.trees = Trees(
             Resources(
                 store=self.store,
@@ -346,7 +347,7 @@ class Node:
                 await nursery.start(self.tasks.run)
                 await nursery.start(self.replicator.run)
                 await nursery.start(self.objects.run)
-                nursery.start_soon(self.chunks.probes.run)
+                nursery.start_soon(self.chunks.run)
                 nursery.start_soon(self.damaged.run)
                 nursery.start_soon(self.clocks.run)
                 nursery.start_soon(self.reports.run)
@@ -428,10 +429,14 @@ class Node:
         try:
             self.store.consensus.retire()
             await self.members.step_down()
+            await self.chunks.log_out_if_removed()
         except errors.SyncFailed:
             raise  # nothing may be built upon what was written
         except Exception:
             log.exception("another node becomes the leader when this one is gone")
+
+    def _was_removed(self) -> bool:
+        return WAS_REMOVED in describe_cluster(self._cluster_facts(), self.clock.time_ns()).problems
 
     def _report(self) -> Report:
         for problem in describe_cluster(self._cluster_facts(), self.clock.time_ns()).problems:

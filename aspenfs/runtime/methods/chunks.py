@@ -4,6 +4,7 @@ A move only changes the target in the settings. The leader does the work (`runti
 without the client. No answer contains a key or a credential.
 """
 
+import logging
 import shutil
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
@@ -26,22 +27,27 @@ from aspenfs.runtime.bucket.settings import KEY_BYTES, LOCAL, Place, Settings, U
 from aspenfs.runtime.control.command import Call, Handler
 from aspenfs.runtime.control.patience import patient
 from aspenfs.runtime.machine import identity
+from aspenfs.runtime.machine.repeating import repeat
 from aspenfs.runtime.membership.cluster_view import Problem
 from aspenfs.runtime.objects import rows
 from aspenfs.runtime.objects.service import Objects
 from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.seams import Entropy, PeerRequests
 
+log = logging.getLogger(__name__)
+
 ROOM: Final = "chunks.room"  # between nodes: nil; the answer: the bytes of chunks that the disk could hold
 _ROOM_S: Final = 5.0
+_REMOVAL_POLL_S: Final = 1.0
 
 
 class ChunksControl:
     def __init__(self, store: NodeStore, buckets: Buckets, objects: Objects, peers: PeerRequests,
-                 directory: Path, entropy: Entropy, name_of: Callable[[int], str]) -> None:  # fmt: skip
+                 directory: Path, entropy: Entropy, name_of: Callable[[int], str],
+                 was_removed: Callable[[], bool]) -> None:  # fmt: skip
         self._store, self._buckets, self._objects = store, buckets, objects
         self._directory, self._entropy, self._name_of = directory, entropy, name_of
-        self._peers = peers
+        self._peers, self._was_removed = peers, was_removed
         peers.handle(ROOM, self._room)
         self._saving = trio.CapacityLimiter(1)
         self.probes = Probes(store, buckets, peers, self.used)
@@ -55,6 +61,18 @@ class ChunksControl:
             "chunks.abandon": self._abandon,
         }
         self.handlers: dict[str, Handler] = {name: patient(method) for name, method in methods.items()}
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.probes.run)
+            nursery.start_soon(repeat, _REMOVAL_POLL_S, self.log_out_if_removed)
+
+    async def log_out_if_removed(self) -> None:
+        """A former member must not keep the means to delete the cluster's objects."""
+        if (self._directory / logins.FILE_NAME).exists() and self._was_removed():
+            await self._logout()
+            log.info("deleted %s: this node was removed from the cluster", logins.FILE_NAME)
 
     # --- status ---
 
@@ -248,7 +266,7 @@ class ChunksControl:
     async def _save(self, place: Place, login: Login) -> None:
         await self._change_logins(lambda: logins.save(self._directory, place.address, login))
 
-    async def _logout(self, call: Call) -> None:
+    async def _logout(self, call: Call | None = None) -> None:
         await self._change_logins(lambda: identity.remove_file(self._directory / logins.FILE_NAME))
 
     async def _change_logins(self, change: Callable[[], None]) -> None:

@@ -50,6 +50,12 @@ def test_a_cluster_outgrows_its_hosts() -> None:
         )
         assert spare.insist("check", "--cluster").endswith(" objects\nclean\n")
 
+        assert (first.state / "logins.json").exists()
+        first.start()  # the others refuse it
+        cluster.wait_for(lambda: not (first.state / "logins.json").exists())
+        first.kill()
+        assert all((node.state / "logins.json").exists() for node in (second, third, spare))
+
         aspen(spare, "chunks", "logout")
         cluster.wait_for(
             lambda: (

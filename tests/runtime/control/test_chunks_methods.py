@@ -27,7 +27,7 @@ class Node:
         self.store, self.address = open_store(directory), server.address(directory.name)
         self.buckets = Buckets(self.store, self.store.identity.cluster_id, s3_opener(directory))
         self.control = ChunksControl(
-            self.store, self.buckets, Mock(), LatePeers(), directory, SystemEntropy(), str
+            self.store, self.buckets, Mock(), LatePeers(), directory, SystemEntropy(), str, lambda: False
         )
 
     def call(self, method: str, **params: Any) -> None:
