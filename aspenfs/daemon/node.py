@@ -114,7 +114,7 @@ class Node:
             name=options.name,
             disk=disk,
             pre_sync=[self._sync_blobs],
-            pre_sync_due=lambda: self.blobs.dirty,
+            pre_sync_due=self._must_sync_blobs,
             verify_entry=partial(has_chunks_of, self.blobs.has),
             reserve=Reserve(directory.path),
             incarnation=incarnation.number,
@@ -265,9 +265,13 @@ class Node:
 
     # --- ports that the floors below are given ---
 
+    def _must_sync_blobs(self) -> bool:
+        # Nothing is dirty during the replay, when there is no replicator yet.
+        return self.blobs.dirty and self.replicator.must_sync_with_log
+
     def _sync_blobs(self) -> None:
         """Runs in the sync thread before the log is synced: chunks must be durable before their entry."""
-        if self.blobs.dirty:
+        if self._must_sync_blobs():
             self.blobs.sync()
 
     async def _before_propose(self, command: Command) -> None:

@@ -116,11 +116,13 @@ class Pusher:
 
     # --- what others call ---
 
-    def push(self, digest: bytes, data: bytes) -> None:
-        """Begins to bring a chunk that was just put here to all who are connected. Does not wait."""
-        chunk = self._fresh(digest)
-        if chunk is None:
-            self._begin(digest, len(data), data)
+    def __contains__(self, digest: bytes) -> bool:
+        return self._fresh(digest) is not None
+
+    def push(self, digest: bytes, data: bytes, *, to_all: bool = True) -> None:
+        """Starts sending a new chunk to all connected members, or to just enough for a majority."""
+        if digest not in self:
+            self._begin(digest, len(data), data, None if to_all else self._least_busy_majority())
 
     def forget(self, digest: bytes) -> None:
         """Discards the confirmations of a chunk, whose holders may have evicted it since."""
@@ -148,13 +150,18 @@ class Pusher:
 
     async def _wait(self, chunks: list[_Chunk]) -> None:
         self._keep_here(chunks)
+        late_at = trio.current_time() + RENEW_S
         for chunk in chunks:
             chunk.users += 1
         try:
             with trio.move_on_after(ENSURE_TIMEOUT_S) as scope:
                 for chunk in chunks:
                     while not chunk.settled.is_set():
-                        self._renew(chunk)
+                        # A push to a bare majority widens when a recipient has refused, or is late.
+                        is_late = trio.current_time() >= late_at
+                        if is_late or not has_majority(self._configuration(), chunk.holders | chunk.queued):
+                            self._renew(chunk)
+                        self._settle(chunk, self._configuration())
                         with trio.move_on_after(RENEW_S):
                             await chunk.settled.wait()
                     if chunk.failure is not None:
@@ -181,7 +188,6 @@ class Pusher:
     def _renew(self, chunk: _Chunk) -> None:
         """Asks those who were not asked: they were not connected, or no voters yet."""
         configuration = self._configuration()
-        self._settle(chunk, configuration)
         connected = self._peers.connected()
         for node in {*configuration.voters, *configuration.outgoing}:
             if node in connected and not (
@@ -206,7 +212,7 @@ class Pusher:
         for chunk in chunks:
             chunk.queued.discard(self._node)
         for chunk in here:
-            self._has(chunk, self._node)
+            self._add_holder(chunk, self._node)
 
     # --- chunks ---
 
@@ -223,7 +229,21 @@ class Pusher:
         except errors.NotFound:
             return 0
 
-    def _begin(self, digest: bytes, size: int, data: bytes | None) -> _Chunk:
+    def _least_busy_majority(self) -> set[int]:
+        """This node, and the connected voters with the shortest queues."""
+
+        def load(node: int) -> tuple[bool, int]:
+            peer = self._queues.get(node) or _Peer(NodeId(node))
+            return peer.paused or self._now() < peer.full_until_ns, len(peer.queue) + peer.in_flight
+
+        configuration, chosen = self._configuration(), {int(self._node)}
+        voters = self._peers.connected() & {*configuration.voters, *configuration.outgoing}
+        for node in sorted(voters, key=load):
+            if not has_majority(configuration, chosen):
+                chosen.add(node)
+        return chosen
+
+    def _begin(self, digest: bytes, size: int, data: bytes | None, only: set[int] | None = None) -> _Chunk:
         """Without `data`, the others are asked first: what was here before may be there too."""
         self.active_ns = now = self._now()
         chunk = self._chunks[digest] = _Chunk(digest, size, now)
@@ -231,7 +251,7 @@ class Pusher:
             chunk.data = data
             self._held_bytes += size
         configuration = self._configuration()
-        members = {*configuration.voters, *configuration.outgoing, *configuration.learners}
+        members = only or {*configuration.voters, *configuration.outgoing, *configuration.learners}
         for node in self._peers.connected():
             if node in members and node != self._node:
                 self._enqueue(node, chunk, data is None)
@@ -241,7 +261,7 @@ class Pusher:
                 self._drop(oldest)
         return chunk
 
-    def _has(self, chunk: _Chunk, node: int) -> None:
+    def _add_holder(self, chunk: _Chunk, node: int) -> None:
         chunk.holders.add(node)
         self._settle(chunk, self._configuration())
 
@@ -352,7 +372,7 @@ class Pusher:
         for chunk, flag in zip(batch, flags, strict=True):
             chunk.queued.discard(peer.node)
             if flag:
-                self._has(chunk, peer.node)
+                self._add_holder(chunk, peer.node)
             elif not chunk.settled.is_set():
                 self._enqueue(peer.node, chunk, False)
 
@@ -366,7 +386,7 @@ class Pusher:
             if verdict == PutResult.STORED:
                 self.pushed_bytes += chunk.size
                 self.pushed_chunks += 1
-                self._has(chunk, peer.node)
+                self._add_holder(chunk, peer.node)
             elif verdict == PutResult.FULL:
                 peer.full_until_ns = self._now() + FULL_NS
                 chunk.full.add(peer.node)

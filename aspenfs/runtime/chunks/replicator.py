@@ -7,7 +7,7 @@ through. Which rules make the parts safe together is in docs/design/chunk-replic
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
 import trio
 
@@ -34,6 +34,8 @@ from aspenfs.seams import Clock, PeerRequests
 
 LACKS_TIMEOUT_S: Final = 5.0
 _BUSY_NS: Final = 10**9  # since somebody read or wrote
+
+Recipients = Literal["all", "majority", "none"]
 
 
 class ReplicationStatus(NamedTuple):
@@ -64,6 +66,12 @@ class Remote(ObjectTier, Protocol):
 
     def added(self, digest: bytes, data: bytes, is_new: bool) -> None:
         """A writer has put this chunk on this node. `is_new`: the disk did not have it."""
+
+    def recipients(self, digest: bytes, size: int) -> Recipients:
+        """The nodes to which an added chunk is sent at once."""
+
+    async def wait_for_uploads(self, digests: Sequence[bytes]) -> None:
+        """Waits briefly for the locations of chunks that were sent to no node."""
 
     async def unlocated(self, digests: Sequence[bytes]) -> Sequence[bytes]:
         """Leaves out the chunks that an object store keeps long enough for a proposal. NoQuorum."""
@@ -100,7 +108,7 @@ class ChunkReplicator:
         self.receiver.serve(peers)
         peers.handle(wire.LACKS, self._lacks)
         peers.handle(wire.ROOM, self._report_room)
-        self._peers = peers
+        self._peers, self._sync = peers, sync
         self.objects: Remote | None = None
         self.get, self.has, self.delete = chunk_store.get, chunk_store.has, chunk_store.delete
 
@@ -131,7 +139,9 @@ class ChunkReplicator:
         # What is named already needs no push: who names it again compares the count. And what was here,
         # but is not named, may be on the others too: they are asked before it is proposed.
         if is_new and references.count(self.store, digest) <= 0:
-            self.pusher.push(digest, data)
+            recipients = "all" if self.objects is None else self.objects.recipients(digest, len(data))
+            if recipients != "none":
+                self.pusher.push(digest, data, to_all=recipients == "all")
         return digest
 
     @property
@@ -181,6 +191,13 @@ class ChunkReplicator:
 
     # --- the store's ---
 
+    @property
+    def must_sync_with_log(self) -> bool:
+        """Whether the chunk store must be synced before the log. May be read in any thread.
+
+        In a cluster each holder syncs before it is counted. With an object store, the rest is a cache."""
+        return self.objects is None or len(self._configuration().members) == 1
+
     async def before_propose(self, command: Command) -> None:
         """Returns when the chunks that this transaction names are on disk on a majority, or are named
         already. To be awaited before each proposal of a command of this node. NoQuorum, NoSpace."""
@@ -191,6 +208,9 @@ class ChunkReplicator:
 
     async def _secure(self, objects: Remote, digests: Sequence[bytes]) -> None:
         """The object store stands in for the majority if it has the chunks, or if the caches are full."""
+        # A writer that does not run ahead of the log would wait for a request for each chunk.
+        accepted = filter(self.store.ahead.needs_chunk, digests)
+        await objects.wait_for_uploads([digest for digest in accepted if digest not in self.pusher])
         digests = await objects.unlocated(digests)
         try:
             await self.pusher.ensure(digests)
@@ -251,6 +271,8 @@ class ChunkReplicator:
 
     async def _lacks(self, node: int, body: Any) -> tuple[int, bool]:
         status = self.status()
+        if not status.missing:
+            await self._sync()  # what repair has fetched may be in the page cache only
         return status.missing, status.walked == 1.0
 
     async def _report_room(self, node: int, body: Any) -> int:

@@ -9,4 +9,5 @@ reading     ranged requests and read-ahead          cache       evicts chunks fr
 collecting  deletes, repacks and moves objects      strays      objects without a row
 verifying   `aspen check`                           salvaging   rebuilds damaged rows
 generations recognizes an old copy of the state
+bypass      lets large chunks skip the other nodes
 """

@@ -18,6 +18,7 @@ from aspenfs.runtime.objects.catalog import Catalog
 
 IDLE_S: Final = 0.25
 BUSY_S: Final = 0.05
+_UNSYNCED_BYTES: Final = 32 * MIB  # no commit syncs cached copies, and a start after a crash has to read them
 _HEADROOM_BYTES_MAX: Final = 1024 * MIB  # eviction begins a quarter below the limit, or this much
 _SPARE_BYTES_MAX: Final = 1024 * MIB  # an eighth of the disk stays free for log and state, or this much
 _SQUEEZED_BYTES: Final = 16 * MIB  # a disk that is short of space shrinks the cache to no less
@@ -88,9 +89,9 @@ class Cache:
             except errors.Busy:  # the collection of garbage is compacting
                 return BUSY_S
             has_changed |= not self.is_stuck
-        elif abs(used - self._synced_bytes) > _HEADROOM_BYTES_MAX:
+        elif not has_changed or abs(used - self._synced_bytes) > _UNSYNCED_BYTES:
             self._synced_bytes = used
-            await self._sync()  # reads cause no sync, and a segment holds a descriptor until it is synced
+            await self._sync()
         return BUSY_S if has_changed else IDLE_S
 
     async def _shrink(self) -> None:

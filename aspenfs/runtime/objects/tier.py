@@ -17,12 +17,19 @@ from aspenfs.filesystem import references
 from aspenfs.filesystem.layout import BLOB_PREFIX
 from aspenfs.filesystem.locations import LOCATION_AT, Location, location_in
 from aspenfs.kv.types import Event, cut, exists, merge
-from aspenfs.limits import OBJECT_CHUNKS_MAX, OBJECT_GRACE_S, OBJECT_QUEUE_MAX, OBJECT_WAIT_S
+from aspenfs.limits import (
+    OBJECT_CHUNKS_MAX,
+    OBJECT_GRACE_S,
+    OBJECT_QUEUE_MAX,
+    OBJECT_WAIT_S,
+    SMALL_CHUNK_BYTES,
+)
 from aspenfs.runtime.bucket import settings
-from aspenfs.runtime.chunks.replicator import ChunkReplicator
+from aspenfs.runtime.chunks.replicator import ChunkReplicator, Recipients
 from aspenfs.runtime.machine.repeating import repeat
 from aspenfs.runtime.objects import generations, rows, strays
 from aspenfs.runtime.objects.backlog import Backlog
+from aspenfs.runtime.objects.bypass import Bypass
 from aspenfs.runtime.objects.cache import IDLE_S, Cache, DiskSize
 from aspenfs.runtime.objects.catalog import Catalog
 from aspenfs.runtime.objects.collecting import ObjectCollector
@@ -50,6 +57,7 @@ class Tier:
         self._clock, self._is_in_use, self._leads = clock, is_in_use, leads
         self.uploader = Uploader(catalog, replicator.chunk_store, self._is_wanted, clock.monotonic_ns)
         self.reader = Reader(catalog, replicator.chunk_store, self._keep, nursery)
+        self._bypass = Bypass(self.uploader)
         self.backlog = Backlog(catalog, self.uploader, replicator, peers, leads)
         self.collector = ObjectCollector(catalog, replicator, clock, leads)
         self.generations = generations.Generations(catalog, leads)
@@ -101,6 +109,15 @@ class Tier:
         elif self._is_borrowed(digest) and len(self._borrowed) < OBJECT_QUEUE_MAX:
             self._borrowed.add(digest)
 
+    def recipients(self, digest: bytes, size: int) -> Recipients:
+        if size < SMALL_CHUNK_BYTES or digest not in self.uploader or self.uploader.failure is not None:
+            return "all"
+        return "none" if self.writes_through and self._bypass.is_open else "majority"
+
+    async def wait_for_uploads(self, digests: Sequence[bytes]) -> None:
+        if self.writes_through:
+            await self._bypass.wait(digests)
+
     def _is_borrowed(self, digest: bytes) -> bool:
         catalog = self.catalog
         return bool(catalog.target and not catalog.can_upload and catalog.location(digest))
@@ -122,7 +139,10 @@ class Tier:
 
     async def unlocated(self, digests: Sequence[bytes]) -> Sequence[bytes]:
         located = [digest for digest in digests if self.catalog.location(digest)]
-        lasting = await self.catalog.lasting(located) if located else set()
+        doubtful = list(filter(self.uploader.is_insecure, located))
+        lasting = set(located).difference(doubtful)
+        if doubtful:
+            lasting |= await self.catalog.lasting(doubtful)
         return [digest for digest in digests if digest not in lasting]
 
     @property

@@ -85,7 +85,7 @@ class Uploader:
 
     async def secure(self, digests: Sequence[bytes]) -> bool:
         """Waits until the chunks are at the target, and stay long enough to get a name. See `wait_while`."""
-        return await self.wait_while(self._is_insecure, digests)
+        return await self.wait_while(self.is_insecure, digests)
 
     async def wait_while(self, is_lacking: Callable[[bytes], bool], digests: Sequence[bytes]) -> bool:
         """Uploads or renews chunks until none of them `is_lacking`. False if the target takes no uploads.
@@ -138,7 +138,8 @@ class Uploader:
                 self._wake.set()
         return True
 
-    def _is_insecure(self, digest: bytes) -> bool:
+    def is_insecure(self, digest: bytes) -> bool:
+        """False for a while after this node has uploaded or renewed the chunk."""
         return digest not in self._secured_ns or self._now() - self._secured_ns[digest] > FRESH_NS
 
     def _note_secured(self, digests: Sequence[bytes]) -> None:
