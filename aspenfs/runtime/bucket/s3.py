@@ -53,9 +53,6 @@ class _Body(io.RawIOBase):
         self._data = memoryview(b"")
         super().close()
 
-    def seekable(self) -> bool:
-        return True
-
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         self._position = (0, self._position, len(self._data))[whence] + offset
         return self._position

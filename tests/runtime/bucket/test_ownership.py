@@ -35,6 +35,15 @@ def test_a_prefix_with_other_data_is_left_alone(name: str) -> None:
     assert not bucket.requests["put"]
 
 
+def test_a_store_that_drops_the_marker_is_not_claimed() -> None:
+    class Forgetful(MemoryBucket):
+        async def put(self, name: str, data: bytes | bytearray, *, exclusive: bool = False) -> None:
+            pass
+
+    with pytest.raises(errors.BucketRefused, match="does not return what was just written"):
+        trio.run(claim, Forgetful(), ONE, SystemEntropy())
+
+
 def test_of_two_claims_at_once_one_succeeds() -> None:
     bucket, winners = MemoryBucket(), []
     bucket.delay_s = 1

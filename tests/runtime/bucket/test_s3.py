@@ -135,6 +135,14 @@ def test_a_listing_goes_on_after_an_empty_page(proxy: Proxy) -> None:
         assert [one.name for one in trio.run(bucket.list, "x")] == ["x"]
 
 
+def test_a_listing_without_names_is_not_taken_for_an_answer(proxy: Proxy) -> None:
+    page = b"<ListBucketResult><Contents><Size>1</Size></Contents></ListBucketResult>"
+    proxy.once.append(lambda _: Answer(200, {}, b"").with_body(page))
+    single = S3(Address(BUCKET, "p", proxy.endpoint), LOGIN, 50)
+    with closing(single), pytest.raises(errors.BucketUnavailable, match="not S3"):
+        single.list("", "", lambda: None)
+
+
 def test_every_upload_has_a_checksum(proxy: Proxy) -> None:
     for mode, header in (("when_supported", "x-amz-checksum-crc32"), ("when_required", "Content-MD5")):
         with opened(proxy, {**LOGIN, "AWS_REQUEST_CHECKSUM_CALCULATION": mode}) as bucket:
