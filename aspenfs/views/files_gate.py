@@ -80,10 +80,10 @@ class Gate:
         return True
 
     async def before_write_check(self, ino: int) -> None:
-        """Before a write tests the file's mode: applies the work of another holder. Not while a run is open,
-        because the wait would tear an append whose first part has passed that test."""
+        """Before a write tests the file's mode: applies the work of another holder. Not within a split
+        append: its first part has passed that test, and the wait would tear it."""
         run = self._joiner.runs.get(ino)
-        if run is None or not run.is_open:
+        if run is None or not (run.is_open and run.is_split):
             await self._delegations.recall(ino)
 
     async def leave(self, ino: int, *, close_follows: bool = False) -> None:

@@ -12,7 +12,7 @@ from aspenfs.filesystem.joining import PAGE_BYTES
 from aspenfs.filesystem.recalls import RECALL
 from aspenfs.limits import KIB
 from aspenfs.runtime.consensus.pending import inodes_changed_by
-from aspenfs.vfs.tree import OpenFile
+from aspenfs.vfs.tree import OpenFile, SetAttr
 from tests.coherence.holding import Worker, workers
 from tests.coherence.hosts import Hosts, run, together
 from tests.filesystem.volumes import CALLER
@@ -75,6 +75,27 @@ def test_close_reports_that_a_stream_to_a_shared_file_has_failed() -> None:
         with pytest.raises(errors.NoQuorum):
             await file.flush()
         assert await a.read(ino) == b"1"
+
+    run(test)
+
+
+def test_a_write_that_joins_a_run_removes_a_set_user_id_bit_that_the_holder_has_not_committed() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b, d = await workers(hosts)
+        b.host.mount.sends_flush = True
+        ino = await a.create(d, b"log")
+        await a.publish()
+        file = await b.tree.open(ino, os.O_WRONLY | os.O_APPEND, CALLER)
+        await file.write(0, b"1", False, True)
+        await trio.sleep(0.5)
+        await file.write(1, b"2", False, True)
+        while not a.holds(ino):
+            await a.append(ino, b"a")
+        await a.publish()
+        await a.tree.setattr(ino, SetAttr(mode=0o4777), CALLER)
+        await file.write(2, b"3", False, True)
+        await file.sync(False)
+        assert b.volume.inode(ino).mode & 0o7777 == 0o777
 
     run(test)
 
