@@ -69,13 +69,14 @@ class _Chunk:
 
 
 class _Peer:
-    __slots__ = ("failures", "full_until_ns", "in_flight", "node", "paused", "queue", "starting")
+    __slots__ = ("failures", "full_until_ns", "in_flight", "node", "paused", "queue", "starting", "took_ns")
 
     def __init__(self, node: NodeId) -> None:
         self.node = node
         self.queue: deque[tuple[_Chunk, bool]] = deque()  # with True: it may have it, ask first
         self.in_flight = self.failures = 0
         self.full_until_ns = 0  # it said that it has no room; not asked again before
+        self.took_ns = 0  # the duration of its last request
         self.starting = self.paused = False
 
 
@@ -158,11 +159,14 @@ class Pusher:
                 for chunk in chunks:
                     while not chunk.settled.is_set():
                         # A push to a bare majority widens when a recipient has refused, or is late.
-                        is_late = trio.current_time() >= late_at
-                        if is_late or not has_majority(self._configuration(), chunk.holders | chunk.queued):
+                        if trio.current_time() >= late_at:
+                            late_at = trio.current_time() + RENEW_S
+                            for late in [each for each in chunks if not each.settled.is_set()]:
+                                self._renew(late)
+                        elif not has_majority(self._configuration(), chunk.holders | chunk.queued):
                             self._renew(chunk)
                         self._settle(chunk, self._configuration())
-                        with trio.move_on_after(RENEW_S):
+                        with trio.move_on_at(late_at):
                             await chunk.settled.wait()
                     if chunk.failure is not None:
                         raise chunk.failure.with_traceback(None)
@@ -230,11 +234,12 @@ class Pusher:
             return 0
 
     def _least_busy_majority(self) -> set[int]:
-        """This node, and the connected voters with the shortest queues."""
+        """This node, and the connected voters with the shortest queues; among equals, the fastest."""
 
-        def load(node: int) -> tuple[bool, int]:
+        def load(node: int) -> tuple[bool, int, int]:
             peer = self._queues.get(node) or _Peer(NodeId(node))
-            return peer.paused or self._now() < peer.full_until_ns, len(peer.queue) + peer.in_flight
+            is_refusing = peer.paused or self._now() < peer.full_until_ns
+            return is_refusing, len(peer.queue) + peer.in_flight, peer.took_ns
 
         configuration, chosen = self._configuration(), {int(self._node)}
         voters = self._peers.connected() & {*configuration.voters, *configuration.outgoing}
@@ -321,6 +326,7 @@ class Pusher:
             return
         peer.in_flight += 1
         self._pump(peer)
+        began_ns = self._now()
         try:
             if ask:
                 answer = await self._peers.request(peer.node, wire.HAVE, body, timeout_s=REQUEST_TIMEOUT_S)
@@ -332,6 +338,7 @@ class Pusher:
             self._failed(peer, batch, ask, error)
         finally:
             peer.in_flight -= 1
+        peer.took_ns = self._now() - began_ns
         self._pump(peer)
 
     def _take(self, peer: _Peer) -> tuple[bool, list[_Chunk], list[bytes] | list[tuple[bytes, bytes]]]:

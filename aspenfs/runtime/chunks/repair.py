@@ -35,6 +35,8 @@ WALK_ROWS: Final = 200  # looked at in one turn of the loop: some 1 ms
 WALK_PAUSE_S: Final = 0.01
 WALK_AHEAD: Final = 1_024  # the walk waits while so many are to be fetched
 AFTER_FAILURE_S: Final = 5.0
+CATCH_UP_S: Final = 3.0  # above DELAY_S + LOOK_S, and below the timeout of `blob.lacks`
+_POLL_S: Final = 0.05
 
 
 class Repair:
@@ -97,6 +99,17 @@ class Repair:
         """This chunk is in an object store now."""
         self._missing.pop(digest, None)
         self._unavailable.pop(digest, None)
+
+    async def catch_up(self) -> bool:
+        """Waits up to CATCH_UP_S for the chunks that are missing now. True if none of them is left."""
+        if self._overlooked or self.missing > WALK_AHEAD:
+            return False
+        left = [*self._missing, *self._unavailable]
+        with trio.move_on_after(CATCH_UP_S):
+            while left:
+                await trio.sleep(_POLL_S)
+                left = [digest for digest in left if digest in self._missing or digest in self._unavailable]
+        return not left
 
     def _is_missing(self, digest: bytes) -> bool:
         return not self._chunk_store.has(digest) and needs_disks(self._store.get(BLOB_PREFIX + digest))

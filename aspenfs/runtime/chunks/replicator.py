@@ -195,8 +195,9 @@ class ChunkReplicator:
     def must_sync_with_log(self) -> bool:
         """Whether the chunk store must be synced before the log. May be read in any thread.
 
-        In a cluster each holder syncs before it is counted. With an object store, the rest is a cache."""
-        return self.objects is None or len(self._configuration().members) == 1
+        In a cluster each holder syncs before it is counted. With an object store, the rest is a cache.
+        The only voter may have entries in its log that it proposed while it was alone, without holders."""
+        return self.objects is None or self._configuration().voters == (self.node,)
 
     async def before_propose(self, command: Command) -> None:
         """Returns when the chunks that this transaction names are on disk on a majority, or are named
@@ -270,10 +271,14 @@ class ChunkReplicator:
         return wire.lack_of(await self._peers.request(node, wire.LACKS, None, timeout_s=timeout_s))
 
     async def _lacks(self, node: int, body: Any) -> tuple[int, bool]:
-        status = self.status()
-        if not status.missing:
+        repair = self.repair
+        missing, is_all = repair.missing, repair.walked == 1.0
+        if missing and is_all and self.objects is not None:
+            # Large chunks go to a bare majority, so while a node writes, the latest ones are always missing.
+            missing = 0 if await repair.catch_up() else missing
+        if not missing:
             await self._sync()  # what repair has fetched may be in the page cache only
-        return status.missing, status.walked == 1.0
+        return missing, is_all
 
     async def _report_room(self, node: int, body: Any) -> int:
         return self._free_bytes() if self._has_room() else 0

@@ -1,10 +1,13 @@
 # mypy: allow-untyped-defs, allow-untyped-calls, no-check-untyped-defs
 """Large chunks: which copies are saved, and that enough remain."""
 
+from itertools import count
+
 import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.cluster.types import Configuration
 from aspenfs.filesystem.references import References
 from aspenfs.limits import MIB, OBJECT_BYTES, SMALL_CHUNK_BYTES
 from aspenfs.runtime.chunks import wire
@@ -102,3 +105,45 @@ async def test_a_node_syncs_before_it_reports_that_it_lacks_nothing():
         s[3].blobs.put(LARGE)
         assert await s[1].replicator.lacking(3) == (0, True)
         assert holders(s, LARGE) == [3]
+
+
+@virtual
+async def test_the_only_voter_syncs_its_chunks_with_its_log_although_a_learner_has_come():
+    async with site() as s:
+        s.nodes.configuration = Configuration((1,), learners=(2,))
+        assert s[1].replicator.must_sync_with_log
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+@virtual
+async def test_a_steady_writer_does_not_keep_a_learner_from_being_complete(is_full):
+    async def write():
+        for number in count():
+            await s[1].create(b"f%d" % number, chunk(number, SMALL_CHUNK_BYTES))
+            await trio.sleep(0.2)
+
+    async with site(3, cache_bytes=256 * MIB) as s:
+        s.nodes.configuration = Configuration((1, 2), learners=(3,))
+        s.bucket.delay_s, s[3].full = 30, is_full
+        s.nodes.nursery.start_soon(write)
+        await trio.sleep(2)
+        assert (await s[1].replicator.lacking(3) == (0, True)) != is_full
+
+
+@virtual
+async def test_all_chunks_of_a_hung_recipient_go_to_another_at_once():
+    async with site(3, cache_bytes=256 * MIB) as s:
+        s.network.hung, s.network.delay_s = {2}, {3: 0.2}
+        digests = list(map(s[1].replicator.put, chunks(40, size=SMALL_CHUNK_BYTES)))
+        with trio.fail_after(1):
+            await s[1].replicator.pusher.ensure(digests)
+
+
+@pytest.mark.parametrize("distant", [2, 3])
+@virtual
+async def test_of_two_idle_voters_the_faster_one_gets_the_chunk(distant):
+    async with site(3) as s:
+        s.network.delay_s = {distant: 0.2}
+        await s.store(small=[chunk(2)])
+        with trio.fail_after(0.1):
+            await s[1].create(b"f", LARGE)
