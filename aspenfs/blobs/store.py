@@ -120,7 +120,7 @@ class BlobStore:
         return self._cache.get(digest)
 
     def has(self, digest: bytes) -> bool:
-        """Stored, and not known to be damaged."""
+        """Stored, and not known to be damaged. Like any read, it remembers a header that proves corrupt."""
         return self._locate(digest) is not None
 
     def length(self, digest: bytes) -> int:

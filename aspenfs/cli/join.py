@@ -149,7 +149,7 @@ def _until_in_step(wanted: Wanted, joined: Joined, learner: bool, reporter: "_Jo
     since = time.monotonic()
     while True:
         try:
-            row = _look(wanted, reporter)
+            row = _show_status(wanted, reporter)
         except KeyboardInterrupt:
             click.echo("this host is a member, and mounted; it catches up by itself", err=True)
             sys.exit(EXIT_INTERRUPTED)
@@ -213,7 +213,7 @@ def _status(wanted: Wanted) -> Mapping[str, Any] | None:
     return found
 
 
-def _look(wanted: Wanted, reporter: "_Joining") -> dict[str, Any] | None:
+def _show_status(wanted: Wanted, reporter: "_Joining") -> dict[str, Any] | None:
     """What the new node says of itself; None while it does not answer yet."""
     status = _status(wanted)
     return _show(status, reporter) if status is not None else None

@@ -141,8 +141,8 @@ class ClockRates:
         """
         return not self._doubted and self._boot_ns() - self._awake_ns() - self._asleep_ns <= _LEAP_NS
 
-    def look(self) -> None:
-        """At the own clocks; now and then, and before what was read elsewhere is believed."""
+    def check_own_clocks(self) -> None:
+        """To be called now and then, and before a sample of another node's clock is used."""
         # Read in this order the difference is at most what the machine has slept, however late the second is.
         leap_ns = self._boot_ns() - self._awake_ns() - self._asleep_ns
         now = self._boot_ns()
@@ -171,7 +171,7 @@ class ClockRates:
     def sampled(self, node: int, life: int, readings: Sequence[Reading]) -> None:
         """`readings` one after the other, of which that with the shortest round trip is taken. `life` is
         another one after each start of the peer, for its boot time may count from another instant then."""
-        self.look()
+        self.check_own_clocks()
         peer = self._peers.get(node)
         valid = [one for one in readings if one.sent_ns >= self._since_ns]
         if peer is None or not valid:

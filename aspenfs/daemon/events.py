@@ -47,18 +47,18 @@ class Events:
         self._last: View | None = None
         self.kept: list[Event] = []
 
-    def told(self) -> list[dict[str, str]]:
+    def for_status(self) -> list[dict[str, str]]:
         """As the status has them."""
         return [{"time": utc(event.time_ns), "text": event.text} for event in self.kept]
 
     async def run(self) -> None:
         """Until cancelled."""
         while True:
-            self.look()
+            self.note_changes()
             await trio.sleep(_LOOK_S)
 
-    def look(self) -> None:
-        """Notes what is not as it was at the last look."""
+    def note_changes(self) -> None:
+        """Notes how the status differs from that of the last call."""
         now = _view(self._status())
         if self._last is not None:
             for text in differences(self._last, now):

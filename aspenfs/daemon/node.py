@@ -302,7 +302,7 @@ class Node:
             {**self.trees.figures(), **self.objects.figures()},
         )
         losses = self.losses.rows(with_paths=with_paths)
-        return {**status, **self.chunks.summary(), "losses": losses, "events": self.events.told()}
+        return {**status, **self.chunks.summary(), "losses": losses, "events": self.events.for_status()}
 
     def _cluster_facts(self) -> ClusterFacts:
         return ClusterFacts(self.store.node_id, self.members, self.lags, self.store.consensus, self.peering,

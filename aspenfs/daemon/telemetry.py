@@ -37,7 +37,7 @@ def describe(
 ) -> Mapping[str, Any]:
     """The state of a node with one mount, as plain values. `trees`: figures of the trees."""
     figures = dict(store.status())
-    chunks, told = blobs.stats(), notifier.statistics()
+    chunks, notified = blobs.stats(), notifier.statistics()
     others = describe_cluster(cluster, time.time_ns()) if cluster is not None else Told({}, [], {})
     state = str(figures.pop("state"))
     name = str(figures["cluster"])
@@ -51,8 +51,8 @@ def describe(
         "blob_live_bytes": chunks.live_bytes,
         "blob_total_bytes": chunks.total_bytes,
         "blob_damaged": chunks.damaged,
-        "invalidations": told.told,
-        "invalidations_pending": told.pending,
+        "invalidations": notified.calls,
+        "invalidations_pending": notified.pending,
         "problems": len(problems),
         **_disk(options.state_dir),
         "peak_memory_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,

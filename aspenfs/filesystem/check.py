@@ -83,7 +83,7 @@ class Check:
         return len(self.table.ids)
 
     def problems(self) -> Iterator[Problem]:
-        has_unknown, last_id = False, self._number(layout.COUNTER_KEY)
+        has_unknown, last_id = False, self._stored_integer(layout.COUNTER_KEY)
         for key, record in self._rows(layout.INODE_PREFIX):
             if len(record.value) < layout.INODE.size or record.value[80] != layout.FORMAT:
                 yield Problem(repr(key), "not an inode of a known format", None)
@@ -228,7 +228,7 @@ class Check:
             tried += 1
             key = dirent_key(layout.ROOT, b"%s.%d" % (LOST_AND_FOUND, tried))
         # A new id, because the directory of an earlier repair may exist under another name.
-        home = max(self._number(layout.COUNTER_KEY), self.table.ids[-1], layout.FIRST_ID) + 1
+        home = max(self._stored_integer(layout.COUNTER_KEY), self.table.ids[-1], layout.FIRST_ID) + 1
         fields = (2, 0, 0, 0, 0, 0, 0, 0o40700, 0, 0, 0, layout.ROOT, layout.FORMAT, 0)
         return home, [
             _set(layout.COUNTER_KEY, home),
@@ -347,11 +347,11 @@ class Check:
                 yield Problem(f"grant {int.from_bytes(key[3:], 'big')}", "has no holder", [delete(key)])
 
     def _totals(self) -> Iterator[Problem]:
-        usage = self._number(layout.USAGE_KEY)
+        usage = self._stored_integer(layout.USAGE_KEY)
         if usage != self.inodes:
             mend = [_set(layout.USAGE_KEY, self.inodes + (1 if self._home > self.table.ids[-1] else 0))]
             yield Problem("usage", f"{usage} inodes counted, {self.inodes} are there", mend)
-        greatest, counter = self.table.ids[-1], self._number(layout.COUNTER_KEY)
+        greatest, counter = self.table.ids[-1], self._stored_integer(layout.COUNTER_KEY)
         if greatest > counter:
             yield Problem(
                 "counter",
@@ -359,7 +359,7 @@ class Check:
                 [_set(layout.COUNTER_KEY, max(greatest, self._home))],
             )
 
-    def _number(self, key: bytes) -> int:
+    def _stored_integer(self, key: bytes) -> int:
         record = self.state.get(key)
         return 0 if record is None else int.from_bytes(record.value[:8], "little", signed=True)
 

@@ -23,7 +23,7 @@ from aspenfs.limits import TRASH_LATE_MS, TRASH_LATE_SHARE, TXN_OPS_MAX
 _ITEMS_A_STEP: Final = TXN_OPS_MAX // 4  # each takes three operations at most
 _LATE_NS: Final = TRASH_LATE_MS * 1_000_000
 
-Found = list[tuple[bytes, Item]]  # with their paths
+Listing = list[tuple[bytes, Item]]  # with their paths
 
 
 class Trash:
@@ -41,7 +41,7 @@ class Trash:
         setting = put(RETENTION_KEY, layout.I64(retention_ns)) if retention_ns else delete(RETENTION_KEY)
         await self._volume.txn([], [setting])
 
-    async def search(self, top: bytes, visit: Callable[[Found], Awaitable[None]]) -> None:
+    async def search(self, top: bytes, visit: Callable[[Listing], Awaitable[None]]) -> None:
         """Passes the items at and below a path to `visit`, in steps, some of which are empty."""
         paths, items = DirectoryPaths(self.names), list[Item]()
         while items := await self._after(items):
@@ -54,7 +54,7 @@ class Trash:
         """Ends the items within a path that were removed before a time. `progress` gets each step's count."""
         directories: list[Item] = []  # they go last, because the paths of other items depend on them
 
-        async def visit(found: Found) -> None:
+        async def visit(found: Listing) -> None:
             items = [item for _, item in found if before_ns is None or item.removed_ns < before_ns]
             directories.extend(item for item in items if item.directory_row)
             await progress(await self._end([item for item in items if not item.directory_row]))

@@ -13,7 +13,7 @@ from aspenfs.filesystem.directory_paths import find_directory, shown
 from aspenfs.filesystem.layout import DIRECTORY, DIRENT, IN_TRASH, Inode, dirent_key, inode_key, xattr_key
 from aspenfs.filesystem.namespace import check_name_length, parent_edits
 from aspenfs.filesystem.transaction import Transaction
-from aspenfs.filesystem.trash import Found, Trash
+from aspenfs.filesystem.trash import Listing, Trash
 from aspenfs.filesystem.trash_rows import Item
 from aspenfs.filesystem.volume import ATTEMPTS, conflict
 from aspenfs.kv.types import Operation, absent, delete, exists, merge, put
@@ -63,7 +63,7 @@ class Restoration:
             raise errors.NotFound(f"the trash has no {shown(path)}" + (f" with the id {id}" if id else ""))
         await self._restore_below(existing, self._start_ns(last_s) if since_ns is None else since_ns)
 
-    async def _collect(self, found: Found, top: bytes, id: str) -> None:
+    async def _collect(self, found: Listing, top: bytes, id: str) -> None:
         for path, item in found:
             if trash_rows.inode_of(self._store, item) is None:
                 continue

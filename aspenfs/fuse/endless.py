@@ -66,7 +66,7 @@ class EndlessFiles:
                 if waits and self._nursery is not None and len(self._reads) <= WAITING_READS_MAX:
                     self._has_waited.set()
                     await file.wait_readable()
-                elif not await file.is_readable():
+                elif not await file.prepare_read():
                     raise errors.WouldBlock("nothing to read yet")
                 return await file.read(offset, size)
         finally:
@@ -80,7 +80,7 @@ class EndlessFiles:
             return _ALWAYS_READY
         if handle is not None:
             self._handles[file] = handle
-        if await file.is_readable():
+        if await file.prepare_read():
             return _READABLE
         self._arm(file)
         return 0

@@ -51,7 +51,7 @@ class InvalidateEntry(Protocol):
 
 class Statistics(NamedTuple):
     pending: int  # inodes and names that wait for a thread
-    told: int  # calls to the kernel
+    calls: int  # calls to the kernel
     unknown: int  # of these, the kernel did not know the inode or the name
     overflows: int
     busy_s: float  # how long the longest call under way has taken; 0.0 if there is none
@@ -124,7 +124,7 @@ class Notifier:
         self._write_backs = trio.CapacityLimiter(4)
         self._threads: list[threading.Thread] = []
         self._began_s: dict[int, float] = {}  # by thread: the call under way
-        self._told = self._unknown = self._overflows = 0
+        self._kernel_calls = self._unknown = self._overflows = 0
         self._warned: set[int | None] = set()
 
     def start(self) -> None:
@@ -223,7 +223,7 @@ class Notifier:
         """At once, in the caller's thread: the kernel never holds that up."""
         failure = self._call(self._invalidate_inode, inode, True)
         with self._changed:
-            self._told += 1
+            self._kernel_calls += 1
             self._unknown += failure in _HARMLESS
 
     async def write_back(self, inode: int, start: int, end: int) -> None:
@@ -236,7 +236,7 @@ class Notifier:
             now_s = monotonic()
             return Statistics(
                 pending=len(self._inodes) + self._names,
-                told=self._told,
+                calls=self._kernel_calls,
                 unknown=self._unknown,
                 overflows=self._overflows,
                 busy_s=max((now_s - began_s for began_s in list(self._began_s.values())), default=0.0),
@@ -271,10 +271,10 @@ class Notifier:
             for period in periods:
                 _count_down(self._left, period)
             self._note(_EVERYTHING, min(periods, default=self._period))
-        self._settle(self._inodes)
+        self._count_done(self._inodes)
         self._inodes.clear()
 
-    def _settle(self, inodes: Mapping[int, bool]) -> None:
+    def _count_done(self, inodes: Mapping[int, bool]) -> None:
         for inode, data in inodes.items():
             _count_down(self._untold, inode)
             if data:
@@ -321,7 +321,7 @@ class Notifier:
             self._busy.discard(work.directory)
             self._waiting_for_names -= 1
         self._busy.difference_update(work.inodes)
-        self._settle(work.inodes)
+        self._count_done(work.inodes)
         for period in work.periods:
             _count_down(self._left, period)
         if work.everything:
@@ -349,7 +349,7 @@ class Notifier:
                 # The thread must live on: without it every cache of this mount goes stale.
                 logger.exception("invalidations lost: inodes=%d names=%d", len(work.inodes), len(work.names))
             with self._changed:
-                self._told += len(failures)
+                self._kernel_calls += len(failures)
                 self._unknown += sum(failure in _HARMLESS for failure in failures)
                 self._finished(work)
 

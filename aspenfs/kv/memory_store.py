@@ -99,10 +99,10 @@ class MemoryStore:
         return self.engine.watch(start, end, from_revision=from_revision)
 
     async def lease_grant(self, ttl_ms: int, lease: int = 0) -> int:
-        return self._number(self.engine.grant_command(ttl_ms, lease))
+        return self._run_for_integer(self.engine.grant_command(ttl_ms, lease))
 
     async def lease_keepalive(self, lease: int) -> int:
-        return self._number(self.engine.keepalive_command(lease))
+        return self._run_for_integer(self.engine.keepalive_command(lease))
 
     async def lease_revoke(self, lease: int) -> None:
         self._run_command(self.engine.revoke_command(lease))
@@ -111,7 +111,7 @@ class MemoryStore:
         return self.engine.leases()
 
     async def compact(self, revision: int) -> None:
-        while self._number(self.engine.compact_command(revision)):
+        while self._run_for_integer(self.engine.compact_command(revision)):
             pass
 
     def is_current(self, inodes: Collection[int] | None = None) -> bool:
@@ -131,7 +131,7 @@ class MemoryStore:
         """Ends watches and waits with Closed."""
         self.engine.close(errors.Closed("the store is closed"))
 
-    def _number(self, command: Command) -> int:
+    def _run_for_integer(self, command: Command) -> int:
         result = self._run_command(command).result
         assert isinstance(result, int)
         return result

@@ -37,13 +37,13 @@ class ClockExchange:
     def _due(self) -> None:
         if self._process.alive:
             if not self._process.paused:
-                self._process.do(self._look)
+                self._process.do(self._sample_clocks)
             self.begin()
 
-    def _look(self) -> None:
+    def _sample_clocks(self) -> None:
         configuration = self._process.raft.configuration
         voters = {*configuration.voters, *configuration.outgoing} - {self._process.node}
-        self.rates.look()
+        self.rates.check_own_clocks()
         self.rates.keep(voters)
         for node in sorted(voters):
             self._ask(node, 0, ())

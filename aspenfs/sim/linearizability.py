@@ -171,7 +171,7 @@ class _Search:
         place = following[0]
         while following[0]:
             if self.steps > steps_max:
-                return self._told("unknown")
+                return self._verdict("unknown")
             if is_call[place]:
                 one = known[number := operation_at[place]]
                 self.steps += 1
@@ -194,7 +194,7 @@ class _Search:
             elif self.stack:
                 place = following[self._pop()]
             else:
-                return self._told("violation")
+                return self._verdict("violation")
         return Verdict("linearizable", steps=self.steps)
 
     def _push(self, place: int) -> None:
@@ -235,7 +235,7 @@ class _Search:
             order.append(self.known[self.line.operation[frame.place]])
         return order + [self.loose[number] for number in self.chain]
 
-    def _told(self, outcome: Outcome) -> Verdict:
+    def _verdict(self, outcome: Outcome) -> Verdict:
         placed = {id(one) for one in self.longest}
         left = [one for one in (*self.known, *self.loose) if id(one) not in placed]
         first_return = min(one.returned for one in left)

@@ -144,7 +144,7 @@ class Process(Consensus):
 
     def _campaign(self) -> None:
         self.raft.campaign(quietly=self._quietly)
-        self.look()
+        self.report_state()
         self.replica.pump()
 
     def run_hooks(self) -> None:
@@ -167,7 +167,7 @@ class Process(Consensus):
         try:
             action(*arguments)
             if self.alive:
-                self.look()
+                self.report_state()
         except SimulatedCrash:
             self.world.down(self.node, self.machine.power)
         except StorageError as error:
@@ -205,7 +205,7 @@ class Process(Consensus):
         for action, arguments in deferred:
             self.do(action, *arguments)
 
-    def look(self) -> None:
+    def report_state(self) -> None:
         """Reports role, term, commit index and configuration to the invariants."""
         raft = self.raft
         if self.invariants.looked_at(self.node, raft.role, raft.term, raft.commit, raft.configuration):
@@ -249,7 +249,7 @@ class Process(Consensus):
             if voted == (message.term, message.sender) and voted != (term, vote) and not self._only_voter():
                 self.invariants.grants(self.node, message.sender, term, own_ns)
         if raft.role is Role.LEADER:  # a follower has not written its newly committed entries yet
-            self.look()
+            self.report_state()
         self.replica.pump()
 
     def _only_voter(self) -> bool:
@@ -331,7 +331,7 @@ class Process(Consensus):
         self._effect()
         own_ns = self.machine.clock.monotonic_ns()
         if message.commit > self.invariants.node(self.node).commit:
-            self.look()
+            self.report_state()
         if message.type == MessageType.PRE_VOTE_RESP and not message.reject:
             given = (self.raft.term, self.raft.vote) == (message.term, to)  # a vote may be repeated
             if not given and not self._only_voter():
@@ -341,7 +341,7 @@ class Process(Consensus):
 
     def apply(self, entry: Entry, context: object) -> object:
         self._effect()
-        self.look()
+        self.report_state()
         result = super().apply(entry, context)
         self.report(entry)
         return result
@@ -355,7 +355,7 @@ class Process(Consensus):
 
     def apply_configuration(self, entry: Entry, configuration: Configuration) -> None:
         self._effect()
-        self.look()
+        self.report_state()
         super().apply_configuration(entry, configuration)
         self.report(entry)
         if self.invariants.configurations.setdefault(entry.index, configuration) != configuration:

@@ -49,9 +49,9 @@ class Releases:
                 raise errors.PeerRefused(f"node {node} has an older release")
 
     def _plan(self) -> None:
-        self._cluster.scheduler.after(SECOND if self._is_mixed else SECOND // 10, self._look, "level")
+        self._cluster.scheduler.after(SECOND if self._is_mixed else SECOND // 10, self._raise_levels, "level")
 
-    def _look(self) -> None:
+    def _raise_levels(self) -> None:
         for process in self._cluster.processes():
             process.do(self._raise_level, process)
         if all(one.engine.level < levels.KNOWN for one in self._cluster.processes()):

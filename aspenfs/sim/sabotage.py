@@ -79,12 +79,12 @@ class Sabotage:
                 setattr(owner, name, value)
 
 
-class Found(NamedTuple):
+class Detection(NamedTuple):
     result: Result
     runs: int  # until it was found
 
 
-def search(sabotage: Sabotage, ignored: frozenset[str] = frozenset()) -> Found | None:
+def search(sabotage: Sabotage, ignored: frozenset[str] = frozenset()) -> Detection | None:
     """The first seed that shows it, to the checks that are not `ignored`; None if no seed does."""
     with sabotage.applied():
         for number in range(1, sabotage.seeds + 1):
@@ -93,7 +93,7 @@ def search(sabotage: Sabotage, ignored: frozenset[str] = frozenset()) -> Found |
             settings = replace(chosen.settings, ignored_checks=ignored)
             result = run(replace(chosen, settings=settings))
             if result.failed:
-                return Found(result, number)
+                return Detection(result, number)
     return None
 
 

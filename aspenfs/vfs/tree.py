@@ -127,8 +127,9 @@ class OpenFile:
     is_local = False  # without locks, and no write waits for other nodes: close(2) needs no `flush`
     endless = False  # like a pipe: no offsets, and `read` is called once it is readable; needs `direct_io`
 
-    async def is_readable(self) -> bool:
-        """Of an endless file: whether `read` has bytes now. For poll(2) and O_NONBLOCK."""
+    async def prepare_read(self) -> bool:
+        """Of an endless file: fetches what is available, which may lease a message, and returns whether
+        `read` has bytes now. For poll(2) and O_NONBLOCK."""
         return True
 
     async def wait_readable(self) -> None:

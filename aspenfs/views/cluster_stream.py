@@ -28,7 +28,7 @@ class _StreamFile(OpenFile):
         self._stream, self._position = stream, position
         self._lines = bytearray()
 
-    async def is_readable(self) -> bool:
+    async def prepare_read(self) -> bool:
         while not self._lines:
             position = self._position
             page = await self._stream.read(position, _ALL, gaps=True)
@@ -41,7 +41,7 @@ class _StreamFile(OpenFile):
         return True
 
     async def wait_readable(self) -> None:
-        while not await self.is_readable():
+        while not await self.prepare_read():
             await self._stream.wait(self._position)
 
     async def read(self, offset: int, size: int) -> bytes:

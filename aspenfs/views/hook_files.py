@@ -65,7 +65,7 @@ class HookFiles:
     def _text(self, ino: int) -> _Text | None:
         return self._find(self._names[ino]) if ino in self._names else None
 
-    def _number(self, name: bytes) -> int:
+    def _assign_ino(self, name: bytes) -> int:
         if name not in self._inos:
             self._inos[name] = next(self._numbers)
             self._names[self._inos[name]] = name
@@ -93,7 +93,7 @@ class HookFiles:
         await self.refresh()
         if self._find(name) is None:
             raise errors.NotFound(name)
-        return self.getattr(self._number(name))
+        return self.getattr(self._assign_ino(name))
 
     def getattr(self, ino: int) -> Attr:
         if ino == DIRECTORY:  # the kernel keeps a listing while the directory's time stands still
@@ -128,7 +128,7 @@ class HookFiles:
             raise errors.AccessDenied("the file of a hook is NAME.toml")
         elif name not in self._drafts:
             self._draft(name, b"")
-        ino = self._number(name)
+        ino = self._assign_ino(name)
         return self.getattr(ino), self.open(ino, flags, caller)
 
     def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
@@ -155,7 +155,7 @@ class HookFiles:
             raise errors.AlreadyExists(new_name)
         if name not in self._drafts:
             raise errors.NotPermitted("a hook keeps its name, to which its cursor belongs")
-        ino = self._number(name)
+        ino = self._assign_ino(name)
         for edit in [edit for edit in self.edits if edit.ino == ino]:
             await edit.sync(False)
         await self._save(new_name, self._drafts[name].content)

@@ -73,7 +73,7 @@ class KVTree(Tree):
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         space = self.space
-        found = kv_names.look(space, space.directory(parent), name)
+        found = kv_names.resolve(space, space.directory(parent), name)
         if found is None:
             raise errors.NotFound(name)
         if isinstance(found, DirectoryInode):
@@ -81,7 +81,7 @@ class KVTree(Tree):
         return space.file_attr(*found)
 
     def entry_is(self, parent: int, name: bytes, ino: int) -> bool:
-        found = kv_names.look(self.space, self.space.directory(parent), name)
+        found = kv_names.resolve(self.space, self.space.directory(parent), name)
         there = found[0] if isinstance(found, tuple) else found
         return there is not None and there.ino == ino
 

@@ -65,7 +65,7 @@ def is_symlink(record: Record) -> bool:
     return TYPE in record.attributes and record.attributes[TYPE] == SYMLINK
 
 
-def number(attributes: Attributes, name: str, default: int) -> int:
+def int_attribute(attributes: Attributes, name: str, default: int) -> int:
     """A number that a record carries; one of another type is as good as none."""
     value = attributes.get(name, default)
     return value if isinstance(value, int) else default
@@ -74,8 +74,8 @@ def number(attributes: Attributes, name: str, default: int) -> int:
 def times(record: Record) -> tuple[int, int, int]:
     """atime, mtime and ctime, ns."""
     attributes = record.attributes
-    mtime = number(attributes, MTIME, record.mod_revision)
-    return number(attributes, ATIME, mtime), mtime, number(attributes, CTIME, mtime)
+    mtime = int_attribute(attributes, MTIME, record.mod_revision)
+    return int_attribute(attributes, ATIME, mtime), mtime, int_attribute(attributes, CTIME, mtime)
 
 
 def file_attr(ino: int, record: Record, uid: int, gid: int, nlink: int = 1) -> Attr:
@@ -85,10 +85,10 @@ def file_attr(ino: int, record: Record, uid: int, gid: int, nlink: int = 1) -> A
     if TYPE in attributes and attributes[TYPE] == SYMLINK:
         mode = stat.S_IFLNK | 0o777
     else:
-        mode = stat.S_IFREG | (number(attributes, MODE, FILE_MODE) & 0o1777)  # lends nobody's identity
+        mode = stat.S_IFREG | (int_attribute(attributes, MODE, FILE_MODE) & 0o1777)  # lends nobody's identity
     atime, mtime, ctime = times(record)
     return Attr(
-        ino, mode, nlink, number(attributes, UID, uid), number(attributes, GID, gid), 0,
+        ino, mode, nlink, int_attribute(attributes, UID, uid), int_attribute(attributes, GID, gid), 0,
         size, (size + 511) >> 9, atime, mtime, ctime,
     )
 

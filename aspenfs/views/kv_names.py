@@ -27,10 +27,10 @@ from aspenfs.views.kv_inodes import DirectoryInode, FileInode
 from aspenfs.views.kv_paths import VALUE_NAME, is_continuation
 from aspenfs.views.kv_space import CONFLICTS_MAX, KEYS, MARKERS, KeySpace, TxnPart, no_directory, together
 
-Found = tuple[FileInode, Record] | DirectoryInode
+Resolved = tuple[FileInode, Record] | DirectoryInode
 
 
-def look(space: KeySpace, parent: DirectoryInode, name: bytes) -> Found | None:
+def resolve(space: KeySpace, parent: DirectoryInode, name: bytes) -> Resolved | None:
     """What is under a name now: a directory before a key. None for a name that never stands for anything."""
     if parent.removed:
         return None
@@ -51,7 +51,7 @@ async def make_file(space: KeySpace, parent: int, name: bytes, mode: int, flags:
     """An existing one is given as it is, unless O_EXCL. The last item: it was made."""
     for _ in range(CONFLICTS_MAX):
         directory = space.living_directory(parent)
-        found = look(space, directory, name)
+        found = resolve(space, directory, name)
         if isinstance(found, DirectoryInode):
             raise errors.AlreadyExists(name) if flags & os.O_EXCL else errors.IsADirectory(name)
         if found is not None:
@@ -72,7 +72,7 @@ async def make_symlink(space: KeySpace, parent: int, name: bytes, target: bytes,
         raise errors.NameTooLong(target)
     for _ in range(CONFLICTS_MAX):
         directory = space.living_directory(parent)
-        if look(space, directory, name) is not None:
+        if resolve(space, directory, name) is not None:
             raise errors.AlreadyExists(name)
         attributes = space.owner(directory, 0o777, caller) | {TYPE: SYMLINK}
         made = await _make(space, directory, name, target, attributes)
@@ -104,7 +104,7 @@ async def make_directory(space: KeySpace, parent: int, name: bytes, mode: int,
                          caller: Caller) -> DirectoryInode:
     for _ in range(CONFLICTS_MAX):
         directory = space.living_directory(parent)
-        if look(space, directory, name) is not None:
+        if resolve(space, directory, name) is not None:
             raise errors.AlreadyExists(name)
         key, prefix = space.child(directory, name)
         if prefix is None:
@@ -125,7 +125,7 @@ async def make_directory(space: KeySpace, parent: int, name: bytes, mode: int,
 async def unlink(space: KeySpace, parent: int, name: bytes) -> None:
     for _ in range(CONFLICTS_MAX):
         directory = space.directory(parent)
-        found = look(space, directory, name)
+        found = resolve(space, directory, name)
         if found is None:
             raise errors.NotFound(name)
         if isinstance(found, DirectoryInode):
@@ -147,7 +147,7 @@ async def unlink(space: KeySpace, parent: int, name: bytes) -> None:
 async def rmdir(space: KeySpace, parent: int, name: bytes) -> None:
     for _ in range(CONFLICTS_MAX):
         directory = space.directory(parent)
-        found = look(space, directory, name)
+        found = resolve(space, directory, name)
         if found is None:
             raise errors.NotFound(name)
         if not isinstance(found, DirectoryInode):

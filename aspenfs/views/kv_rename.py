@@ -26,7 +26,7 @@ from aspenfs.kv.types import (
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX
 from aspenfs.views.kv_attributes import CTIME, MTIME, times
 from aspenfs.views.kv_inodes import DirectoryInode, FileInode
-from aspenfs.views.kv_names import Found, look, nothing_in
+from aspenfs.views.kv_names import Resolved, nothing_in, resolve
 from aspenfs.views.kv_paths import is_continuation, levels, place_of
 from aspenfs.views.kv_space import (
     CONFLICTS_MAX,
@@ -69,10 +69,10 @@ async def rename(space: KeySpace, parent: int, name: bytes, new_parent: int, new
 
 async def _rename(space: KeySpace, parent: DirectoryInode, name: bytes, new_parent: DirectoryInode,
                   new_name: bytes, flags: int) -> bool:
-    found = look(space, parent, name)
+    found = resolve(space, parent, name)
     if found is None:
         raise errors.NotFound(name)
-    victim = look(space, new_parent, new_name)
+    victim = resolve(space, new_parent, new_name)
     if flags & NOREPLACE and victim is not None:
         raise errors.AlreadyExists(new_name)
     old, new = _path(space, parent, name, found), _path(space, new_parent, new_name, found)
@@ -109,7 +109,7 @@ async def _rename(space: KeySpace, parent: DirectoryInode, name: bytes, new_pare
     return True
 
 
-def _path(space: KeySpace, parent: DirectoryInode, name: bytes, found: Found) -> bytes:
+def _path(space: KeySpace, parent: DirectoryInode, name: bytes, found: Resolved) -> bytes:
     """The key or prefix that `found` has under a name."""
     key, prefix = space.child(parent, name)
     path = prefix if isinstance(found, DirectoryInode) else key
@@ -118,7 +118,7 @@ def _path(space: KeySpace, parent: DirectoryInode, name: bytes, found: Found) ->
     return path
 
 
-def _source(space: KeySpace, found: Found, old: bytes, new: bytes) -> Source:
+def _source(space: KeySpace, found: Resolved, old: bytes, new: bytes) -> Source:
     if not isinstance(found, DirectoryInode):
         record = found[1]
         key = KEYS + old
@@ -149,7 +149,7 @@ def _source(space: KeySpace, found: Found, old: bytes, new: bytes) -> Source:
     return Source(True, old, new, items, compares)
 
 
-def _replacing(space: KeySpace, found: Found, victim: Found | None, new: bytes,
+def _replacing(space: KeySpace, found: Resolved, victim: Resolved | None, new: bytes,
                prefix: bytes | None) -> TxnPart:
     """What must hold of the name moved to, and what goes with it."""
     if isinstance(found, DirectoryInode):
@@ -171,7 +171,7 @@ def _replacing(space: KeySpace, found: Found, victim: Found | None, new: bytes,
     return TxnPart([compare_mod_revision(inode.key, EQUAL, record.mod_revision), *no_directory(prefix)], [])
 
 
-def _moves(sources: Sequence[Source], replaced: Found | None, now_ns: int) -> list[Operation]:
+def _moves(sources: Sequence[Source], replaced: Resolved | None, now_ns: int) -> list[Operation]:
     """At most one operation for each key, however the sources and what they replace overlap."""
     puts, filled = [], set()
     for source in sources:
@@ -213,7 +213,7 @@ def _parents(space: KeySpace, parent: DirectoryInode, new_parent: DirectoryInode
     return together(arriving, space.leaving(parent, old, end, now_ns))
 
 
-def _follow(space: KeySpace, sources: Sequence[Source], replaced: Found | None) -> None:
+def _follow(space: KeySpace, sources: Sequence[Source], replaced: Resolved | None) -> None:
     """The inodes that the kernel knows go along, with their ids."""
     inodes = space.inodes
     if isinstance(replaced, DirectoryInode):

@@ -40,7 +40,7 @@ from aspenfs.views.kv_attributes import (
     MTIME,
     UID,
     file_attr,
-    number,
+    int_attribute,
     stamp,
     times,
 )
@@ -262,9 +262,9 @@ class KeySpace:
             mtime = ctime = inode.changed_ns  # later than whatever was set
         elif inode.changed_ns > mtime and MTIME not in attributes:
             mtime = inode.changed_ns
-        mode = stat.S_IFDIR | (number(attributes, MODE, DIRECTORY_MODE) & 0o7777)
-        return Attr(inode.ino, mode, nlink, number(attributes, UID, self.uid),
-                    number(attributes, GID, self.gid), 0, 0, 0, atime, mtime, ctime)
+        mode = stat.S_IFDIR | (int_attribute(attributes, MODE, DIRECTORY_MODE) & 0o7777)
+        return Attr(inode.ino, mode, nlink, int_attribute(attributes, UID, self.uid),
+                    int_attribute(attributes, GID, self.gid), 0, 0, 0, atime, mtime, ctime)
 
     def owner(self, parent: DirectoryInode, mode: int, caller: Caller,
               directory: bool = False) -> dict[str, int | bytes | str]:
@@ -272,8 +272,8 @@ class KeySpace:
         now = self.clock.time_ns()
         marker = self.marker(parent.prefix)
         gid, mode = caller.gid, mode & 0o7777
-        if marker is not None and number(marker.attributes, MODE, 0) & stat.S_ISGID:
-            gid = number(marker.attributes, GID, self.gid)
+        if marker is not None and int_attribute(marker.attributes, MODE, 0) & stat.S_ISGID:
+            gid = int_attribute(marker.attributes, GID, self.gid)
             if directory:
                 mode |= stat.S_ISGID
         return {MODE: mode, UID: caller.uid, GID: gid, MTIME: now}

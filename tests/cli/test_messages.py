@@ -128,7 +128,7 @@ def test_a_join_that_stops_waiting_says_that_the_host_is_a_member(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(join, "_PATIENCE_S", -1)
-    monkeypatch.setattr(join, "_look", Mock(side_effect=[None, KeyboardInterrupt]))
+    monkeypatch.setattr(join, "_show_status", Mock(side_effect=[None, KeyboardInterrupt]))
     with pytest.raises(Failure, match=r"is a member .* does not catch up"):
         join._until_in_step(Mock(), Mock(), False, Mock())
     with pytest.raises(SystemExit, match="130"):

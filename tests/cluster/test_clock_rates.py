@@ -57,7 +57,7 @@ class World:
     def look(self, node: int = PEER, *, there_ns: int = MS // 10, back_ns: int = MS // 10) -> None:
         """After the usual time."""
         self.by(CLOCK_SAMPLE_S * SECOND)
-        self.rates.look()
+        self.rates.check_own_clocks()
         self.rates.keep(self.voters)
         self.rates.sampled(node, self.lives[node], [self.read(node, there_ns, back_ns)])
 
@@ -255,14 +255,14 @@ def test_after_a_sleep_of_the_machine_no_lease_is_used_from_the_first_moment(wor
     world.looks(3)
     world.sleep(2 * MS)
     assert not world.allowed()  # nobody has looked yet
-    world.rates.look()
+    world.rates.check_own_clocks()
     assert not world.allowed()
     assert world.rates.leap_ns == 2 * MS
 
 
 def test_after_a_clean_minute_leases_are_used_again(world: World) -> None:
     world.sleep(3 * SECOND)
-    world.rates.look()
+    world.rates.check_own_clocks()
     world.looks(MINUTE - 1)
     assert not world.allowed()
     world.looks(2)
@@ -302,5 +302,5 @@ def test_clocks_that_are_read_one_after_the_other_are_no_sleep(gaps_ms: tuple[in
 
     rates = ClockRates(read, read)
     for _ in range(50):
-        rates.look()
+        rates.check_own_clocks()
         assert rates.leases_allowed()

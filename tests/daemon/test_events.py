@@ -23,7 +23,7 @@ class Cluster:
 
     def told(self) -> list[str]:
         self.events.kept.clear()
-        self.events.look()
+        self.events.note_changes()
         return [event.text for event in self.events.kept]
 
 
@@ -82,7 +82,7 @@ def test_the_older_half_makes_room_at_once() -> None:
     sizes = []
     for term in range(2, EVENTS_MAX + 10):
         cluster.status["term"] = term
-        cluster.events.look()
+        cluster.events.note_changes()
         sizes.append(len(cluster.events.kept))
     assert sizes == [*range(1, EVENTS_MAX + 1), *range(EVENTS_MAX // 2 + 1, EVENTS_MAX // 2 + 9)]
     assert cluster.events.kept[-1].text == f"a leads, term {term}"

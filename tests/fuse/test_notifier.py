@@ -202,7 +202,7 @@ def test_unknown_inodes_are_counted_and_silent(kernel: Kernel, caplog: pytest.Lo
     notifier.invalidate_entry(1, b"n")
     assert notifier.stop(DEADLINE_S)
     statistics = notifier.statistics()
-    assert (statistics.told, statistics.unknown) == (2, 2)
+    assert (statistics.calls, statistics.unknown) == (2, 2)
     assert caplog.records == []
 
 
@@ -380,7 +380,7 @@ def mountpoint(tmp_path: Path) -> Path:
 def _told(toy: ToyDaemon, count: int) -> None:
     def done() -> bool:
         statistics = toy.ask("notifier")
-        return bool(statistics["told"] >= count and statistics["finished"])
+        return bool(statistics["calls"] >= count and statistics["finished"])
 
     _wait_until(done)
 

@@ -127,7 +127,7 @@ def test_a_raw_request_whose_task_cannot_start_gets_one_eio(caplog: pytest.LogCa
 def test_an_unexpected_error_of_a_polled_file_wakes_its_poller(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         endless, woken = EndlessFiles(), trio.Event()
-        file = Mock(is_readable=AsyncMock(return_value=False), wait_readable=AsyncMock(side_effect=KeyError))
+        file = Mock(prepare_read=AsyncMock(return_value=False), wait_readable=AsyncMock(side_effect=KeyError))
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 endless.start(nursery)

@@ -49,7 +49,7 @@ def test_a_clock_that_keeps_to_the_bound_is_never_doubted(course: list[Step]) ->
     for ppm, wait_ms, trips in course:
         world.ppm = ppm
         world.by(wait_ms)
-        world.rates.look()
+        world.rates.check_own_clocks()
         world.rates.sampled(PEER, 1, [world.read(there, back) for there, back in trips])
         assert world.rates.leases_allowed()
         assert not world.rates.doubts

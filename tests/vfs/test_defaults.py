@@ -32,7 +32,7 @@ def test_a_call_that_a_tree_does_not_implement_has_an_errno() -> None:
         ):
             with pytest.raises(error):
                 await call()
-        assert await file.is_readable(), "a reader gets its error without waiting"
+        assert await file.prepare_read(), "a reader gets its error without waiting"
         assert not tree.unlock_now(2, lock()), "so `unlock` is called"
 
     run(test)

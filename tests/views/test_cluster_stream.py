@@ -18,7 +18,7 @@ async def test_two_threads_that_poll_one_file_do_not_double_an_event(world: Worl
     await world.do(put(b"k/a", b""))
     async with trio.open_nursery() as nursery:
         for _ in range(2):
-            nursery.start_soon(file.is_readable)
+            nursery.start_soon(file.prepare_read)
     assert json.loads(await file.read(0, 10_000))["subject"] == "kv/a"
 
 

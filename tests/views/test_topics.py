@@ -58,8 +58,8 @@ async def test_a_failed_lease_fails_one_read_of_next(node: Node, topics: Topics)
     file = await (await mounted(node)).open(b"t/groups/g/next", os.O_RDONLY)
     await topics.publish("t", [Message(b"a")])
     with patch.object(topics, "receive", side_effect=errors.NoQuorum()), pytest.raises(errors.NoQuorum):
-        await file.is_readable()
-    assert await file.is_readable()
+        await file.prepare_read()
+    assert await file.prepare_read()
 
 
 @alone

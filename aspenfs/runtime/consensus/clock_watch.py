@@ -58,15 +58,15 @@ class ClockWatch:
     async def run(self) -> None:
         """Until cancelled."""
         while True:
-            await self.look()
+            await self.sample_clocks()
             await trio.sleep(self._period_s)
 
-    async def look(self) -> None:
+    async def sample_clocks(self) -> None:
         """Samples all clocks once."""
         consensus = self._consensus
         configuration = consensus.configuration
         voters = {*configuration.voters, *configuration.outgoing} - {consensus.node_id}
-        self.rates.look()
+        self.rates.check_own_clocks()
         self.rates.keep(voters)
         async with trio.open_nursery() as nursery:
             for node in sorted(voters & self._requests.connected()):

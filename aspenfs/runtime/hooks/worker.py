@@ -35,13 +35,13 @@ class Worker:
         skipped_s = trio.current_time()
         while True:
             while (letter := self._recorder.redriven()) is not None:
-                await self._settle(letter)
+                await self._deliver_with_retries(letter)
             page = await self._stream.read(position, self._hook.selection, gaps=True)
             wanted = [event for event in page.events if self._hook.wants(event)]
             for event in wanted:
                 if event.type == GAP:
                     log.warning("hook=%s has missed events that are no longer kept", self._name)
-                await self._settle(self._recorder.delivery(event))
+                await self._deliver_with_retries(self._recorder.delivery(event))
             if trio.current_time() - skipped_s > _SKIP_S and page.following > self._recorder.cursor():
                 await self._recorder.skip_to(page.following)
                 skipped_s = trio.current_time()
@@ -51,7 +51,7 @@ class Worker:
             with trio.move_on_after(_LOOK_S):
                 await self._stream.wait(position)
 
-    async def _settle(self, delivery: Delivery) -> None:
+    async def _deliver_with_retries(self, delivery: Delivery) -> None:
         while True:
             deliver = await self._prepare()
             began_s = trio.current_time()

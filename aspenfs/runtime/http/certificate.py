@@ -25,7 +25,7 @@ class Certificate:
     def __init__(self, certificate: str, key: str) -> None:
         """InvalidArgument: one cannot be read, or they do not belong together."""
         self._files = certificate, key
-        self._mark = self._look()
+        self._mark = self._stat_files()
         self.context = self._load()
 
     async def follow(self, period_s: float = HTTP_CERTIFICATE_LOOK_S) -> None:
@@ -35,7 +35,7 @@ class Certificate:
             await trio.sleep(period_s)
             # In threads: the files may be on a disk that hangs, or on this very mount.
             try:
-                mark = await trio.to_thread.run_sync(self._look, abandon_on_cancel=True)
+                mark = await trio.to_thread.run_sync(self._stat_files, abandon_on_cancel=True)
             except InvalidArgument as error:
                 if not missing:
                     log.warning("http: goes on with the former certificate: %s", error)
@@ -54,7 +54,7 @@ class Certificate:
         except InvalidArgument as error:
             log.warning("http: goes on with the former certificate: %s", error)
 
-    def _look(self) -> _Mark:
+    def _stat_files(self) -> _Mark:
         found = []
         for path in self._files:
             try:

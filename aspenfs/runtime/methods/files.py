@@ -12,7 +12,7 @@ import trio
 from aspenfs import errors
 from aspenfs.filesystem import layout, quota_rows, trash_rows
 from aspenfs.filesystem.directory_paths import DirectoryPaths, find_directory
-from aspenfs.filesystem.trash import Found
+from aspenfs.filesystem.trash import Listing
 from aspenfs.filesystem.trash_restoring import Restoration
 from aspenfs.limits import TRASH_RETENTION_MS_MAX
 from aspenfs.runtime.control.command import Call, Command
@@ -32,7 +32,7 @@ class _Request:
 
     async def set_quota(self) -> Any:
         directory = find_directory(self._tree.names, self._path("path"))
-        await self._tree.quotas.set(directory, self._number("bytes"), self._number("inodes"))
+        await self._tree.quotas.set(directory, self._int_param("bytes"), self._int_param("inodes"))
         await self._tree.quotas.walk(self._progress)
         return self._quota(directory, self._path("path"))
 
@@ -55,7 +55,7 @@ class _Request:
     # --- the trash ---
 
     async def keep(self) -> Any:
-        if (retention_ms := self._number("retention_ms")) is not None:
+        if (retention_ms := self._int_param("retention_ms")) is not None:
             if retention_ms > TRASH_RETENTION_MS_MAX:
                 raise errors.InvalidArgument("the trash keeps files for 100 years at most")
             await self._tree.trash.keep(retention_ms * _NS_PER_MS)
@@ -64,7 +64,7 @@ class _Request:
     async def list_items(self) -> Any:
         since_ns = self._ago_ns("since_ms") or 0
 
-        async def visit(found: Found) -> None:
+        async def visit(found: Listing) -> None:
             for path, item in found:
                 if item.removed_ns >= since_ns and (inode := trash_rows.inode_of(self._store, item)):
                     await self._call.item({
@@ -106,14 +106,14 @@ class _Request:
             raise errors.InvalidArgument(f"{name!r} is a path like files/a/b, as bytes")
         return path
 
-    def _number(self, name: str) -> int | None:
+    def _int_param(self, name: str) -> int | None:
         number = self._call.params.get(name)
         if number is None or (type(number) is int and 0 <= number <= _NUMBER_MAX):
             return number
         raise errors.InvalidArgument(f"{name!r} is a number from 0 to {_NUMBER_MAX}")
 
     def _ago_ns(self, name: str) -> int | None:
-        age_ms = self._number(name)
+        age_ms = self._int_param(name)
         return None if age_ms is None else self._tree.volume.now() - age_ms * _NS_PER_MS
 
     async def _progress(self, count: int) -> None:

@@ -39,7 +39,7 @@ _NUMBER_TARGETS = {"create": types.compare_create_revision, "mod": types.compare
                    "version": types.compare_version}
 
 T = TypeVar("T")
-Found = tuple[bytes, Record | None]
+KeyRecord = tuple[bytes, Record | None]
 WireRecord = list[Any]
 
 
@@ -67,7 +67,7 @@ def _param(params: Mapping[str, Any], name: str, kind: type[T], default: T | Non
     return value
 
 
-def _number(params: Mapping[str, Any], name: str, default: int | None = None) -> int:
+def _int_param(params: Mapping[str, Any], name: str, default: int | None = None) -> int:
     value = _param(params, name, int, default)
     if not 0 <= value <= _NUMBER_MAX:
         raise errors.InvalidArgument(f"{name} must be 0 to {_NUMBER_MAX}, not {value}")
@@ -107,7 +107,7 @@ def _compare(body: Any) -> Compare:
         return types.compare_value(_key(body), operator, _param(body, "operand", bytes))
     if target not in _NUMBER_TARGETS:
         raise errors.InvalidArgument(f"target {target!r}: it is exists absent empty value create mod version")
-    return _NUMBER_TARGETS[target](_key(body), operator, _number(body, "operand"))
+    return _NUMBER_TARGETS[target](_key(body), operator, _int_param(body, "operand"))
 
 
 def _operation(body: Any) -> Operation:
@@ -115,7 +115,7 @@ def _operation(body: Any) -> Operation:
         raise errors.InvalidArgument("an operation must be a map")
     match _param(body, "op", str):
         case "put":
-            return types.put(_key(body), _param(body, "value", bytes), _number(body, "lease", 0))
+            return types.put(_key(body), _param(body, "value", bytes), _int_param(body, "lease", 0))
         case "append":
             return types.merge(_key(body), types.append(_param(body, "value", bytes)))
         case "delete":
@@ -125,7 +125,7 @@ def _operation(body: Any) -> Operation:
         case "get":
             return types.get(_key(body))
         case "range":
-            return types.range_(*_range(body), _number(body, "limit", 0))
+            return types.range_(*_range(body), _int_param(body, "limit", 0))
         case other:
             raise errors.InvalidArgument(f"op {other!r}; known: put append delete delete_range get range")
 
@@ -142,7 +142,7 @@ def _several(params: Mapping[str, Any], name: str, read: Callable[[Any], T]) -> 
 
 
 def _dedup(call: Call) -> Dedup | None:
-    sequence = _number(call.params, "sequence", 0)
+    sequence = _int_param(call.params, "sequence", 0)
     return (call.client, sequence) if sequence else None
 
 
@@ -164,7 +164,7 @@ def _wire(key: bytes, record: Record | None, *, keys_only: bool = False) -> Wire
             dict(record.attributes)]
 
 
-def _pages(found: Iterable[Found], *, keys_only: bool = False) -> Iterator[list[WireRecord]]:
+def _pages(found: Iterable[KeyRecord], *, keys_only: bool = False) -> Iterator[list[WireRecord]]:
     """Cuts records into lists that fit a frame. Lazy: reads no further than the page it gives."""
     page: list[WireRecord] = []
     size = 0
@@ -190,7 +190,7 @@ class _Keys:
         """
         params = call.params
         start, end = _range(params)
-        limit, asked = _number(params, "limit", 0), _number(params, "revision", 0)
+        limit, asked = _int_param(params, "limit", 0), _int_param(params, "revision", 0)
         keys_only = _param(params, "keys_only", bool, False)
         sizes_only = _param(params, "sizes_only", bool, False)
         revision = await self._store.barrier()
@@ -222,7 +222,7 @@ class _Keys:
         return {"revision": revision, "count": count, "more": more, "snapshot": snapshot}
 
     def _first(self, start: bytes, end: bytes, room: int, revision: int | None,
-               keys_only: bool) -> Iterable[Found]:
+               keys_only: bool) -> Iterable[KeyRecord]:
         """The first `room` records, lazily: values are read only as far as a page has room for them."""
         store = self._store
         if keys_only:
@@ -301,7 +301,7 @@ class _Keys:
         Compacted, or by being cancelled.
         """
         start, end = _range(call.params)
-        begin = _number(call.params, "from_revision", 0)
+        begin = _int_param(call.params, "from_revision", 0)
         if not begin:
             begin = await self._store.committed(self._store.revision) + 1
         await call.item({"revision": begin - 1, "events": [], "last": True})
@@ -334,7 +334,7 @@ class _Changes:
             sent = 0
 
 
-def _take(found: Iterator[Found], count: int) -> Iterator[Found]:
+def _take(found: Iterator[KeyRecord], count: int) -> Iterator[KeyRecord]:
     for item in found:
         yield item
         count -= 1
@@ -342,7 +342,7 @@ def _take(found: Iterator[Found], count: int) -> Iterator[Found]:
             return
 
 
-def _found(operation: Operation, response: Any) -> list[Found]:
+def _found(operation: Operation, response: Any) -> list[KeyRecord]:
     if operation[0] == types.GET:
         return [] if response is None else [(operation[1], response)]
     return list(response)
@@ -354,20 +354,20 @@ class _Leases:
 
     async def grant(self, call: Call) -> Any:
         """{lease, ttl_ms}. The client chooses the id, so that it can ask again after a lost answer."""
-        ttl_ms = _number(call.params, "ttl_ms")
-        lease = await self._store.lease_grant(ttl_ms, _number(call.params, "lease", 0))
+        ttl_ms = _int_param(call.params, "ttl_ms")
+        lease = await self._store.lease_grant(ttl_ms, _int_param(call.params, "lease", 0))
         call.accepted()
         await self._store.committed(self._store.revision)
         return {"lease": lease, "ttl_ms": ttl_ms}
 
     async def keepalive(self, call: Call) -> Any:
-        ttl_ms = await self._store.lease_keepalive(_number(call.params, "lease"))
+        ttl_ms = await self._store.lease_keepalive(_int_param(call.params, "lease"))
         call.accepted()
         await self._store.committed(self._store.revision)
         return {"ttl_ms": ttl_ms}
 
     async def revoke(self, call: Call) -> Any:
-        await self._store.lease_revoke(_number(call.params, "lease"))
+        await self._store.lease_revoke(_int_param(call.params, "lease"))
         call.accepted()
         await self._store.committed(self._store.revision)
         return {}

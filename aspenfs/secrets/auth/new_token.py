@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.secrets import fields
 from aspenfs.secrets.auth import names
 from aspenfs.secrets.auth.token_roles import TokenRole
-from aspenfs.secrets.auth.token_rows import Found, Token
+from aspenfs.secrets.auth.token_rows import StoredToken, Token
 from aspenfs.secrets.request import JSON, Request
 
 MAX_TTL_S: Final = 2_764_800  # 768 h, as Vault has it
@@ -24,7 +24,7 @@ _FIELDS: Final = frozenset((
 
 
 def wanted(
-    request: Request, role: TokenRole | None, parent: Found | None, sudo: bool
+    request: Request, role: TokenRole | None, parent: StoredToken | None, sudo: bool
 ) -> tuple[Token, list[str]]:
     """The token, still without accessor and times, and warnings. InvalidArgument if the caller may not have
     it."""

@@ -64,7 +64,7 @@ class Token:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class StoredToken:
     """`revision`: of the row, for a change."""
 
     id: str
@@ -79,7 +79,7 @@ class TokenRows:
         self._storage, self._clock, self._entropy, self._ended = storage, clock, entropy, ended
         self._digests, self._batch = Digests(storage, entropy), Batch(storage, entropy)
 
-    async def find(self, shown: str) -> Found | None:
+    async def find(self, shown: str) -> StoredToken | None:
         """The token that somebody shows, if it is one and is valid."""
         if not is_batch(shown):
             return await self._valid(await self._digests.of(shown))
@@ -89,7 +89,7 @@ class TokenRows:
             return None
         if token.parent and await self._valid(token.parent) is None:
             return None
-        return Found("", token, 0)
+        return StoredToken("", token, 0)
 
     async def seal(self, token: Token) -> str:
         """A batch token, to show."""
@@ -97,12 +97,12 @@ class TokenRows:
             {name: value for name, value in asdict(token).items() if value or name in _ALWAYS}
         )
 
-    async def by_accessor(self, accessor: str) -> Found | None:
+    async def by_accessor(self, accessor: str) -> StoredToken | None:
         """Also while its last use is under way."""
         entry = await self._storage.get(f"accessor/{accessor}") if _is_name(accessor) else None
         return await self._valid(entry.value.decode(), spent=True) if entry is not None else None
 
-    async def _valid(self, id_: str, spent: bool = False) -> Found | None:
+    async def _valid(self, id_: str, spent: bool = False) -> StoredToken | None:
         entry = await self._storage.get(f"id/{id_}")
         if entry is None:
             return None
@@ -113,9 +113,9 @@ class TokenRows:
             return None
         if token.parent and self._storage.stat(f"id/{token.parent}") is None:
             return None  # its parent was revoked a moment ago
-        return Found(id_, token, entry.revision)
+        return StoredToken(id_, token, entry.revision)
 
-    async def use(self, found: Found) -> Token:
+    async def use(self, found: StoredToken) -> Token:
         """Takes one of a token's uses, if they are counted. AccessDenied if there is none left."""
         for _ in range(ATTEMPTS):
             token = found.token
@@ -135,7 +135,7 @@ class TokenRows:
                 found = again
         raise errors.Conflict("this token is used by too many at once: try again")
 
-    async def add(self, token: Token, secret: str, parent: Found | None) -> tuple[str, Token]:
+    async def add(self, token: Token, secret: str, parent: StoredToken | None) -> tuple[str, Token]:
         """What to show, and the token with its accessor. `secret` "": a random one. Conflict if `parent` has
         changed; AlreadyExists."""
         shown = secret or "hvs." + _word(self._entropy.random_bytes(_SECRET_BYTES))
@@ -152,7 +152,7 @@ class TokenRows:
         await self._storage.commit(changes, {**expected, f"id/{id_}": 0})
         return shown, token
 
-    async def change(self, found: Found, token: Token) -> None:
+    async def change(self, found: StoredToken, token: Token) -> None:
         """Conflict if somebody else has changed it."""
         changes: dict[str, bytes | None] = dict.fromkeys(_links(found.id, found.token))
         changes |= dict.fromkeys(_links(found.id, token), b"")
@@ -175,7 +175,7 @@ class TokenRows:
     def _children(self, ids: Iterable[str]) -> list[str]:
         return [child for id_ in ids for child in self._storage.names(f"child/{id_}/")]
 
-    async def revoke_alone(self, found: Found) -> None:
+    async def revoke_alone(self, found: StoredToken) -> None:
         """Ends a token; its children become orphans."""
         await self.change(found, replace(found.token, uses=SPENT))  # it can have no more children
         while children := self._storage.names(f"child/{found.id}/", limit=_BATCH):
@@ -190,7 +190,7 @@ class TokenRows:
             if entry is None:
                 await self._storage.commit({f"child/{parent}/{child}": None})
                 return
-            known = Found(child, Token(**json.loads(entry.value)), entry.revision)
+            known = StoredToken(child, Token(**json.loads(entry.value)), entry.revision)
             with suppress(errors.Conflict):
                 await self.change(known, replace(known.token, parent=""))
                 return

@@ -13,7 +13,7 @@ from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets import fields
 from aspenfs.secrets.auth import addresses, names, new_token
 from aspenfs.secrets.auth.token_roles import TokenRole, TokenRoles
-from aspenfs.secrets.auth.token_rows import ATTEMPTS, SECOND_NS, SPENT, Ended, Found, Token, TokenRows
+from aspenfs.secrets.auth.token_rows import ATTEMPTS, SECOND_NS, SPENT, Ended, StoredToken, Token, TokenRows
 from aspenfs.secrets.request import DONE, JSON, Identity, Operation, Request, Response
 from aspenfs.secrets.storage import Storage
 
@@ -85,7 +85,7 @@ class Tokens:
             return None
 
     async def create(
-        self, token: Token, *, secret: str = "", parent: Found | None = None
+        self, token: Token, *, secret: str = "", parent: StoredToken | None = None
     ) -> tuple[JSON, Token]:
         """Makes a token, without asking who may: Vault's `auth`, and the token as it is stored. Its accessor
         and times are set here; a TTL of 0 is the default one, and for `root` without end."""
@@ -177,7 +177,7 @@ class Tokens:
 
     # --- finding ---
 
-    async def _own(self, caller: Identity) -> Found:
+    async def _own(self, caller: Identity) -> StoredToken:
         """The token that the caller has shown."""
         if not caller.shown and not caller.token:
             raise errors.AccessDenied("permission denied: this needs a token")
@@ -188,13 +188,13 @@ class Tokens:
             raise errors.AccessDenied("bad token")
         return found
 
-    async def _named(self, data: JSON) -> tuple[Found | None, str]:
+    async def _named(self, data: JSON) -> tuple[StoredToken | None, str]:
         shown = clean(fields.text(data, "token", ""))
         if not shown:
             raise errors.InvalidArgument("missing token ID")
         return await self._rows.find(shown), shown
 
-    async def _by_accessor(self, data: JSON) -> Found:
+    async def _by_accessor(self, data: JSON) -> StoredToken:
         accessor = clean(fields.text(data, "accessor", ""))
         if not accessor:
             raise errors.InvalidArgument("missing accessor")
@@ -253,7 +253,7 @@ class Tokens:
         for _ in range(ATTEMPTS):
             shown = ""
             if path == "renew-accessor":
-                found: Found | None = await self._by_accessor(data)
+                found: StoredToken | None = await self._by_accessor(data)
             elif path == "renew" and data.get("token"):
                 found, shown = await self._named(data)
             else:
@@ -309,7 +309,7 @@ class Tokens:
             "num_uses": token.uses,
         }
 
-    def _show(self, found: Found, shown: str) -> dict[str, Any]:
+    def _show(self, found: StoredToken, shown: str) -> dict[str, Any]:
         token = found.token
         answer: dict[str, Any] = {
             "id": shown,
@@ -337,7 +337,7 @@ class Tokens:
         return answer | {name: value for name, value in optional.items() if value}
 
 
-def _need_service(found: Found | None, change: str) -> None:
+def _need_service(found: StoredToken | None, change: str) -> None:
     if found is not None and found.token.kind == "batch":
         raise errors.InvalidArgument(f"batch tokens cannot be {change}")
 

@@ -11,7 +11,7 @@ from aspenfs.seams import Clock
 from aspenfs.secrets import fields
 from aspenfs.secrets.kv.imports import read_versions, take_over
 from aspenfs.secrets.kv.rows import METADATA, Metadata, Settings, Value, Version
-from aspenfs.secrets.kv.versions import Found, Versions
+from aspenfs.secrets.kv.versions import SecretVersion, Versions
 from aspenfs.secrets.request import DONE, JSON, Identity, Operation, Request, Response
 from aspenfs.secrets.storage import Storage
 
@@ -119,7 +119,7 @@ class KvEngine:
         return Response(data={"data": found.value.fields(), "metadata": _show_found(found)})
 
     async def _patch(self, path: str, patch: JSON, cas: int | None) -> Response:
-        def merge(found: Found) -> Value:
+        def merge(found: SecretVersion) -> Value:
             assert found.value is not None
             return Value.of_fields(merged(found.value.fields(), patch))
 
@@ -242,13 +242,13 @@ def _show_version(version: Version) -> dict[str, Any]:
     }
 
 
-def _show_found(found: Found) -> JSON:
+def _show_found(found: SecretVersion) -> JSON:
     return {**_show_version(found.version), "custom_metadata": found.metadata.custom or None,
             "version": found.number}  # fmt: skip
 
 
 def _written(number: int, metadata: Metadata) -> Response:
-    return Response(data=_show_found(Found(number, metadata.versions[number], metadata, None)))
+    return Response(data=_show_found(SecretVersion(number, metadata.versions[number], metadata, None)))
 
 
 def _show_settings(settings: Settings) -> dict[str, Any]:

@@ -31,7 +31,7 @@ CAS_MISMATCH: Final = "check-and-set parameter did not match the current version
 CAS_REQUIRED: Final = "check-and-set parameter required for this call"
 
 
-class Found(NamedTuple):
+class SecretVersion(NamedTuple):
     """`value` None: the version is deleted or destroyed."""
 
     number: int
@@ -83,7 +83,7 @@ class Versions:
         """Of a version's value; the size counts one byte for its kind."""
         return self.storage.stat(value_row(path, number))
 
-    async def read(self, path: str, number: int = 0) -> Found | None:
+    async def read(self, path: str, number: int = 0) -> SecretVersion | None:
         """A version; 0: the newest. None: there is none of that number."""
         metadata = await self.metadata(path)
         if metadata is None or not metadata.current:
@@ -93,11 +93,11 @@ class Versions:
         if version is None:
             return None
         if not version.is_readable(self.clock.time_ns()):
-            return Found(number, version, metadata, None)
+            return SecretVersion(number, version, metadata, None)
         entry = await self.storage.get(value_row(path, number))
         if entry is None:  # pruned or destroyed since
-            return Found(number, version, metadata, None)
-        return Found(number, version, metadata, Value(entry.value[0], entry.value[1:]))
+            return SecretVersion(number, version, metadata, None)
+        return SecretVersion(number, version, metadata, Value(entry.value[0], entry.value[1:]))
 
     async def write(
         self, path: str, make: Callable[[], Value], cas: int | None = None
@@ -128,7 +128,7 @@ class Versions:
         return metadata.current, metadata
 
     async def merge(
-        self, path: str, merge: Callable[[Found], Value], cas: int | None
+        self, path: str, merge: Callable[[SecretVersion], Value], cas: int | None
     ) -> tuple[int, Metadata]:
         """A new version made of the newest one. NotFound if that cannot be read."""
         for _ in range(ATTEMPTS):

@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.secrets import fields
 from aspenfs.secrets.request import JSON, Response
 from aspenfs.secrets.transit.keys import Version
-from aspenfs.secrets.transit.keystore import Found, KeyStore
+from aspenfs.secrets.transit.keystore import KeyStore, StoredKey
 from aspenfs.secrets.work import Work
 
 ITEMS_MAX: Final = 100_000
@@ -73,7 +73,7 @@ class Items(NamedTuple):
 
 
 async def perform(
-    keys: KeyStore, work: Work, found: Found, items: Items, read: Read, do: Do
+    keys: KeyStore, work: Work, found: StoredKey, items: Items, read: Read, do: Do
 ) -> Sequence[Outcome]:
     """In the order of the items."""
     count, kind = len(items.items), found.key.key_type

@@ -21,7 +21,7 @@ from aspenfs.secrets.transit.batch import (
     versioned,
 )
 from aspenfs.secrets.transit.keys import Key, Version
-from aspenfs.secrets.transit.keystore import Found, KeyStore
+from aspenfs.secrets.transit.keystore import KeyStore, StoredKey
 from aspenfs.secrets.work import Work
 
 ABSENT: Final = "encryption key not found"
@@ -32,7 +32,7 @@ class Encryption:
     def __init__(self, keys: KeyStore, entropy: Entropy, work: Work) -> None:
         self._keys, self._entropy, self._work = keys, entropy, work
 
-    async def encrypt(self, found: Found, data: JSON) -> Response:
+    async def encrypt(self, found: StoredKey, data: JSON) -> Response:
         items = Items.of(data)
         items.have_context()
         key = check_encrypts(found.key, "encryption")
@@ -90,7 +90,7 @@ class Encryption:
             answer["plaintext"] = base64.b64encode(secret).decode()
         return Response(data=answer)
 
-    async def _find(self, name: str) -> Found:
+    async def _find(self, name: str) -> StoredKey:
         found = await self._keys.find(name)
         if found is None:
             raise errors.InvalidArgument(ABSENT)

@@ -14,7 +14,7 @@ from aspenfs.secrets.transit.digests import hash_input, random_bytes
 from aspenfs.secrets.transit.encryption import ABSENT, Encryption
 from aspenfs.secrets.transit.importing import Imports
 from aspenfs.secrets.transit.keys import KEYS, ROTATIONS, Event, Key, is_name
-from aspenfs.secrets.transit.keystore import Found, KeyStore
+from aspenfs.secrets.transit.keystore import KeyStore, StoredKey
 from aspenfs.secrets.transit.keytypes import DEFAULT_TYPE, find_type
 from aspenfs.secrets.transit.management import Management, check_deletion, read_new
 from aspenfs.secrets.transit.signing import Signatures
@@ -176,7 +176,7 @@ class Transit:
             found = await self._upsert(name, data)
         return await self._encryption.encrypt(found, data)
 
-    async def _upsert(self, name: str, data: JSON) -> Found:
+    async def _upsert(self, name: str, data: JSON) -> StoredKey:
         """A key as the request needs it: derived if its items have a context."""
         type_name = fields.text(data, "type", DEFAULT_TYPE)
         if not find_type(type_name).is_convergent:

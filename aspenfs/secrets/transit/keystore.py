@@ -41,7 +41,7 @@ Rows = Mapping[str, bytes | None]
 
 
 @dataclass(slots=True)
-class Found:
+class StoredKey:
     """A key as of `revision`, with those versions that were read."""
 
     key: Key
@@ -52,12 +52,12 @@ class Found:
 class KeyStore:
     def __init__(self, storage: Storage, clock: Clock, entropy: Entropy, work: Work) -> None:
         self.storage, self._clock, self._entropy, self._work = storage, clock, entropy, work
-        self._kept: dict[str, Found] = {}
+        self._kept: dict[str, StoredKey] = {}
         self._versions_kept = 0  # at the most
 
     # --- reading ---
 
-    async def find(self, name: str) -> Found | None:
+    async def find(self, name: str) -> StoredKey | None:
         check_name(name)
         path = KEYS + name
         try:
@@ -74,7 +74,7 @@ class KeyStore:
         entry = await self.storage.get(path)
         if entry is None:
             return None
-        found = Found(Key.unpacked(name, entry.value), entry.revision)
+        found = StoredKey(Key.unpacked(name, entry.value), entry.revision)
         if kept is not None and kept.key.id == found.key.id:
             found.versions = {
                 number: version
@@ -87,7 +87,7 @@ class KeyStore:
         self._kept[name] = found
         return found
 
-    async def versions(self, found: Found, numbers: Iterable[int]) -> Mapping[int, Version]:
+    async def versions(self, found: StoredKey, numbers: Iterable[int]) -> Mapping[int, Version]:
         """Those of `numbers` that exist and may be used."""
         wanted = {
             number for number in numbers if found.key.oldest_version <= number <= found.key.latest_version
@@ -118,7 +118,7 @@ class KeyStore:
                     result[number] = Version.unpacked(path, entry.value)
         return result
 
-    async def version(self, found: Found, number: int) -> Version:
+    async def version(self, found: StoredKey, number: int) -> Version:
         version = (await self.versions(found, [number])).get(number)
         if version is None:
             raise errors.InvalidArgument("no such key version")

@@ -8,7 +8,7 @@ from aspenfs import errors
 from aspenfs.secrets import fields
 from aspenfs.secrets.request import JSON, Response
 from aspenfs.secrets.transit.keys import Event, Key, Version
-from aspenfs.secrets.transit.keystore import Found, KeyStore
+from aspenfs.secrets.transit.keystore import KeyStore, StoredKey
 from aspenfs.secrets.transit.keytypes import (
     DEFAULT_TYPE,
     HMAC_KEY_BYTES,
@@ -78,11 +78,11 @@ class Management:
         texts = await self._run(found, versions, lambda version: exported(key, version, kind, form))
         return Response(data={"name": key.name, "type": key.type, "keys": texts})
 
-    async def _usable(self, found: Found) -> Mapping[int, Version]:
+    async def _usable(self, found: StoredKey) -> Mapping[int, Version]:
         return await self._keys.versions(found, range(found.key.oldest_version, found.key.latest_version + 1))
 
     async def _run(
-        self, found: Found, versions: Mapping[int, Version], show: Callable[[Version], Any]
+        self, found: StoredKey, versions: Mapping[int, Version], show: Callable[[Version], Any]
     ) -> dict[str, Any]:
         """Elsewhere if there are many: a key pair takes a while to be read."""
 

@@ -25,7 +25,7 @@ from aspenfs.secrets.transit.batch import (
 )
 from aspenfs.secrets.transit.encryption import ABSENT, version_to_use
 from aspenfs.secrets.transit.keys import Key, Version
-from aspenfs.secrets.transit.keystore import Found, KeyStore
+from aspenfs.secrets.transit.keystore import KeyStore, StoredKey
 from aspenfs.secrets.transit.material import HASHES, SALT_AS_HASH, SALT_AUTO, Signing
 from aspenfs.secrets.work import Work
 
@@ -120,7 +120,7 @@ class Signatures:
 
         return respond(items, await perform(self._keys, self._work, found, items, read, do), _WRONG)
 
-    async def _find(self, name: str, absent: str) -> Found:
+    async def _find(self, name: str, absent: str) -> StoredKey:
         found = await self._keys.find(name)
         if found is None:
             raise errors.InvalidArgument(absent)

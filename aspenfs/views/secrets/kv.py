@@ -24,9 +24,9 @@ from aspenfs.views.secrets.places import (
     VALUE_NAME,
     Area,
     Content,
-    Found,
     Names,
     Place,
+    Stat,
     directory,
     fixed,
     same_process,
@@ -56,13 +56,13 @@ class KvArea(Area):
     def _has_below(self, path: str) -> bool:
         return not path or bool(self.versions.storage.names(f"{METADATA}{path}/", limit=1))
 
-    async def find(self, who: Asker, path: str) -> Found:
+    async def find(self, who: Asker, path: str) -> Stat:
         field = await self._field(path)
         if field is not None:
             secret, name, fields = field
             if not who.may(Operation.READ, self.data(secret)):
                 raise who.hide(self.data(secret))
-            return directory(listed=True) if not name else Found(stat.S_IFREG | 0o400, len(fields[name]))
+            return directory(listed=True) if not name else Stat(stat.S_IFREG | 0o400, len(fields[name]))
         if path in self._empty or self._has_below(path):
             if not who.may_reach(self.data(path)) and not who.may_reach(f"{self.mount}/metadata/{path}"):
                 raise who.hide(self.data(path))
@@ -86,11 +86,11 @@ class KvArea(Area):
         newest = metadata.versions.get(metadata.current) if metadata is not None else None
         if metadata is None or newest is None or not newest.is_readable(self.versions.clock.time_ns()):
             if secret in self._new:
-                return Found(stat.S_IFREG | 0o600, self._new[secret].size, self.versions.clock.time_ns())
+                return Stat(stat.S_IFREG | 0o600, self._new[secret].size, self.versions.clock.time_ns())
             raise errors.NotFound(path)
         size = self.versions.stat(secret, metadata.current)
         mode = stat.S_IFREG | (0o400 if reads else 0) | (0o200 if writes else 0)
-        return Found(mode, size.size - 1 if size is not None else 0, newest.created_ns)
+        return Stat(mode, size.size - 1 if size is not None else 0, newest.created_ns)
 
     async def _field(self, path: str) -> tuple[str, str, Mapping[str, bytes]] | None:
         """The secret `a`, a name and all fields for the path a.d/NAME; None if it is another path, also if
@@ -145,7 +145,7 @@ class KvArea(Area):
             if writes:
                 who.require(Operation.UPDATE, path)
             for writer in list(self._writers.get(secret, ())):
-                await writer.settle()
+                await writer.commit_if_emptied()
                 if not writes and (content := writer.unsettled) is not None:
                     return Content(content)
             if not reads and flags & os.O_TRUNC:
@@ -285,7 +285,7 @@ class Writer(Draft):
         """What `release` is writing just now, for which close(2) has not waited."""
         return bytes(self._content) if self._closing and self._committing and self._seen is None else None
 
-    async def settle(self) -> None:
+    async def commit_if_emptied(self) -> None:
         """Somebody opens the secret. If it was only emptied, and perhaps closed, it is empty from now on. A
         shell closes a copy of the descriptor before it writes, so close(2) alone does not tell."""
         if self._closing and self._emptied:

@@ -18,7 +18,7 @@ from aspenfs.secrets.kv.rows import METADATA
 from aspenfs.secrets.request import Operation, Request
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.views.secrets.exchange import REQUEST_BYTES_MAX
-from aspenfs.views.secrets.places import Area, Content, Found, Names, Place, directory
+from aspenfs.views.secrets.places import Area, Content, Names, Place, Stat, directory
 
 
 class _Beside(Area):
@@ -31,7 +31,7 @@ class _Beside(Area):
     def _is_directory(self, path: str) -> bool:
         return not path or bool(self._versions.storage.names(f"{METADATA}{path}/", limit=1))
 
-    def _directory(self, who: Asker, path: str) -> Found:
+    def _directory(self, who: Asker, path: str) -> Stat:
         below = f"{self._mount}/metadata/{path}"
         if not who.may_reach(below):
             raise errors.NotFound(path)
@@ -50,7 +50,7 @@ class _Beside(Area):
 class VersionsArea(_Beside):
     """A secret is a directory here, with its versions by number."""
 
-    async def find(self, who: Asker, path: str) -> Found:
+    async def find(self, who: Asker, path: str) -> Stat:
         secret, _, number = path.rpartition("/")
         if number.isdecimal() and secret:
             found = await self._versions.metadata(secret)
@@ -59,7 +59,7 @@ class VersionsArea(_Beside):
                 reads = who.may(Operation.READ, f"{self._mount}/data/{secret}")
                 size = self._versions.stat(secret, int(number))
                 mode = stat.S_IFREG | (0o400 if reads else 0)
-                return Found(mode, size.size - 1 if size is not None else 0, version.created_ns)
+                return Stat(mode, size.size - 1 if size is not None else 0, version.created_ns)
         if self._is_directory(path) or await self._versions.metadata(path) is not None:
             return self._directory(who, path)
         raise errors.NotFound(path)
@@ -97,7 +97,7 @@ class MetadataArea(_Beside):
         shown = await self._engine.handle(Request(Operation.READ, f"metadata/{path}", {}, who.identity))
         return json.dumps(shown.data, indent=2, ensure_ascii=False).encode() + b"\n"
 
-    async def find(self, who: Asker, path: str) -> Found:
+    async def find(self, who: Asker, path: str) -> Stat:
         if self._is_directory(path):
             return self._directory(who, path)
         policy_path = f"{self._mount}/metadata/{path}"
@@ -107,7 +107,7 @@ class MetadataArea(_Beside):
             raise errors.NotFound(path)
         mode = stat.S_IFREG | (0o400 if reads else 0) | (0o200 if writes else 0)
         size = len(await self._content(who, path)) if reads else 0
-        return Found(mode, size, metadata.updated_ns)
+        return Stat(mode, size, metadata.updated_ns)
 
     async def names(self, who: Asker, path: str) -> Names:
         return partial(self._names, path)

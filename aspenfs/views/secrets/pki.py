@@ -22,7 +22,7 @@ from aspenfs.secrets.core import Asker
 from aspenfs.secrets.request import Operation, Request, Response
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.views.secrets.exchange import REQUEST_BYTES_MAX
-from aspenfs.views.secrets.places import Area, Content, Found, Names, Place, directory, fixed
+from aspenfs.views.secrets.places import Area, Content, Names, Place, Stat, directory, fixed
 
 ISSUED: Final = "files/"  # rows: files/<uid>/<role>/<name>
 PUBLIC: Final = {"ca.pem": "ca/pem", "chain.pem": "ca_chain", "crl.der": "crl", "crl.pem": "crl/pem"}
@@ -48,12 +48,12 @@ class PkiArea(Area):
 
     # --- looking ---
 
-    async def find(self, who: Asker, path: str) -> Found:
+    async def find(self, who: Asker, path: str) -> Stat:
         match path.split("/"):
             case [""]:
                 return directory(listed=True)
             case [name] if name in PUBLIC:
-                return Found(stat.S_IFREG | 0o444, len(await self._public(who, name)))
+                return Stat(stat.S_IFREG | 0o444, len(await self._public(who, name)))
             case ["roles"]:
                 return directory(listed=who.may(Operation.LIST, f"{self._mount}/roles/"))
             case ["roles", role] if self._may_use(who, role) and self._storage.stat(f"role/{role}"):
@@ -61,16 +61,16 @@ class PkiArea(Area):
             case ["roles", role, "csr"] if self._may_use(who, role):
                 return directory(listed=True)
             case ["roles", role, "csr", file] if file.endswith(".csr") and self._may_use(who, role):
-                return Found(stat.S_IFREG | 0o200)  # it takes a request, and keeps none
+                return Stat(stat.S_IFREG | 0o200)  # it takes a request, and keeps none
             case ["roles", role, "csr", file] if file.endswith(".pem"):
                 issued = await self._issued(who, role, file.removesuffix(".pem"), "signed/")
-                return Found(stat.S_IFREG | 0o400, len(_file(issued, "full.pem")), issued["time_ns"])
+                return Stat(stat.S_IFREG | 0o400, len(_file(issued, "full.pem")), issued["time_ns"])
             case ["roles", role, name]:
                 await self._issued(who, role, name)
                 return directory(listed=True)
             case ["roles", role, name, file] if file in _FILES:
                 issued = await self._issued(who, role, name)
-                return Found(stat.S_IFREG | 0o400, len(_file(issued, file)), issued["time_ns"])
+                return Stat(stat.S_IFREG | 0o400, len(_file(issued, file)), issued["time_ns"])
         raise errors.NotFound(path)
 
     def _may_use(self, who: Asker, role: str) -> bool:

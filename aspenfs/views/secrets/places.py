@@ -38,7 +38,7 @@ def fixed(names: Iterable[str]) -> Names:
     return lambda after, limit: (listed, None)
 
 
-class Found(NamedTuple):
+class Stat(NamedTuple):
     """`mode` with the type; the owner is who asks."""
 
     mode: int
@@ -46,16 +46,16 @@ class Found(NamedTuple):
     time_ns: int = 0
 
 
-def directory(*, listed: bool) -> Found:
+def directory(*, listed: bool) -> Stat:
     """`listed`: the caller may see the names in it; else only pass through."""
-    return Found(stat.S_IFDIR | (0o700 if listed else 0o300))
+    return Stat(stat.S_IFDIR | (0o700 if listed else 0o300))
 
 
 class Area(ABC):
     """The defaults are those of a place where nothing can be made or removed."""
 
     @abstractmethod
-    async def find(self, who: Asker, path: str) -> Found:
+    async def find(self, who: Asker, path: str) -> Stat:
         """The attributes at a path. NotFound, also if the policies hide it."""
 
     @abstractmethod

@@ -13,9 +13,9 @@ from aspenfs.views.secrets.places import (
     VALUE_NAME,
     Area,
     Content,
-    Found,
     Names,
     Place,
+    Stat,
     directory,
     same_process,
 )
@@ -30,7 +30,7 @@ class PlainKeysArea(Area):
     def _policy_path(self, path: str) -> str:
         return f"{self.mount}/{path}"
 
-    async def find(self, who: Asker, path: str) -> Found:
+    async def find(self, who: Asker, path: str) -> Stat:
         below = self._policy_path(path)
         if not path or self.keys.names(path, limit=1):
             if not who.may_reach(below):
@@ -44,7 +44,7 @@ class PlainKeysArea(Area):
         is_open = any((writer.key, writer.uid) == (key, who.identity.uid) for writer in self.writers)
         if record is None or not (reads or writes or is_open):
             raise errors.NotFound(path)
-        return Found(stat.S_IFREG | (0o400 if reads else 0) | (0o200 if writes else 0), len(record.value))
+        return Stat(stat.S_IFREG | (0o400 if reads else 0) | (0o200 if writes else 0), len(record.value))
 
     async def names(self, who: Asker, path: str) -> Names:
         below = f"{path}/" if path else ""

@@ -13,7 +13,7 @@ from aspenfs import errors
 from aspenfs.secrets.ceremonies import read_share
 from aspenfs.secrets.core import Asker, Core
 from aspenfs.vfs.tree import OpenFile
-from aspenfs.views.secrets.places import Area, Content, Found, Names, directory, fixed
+from aspenfs.views.secrets.places import Area, Content, Names, Stat, directory, fixed
 
 _MODES: Final = {"seal": 0o444, "unseal": 0o200}
 _SHARE_BYTES_MAX: Final = 4096
@@ -28,12 +28,12 @@ class SystemArea(Area):
     def _status(self) -> bytes:
         return json.dumps(self._core.seal.status(), indent=2).encode() + b"\n"
 
-    async def find(self, who: Asker, path: str) -> Found:
+    async def find(self, who: Asker, path: str) -> Stat:
         if not path:
             return directory(listed=True)
         if path not in _MODES:
             raise errors.NotFound(path)
-        return Found(stat.S_IFREG | _MODES[path], len(self._status()) if path == "seal" else 0)
+        return Stat(stat.S_IFREG | _MODES[path], len(self._status()) if path == "seal" else 0)
 
     async def names(self, who: Asker, path: str) -> Names:
         return fixed(_MODES)

@@ -25,7 +25,7 @@ from aspenfs.secrets.core import Asker
 from aspenfs.secrets.request import Operation, Request
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.views.secrets.exchange import Exchange
-from aspenfs.views.secrets.places import Area, Content, Found, Names, Place, directory, fixed
+from aspenfs.views.secrets.places import Area, Content, Names, Place, Stat, directory, fixed
 
 _INFO: Final = "key"
 _PATHS: Final = {
@@ -51,7 +51,7 @@ class TransitArea(Area):
         assert not response.errors  # only backup and restore return errors; other paths raise
         return response.data
 
-    async def find(self, who: Asker, path: str) -> Found:
+    async def find(self, who: Asker, path: str) -> Stat:
         key, _, name = path.partition("/")
         if not key:
             return directory(listed=who.may(Operation.LIST, f"{self._mount}/keys/"))
@@ -66,11 +66,11 @@ class TransitArea(Area):
             return directory(listed=True)
         if name == _INFO:
             reads = who.may(Operation.READ, f"{self._mount}/keys/{key}")
-            return Found(stat.S_IFREG | (0o400 if reads else 0))
+            return Stat(stat.S_IFREG | (0o400 if reads else 0))
         if name not in _PATHS:
             raise errors.NotFound(path)
         may = who.may(Operation.UPDATE, f"{self._mount}/{_PATHS[name].format(key)}")
-        return Found(stat.S_IFREG | (0o600 if may else 0))
+        return Stat(stat.S_IFREG | (0o600 if may else 0))
 
     async def names(self, who: Asker, path: str) -> Names:
         if path:

@@ -22,7 +22,7 @@ from aspenfs.secrets.until_change import UntilChange
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
 from aspenfs.views.secrets import places as areas
 from aspenfs.views.secrets.nodes import ROOT, Nodes, Place
-from aspenfs.views.secrets.places import Area, Found, directory
+from aspenfs.views.secrets.places import Area, Stat, directory
 from aspenfs.views.secrets.system import SystemArea
 
 SYSTEM: Final = "sys"
@@ -113,7 +113,7 @@ class SecretsTree(Tree):
         return [f"{beside}/{mount.path}" if beside else mount.path
                 for beside, kind in self._makes for mount in known if mount.type == kind]  # fmt: skip
 
-    async def _find(self, place: Place, pid: int = 0) -> Found:
+    async def _find(self, place: Place, pid: int = 0) -> Stat:
         if not place.path:
             return directory(listed=True)
         try:
@@ -124,7 +124,7 @@ class SecretsTree(Tree):
             raise
         return await area.find(who, below)
 
-    def _attr(self, place: Place, found: Found) -> Attr:
+    def _attr(self, place: Place, found: Stat) -> Attr:
         is_directory = stat.S_ISDIR(found.mode)
         times = (found.time_ns or self._changed_ns,) * 3
         mode = found.mode | 0o055 if not place.path else found.mode  # everybody's way in

@@ -85,7 +85,7 @@ class Next(OpenFile):
             self._leasing = None
             done.set()
 
-    async def is_readable(self) -> bool:
+    async def prepare_read(self) -> bool:
         if self._delivery is None and self._leasing is None and self._can_lease():
             done = self._leasing = self._topics.host.event()
             self._failure = None
@@ -99,7 +99,7 @@ class Next(OpenFile):
     async def wait_readable(self) -> None:
         while True:
             with contextlib.suppress(errors.NoQuorum, errors.NotLeader):  # a worker outlasts an outage
-                if await self.is_readable():
+                if await self.prepare_read():
                     return
             timeout_s = _RETRY_S if self._can_lease() else math.inf
             await self._topics.changed(self._place.topic, timeout_s, self._place.group)

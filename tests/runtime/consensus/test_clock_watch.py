@@ -217,8 +217,8 @@ def test_an_answer_that_is_none_is_passed_over(tmp_path: Path, told: Any) -> Non
             cluster = StoreCluster(tmp_path, nursery)
             await cluster.grow(2)
             watch = ClockWatch(cluster.stores[1].consensus, Liars(), CLOCK, 1)
-            await watch.look()
-            await watch.look()
+            await watch.sample_clocks()
+            await watch.sample_clocks()
             assert watch.rates.rates == {}
             assert watch.rates.leases_allowed()
             for node in list(cluster.stores):
@@ -240,7 +240,7 @@ def test_the_end_of_a_doubt_is_logged_once(tmp_path: Path, caplog: pytest.LogCap
         watch = ClockWatch(store.consensus, LatePeers(), clocks, 1)
         boot.advance_ms(5_000)
         for is_over in (False, True, True):
-            trio.run(watch.look)
+            trio.run(watch.sample_clocks)
             assert watch.rates.leases_allowed() == is_over
             assert caplog.text.count("node=1 clock: doubted no more") == is_over
             boot.advance_ms(CLOCK_CLEAN_S * 1000)
