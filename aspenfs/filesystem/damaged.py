@@ -12,7 +12,7 @@ from aspenfs.errors import Corrupt
 from aspenfs.filesystem import layout
 from aspenfs.filesystem.check import DIRECTORY, Scannable
 from aspenfs.kv import keys
-from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.keys import KEYS, pack_u64
 from aspenfs.kv.types import NO_ATTRIBUTES, Record, prefix_end
 
 _DEPTH_MAX: Final = 4096
@@ -90,7 +90,7 @@ def _place(key: bytes, paths: dict[int, str]) -> Place:
         elif kind == layout.XATTR_PREFIX:
             what = f"the attribute {_text(key[11:])}"
         return Place(paths[_inode(key)], what)
-    if key.startswith(b"k/"):
+    if key.startswith(KEYS):
         return Place(f"kv/{_text(key[2:])}", "the key")
     if key.startswith(keys.VERSION_OF):
         return Place("", f"an old version of the key {_text(key[2:-10])}")

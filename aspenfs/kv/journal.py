@@ -40,7 +40,7 @@ class _Rule(NamedTuple):
 
 
 _RULES: Final[Mapping[bytes, _Rule]] = {
-    b"k/": _Rule(1024),
+    keys.KEYS: _Rule(1024),
     b"f/d": _Rule(9, 9),  # directory entry
     b"f/i": _Rule(68, 68),  # inode
     b"f/e": _Rule(key_bytes=11),  # the extents of one inode
@@ -138,6 +138,6 @@ def _change(rule: _Rule, key: bytes, record: Record | None, previous: Record | N
 
 def _expired_leases(outcome: Outcome) -> list[Change]:
     """Without those that held keys outside k/: they are the daemons' own."""
-    own = {previous.lease for key, _, previous in outcome.events if previous and key[:2] != b"k/"}
+    own = {previous.lease for key, _, previous in outcome.events if previous and key[:2] != keys.KEYS}
     ended = [int.from_bytes(key[2:]) for key, _ in outcome.effects if key[:2] == keys.LEASE]
     return [Change(keys.lease_key(lease), None, b"", 0, 0, 0, lease) for lease in ended if lease not in own]

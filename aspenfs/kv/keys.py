@@ -20,7 +20,8 @@ VERSION_OF = b"\x00h"
 CHANGED_AT = b"\x00r"
 LEVEL = b"\x00v"
 
-HISTORY_KEYSPACES = frozenset((b"k/", b"c/", b"t/"))  # every version is kept until compaction
+KEYS = b"k/"  # the keyspace of the users' keys
+HISTORY_KEYSPACES = frozenset((KEYS, b"c/", b"t/"))  # every version is kept until compaction
 
 _END_OF_KEY = b"\x00\x00"
 

@@ -5,17 +5,15 @@ root, and opened by policy: `aspen secrets guard`. Policies name the key app/db 
 """
 
 from collections.abc import Sequence
-from typing import Final
 
 from aspenfs import errors, limits
+from aspenfs.kv.keys import KEYS
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Record, delete, put
 from aspenfs.secrets import fields
 from aspenfs.secrets.kv.rows import RAW, Value
 from aspenfs.secrets.listing import names_below
 from aspenfs.secrets.request import DONE, Operation, Request, Response
-
-KEYS: Final = b"k/"
 
 
 class PlainKeys:

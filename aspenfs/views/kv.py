@@ -16,6 +16,7 @@ from typing import Any
 from aspenfs import errors
 from aspenfs.filesystem.lock_table import Lock
 from aspenfs.filesystem.locks import Locks
+from aspenfs.kv.keys import KEYS
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Event, Operation, Record, cut, exists, merge, set_attributes
 from aspenfs.kv.watch import Signal
@@ -40,7 +41,7 @@ from aspenfs.views.kv_listing import list_names
 from aspenfs.views.kv_locks import KeyLocks
 from aspenfs.views.kv_paths import levels
 from aspenfs.views.kv_rename import rename
-from aspenfs.views.kv_space import CONFLICTS_MAX, KEYS, MARKERS, KeySpace, TxnPart
+from aspenfs.views.kv_space import CONFLICTS_MAX, MARKERS, KeySpace, TxnPart
 
 
 class KVTree(Tree):

@@ -8,12 +8,13 @@ be named: dropping it from the kernel would pull it from under every process tha
 
 from collections.abc import Iterator
 
+from aspenfs.kv.keys import KEYS
 from aspenfs.kv.types import Event, Record
 from aspenfs.vfs.tree import Invalidation
 from aspenfs.views.kv_attributes import is_symlink
 from aspenfs.views.kv_inodes import FileInode
 from aspenfs.views.kv_paths import VALUE_NAME, levels, place_of
-from aspenfs.views.kv_space import KEYS, MARKERS, KeySpace
+from aspenfs.views.kv_space import MARKERS, KeySpace
 
 
 def invalidations(space: KeySpace, event: Event) -> Iterator[Invalidation]:

@@ -8,6 +8,7 @@ whatever becomes of it or its neighbours. Not here: what exists (`kv_space.py`).
 
 from collections.abc import Iterator
 
+from aspenfs.kv.keys import KEYS
 from aspenfs.kv.types import Record
 from aspenfs.limits import NAME_BYTES_MAX
 from aspenfs.views.kv_inodes import DirectoryInode
@@ -21,7 +22,7 @@ from aspenfs.views.kv_paths import (
     first_piece,
     is_continuation,
 )
-from aspenfs.views.kv_space import KEYS, MARKERS, KeySpace
+from aspenfs.views.kv_space import MARKERS, KeySpace
 from aspenfs.views.kv_walk import components
 
 Position = tuple[bytes, int]  # component and one of:

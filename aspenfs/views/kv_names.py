@@ -7,6 +7,7 @@ what exists (`kv_rename.py`), contents (`kv_files.py`).
 import os
 
 from aspenfs import errors
+from aspenfs.kv.keys import KEYS
 from aspenfs.kv.merge import changed_attributes
 from aspenfs.kv.types import (
     EQUAL,
@@ -25,7 +26,7 @@ from aspenfs.vfs.tree import Caller
 from aspenfs.views.kv_attributes import SYMLINK, TYPE, is_symlink
 from aspenfs.views.kv_inodes import DirectoryInode, FileInode
 from aspenfs.views.kv_paths import VALUE_NAME, is_continuation
-from aspenfs.views.kv_space import CONFLICTS_MAX, KEYS, MARKERS, KeySpace, TxnPart, no_directory, together
+from aspenfs.views.kv_space import CONFLICTS_MAX, MARKERS, KeySpace, TxnPart, no_directory, together
 
 Resolved = tuple[FileInode, Record] | DirectoryInode
 

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.kv.keys import KEYS
 from aspenfs.kv.types import (
     EQUAL,
     Compare,
@@ -30,7 +31,6 @@ from aspenfs.views.kv_names import Resolved, nothing_in, resolve
 from aspenfs.views.kv_paths import is_continuation, levels, place_of
 from aspenfs.views.kv_space import (
     CONFLICTS_MAX,
-    KEYS,
     MARKERS,
     KeySpace,
     Move,

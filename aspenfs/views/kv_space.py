@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.kv.keys import KEYS
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import (
     NO_ATTRIBUTES,
@@ -49,7 +50,6 @@ from aspenfs.views.kv_locks import KeyLocks
 from aspenfs.views.kv_paths import Child, child, escaped_bytes, is_continuation, name_bytes_min
 from aspenfs.views.kv_walk import components
 
-KEYS: Final = b"k/"
 MARKERS: Final = b"d/"
 CONFLICTS_MAX: Final = 64  # a change that loses this many races in a row gives up with EAGAIN
 

@@ -6,9 +6,7 @@ from aspenfs.events.stream.decoder import Decoder
 from aspenfs.events.stream.envelope import Event, bytes_field, subject_of
 from aspenfs.kv.commands import LEASE_EXPIRE
 from aspenfs.kv.journal import Change, Entry
-from aspenfs.kv.keys import LEASE
-
-_KEYS: Final = b"k/"
+from aspenfs.kv.keys import KEYS, LEASE
 
 
 def key_prefix(prefix: str) -> bytes | None:
@@ -17,11 +15,11 @@ def key_prefix(prefix: str) -> bytes | None:
     None if it may match other events, or contains an escape."""
     if not prefix.startswith("kv/") or "\\" in prefix:
         return None
-    return _KEYS + prefix.removeprefix("kv/").encode()
+    return KEYS + prefix.removeprefix("kv/").encode()
 
 
 async def _decode(entry: Entry) -> list[Event]:
-    events = [_of_key(entry, change) for change in entry.changes if change.key.startswith(_KEYS)]
+    events = [_of_key(entry, change) for change in entry.changes if change.key.startswith(KEYS)]
     if len(events) > 1:
         written = sum(event.type == "kv.write" for event in events)
         counts = {"written": written, "deleted": len(events) - written}
@@ -31,7 +29,7 @@ async def _decode(entry: Entry) -> list[Event]:
 
 
 def _of_key(entry: Entry, change: Change) -> Event:
-    key = change.key.removeprefix(_KEYS)
+    key = change.key.removeprefix(KEYS)
     subject = subject_of(b"kv/" + key)
     data: dict[str, Any] = {**bytes_field("key", key), "version": change.version}
     if change.lease:
@@ -42,4 +40,4 @@ def _of_key(entry: Entry, change: Change) -> Event:
     return Event("kv.write", subject, {**data, "size": change.size, **value})
 
 
-DECODER: Final = Decoder((_KEYS, LEASE), ("kv.", "lease."), ("kv/", "leases/"), _decode)
+DECODER: Final = Decoder((KEYS, LEASE), ("kv.", "lease."), ("kv/", "leases/"), _decode)

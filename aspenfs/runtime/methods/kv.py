@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from aspenfs import errors
 from aspenfs.filesystem.layout import SESSION_PREFIX
 from aspenfs.kv import types, writers
+from aspenfs.kv.keys import KEYS
 from aspenfs.kv.store import Dedup, Store
 from aspenfs.kv.types import Compare, Operation, Record
 from aspenfs.limits import (
@@ -29,9 +30,8 @@ from aspenfs.runtime.control.command import Call, Command, Cursor, Follower
 from aspenfs.seams import Clock
 from aspenfs.views.kv_attributes import stamp
 
-KEYSPACE = b"k/"
-KEYSPACE_END = types.prefix_end(KEYSPACE)
-_PREFIX_BYTES = len(KEYSPACE)
+KEYS_END = types.prefix_end(KEYS)
+_PREFIX_BYTES = len(KEYS)
 _NUMBER_MAX = (1 << 63) - 1
 _READS = (types.GET, types.RANGE)
 _OPERATORS = {"=": types.EQUAL, "!=": types.NOT_EQUAL, "<": types.LESS, ">": types.GREATER}
@@ -79,7 +79,7 @@ def _key(params: Mapping[str, Any]) -> bytes:
     key = _param(params, "key", bytes)
     if len(key) > KEY_BYTES_MAX:
         raise errors.InvalidArgument(f"a key of {len(key)} bytes; the most is {KEY_BYTES_MAX}")
-    return KEYSPACE + key
+    return KEYS + key
 
 
 def _range(params: Mapping[str, Any]) -> tuple[bytes, bytes]:
@@ -87,7 +87,7 @@ def _range(params: Mapping[str, Any]) -> tuple[bytes, bytes]:
     if "key" in params:  # `aspen kv txn` of release 0.1.0 sends it, and would delete every key there is
         raise errors.InvalidArgument("a range has start and end, and no key")
     start, end = _param(params, "start", bytes, b""), _param(params, "end", bytes, b"")
-    return KEYSPACE + start, KEYSPACE + end if end else KEYSPACE_END
+    return KEYS + start, KEYS + end if end else KEYS_END
 
 
 def _compare(body: Any) -> Compare:
@@ -214,7 +214,7 @@ class _Keys:
                 more = False
                 break
             count += len(page)
-            start = KEYSPACE + page[-1][0] + b"\0"
+            start = KEYS + page[-1][0] + b"\0"
             if sizes_only:
                 for record in page:
                     record[1] = None
