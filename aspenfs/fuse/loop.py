@@ -90,13 +90,6 @@ def install(*, spin_us: int = SPIN_US, no_spin: Callable[[], bool] = lambda: Fal
     return True
 
 
-def uninstall() -> None:
-    """Gives pyfuse3 its trio back; not to be called while `pyfuse3.main` runs."""
-    global _hook
-    _hook = None
-    vars(pyfuse3)["trio"] = trio
-
-
 def active() -> Hook | None:
     """The installed hook, for its counters."""
     return _hook

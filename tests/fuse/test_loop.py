@@ -256,14 +256,10 @@ def test_an_idle_daemon_uses_no_cpu(mountpoint: Path, spin: str) -> None:
 # --- installing ---
 
 
-def test_install_is_active_with_the_pinned_versions_and_uninstall_restores_trio() -> None:
-    try:
+def test_install_is_active_with_the_pinned_versions() -> None:
+    with patch.object(loop, "_hook", None), patch.object(pyfuse3, "trio", trio):
         assert loop.install()
         assert vars(pyfuse3)["trio"] is loop.active()
-    finally:
-        loop.uninstall()
-    assert vars(pyfuse3)["trio"] is trio
-    assert loop.active() is None
 
 
 def test_install_refuses_when_pyfuse3_has_another_loop_and_says_why(caplog: pytest.LogCaptureFixture) -> None:
