@@ -6,9 +6,9 @@ crash leaves a prefix of the writes. Small writes travel in the log; an inline e
 appends have grown to INLINE_EXTENT_BYTES_MAX is sealed as a blob, larger writes become blobs at once.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.filesystem.layout import (
@@ -60,6 +60,15 @@ INLINE_BYTES_A_STEP: Final = 2 * MIB  # read to be released
 PAGE: Final = 64  # extents fetched at a time
 NO_CHUNKS: Final[Mapping[bytes, bytes]] = {}
 OPS_ROOM: Final = TXN_OPS_MAX - 8
+
+
+class Step(NamedTuple):
+    """One transaction of a truncation, or of making a hole."""
+
+    operations: list[Operation]
+    freed: int  # bytes
+    reached: int  # offset
+    now: int  # the inode's new mtime and ctime
 
 
 class Content:
@@ -203,6 +212,25 @@ class Content:
         each of which leaves a file of a size between the old and the new one."""
         if size > FILE_BYTES_MAX:
             raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
+
+        def plan(inode: Inode, _: int, references: References) -> Step:
+            operations: list[Operation] = []
+            freed, reached = 0, size
+            if size < inode.size and inode.allocated:
+                operations, freed, reached = self._cut_tail(ino, inode.size, size, references)
+                operations += references.operations()
+            now = self.volume.now()
+            edits = patch(SIZE, I64(reached)), add(ALLOCATED, -freed), patch(MTIME, TIMES2(now, now))
+            return Step([*operations, merge(inode_key(ino), *edits)], freed, reached, now)
+
+        inode, last = await self.free_in_steps(ino, FILE_BYTES_MAX, size, plan, "truncate of")
+        return inode._replace(size=size, allocated=inode.allocated - last.freed, mtime=last.now, ctime=last.now)
+
+    async def free_in_steps(
+        self, ino: int, offset: int, goal: int, plan: Callable[[Inode, int, References], Step], what: str
+    ) -> tuple[Inode, Step]:
+        """Commits steps from `offset` until one reaches `goal`; returns the inode before that step, and the step.
+        `plan` gets the offset reached so far, and is called again if the inode changed meanwhile. Stale."""
         key = inode_key(ino)
         failures = 0
         while failures < ATTEMPTS:
@@ -211,25 +239,18 @@ class Content:
                 raise errors.Stale(f"inode {ino} is gone")
             inode = unpack_inode(record.value)
             references = References()
-            operations: list[Operation] = []
-            freed, reached = 0, size
-            if size < inode.size and inode.allocated:
-                operations, freed, reached = self._cut_tail(ino, inode.size, size, references)
-                operations += references.operations()
-            now = self.volume.now()
-            operations.append(
-                merge(key, patch(SIZE, I64(reached)), add(ALLOCATED, -freed), patch(MTIME, TIMES2(now, now)))
-            )
+            step = plan(inode, offset, references)
             same = compare_mod_revision(key, EQUAL, record.mod_revision)
-            result = await self.volume.write(ino, same, operations, growth(inode, -freed))
+            result = await self.volume.write(ino, same, step.operations, growth(inode, -step.freed))
             if not result.succeeded:
                 failures += 1
                 continue
             self.volume.unreference(references.lost())
-            if reached == size:
-                return inode._replace(size=size, allocated=inode.allocated - freed, mtime=now, ctime=now)
+            if step.reached == goal:
+                return inode, step
+            offset = step.reached
             await self.volume.yield_to_loop()
-        raise conflict(f"truncate of inode {ino}")
+        raise conflict(f"{what} inode {ino}")
 
     def _cut_tail(
         self, ino: int, end: int, size: int, references: References

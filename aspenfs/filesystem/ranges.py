@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.filesystem.content import EXTENTS_A_STEP, INLINE_BYTES_A_STEP, REFERENCES_A_STEP, Content
+from aspenfs.filesystem.content import EXTENTS_A_STEP, INLINE_BYTES_A_STEP, REFERENCES_A_STEP, Content, Step
 from aspenfs.filesystem.layout import (
     ALLOCATED,
     I64,
@@ -21,13 +21,11 @@ from aspenfs.filesystem.layout import (
     Inode,
     inode_key,
     part,
-    unpack_inode,
 )
-from aspenfs.filesystem.quota_rows import growth
 from aspenfs.filesystem.references import References
-from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
+from aspenfs.filesystem.volume import Volume
 from aspenfs.filesystem.writing import BLOBS_MAX, Piece, Writer
-from aspenfs.kv.types import EQUAL, Operation, add, compare_mod_revision, merge, patch
+from aspenfs.kv.types import Operation, add, merge, patch
 from aspenfs.limits import CHUNK_BYTES_MAX, COPY_BYTES_MAX, FILE_BYTES_MAX
 
 # Holes are reported in whole blocks, as on a local disk: who uses O_DIRECT goes on where one ends.
@@ -69,14 +67,8 @@ class Ranges:
         Stale, TooLarge."""
         if extends and end > FILE_BYTES_MAX:
             raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
-        key = inode_key(ino)
-        failures = 0
-        while failures < ATTEMPTS:
-            record = self.store.get(key)
-            if record is None:
-                raise errors.Stale(f"inode {ino} is gone")
-            inode = unpack_inode(record.value)
-            references = References()
+
+        def plan(inode: Inode, start: int, references: References) -> Step:
             operations, freed, reached = self._cleared(ino, inode, start, end, references)
             now = self.volume.now()
             edits = [patch(MTIME, TIMES2(now, now))]
@@ -84,18 +76,9 @@ class Ranges:
                 edits.append(add(ALLOCATED, -freed))
             if extends and reached == end > inode.size:
                 edits.append(patch(SIZE, I64(end)))
-            same = compare_mod_revision(key, EQUAL, record.mod_revision)
-            operations.append(merge(key, *edits))
-            result = await self.volume.write(ino, same, operations, growth(inode, -freed))
-            if not result.succeeded:
-                failures += 1
-                continue
-            self.volume.unreference(references.lost())
-            if reached == end:
-                return
-            start = reached
-            await self.volume.yield_to_loop()
-        raise conflict(f"hole in inode {ino}")
+            return Step([*operations, merge(inode_key(ino), *edits)], freed, reached, now)
+
+        await self.content.free_in_steps(ino, start, end, plan, "hole in")
 
     def _cleared(
         self, ino: int, inode: Inode, start: int, end: int, references: References
