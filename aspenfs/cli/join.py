@@ -41,7 +41,8 @@ _TEXT_MAX = 10_000  # bytes of standard input: more than any ticket has, with th
 _PASSING = (errors.PeerUnreachable, errors.NoQuorum, errors.NotLeader, errors.Overloaded, errors.Busy)
 
 
-@click.command(epilog=f"""\b
+@click.command(
+    epilog=f"""\b
 Examples:
   aspen join aspen1-k7Yc… /mnt/aspen
   aspen join aspen1-k7Yc… /mnt/aspen --listen 192.0.2.8:7420 --name db2
@@ -54,7 +55,8 @@ returns then. At the next boot `mount -t aspen NAME DIR`, or a line in /etc/fsta
 that it needs, once `aspen install-system` has told mount(8) of aspen.
 With --json: {{"cluster", "node", "name", "role", "mountpoint", "state_directory", "listen", "advertise"}}.
 
-{EXIT_CODES_HELP}""")
+{EXIT_CODES_HELP}"""
+)
 @click.argument("ticket")
 @click.argument("directory", metavar="DIR")
 @click.option("--learner", is_flag=True, help="Do not vote: get everything, and count for nothing.")
@@ -236,7 +238,7 @@ class _Joining(Reporter):
             self.say("in step: this host is a voter now")
         elif row is not None and row["lag"] is not None:
             behind = row["lag"]
-            if self._bar is not None and behind:
+            if self.bar is not None and behind:
                 self.say(f"catching up: {behind:,} entries behind")
             else:
                 self.say("catching up")

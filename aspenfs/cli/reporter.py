@@ -16,7 +16,7 @@ class Reporter:
     def __init__(self, *, quiet: bool) -> None:
         self._quiet = quiet
         self._phase = ""
-        self._bar: Callable[[str, float, float | None], None] | None = None
+        self.bar: Callable[[str, float, float | None], None] | None = None
         self._close: Callable[[], None] = lambda: None
 
     def __enter__(self) -> Self:
@@ -40,12 +40,12 @@ class Reporter:
         def update(text: str, done: float, total: float | None) -> None:
             progress.update(task, description=text, completed=done, total=total)
 
-        self._bar = update
+        self.bar = update
 
     def say(self, text: str, done: float = 0, total: float | None = None, detail: str = "") -> None:
         """A phase: of several steps towards `total`, if that is known; `detail` changes meanwhile."""
-        if self._bar is not None:
-            self._bar(f"{text} {detail}" if detail else text, done, total)
+        if self.bar is not None:
+            self.bar(f"{text} {detail}" if detail else text, done, total)
         elif not self._quiet and text != self._phase:
             click.echo(text, err=True)
         self._phase = text

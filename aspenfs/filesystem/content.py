@@ -224,12 +224,14 @@ class Content:
             return Step([*operations, merge(inode_key(ino), *edits)], freed, reached, now)
 
         inode, last = await self.free_in_steps(ino, FILE_BYTES_MAX, size, plan, "truncate of")
-        return inode._replace(size=size, allocated=inode.allocated - last.freed, mtime=last.now, ctime=last.now)
+        return inode._replace(
+            size=size, allocated=inode.allocated - last.freed, mtime=last.now, ctime=last.now
+        )
 
     async def free_in_steps(
         self, ino: int, offset: int, goal: int, plan: Callable[[Inode, int, References], Step], what: str
     ) -> tuple[Inode, Step]:
-        """Commits steps from `offset` until one reaches `goal`; returns the inode before that step, and the step.
+        """Commits steps until one reaches `goal`; returns the inode before that step, and the step.
         `plan` gets the offset reached so far, and is called again if the inode changed meanwhile. Stale."""
         key = inode_key(ino)
         failures = 0

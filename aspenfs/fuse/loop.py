@@ -39,8 +39,9 @@ class Hook:
 
     ClosedResourceError = trio.ClosedResourceError
 
-    def __init__(self, spin_us: int = SPIN_US, no_spin: Callable[[], bool] = lambda: False,
-                 doze_s: float = DOZE_S) -> None:
+    def __init__(
+        self, spin_us: int = SPIN_US, no_spin: Callable[[], bool] = lambda: False, doze_s: float = DOZE_S
+    ) -> None:
         self.spin_us, self.no_spin, self.doze_s = spin_us, no_spin, doze_s
         self.lowlevel = self
         self.current_task = trio.lowlevel.current_task

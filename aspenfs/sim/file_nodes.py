@@ -41,13 +41,13 @@ class MemberStore(ProcessTasks):
 
     @property
     def level(self) -> int:
-        return self._process.engine.level
+        return self.process.engine.level
 
     async def txn(self, compares: Sequence[Compare], then: Sequence[Operation], origin: object = None) -> Any:
-        return await self._execute(self._process.engine.txn_command(compares, then, ())[0], origin)
+        return await self._execute(self.process.engine.txn_command(compares, then, ())[0], origin)
 
     async def lease_revoke(self, lease: int) -> None:
-        await self._execute(self._process.engine.revoke_command(lease), None)
+        await self._execute(self.process.engine.revoke_command(lease), None)
 
     async def _execute(self, command: Command, origin: object) -> Any:
         return await first_outcome(lambda done: self.propose(command, commands.encode(command), done, origin))
@@ -57,13 +57,13 @@ class MemberStore(ProcessTasks):
         return self.revision
 
     def is_current(self, inodes: Collection[int] | None = None) -> bool:
-        return self._process.replica.can_read(inodes)
+        return self.process.replica.can_read(inodes)
 
     async def barrier(self, inodes: Collection[int] | None = None) -> int:
-        replica = self._process.replica
+        replica = self.process.replica
         replica.keep_lease(inodes)
         if not replica.can_read(inodes):
-            self._soon(replica.pump)
+            self.soon(replica.pump)
             await first_outcome(lambda done: replica.read(done, inodes))
         return self.revision
 
@@ -71,7 +71,7 @@ class MemberStore(ProcessTasks):
 
     @property
     def has_leader(self) -> bool:
-        return bool(self._process.raft.leader)
+        return bool(self.process.raft.leader)
 
     def check(self, operations: Sequence[Operation]) -> None:
         """A simulated node has no reserve of space and no quarantine."""
@@ -81,13 +81,13 @@ class MemberStore(ProcessTasks):
 
     async def prepare(self, operations: Sequence[Operation]) -> None:
         """Now and then it takes time, as pushing chunks does."""
-        rng = self._process.machine.rng
+        rng = self.process.machine.rng
         if rng.random() < 0.1:
             await self.sleep(rng.expovariate(20))
 
     def propose(self, command: Command, encoded: bytes, done: Done, origin: object = None) -> None:
-        self._process.replica.propose(encoded, (command, origin), done)
-        self._soon(self._process.replica.pump)
+        self.process.replica.propose(encoded, (command, origin), done)
+        self.soon(self.process.replica.pump)
 
 
 class Host(Mount):

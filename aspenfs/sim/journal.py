@@ -43,26 +43,26 @@ class _Node(ProcessStore):
         self.spawn(self._keep_up)
 
     def _view(self) -> View:
-        return View(self._process.raft.leader, self._process.raft.term, {})
+        return View(self.process.raft.leader, self.process.raft.term, {})
 
     async def _sleep(self, seconds: float = 0) -> None:
         await self.wait(Signal(), seconds)
 
     async def require_level(self, level: int) -> None:
-        if self._process.engine.level < level:
+        if self.process.engine.level < level:
             raise errors.UpgradeNeeded(f"feature level {level}")
 
     async def _keep_up(self) -> None:
         upkeep = Upkeep(self.stream, _BYTES_MAX)
         while True:
-            if self._process.engine.level < journal.LEVEL <= self._process.machine.knows_level:
-                self._soon(self._raise_level)
+            if self.process.engine.level < journal.LEVEL <= self.process.machine.knows_level:
+                self.soon(self._raise_level)
             with suppress(errors.ClusterError, errors.NoSpace, errors.Overloaded):
                 await upkeep.take_turn()
             await self._sleep(0.5)
 
     def _raise_level(self) -> None:
-        process = self._process
+        process = self.process
         if process.replica.alone:
             serving.submit(process, process.engine.level_command(journal.LEVEL), lambda result: None)
             return

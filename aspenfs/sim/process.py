@@ -379,7 +379,6 @@ class Process(Consensus):
         else:
             self._when_committed.append((index, call))
 
-
     # --- the state behind the log ---
 
     def _plan_flush(self) -> None:

@@ -42,16 +42,16 @@ class ProcessTasks:
     """Local reads of a process's state, and tasks that end with the process."""
 
     def __init__(self, process: Process) -> None:
-        self._process, self.node_id, engine = process, process.node, process.engine
+        self.process, self.node_id, engine = process, process.node, process.engine
         self.get, self.range, self.scan = engine.get, engine.range, engine.scan
         self.observe, self.watch = engine.observe, engine.watch
 
     @property
     def revision(self) -> int:
-        return self._process.engine.revision
+        return self.process.engine.revision
 
-    def _soon(self, action: Callable[..., object], *arguments: Any, after_ns: int = 0) -> None:
-        self._process.scheduler.after(after_ns, lambda: self._process.do(action, *arguments), "service")
+    def soon(self, action: Callable[..., object], *arguments: Any, after_ns: int = 0) -> None:
+        self.process.scheduler.after(after_ns, lambda: self.process.do(action, *arguments), "service")
 
     def event(self) -> Signal:
         return Signal()
@@ -66,10 +66,10 @@ class ProcessTasks:
         async def run() -> None:
             await work()
 
-        self._process.tasks.append(Task(run(), self._soon, reraise))
+        self.process.tasks.append(Task(run(), self.soon, reraise))
 
     async def wait(self, signal: AnySignal, timeout_s: float) -> None:
-        self._soon(signal.set, after_ns=int(timeout_s * SECOND) + MS)
+        self.soon(signal.set, after_ns=int(timeout_s * SECOND) + MS)
         await signal.wait()
 
     def serve(self, work: Callable[[], Awaitable[object]], done: Done) -> None:
@@ -94,19 +94,17 @@ class ProcessStore(ProcessTasks):
         else_: Sequence[Operation] = (),
         named: Mapping[bytes, int] | None = None,
     ) -> Any:
-        command, _ = self._process.engine.txn_command(compares, then, else_)
-        return await first_outcome(lambda done: self._soon(serving.submit, self._process, command, done))
+        command, _ = self.process.engine.txn_command(compares, then, else_)
+        return await first_outcome(lambda done: self.soon(serving.submit, self.process, command, done))
 
     async def committed(self, revision: int | None = None) -> int:
-        return await self._process.engine.committed(revision)
+        return await self.process.engine.committed(revision)
 
     async def barrier(self) -> None:
         def read(done: Done) -> None:
-            serving.read(
-                self._process, lambda _: None, lambda *_: done(None), lambda: done(errors.NoQuorum())
-            )
+            serving.read(self.process, lambda _: None, lambda *_: done(None), lambda: done(errors.NoQuorum()))
 
-        await first_outcome(lambda done: self._soon(read, done))
+        await first_outcome(lambda done: self.soon(read, done))
 
 
 class Clients:

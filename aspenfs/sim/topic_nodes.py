@@ -56,7 +56,7 @@ class Node(ProcessStore):
         return self._nodes.rng.randbytes(size)
 
     def leader(self) -> int:
-        return self._process.raft.leader
+        return self.process.raft.leader
 
     async def send(self, node: int, envelope: Any) -> Any:
         return await self._request(node, lambda topics: topics.sequencer.submit(envelope))
@@ -76,6 +76,6 @@ class Node(ProcessStore):
                     nodes.call(process, act, reply)
 
             nodes.carry(self.node_id, node, arrive)
-            self._soon(done, errors.PeerUnreachable("no reply"), after_ns=_ANSWER_NS)
+            self.soon(done, errors.PeerUnreachable("no reply"), after_ns=_ANSWER_NS)
 
         return await first_outcome(begin)

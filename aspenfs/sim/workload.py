@@ -186,16 +186,16 @@ class Client:
         what = self.rng.randrange(4)
         if what == 0:
             key = self._list()
-            self._recorded_read(1, "read", (key,), lambda engine: _items(_value(engine, key)))
+            self._query(1, "read", (key,), lambda engine: _items(_value(engine, key)))
         elif what == 1:
             paths = self._names(2)
-            self._recorded_read(2, "list", tuple(paths), lambda engine: tuple(p for p in paths if engine.get(p)))
+            self._query(2, "list", tuple(paths), lambda engine: tuple(p for p in paths if engine.get(p)))
         elif what == 2:
             (path,) = self._names(1)
-            self._recorded_read(2, "lookup", (path,), lambda engine: _value(engine, path))
+            self._query(2, "lookup", (path,), lambda engine: _value(engine, path))
         else:
             key = self._register()
-            self._recorded_read(0, "read", (key,), lambda engine: _value(engine, key))
+            self._query(0, "read", (key,), lambda engine: _value(engine, key))
 
     def _write(self) -> None:
         key, value = self._register(), self.workload.value()
@@ -273,7 +273,7 @@ class Client:
 
     # --- how a call goes ---
 
-    def _recorded_read(self, of: int, name: str, arguments: tuple[Any, ...], look: Callable[[Engine], Any]) -> None:
+    def _query(self, of: int, name: str, arguments: tuple[Any, ...], look: Callable[[Engine], Any]) -> None:
         process = self.process
         assert process is not None
         history = self.workload.histories[of][0]

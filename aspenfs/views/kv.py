@@ -164,8 +164,9 @@ class KVTree(Tree):
                 return
         raise errors.Conflict(directory.prefix)
 
-    async def create(self, parent: int, name: bytes, mode: int, flags: int,
-                     caller: Caller) -> tuple[Attr, OpenFile]:
+    async def create(
+        self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
+    ) -> tuple[Attr, OpenFile]:
         space = self.space
         inode, _, made = await kv_names.make_file(space, parent, name, mode, flags, caller)
         if not made:
@@ -184,11 +185,11 @@ class KVTree(Tree):
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
         return self.space.directory_attr(
-            await kv_names.make_directory(self.space, parent, name, mode, caller))
+            await kv_names.make_directory(self.space, parent, name, mode, caller)
+        )
 
     async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Attr:
-        return self.space.file_attr(
-            *await kv_names.make_symlink(self.space, parent, name, target, caller))
+        return self.space.file_attr(*await kv_names.make_symlink(self.space, parent, name, target, caller))
 
     async def link(self, ino: int, parent: int, name: bytes) -> Attr:
         raise errors.NotPermitted("a key has one name")
@@ -199,8 +200,15 @@ class KVTree(Tree):
     async def rmdir(self, parent: int, name: bytes) -> None:
         await kv_names.rmdir(self.space, parent, name)
 
-    async def rename(self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int,
-                     caller: Caller | None = None) -> None:
+    async def rename(
+        self,
+        parent: int,
+        name: bytes,
+        new_parent: int,
+        new_name: bytes,
+        flags: int,
+        caller: Caller | None = None,
+    ) -> None:
         await rename(self.space, parent, name, new_parent, new_name, flags)
 
     # --- locks ---
@@ -258,9 +266,7 @@ class KVTree(Tree):
         record = self._attributed(ino)
         return kv_attributes.xattr_names(record) if record is not None else ()
 
-    async def setxattr(
-        self, ino: int, name: bytes, value: bytes, caller: Caller | None = None
-    ) -> None:
+    async def setxattr(self, ino: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
         attribute = kv_attributes.settable(name)
         record = self._attributed(ino)
         held = record.attributes if record is not None else {}

@@ -88,8 +88,17 @@ def file_attr(ino: int, record: Record, uid: int, gid: int, nlink: int = 1) -> A
         mode = stat.S_IFREG | (int_attribute(attributes, MODE, FILE_MODE) & 0o1777)  # lends nobody's identity
     atime, mtime, ctime = times(record)
     return Attr(
-        ino, mode, nlink, int_attribute(attributes, UID, uid), int_attribute(attributes, GID, gid), 0,
-        size, (size + 511) >> 9, atime, mtime, ctime,
+        ino,
+        mode,
+        nlink,
+        int_attribute(attributes, UID, uid),
+        int_attribute(attributes, GID, gid),
+        0,
+        size,
+        (size + 511) >> 9,
+        atime,
+        mtime,
+        ctime,
     )
 
 
@@ -159,4 +168,4 @@ def _xattr_bytes(items: Sequence[tuple[str, int | bytes | str]]) -> int:
 
 
 def _attribute(name: bytes) -> str:
-    return XATTR + name[len(_USER):].decode("latin-1")
+    return XATTR + name[len(_USER) :].decode("latin-1")

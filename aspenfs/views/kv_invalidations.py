@@ -24,7 +24,7 @@ def invalidations(space: KeySpace, event: Event) -> Iterator[Invalidation]:
     if key.startswith(KEYS):
         yield from _file(space, key, record, previous)
         if record is None or previous is None or is_symlink(record) is not is_symlink(previous):
-            path = key[len(KEYS):]
+            path = key[len(KEYS) :]
             prefix, name = place_of(path)
             yield from _directories(space, prefix, gone=record is None)
             # A directory that the kernel does not know may be named: nobody is in it.
@@ -33,7 +33,7 @@ def invalidations(space: KeySpace, event: Event) -> Iterator[Invalidation]:
             else:
                 yield from _entry(space, prefix, name)
     elif key.startswith(MARKERS):
-        prefix = key[len(MARKERS):]
+        prefix = key[len(MARKERS) :]
         yield from _directories(space, prefix, gone=record is None)
         inode = space.inodes.directories.get(prefix)
         if inode is not None:

@@ -29,8 +29,9 @@ Position = tuple[bytes, int]  # component and one of:
 _VALUE, _WHOLE, _CONTINUED = -1, 0, 1
 
 
-def entries(space: KeySpace, directory: DirectoryInode,
-            position: Position | None) -> Iterator[tuple[Position, Record | None]]:
+def entries(
+    space: KeySpace, directory: DirectoryInode, position: Position | None
+) -> Iterator[tuple[Position, Record | None]]:
     """Positions behind `position`; the record of a file, None for a directory."""
     prefix, least = directory.prefix, directory.name_bytes_min
     after = None if position is None or position[1] == _VALUE else position[0]
@@ -67,8 +68,9 @@ def entries(space: KeySpace, directory: DirectoryInode,
             yield position, None
 
 
-def list_names(space: KeySpace, directory: DirectoryInode, behind: Position | None,
-               limit: int) -> tuple[list[bytes], Position | None]:
+def list_names(
+    space: KeySpace, directory: DirectoryInode, behind: Position | None, limit: int
+) -> tuple[list[bytes], Position | None]:
     """As `Tree.list_names`: what to go on from is the last position."""
     names: list[bytes] = []
     if directory.removed:

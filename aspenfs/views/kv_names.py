@@ -47,8 +47,9 @@ def resolve(space: KeySpace, parent: DirectoryInode, name: bytes) -> Resolved | 
     return None if record is None else (space.inodes.file(KEYS + key, record), record)
 
 
-async def make_file(space: KeySpace, parent: int, name: bytes, mode: int, flags: int,
-                    caller: Caller) -> tuple[FileInode, Record, bool]:
+async def make_file(
+    space: KeySpace, parent: int, name: bytes, mode: int, flags: int, caller: Caller
+) -> tuple[FileInode, Record, bool]:
     """An existing one is given as it is, unless O_EXCL. The last item: it was made."""
     for _ in range(CONFLICTS_MAX):
         directory = space.living_directory(parent)
@@ -67,8 +68,9 @@ async def make_file(space: KeySpace, parent: int, name: bytes, mode: int, flags:
     raise errors.Conflict(name)
 
 
-async def make_symlink(space: KeySpace, parent: int, name: bytes, target: bytes,
-                       caller: Caller) -> tuple[FileInode, Record]:
+async def make_symlink(
+    space: KeySpace, parent: int, name: bytes, target: bytes, caller: Caller
+) -> tuple[FileInode, Record]:
     if len(target) > SYMLINK_BYTES_MAX:
         raise errors.NameTooLong(target)
     for _ in range(CONFLICTS_MAX):
@@ -82,8 +84,13 @@ async def make_symlink(space: KeySpace, parent: int, name: bytes, target: bytes,
     raise errors.Conflict(name)
 
 
-async def _make(space: KeySpace, directory: DirectoryInode, name: bytes, value: bytes,
-                attributes: dict[str, int | bytes | str]) -> tuple[FileInode, Record] | None:
+async def _make(
+    space: KeySpace,
+    directory: DirectoryInode,
+    name: bytes,
+    value: bytes,
+    attributes: dict[str, int | bytes | str],
+) -> tuple[FileInode, Record] | None:
     """A new key, or None if anything came in between."""
     user_key, prefix = space.child(directory, name)
     if user_key is None:
@@ -101,8 +108,9 @@ async def _make(space: KeySpace, directory: DirectoryInode, name: bytes, value: 
     return space.inodes.vanished(ours), ours
 
 
-async def make_directory(space: KeySpace, parent: int, name: bytes, mode: int,
-                         caller: Caller) -> DirectoryInode:
+async def make_directory(
+    space: KeySpace, parent: int, name: bytes, mode: int, caller: Caller
+) -> DirectoryInode:
     for _ in range(CONFLICTS_MAX):
         directory = space.living_directory(parent)
         if resolve(space, directory, name) is not None:
@@ -135,7 +143,7 @@ async def unlink(space: KeySpace, parent: int, name: bytes) -> None:
         key = inode.key
         assert key is not None  # it was found under it
         change = TxnPart([compare_mod_revision(key, EQUAL, record.mod_revision)], [delete(key)])
-        start = key[len(KEYS):]
+        start = key[len(KEYS) :]
         stays = space.leaving(directory, start, start + b"\0", space.clock.time_ns())
         if await space.commit(together(change, stays)) is not None:
             # What it held is kept as long as the kernel knows the inode: it may be open.
@@ -157,7 +165,7 @@ async def rmdir(space: KeySpace, parent: int, name: bytes) -> None:
         if not space.is_removable(prefix):
             raise errors.DirectoryNotEmpty(name)
         change = TxnPart(nothing_in(prefix), [delete(MARKERS + prefix)])
-        end = prefix_end(KEYS + prefix)[len(KEYS):]
+        end = prefix_end(KEYS + prefix)[len(KEYS) :]
         stays = space.leaving(directory, prefix, end, space.clock.time_ns())
         if await space.commit(together(change, stays)) is not None:
             if space.inodes.directories.get(prefix) is found:

@@ -56,19 +56,27 @@ class Source(NamedTuple):
     compares: list[Compare]
 
 
-async def rename(space: KeySpace, parent: int, name: bytes, new_parent: int, new_name: bytes,
-                 flags: int) -> None:
+async def rename(
+    space: KeySpace, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int
+) -> None:
     if flags not in (0, NOREPLACE, EXCHANGE):
         raise errors.InvalidArgument(f"flags of rename: {flags}")
     for _ in range(CONFLICTS_MAX):
-        if await _rename(space, space.directory(parent), name, space.living_directory(new_parent), new_name,
-                         flags):
+        if await _rename(
+            space, space.directory(parent), name, space.living_directory(new_parent), new_name, flags
+        ):
             return
     raise errors.Conflict(name)
 
 
-async def _rename(space: KeySpace, parent: DirectoryInode, name: bytes, new_parent: DirectoryInode,
-                  new_name: bytes, flags: int) -> bool:
+async def _rename(
+    space: KeySpace,
+    parent: DirectoryInode,
+    name: bytes,
+    new_parent: DirectoryInode,
+    new_name: bytes,
+    flags: int,
+) -> bool:
     found = resolve(space, parent, name)
     if found is None:
         raise errors.NotFound(name)
@@ -81,20 +89,28 @@ async def _rename(space: KeySpace, parent: DirectoryInode, name: bytes, new_pare
     if flags & EXCHANGE:
         if victim is None:
             raise errors.NotFound(new_name)
-        sources = [_source(space, found, old, new),
-                   _source(space, victim, _path(space, new_parent, new_name, victim),
-                           _path(space, parent, name, victim))]
+        sources = [
+            _source(space, found, old, new),
+            _source(
+                space, victim, _path(space, new_parent, new_name, victim), _path(space, parent, name, victim)
+            ),
+        ]
         change = TxnPart([compare for source in sources for compare in source.compares], [])
     else:
         sources = [_source(space, found, old, new)]
-        change = together(TxnPart(sources[0].compares, []),
-                          _replacing(space, found, victim, new, space.child(new_parent, new_name).directory))
+        change = together(
+            TxnPart(sources[0].compares, []),
+            _replacing(space, found, victim, new, space.child(new_parent, new_name).directory),
+        )
     if sum(len(source.items) for source in sources) > RENAME_KEYS_MAX:
         raise errors.CrossTree(f"more than {RENAME_KEYS_MAX} keys do not move at once")
     now = space.clock.time_ns()
     replaced = None if flags & EXCHANGE else victim
-    change = together(change, TxnPart([], _moves(sources, replaced, now)),
-                      _parents(space, parent, new_parent, sources[0], flags, now))
+    change = together(
+        change,
+        TxnPart([], _moves(sources, replaced, now)),
+        _parents(space, parent, new_parent, sources[0], flags, now),
+    )
     witness = sources[0].items[0][0]
     move = Move(witness, moved(witness, sources[0]), partial(_follow, space, sources, replaced))
     space.moves.append(move)
@@ -122,8 +138,9 @@ def _source(space: KeySpace, found: Resolved, old: bytes, new: bytes) -> Source:
     if not isinstance(found, DirectoryInode):
         record = found[1]
         key = KEYS + old
-        return Source(False, old, new, [(key, record)],
-                      [compare_mod_revision(key, EQUAL, record.mod_revision)])
+        return Source(
+            False, old, new, [(key, record)], [compare_mod_revision(key, EQUAL, record.mod_revision)]
+        )
     if is_continuation(old) or is_continuation(new):
         raise errors.CrossTree("the directory of a long component cannot be renamed as a whole")
     if new.startswith(old):
@@ -149,14 +166,19 @@ def _source(space: KeySpace, found: Resolved, old: bytes, new: bytes) -> Source:
     return Source(True, old, new, items, compares)
 
 
-def _replacing(space: KeySpace, found: Resolved, victim: Resolved | None, new: bytes,
-               prefix: bytes | None) -> TxnPart:
+def _replacing(
+    space: KeySpace, found: Resolved, victim: Resolved | None, new: bytes, prefix: bytes | None
+) -> TxnPart:
     """What must hold of the name moved to, and what goes with it."""
     if isinstance(found, DirectoryInode):
         if victim is None:
             assert prefix is not None  # _path said so
-            return TxnPart([*no_directory(prefix), absent(KEYS + prefix[:-1])]
-                          if len(prefix) > 1 else [*no_directory(prefix)], [])
+            return TxnPart(
+                [*no_directory(prefix), absent(KEYS + prefix[:-1])]
+                if len(prefix) > 1
+                else [*no_directory(prefix)],
+                [],
+            )
         if not isinstance(victim, DirectoryInode):
             raise errors.NotADirectory(victim[0].key)
         if not space.is_removable(victim.prefix):
@@ -198,18 +220,24 @@ def moved(key: bytes, source: Source) -> bytes:
     path = key[2:]
     if path == old:
         return tag + new
-    return tag + (new + path[len(old):] if path.startswith(old) else new[:-1])
+    return tag + (new + path[len(old) :] if path.startswith(old) else new[:-1])
 
 
-def _parents(space: KeySpace, parent: DirectoryInode, new_parent: DirectoryInode, source: Source, flags: int,
-             now_ns: int) -> TxnPart:
+def _parents(
+    space: KeySpace,
+    parent: DirectoryInode,
+    new_parent: DirectoryInode,
+    source: Source,
+    flags: int,
+    now_ns: int,
+) -> TxnPart:
     arriving = space.arriving(new_parent, now_ns)
     if parent is new_parent:
         return arriving
     if flags & EXCHANGE:
         return together(arriving, space.arriving(parent, now_ns))
     old = source.old
-    end = prefix_end(KEYS + old)[len(KEYS):] if source.directory else old + b"\0"
+    end = prefix_end(KEYS + old)[len(KEYS) :] if source.directory else old + b"\0"
     return together(arriving, space.leaving(parent, old, end, now_ns))
 
 
@@ -225,8 +253,11 @@ def _follow(space: KeySpace, sources: Sequence[Source], replaced: Resolved | Non
     for source in sources:
         files += [(inodes.files[key], moved(key, source)) for key, _ in source.items if key in inodes.files]
         if source.directory:
-            directories += [(inodes.directories[prefix], source.new + prefix[len(source.old):])
-                            for prefix in _prefixes(source) if prefix in inodes.directories]
+            directories += [
+                (inodes.directories[prefix], source.new + prefix[len(source.old) :])
+                for prefix in _prefixes(source)
+                if prefix in inodes.directories
+            ]
     for file, key in files:
         record = space.store.get(key)
         if record is not None:
@@ -239,7 +270,7 @@ def _prefixes(source: Source) -> set[bytes]:
     """All directories that the items of a directory make."""
     prefixes = {source.old}
     for key, _ in source.items:
-        path = key[len(KEYS):]
+        path = key[len(KEYS) :]
         prefix = path if key.startswith(MARKERS) else place_of(path)[0]
         if prefix.startswith(source.old):
             prefixes.update(level.directory for level in levels(prefix))

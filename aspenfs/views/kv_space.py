@@ -79,9 +79,7 @@ class Move:
 class KeySpace:
     """The store as the tree sees it. `origin` marks our own changes to the store's observers."""
 
-    def __init__(
-        self, store: Store, clock: Clock, uid: int, gid: int, locks: KeyLocks | None = None
-    ) -> None:
+    def __init__(self, store: Store, clock: Clock, uid: int, gid: int, locks: KeyLocks | None = None) -> None:
         self.store, self.clock, self.uid, self.gid, self.locks = store, clock, uid, gid, locks
         self.inodes = Inodes()
         self.moves: list[Move] = []
@@ -248,8 +246,9 @@ class KeySpace:
         inode.absent = True
         raise errors.NotFound(inode.prefix)
 
-    def _directory_attr(self, inode: DirectoryInode, marker: Record | None, nlink: int,
-                        mtime: int | None = None) -> Attr:
+    def _directory_attr(
+        self, inode: DirectoryInode, marker: Record | None, nlink: int, mtime: int | None = None
+    ) -> Attr:
         # One link, as btrfs has it: "unknown" to find(1), since counting the directories below
         # would cost a walk.
         if marker is not None:
@@ -263,11 +262,23 @@ class KeySpace:
         elif inode.changed_ns > mtime and MTIME not in attributes:
             mtime = inode.changed_ns
         mode = stat.S_IFDIR | (int_attribute(attributes, MODE, DIRECTORY_MODE) & 0o7777)
-        return Attr(inode.ino, mode, nlink, int_attribute(attributes, UID, self.uid),
-                    int_attribute(attributes, GID, self.gid), 0, 0, 0, atime, mtime, ctime)
+        return Attr(
+            inode.ino,
+            mode,
+            nlink,
+            int_attribute(attributes, UID, self.uid),
+            int_attribute(attributes, GID, self.gid),
+            0,
+            0,
+            0,
+            atime,
+            mtime,
+            ctime,
+        )
 
-    def owner(self, parent: DirectoryInode, mode: int, caller: Caller,
-              directory: bool = False) -> dict[str, int | bytes | str]:
+    def owner(
+        self, parent: DirectoryInode, mode: int, caller: Caller, directory: bool = False
+    ) -> dict[str, int | bytes | str]:
         """Attributes of something new: a setgid directory gives its group (and the bit to directories)."""
         now = self.clock.time_ns()
         marker = self.marker(parent.prefix)
@@ -311,8 +322,10 @@ class KeySpace:
             return False  # its neighbours share the range: better a marker too many
         for space in (KEYS, MARKERS):
             base = space + prefix
-            for low, high in ((base, min(space + start, prefix_end(base))),
-                              (max(space + end, base), prefix_end(base))):
+            for low, high in (
+                (base, min(space + start, prefix_end(base))),
+                (max(space + end, base), prefix_end(base)),
+            ):
                 if low < high and self.store.range(low, high, limit=1, keys_only=True):
                     return True
         return False

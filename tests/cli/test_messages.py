@@ -179,7 +179,7 @@ def test_a_join_succeeds_with_warnings_of_a_failed_login_and_a_taken_name(
 
 def test_the_bar_of_a_join_shows_the_lag() -> None:
     reporter = join._Joining(quiet=False)
-    reporter._bar = bar = Mock()
+    reporter.bar = bar = Mock()
     reporter.show({"role": "learner", "lag": 1200}, None)
     assert bar.call_args.args[0] == "catching up: 1,200 entries behind"
 

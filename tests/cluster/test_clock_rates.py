@@ -110,7 +110,7 @@ def test_a_clock_that_runs_otherwise_is_found_at_the_second_look(world: World, p
     assert world.allowed()
     world.look()
     assert not world.allowed()
-    (node, rate), = world.rates.doubts.items()
+    ((node, rate),) = world.rates.doubts.items()
     assert node == PEER
     assert rate.low_ppm <= ppm <= rate.high_ppm
     assert world.rates.rates[PEER] == rate

@@ -106,6 +106,7 @@ def test_workers_that_pyfuse3_retires_leave_someone_reading(mountpoint: Path) ->
 @SPINS
 def test_a_mount_that_nobody_uses_costs_the_rest_of_the_daemon_nothing(mountpoint: Path, spin: str) -> None:
     with ToyDaemon(mountpoint, "--spin-us", spin) as toy:
+
         def dozes() -> bool:
             visits = toy.ask("cpu")["visits"]
             time.sleep(5 * turns.DOZE_S)

@@ -35,8 +35,11 @@ _PREFIX_BYTES = len(KEYS)
 _NUMBER_MAX = (1 << 63) - 1
 _READS = (types.GET, types.RANGE)
 _OPERATORS = {"=": types.EQUAL, "!=": types.NOT_EQUAL, "<": types.LESS, ">": types.GREATER}
-_NUMBER_TARGETS = {"create": types.compare_create_revision, "mod": types.compare_mod_revision,
-                   "version": types.compare_version}
+_NUMBER_TARGETS = {
+    "create": types.compare_create_revision,
+    "mod": types.compare_mod_revision,
+    "version": types.compare_version,
+}
 
 T = TypeVar("T")
 KeyRecord = tuple[bytes, Record | None]
@@ -160,8 +163,16 @@ def _wire(key: bytes, record: Record | None, *, keys_only: bool = False) -> Wire
         return [user_key]
     value = None if keys_only else record.value
     size = None if keys_only else len(record.value)
-    return [user_key, value, size, record.create_revision, record.mod_revision, record.version, record.lease,
-            dict(record.attributes)]
+    return [
+        user_key,
+        value,
+        size,
+        record.create_revision,
+        record.mod_revision,
+        record.version,
+        record.lease,
+        dict(record.attributes),
+    ]
 
 
 def _pages(found: Iterable[KeyRecord], *, keys_only: bool = False) -> Iterator[list[WireRecord]]:
@@ -221,8 +232,9 @@ class _Keys:
             await call.item({"revision": revision, "records": page})
         return {"revision": revision, "count": count, "more": more, "snapshot": snapshot}
 
-    def _first(self, start: bytes, end: bytes, room: int, revision: int | None,
-               keys_only: bool) -> Iterable[KeyRecord]:
+    def _first(
+        self, start: bytes, end: bytes, room: int, revision: int | None, keys_only: bool
+    ) -> Iterable[KeyRecord]:
         """The first `room` records, lazily: values are read only as far as a page has room for them."""
         store = self._store
         if keys_only:
@@ -243,8 +255,12 @@ class _Keys:
         then, else_ = _several(params, "then", _operation), _several(params, "else", _operation)
         # What only reads is not remembered: it may be repeated, and its result may be large.
         is_remembered = "sequence" in params and any(one[0] not in _READS for one in chain(then, else_))
-        result = await self._store.txn(compares, self._stamped(then), else_ and self._stamped(else_),
-                                       dedup=_dedup(call) if is_remembered else None)
+        result = await self._store.txn(
+            compares,
+            self._stamped(then),
+            else_ and self._stamped(else_),
+            dedup=_dedup(call) if is_remembered else None,
+        )
         call.accepted()
         await self._store.committed(result.revision)
         responses: list[dict[str, int] | None] = []
@@ -290,8 +306,12 @@ class _Keys:
         call.accepted()
         await self._store.committed(result.revision)
         more = bool(self._store.range(stop, end, limit=1, keys_only=True))
-        return {"revision": result.revision, "deleted": result.responses[0], "more": more,
-                "next": stop[_PREFIX_BYTES:]}
+        return {
+            "revision": result.revision,
+            "deleted": result.responses[0],
+            "more": more,
+            "next": stop[_PREFIX_BYTES:],
+        }
 
     async def watch(self, call: Call) -> Any:
         """Items {revision, events, last}: the records as they became, a bare key for a deletion.
@@ -379,5 +399,5 @@ class _Leases:
         mounts |= {row.lease for _, row in self._store.range(writers.PREFIX, writers.END)}
         leases = sorted(lease for lease in self._store.leases() if lease[0] not in mounts)
         for first in range(0, len(leases), CONTROL_PAGE_KEYS):
-            await call.item(leases[first:first + CONTROL_PAGE_KEYS])
+            await call.item(leases[first : first + CONTROL_PAGE_KEYS])
         return {"count": len(leases)}

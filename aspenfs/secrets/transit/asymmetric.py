@@ -54,17 +54,17 @@ class RsaMaterial(PairMaterial):
         super().__init__(load_der_private_key(secret, None, unsafe_skip_rsa_key_validation=True))
 
     def encrypt(self, plaintext: bytes, associated: bytes, entropy: Entropy) -> bytes:
-        most = self._key.key_size // 8 - 2 - 2 * 32
+        most = self.private_key.key_size // 8 - 2 - 2 * 32
         if len(plaintext) > most:
             raise errors.InvalidArgument(
                 f"plaintext: {len(plaintext)} bytes; this key encrypts {most}: use a data key for more"
             )
-        sealed: bytes = self._public_key.encrypt(plaintext, _OAEP)
+        sealed: bytes = self.public_key.encrypt(plaintext, _OAEP)
         return sealed
 
     def decrypt(self, ciphertext: bytes, associated: bytes) -> bytes:
         try:
-            plaintext: bytes = self._key.decrypt(ciphertext, _OAEP)
+            plaintext: bytes = self.private_key.decrypt(ciphertext, _OAEP)
         except ValueError:
             raise errors.InvalidArgument("failed to RSA decrypt the ciphertext") from None
         return plaintext
@@ -72,21 +72,23 @@ class RsaMaterial(PairMaterial):
     def sign(self, data: bytes, how: Signing) -> bytes:
         self._check(how)
         digest = self._digest(data, how)
-        signature: bytes = self._key.sign(digest, self._padding(how, padding.PSS.MAX_LENGTH), _algorithm(how))
+        signature: bytes = self.private_key.sign(
+            digest, self._padding(how, padding.PSS.MAX_LENGTH), _algorithm(how)
+        )
         return signature
 
     def verify(self, data: bytes, signature: bytes, how: Signing) -> bool:
         self._check(how)
         digest = self._digest(data, how)
         try:
-            self._public_key.verify(signature, digest, self._padding(how, padding.PSS.AUTO), _algorithm(how))
+            self.public_key.verify(signature, digest, self._padding(how, padding.PSS.AUTO), _algorithm(how))
         except (InvalidSignature, ValueError):
             return False
         return True
 
     def _check(self, how: Signing) -> None:
         if how.scheme == "pss" and how.hash != "none":
-            most = (self._key.key_size + 6) // 8 - 2 - ALGORITHMS[how.hash].digest_size
+            most = (self.private_key.key_size + 6) // 8 - 2 - ALGORITHMS[how.hash].digest_size
             if how.salt_length > most:
                 raise errors.InvalidArgument(
                     f"requested salt length {how.salt_length} is invalid: {most} may be"
@@ -94,7 +96,7 @@ class RsaMaterial(PairMaterial):
 
     def _digest(self, data: bytes, how: Signing) -> bytes:
         if how.hash == "none":
-            if len(data) > self._key.key_size // 8 - 11:
+            if len(data) > self.private_key.key_size // 8 - 11:
                 raise errors.InvalidArgument(f"input: {len(data)} bytes are too many to sign without a hash")
             return data
         digest, size = how.digest(data), ALGORITHMS[how.hash].digest_size
@@ -120,10 +122,10 @@ class EcdsaMaterial(PairMaterial):
 
     def __init__(self, secret: bytes) -> None:
         super().__init__(load_der_private_key(secret, None))
-        self._number_bytes = (self._key.curve.key_size + 7) // 8
+        self._number_bytes = (self.private_key.curve.key_size + 7) // 8
 
     def sign(self, data: bytes, how: Signing) -> bytes:
-        signature: bytes = self._key.sign(*self._digest(data, how))
+        signature: bytes = self.private_key.sign(*self._digest(data, how))
         if not how.jws:
             return signature
         return b"".join(
@@ -139,7 +141,7 @@ class EcdsaMaterial(PairMaterial):
             numbers = int.from_bytes(signature[:half], "big"), int.from_bytes(signature[half:], "big")
             signature = encode_dss_signature(*numbers)
         try:
-            self._public_key.verify(signature, digest, algorithm)
+            self.public_key.verify(signature, digest, algorithm)
         except (InvalidSignature, ValueError):
             return False
         return True
@@ -161,12 +163,12 @@ class Ed25519Material(PairMaterial):
         super().__init__(Ed25519PrivateKey.from_private_bytes(secret[:32]))
 
     def sign(self, data: bytes, how: Signing) -> bytes:
-        signature: bytes = self._key.sign(data)
+        signature: bytes = self.private_key.sign(data)
         return signature
 
     def verify(self, data: bytes, signature: bytes, how: Signing) -> bool:
         try:
-            self._public_key.verify(signature, data)
+            self.public_key.verify(signature, data)
         except (InvalidSignature, ValueError):
             return False
         return True
@@ -176,7 +178,7 @@ class Ed25519Material(PairMaterial):
 
     def public(self, form: str) -> str:
         if form in ("", "raw"):
-            return RawMaterial(b"", self._public_key.public_bytes_raw()).public(form)
+            return RawMaterial(b"", self.public_key.public_bytes_raw()).public(form)
         return super().public(form)
 
 
@@ -188,12 +190,12 @@ class MldsaMaterial(PairMaterial):
     """FIPS 204. It makes its own hash, so that `prehashed` changes nothing."""
 
     def sign(self, data: bytes, how: Signing) -> bytes:
-        signature: bytes = self._key.sign(data, how.context)
+        signature: bytes = self.private_key.sign(data, how.context)
         return signature
 
     def verify(self, data: bytes, signature: bytes, how: Signing) -> bool:
         try:
-            self._public_key.verify(signature, data, how.context)
+            self.public_key.verify(signature, data, how.context)
         except (InvalidSignature, ValueError):
             return False
         return True

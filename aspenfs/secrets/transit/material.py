@@ -115,26 +115,26 @@ class PairMaterial(Material):
     classic = PrivateFormat.PKCS8
 
     def __init__(self, key: Any) -> None:
-        self._key = key
-        self._public_key = key.public_key()
+        self.private_key = key
+        self.public_key = key.public_key()
 
     def private(self, form: str) -> str:
         check_form(form, "", "der", "pem")
         if form == "der":
             return base64.b64encode(
-                self._key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
+                self.private_key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
             ).decode()
         shape = PrivateFormat.PKCS8 if form else self.classic
-        text: bytes = self._key.private_bytes(Encoding.PEM, shape, NoEncryption())
+        text: bytes = self.private_key.private_bytes(Encoding.PEM, shape, NoEncryption())
         return text.decode()
 
     def public(self, form: str) -> str:
         check_form(form, "", "der", "pem")
         if form == "der":
             return base64.b64encode(
-                self._public_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+                self.public_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
             ).decode()
-        text: bytes = self._public_key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+        text: bytes = self.public_key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
         return text.decode()
 
 

@@ -89,7 +89,7 @@ class Files(Immutable):
 
     def __init__(self, view: View, commit: bytes, path: bytes, tree: bytes, time_ns: int) -> None:
         super().__init__(view, (type(self), commit, path), time_ns)
-        self._commit, self._path, self._tree = commit, path, tree
+        self.commit, self.path, self._tree = commit, path, tree
         self._names: list[bytes] | None = None
 
     async def find(self, name: bytes, caller: Caller | None) -> Node:
@@ -97,7 +97,7 @@ class Files(Immutable):
         if entry is None:
             raise NeverThere(name)
         if entry.is_directory:
-            return type(self)(self.view, self._commit, self._path + name + b"/", entry.id, self.time_ns)
+            return type(self)(self.view, self.commit, self.path + name + b"/", entry.id, self.time_ns)
         if entry.is_submodule:
             return Submodule(self.view, (self.key, name), entry.id, self.time_ns)
         return await self._file(entry)
@@ -125,7 +125,7 @@ class BlamedFiles(Files):
         async def blame() -> bytes:
             history = self.view.history
             return await printed(
-                history.blame_text(await history.commit(self._commit), self._path + entry.name)
+                history.blame_text(await history.commit(self.commit), self.path + entry.name)
             )
 
         return Computed(self.view, (self.key, entry.name), blame, self.time_ns)

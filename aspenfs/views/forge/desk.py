@@ -150,5 +150,5 @@ class OpenDraft(Buffer):
     ) -> int:
         if self._draft.is_saved:
             raise errors.Stale("the file was committed when it was renamed: open it again")
-        self._put(offset, data)
+        self.put(offset, data)
         return len(data)

@@ -34,19 +34,19 @@ class Buffer(OpenFile):
     needs_flush = True
 
     def __init__(self, view: View, uid: int, content: bytearray, bytes_max: int) -> None:
-        self._view, self.uid, self._content, self._bytes_max = view, uid, content, bytes_max
+        self.view, self.uid, self.content, self.bytes_max = view, uid, content, bytes_max
         view.workspace.opened(uid)
 
     async def read(self, offset: int, size: int) -> bytes:
-        return bytes(self._content[offset : offset + size])
+        return bytes(self.content[offset : offset + size])
 
-    def _put(self, offset: int, data: bytes) -> None:
-        start = len(self._content) if self.appends else offset
-        resize(self._content, max(len(self._content), start + len(data)), self._bytes_max)
-        self._content[start : start + len(data)] = data
+    def put(self, offset: int, data: bytes) -> None:
+        start = len(self.content) if self.appends else offset
+        resize(self.content, max(len(self.content), start + len(data)), self.bytes_max)
+        self.content[start : start + len(data)] = data
 
     async def release(self) -> None:
-        self._view.workspace.closed(self.uid)
+        self.view.workspace.closed(self.uid)
 
 
 class FieldFile(Shown):
@@ -140,14 +140,14 @@ class Edit(Buffer):
     ) -> int:
         is_line = self._file.field.is_line
         if is_line and not offset and not self.appends:
-            self._content.clear()
+            self.content.clear()
             self._refusal = self._line = None
-        with self._view.explaining(self.uid):
+        with self.view.explaining(self.uid):
             if self._refusal is not None:
                 raise self._refusal
             try:
-                self._put(offset, data)
-                _check_start_of_text(bytes(self._content))
+                self.put(offset, data)
+                _check_start_of_text(bytes(self.content))
                 self._is_changed = True
                 if is_line:
                     await self.commit()
@@ -157,37 +157,37 @@ class Edit(Buffer):
         return len(data)
 
     def truncate(self, size: int) -> None:
-        resize(self._content, size, self._bytes_max)
+        resize(self.content, size, self.bytes_max)
         self._is_changed, self._only_appends = True, False
 
     async def commit(self) -> None:
         field = self._file.field
-        if not self._is_changed or self._refusal or not (self._content or field.may_be_empty):
+        if not self._is_changed or self._refusal or not (self.content or field.may_be_empty):
             return
         self._is_changed = False
-        with self._view.changing(self.uid):
+        with self.view.changing(self.uid):
             for _ in attempts("the text"):
                 try:
                     return await self._store()
                 except errors.Stale:
-                    if not self._content and not field.read():
+                    if not self.content and not field.read():
                         return  # see `settle`
                     if not self._only_appends:
                         raise
                     # `>>` relies on no former text, and a shell would drop the refusal.
                     self._bases[_OWN], theirs = field.base(), field.read().encode()
-                    self._content[: self._stored_bytes] = theirs
+                    self.content[: self._stored_bytes] = theirs
                     self._stored_bytes = len(theirs)
 
     async def _store(self) -> None:
-        field, text, size = self._file.field, text_of(bytes(self._content)), len(self._content)
+        field, text, size = self._file.field, text_of(bytes(self.content)), len(self.content)
         if text.strip() != self._line:  # a newline that comes by itself repeats no command
             self._bases[_OWN] = await field.store(self._who, text, self.base)
             self._line, self._stored_bytes = text.strip() if field.is_line else None, size
 
     async def flush(self, thread: int = 0) -> None:
         """A shell closes a copy of the descriptor before it writes, and each child closes its own."""
-        if self._content and same_process(thread, self._pid):
+        if self.content and same_process(thread, self._pid):
             await self.commit()
 
     async def sync(self, data_only: bool) -> None:
@@ -196,7 +196,7 @@ class Edit(Buffer):
     async def settle(self) -> None:
         """Before another open: close(2) does not wait for `release`, which commits an emptied text."""
         field = self._file.field
-        if self._is_released and self.writes and field.may_be_empty and not self._content:
+        if self._is_released and self.writes and field.may_be_empty and not self.content:
             with suppress(errors.AspenError):  # Stale: `release` was faster
                 await field.store(self._who, "", self.base)
 

@@ -143,7 +143,7 @@ class Decision(ItemField):
     def base(self) -> str:
         return self.item.head
 
-    def _parse(self, text: str, base: str, words: tuple[str, ...]) -> tuple[str, str]:
+    def parse(self, text: str, base: str, words: tuple[str, ...]) -> tuple[str, str]:
         matched = _COMMAND.fullmatch(text.strip())
         if matched is None or matched[1] not in words:
             raise errors.InvalidArgument(f"write one of {', '.join(words)}; the id of the head may follow")
@@ -163,13 +163,13 @@ class Verdict(Decision):
             raise errors.NotPermitted(f"this is the verdict of {self._reviewer}: write reviews/me/verdict")
 
     async def store(self, who: Who, text: str, base: str) -> str:
-        await self.view.tracker.review(self.number, who, *self._parse(text, base, items.VERDICTS))
+        await self.view.tracker.review(self.number, who, *self.parse(text, base, items.VERDICTS))
         return base
 
 
 class Control(Decision):
     async def store(self, who: Who, text: str, base: str) -> str:
-        method, head = self._parse(text, base, items.METHODS)
+        method, head = self.parse(text, base, items.METHODS)
         await self.view.tracker.merge(self.number, who, head=head, method=method)
         return base
 

@@ -105,10 +105,10 @@ class Node:
 
 class Bytes(OpenFile):
     def __init__(self, content: bytes) -> None:
-        self._content = content
+        self.content = content
 
     async def read(self, offset: int, size: int) -> bytes:
-        return self._content[offset : offset + size]
+        return self.content[offset : offset + size]
 
 
 class Part(OpenFile):

@@ -31,8 +31,8 @@ class Section(Shown):
 
     def __init__(self, view: View, below: bytes = b"") -> None:
         super().__init__(view, (type(self), below), view.area.time_ns)
-        self._below = below
-        self._top = b"../" * (1 + below.count(b"/"))
+        self.below = below
+        self.top = b"../" * (1 + below.count(b"/"))
         self._listed: tuple[int, Sequence[bytes]] = -1, ()
         if not below:
             self.kept = IMMUTABLE_DIRECTORY
@@ -51,24 +51,24 @@ class Branches(Section):
     prefix = HEADS
 
     async def find(self, name: bytes, caller: Caller | None) -> Node:
-        ref = self.prefix + self._below + name
+        ref = self.prefix + self.below + name
         value = self.view.history.ref(ref)
         if value is not None:
             return await self._leaf(ref, value)
         if self.view.area.ref_below(ref):
-            return type(self)(self.view, self._below + name + b"/")
+            return type(self)(self.view, self.below + name + b"/")
         raise errors.NotFound(name)
 
     async def _leaf(self, ref: bytes, value: bytes) -> Node:
         history = self.view.history
         kind, identity = await history.peel(value)
         if kind != COMMIT:
-            return Link(self.view, ref, self._top + b"objects/" + identity, self.time_ns)
+            return Link(self.view, ref, self.top + b"objects/" + identity, self.time_ns)
         time_ns = time_of(await history.commit(identity))
-        return Link(self.view, ref, b"%bcommits/%b/tree" % (self._top, identity), time_ns)
+        return Link(self.view, ref, b"%bcommits/%b/tree" % (self.top, identity), time_ns)
 
     async def _gather(self) -> Sequence[bytes]:
-        start = self.prefix + self._below
+        start = self.prefix + self.below
         refs = self.view.area.repository.refs.below(start)
         return list({ref[len(start) :].partition(b"/")[0] for ref in refs})
 
@@ -92,7 +92,7 @@ class Log(Section):
     async def _commits(self) -> dict[bytes, tuple[bytes, int]]:
         """Id and time by name."""
         history, walked = self.view.history, self._walked
-        head = history.ref(HEADS + self._below[:-1])
+        head = history.ref(HEADS + self.below[:-1])
         if head != walked[0]:
             log = await history.log(await history.resolve(head), LOG_COMMITS_MAX) if head else []
             named = {b"%04d-%b" % (at, one.id[:7]): (one.id, time_of(one)) for at, one in enumerate(log)}
@@ -103,7 +103,7 @@ class Log(Section):
         found = (await self._commits()).get(name)
         if found is None:
             raise errors.NotFound(name)
-        return Link(self.view, (self.key, name), self._top + b"commits/" + found[0], found[1])
+        return Link(self.view, (self.key, name), self.top + b"commits/" + found[0], found[1])
 
     async def _gather(self) -> Sequence[bytes]:
         return list(await self._commits())
@@ -113,7 +113,7 @@ class Blames(Branches):
     """blame/: it lists branches, as links to blame/ID."""
 
     async def find(self, name: bytes, caller: Caller | None) -> Node:
-        view, revision = self.view, self._below + name
+        view, revision = self.view, self.below + name
         try:
             commit = await view.history.resolve(revision)
         except errors.NotFound:
@@ -122,7 +122,7 @@ class Blames(Branches):
             raise
         if revision == commit.id:
             return BlamedFiles(view, commit.id, b"", commit.tree, time_of(commit))
-        return Link(view, (self.key, name), self._top.removeprefix(b"../") + commit.id, time_of(commit))
+        return Link(view, (self.key, name), self.top.removeprefix(b"../") + commit.id, time_of(commit))
 
 
 class ByCommit(Section):

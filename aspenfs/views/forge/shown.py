@@ -187,7 +187,7 @@ class _Held(Snapshot):
         workspace.hold(uid, len(content))
 
     async def release(self) -> None:
-        self._workspace.hold(self._uid, -len(self._content))
+        self._workspace.hold(self._uid, -len(self.content))
 
 
 class Computed(Shown):

@@ -12,28 +12,28 @@ class Draft(OpenFile):
     needs_flush = True
 
     def __init__(self, content: bytes, bytes_max: int) -> None:
-        self._content, self._bytes_max = bytearray(content), bytes_max
+        self.content, self._bytes_max = bytearray(content), bytes_max
         self._changed = False
 
     @property
     def size(self) -> int:
-        return len(self._content)
+        return len(self.content)
 
     async def read(self, offset: int, size: int) -> bytes:
-        return bytes(self._content[offset : offset + size])
+        return bytes(self.content[offset : offset + size])
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
         start = self.size if self.appends else offset
         self.resize(max(self.size, start + len(data)))
-        self._content[start : start + len(data)] = data
+        self.content[start : start + len(data)] = data
         return len(data)
 
     def resize(self, size: int) -> None:
         """Cuts off, or fills with zeros. TooLarge."""
         if size > self._bytes_max:
             raise errors.TooLarge(f"a value has {self._bytes_max} bytes at most")
-        del self._content[size:]
-        self._content.extend(bytes(size - self.size))
+        del self.content[size:]
+        self.content.extend(bytes(size - self.size))
         self._changed = True

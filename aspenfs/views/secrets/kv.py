@@ -260,7 +260,7 @@ class Writer(Draft):
             return
         self._changed = self._emptied = False
         self._committing = True
-        value = Value.of_file(bytes(self._content))
+        value = Value.of_file(bytes(self.content))
         try:
             with self._who.record(Operation.UPDATE, self._area.data(self._secret)) as entry:
                 number, _ = await self._area.versions.write(self._secret, lambda: value, self._seen)
@@ -283,7 +283,7 @@ class Writer(Draft):
     @property
     def unsettled(self) -> bytes | None:
         """What `release` is writing just now, for which close(2) has not waited."""
-        return bytes(self._content) if self._closing and self._committing and self._seen is None else None
+        return bytes(self.content) if self._closing and self._committing and self._seen is None else None
 
     async def commit_if_emptied(self) -> None:
         """Somebody opens the secret. If it was only emptied, and perhaps closed, it is empty from now on. A

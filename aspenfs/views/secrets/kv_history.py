@@ -26,23 +26,23 @@ class _Beside(Area):
 
     def __init__(self, place: Place) -> None:
         assert isinstance(place.engine, KvEngine)
-        self._mount, self._engine, self._versions = place.mount, place.engine, place.engine.versions
+        self.mount, self.engine, self.versions = place.mount, place.engine, place.engine.versions
 
-    def _is_directory(self, path: str) -> bool:
-        return not path or bool(self._versions.storage.names(f"{METADATA}{path}/", limit=1))
+    def is_directory(self, path: str) -> bool:
+        return not path or bool(self.versions.storage.names(f"{METADATA}{path}/", limit=1))
 
-    def _directory(self, who: Asker, path: str) -> Stat:
-        below = f"{self._mount}/metadata/{path}"
+    def directory(self, who: Asker, path: str) -> Stat:
+        below = f"{self.mount}/metadata/{path}"
         if not who.may_reach(below):
             raise errors.NotFound(path)
         return directory(listed=who.may(Operation.LIST, below.rstrip("/") + "/"))
 
-    def _names(self, path: str, after: str, limit: int) -> tuple[Sequence[str], str | None]:
+    def names_in(self, path: str, after: str, limit: int) -> tuple[Sequence[str], str | None]:
         below = f"{path}/" if path else ""
-        names = self._versions.storage.names(METADATA + below, after=after, limit=limit)
+        names = self.versions.storage.names(METADATA + below, after=after, limit=limit)
         # A secret that is also a directory is listed as the directory, which may be on a later page.
         shown = [
-            name.rstrip("/") for name in names if name.endswith("/") or not self._is_directory(below + name)
+            name.rstrip("/") for name in names if name.endswith("/") or not self.is_directory(below + name)
         ]
         return shown, names[-1] if len(names) == limit else None
 
@@ -53,23 +53,23 @@ class VersionsArea(_Beside):
     async def find(self, who: Asker, path: str) -> Stat:
         secret, _, number = path.rpartition("/")
         if number.isdecimal() and secret:
-            found = await self._versions.metadata(secret)
+            found = await self.versions.metadata(secret)
             version = found.versions.get(int(number)) if found is not None else None
-            if version is not None and version.is_readable(self._versions.clock.time_ns()):
-                reads = who.may(Operation.READ, f"{self._mount}/data/{secret}")
-                size = self._versions.stat(secret, int(number))
+            if version is not None and version.is_readable(self.versions.clock.time_ns()):
+                reads = who.may(Operation.READ, f"{self.mount}/data/{secret}")
+                size = self.versions.stat(secret, int(number))
                 mode = stat.S_IFREG | (0o400 if reads else 0)
                 return Stat(mode, size.size - 1 if size is not None else 0, version.created_ns)
-        if self._is_directory(path) or await self._versions.metadata(path) is not None:
-            return self._directory(who, path)
+        if self.is_directory(path) or await self.versions.metadata(path) is not None:
+            return self.directory(who, path)
         raise errors.NotFound(path)
 
     async def names(self, who: Asker, path: str) -> Names:
-        metadata = await self._versions.metadata(path) if path else None
+        metadata = await self.versions.metadata(path) if path else None
         numbers = [str(number) for number in metadata.versions] if metadata is not None else []
 
         def listed(after: str, limit: int) -> tuple[Sequence[str], str | None]:
-            names, behind = self._names(path, after, limit)
+            names, behind = self.names_in(path, after, limit)
             return [*(() if after else numbers), *names], behind
 
         return listed
@@ -78,31 +78,31 @@ class VersionsArea(_Beside):
         if flags & os.O_ACCMODE != os.O_RDONLY:
             raise errors.AccessDenied("a version is read-only")
         secret, _, number = path.rpartition("/")
-        await who.check(Operation.READ, f"{self._mount}/data/{secret}", version=int(number))
-        found = await self._versions.read(secret, int(number))
+        await who.check(Operation.READ, f"{self.mount}/data/{secret}", version=int(number))
+        found = await self.versions.read(secret, int(number))
         if found is None or found.value is None:
             raise errors.NotFound(path)
         return Content(found.value.content)
 
     async def remove(self, who: Asker, path: str) -> None:
         secret, _, number = path.rpartition("/")
-        await who.check(Operation.UPDATE, f"{self._mount}/delete/{secret}")
-        await self._versions.delete(secret, [int(number)])
+        await who.check(Operation.UPDATE, f"{self.mount}/delete/{secret}")
+        await self.versions.delete(secret, [int(number)])
 
 
 class MetadataArea(_Beside):
     """A secret is a file here; what also has others below it is a directory alone."""
 
     async def _content(self, who: Asker, path: str) -> bytes:
-        shown = await self._engine.handle(Request(Operation.READ, f"metadata/{path}", {}, who.identity))
+        shown = await self.engine.handle(Request(Operation.READ, f"metadata/{path}", {}, who.identity))
         return json.dumps(shown.data, indent=2, ensure_ascii=False).encode() + b"\n"
 
     async def find(self, who: Asker, path: str) -> Stat:
-        if self._is_directory(path):
-            return self._directory(who, path)
-        policy_path = f"{self._mount}/metadata/{path}"
+        if self.is_directory(path):
+            return self.directory(who, path)
+        policy_path = f"{self.mount}/metadata/{path}"
         reads, writes = who.may(Operation.READ, policy_path), who.may(Operation.UPDATE, policy_path)
-        metadata = await self._versions.metadata(path)
+        metadata = await self.versions.metadata(path)
         if metadata is None or not (reads or writes):
             raise errors.NotFound(path)
         mode = stat.S_IFREG | (0o400 if reads else 0) | (0o200 if writes else 0)
@@ -110,23 +110,23 @@ class MetadataArea(_Beside):
         return Stat(mode, size, metadata.updated_ns)
 
     async def names(self, who: Asker, path: str) -> Names:
-        return partial(self._names, path)
+        return partial(self.names_in, path)
 
     async def open(self, who: Asker, path: str, flags: int) -> OpenFile:
-        policy_path = f"{self._mount}/metadata/{path}"
+        policy_path = f"{self.mount}/metadata/{path}"
         if flags & os.O_ACCMODE == os.O_RDONLY:
             await who.check(Operation.READ, policy_path)
             return Content(await self._content(who, path))
         await who.check(Operation.UPDATE, policy_path)
-        return _Settings(self._engine, who, path)
+        return _Settings(self.engine, who, path)
 
     async def truncate(self, who: Asker, path: str, size: int) -> None:
         """`>` does that first."""
 
     async def remove(self, who: Asker, path: str) -> None:
         """The secret with all its versions."""
-        await who.check(Operation.DELETE, f"{self._mount}/metadata/{path}")
-        await self._versions.remove(path)
+        await who.check(Operation.DELETE, f"{self.mount}/metadata/{path}")
+        await self.versions.remove(path)
 
 
 class _Settings(OpenFile):

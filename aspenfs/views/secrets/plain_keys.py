@@ -125,7 +125,7 @@ class KeyWriter(Draft):
     async def sync(self, data_only: bool) -> None:
         if self._changed or self._emptied:
             self._changed = self._emptied = False
-            await self._area.keys.write(self.key, bytes(self._content))
+            await self._area.keys.write(self.key, bytes(self.content))
 
     async def release(self) -> None:
         self._area.writers.remove(self)

@@ -115,6 +115,7 @@ def loud(caplog: pytest.LogCaptureFixture) -> list[str]:
 def test_on_one_machine_all_clocks_run_alike(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with watched(tmp_path) as cluster:
+
             def measured() -> bool:
                 return all(part.watch.rates.rates.keys() == cluster.parts.keys() - {node}
                            for node, part in cluster.parts.items())  # fmt: skip
