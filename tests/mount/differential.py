@@ -56,7 +56,9 @@ class Difference(AssertionError):
 
 class Differential:
     """A run: random calls in `right` and in `tried`, two empty directories; `again` are other mounts' paths
-    of the latter. With `users` not all of them are root's."""
+    of the latter. With `users` not all of them are root's.
+
+    Symbolic links lead to `../a`, so the parents of the two directories must be alike too."""
 
     def __init__(
         self, right: Path, tried: Path, seed: int, again: Sequence[Path] = (), *, users: bool = False

@@ -17,9 +17,9 @@ from tests.mount.mounting import Mount
 def test_random_calls_have_the_outcomes_of_ext4(mount: Mount, ext4: Path, seed: int, users: bool) -> None:
     before = os.umask(0o022)
     try:
-        right, tried = (above / f"random-{seed}-{users}" for above in (ext4, mount.mountpoint / "files"))
-        right.mkdir()
-        tried.mkdir()
+        right, tried = (above / f"random-{seed}-{users}/in" for above in (ext4, mount.mountpoint / "files"))
+        right.mkdir(parents=True)
+        tried.mkdir(parents=True)
         Differential(right, tried, seed, users=users).run(1200)
     finally:
         os.umask(before)

@@ -38,10 +38,10 @@ def test_random_calls_on_three_strict_mounts_have_the_outcomes_of_ext4(ext4: Pat
         with Cluster(3, options="consistency=strict", mode="mixed", deadline_s=300) as cluster:
             cluster.start()
             for seed, order in enumerate([(3, 1, 2), (2, 3, 1)], 1):  # a holder of each mode
-                right = ext4 / f"random-several-{seed}"
-                first, *others = (cluster[number].mountpoint / "files" / str(seed) for number in order)
+                right = ext4 / f"random-several-{seed}/in"
+                first, *others = (cluster[number].mountpoint / f"files/{seed}/in" for number in order)
                 for place in (right, first):
-                    place.mkdir()
+                    place.mkdir(parents=True)
                 Differential(right, first, seed, others, users=True).run(750)
             assert len(set(cluster.digests().values())) == 1
     finally:
