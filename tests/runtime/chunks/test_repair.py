@@ -215,6 +215,8 @@ def test_more_than_memory_holds_is_found_by_walking_again() -> None:
             nodes[3].replicator.repair.missing_max = 50
             pieces = await many_files(nodes)
             assert nodes[3].replicator.status().missing == 50
+            with trio.fail_after(repair.CATCH_UP_S / 2):  # the known ones would not be all, so no wait
+                assert not await nodes[3].replicator.repair.catch_up()
             nodes.network.down.remove(3)
             await until(lambda: nodes[3].has(*pieces), 120)
 

@@ -370,3 +370,16 @@ def test_the_status_leaves_hooks_out_while_the_state_cannot_be_read() -> None:
     service = Service(Mock(), Mock())
     service._running = Mock(problems=Mock(side_effect=errors.Diverged("in quarantine")))
     assert service.problems() == ()
+
+
+def test_no_hook_starts_while_the_state_cannot_be_read() -> None:
+    store = Mock(range=Mock(side_effect=errors.Diverged("in quarantine")))
+    service = Service(Mock(store=store), Mock())
+
+    async def main() -> None:
+        with patch.object(service, "running") as running, trio.move_on_after(10):
+            await service.run()
+        running.assert_not_called()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert store.range.call_count > 1

@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -13,6 +14,7 @@ from aspenfs.kv import commands
 from aspenfs.kv.commands import Command
 from aspenfs.kv.types import absent, put
 from aspenfs.limits import HISTORY_REVISIONS, TXN_OPS_MAX
+from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.runtime.state.readers import TERM
 from aspenfs.runtime.store.node_store import NodeStore
@@ -398,5 +400,30 @@ def test_the_state_keeps_the_term_of_its_last_entry(tmp_path: Path) -> None:
             assert stored == last.term.to_bytes(8, "big") == life.to_bytes(8, "big")
             assert store.consensus.term_at(store.revision) == last.term
             store.close()
+
+    trio.run(main)
+
+
+def test_the_status_passes_a_segment_that_is_trimmed_after_the_listing(tmp_path: Path) -> None:
+    async def main() -> None:
+        store = open_store(tmp_path)
+        with patch.object(RealDisk, "list", return_value=["trimmed"]):
+            assert store.status()["wal_bytes"] == 0
+        store.close()
+
+    trio.run(main)
+
+
+def test_a_stop_completes_the_eviction_of_applied_rows(tmp_path: Path) -> None:
+    async def main() -> None:
+        store = open_store(tmp_path)
+        with patch.object(store.pipeline, "_evict_step"):
+            async with running(store):
+                revision = (await store.txn([], [put(b"f/a", bytes(10_000))])).revision
+                await until(lambda: max(store.pipeline._to_evict, default=0) >= revision)
+                assert store.engine.overlay.bytes > 10_000
+        assert store.engine.overlay.bytes < 10_000
+        assert store.get(b"f/a") is not None
+        store.close()
 
     trio.run(main)
