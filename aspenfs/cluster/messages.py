@@ -9,6 +9,7 @@ here: handling a message (`raft.py`), framing and links (`runtime/peers/`). Name
                                          refused, reject_hint and log_term an entry that may agree
     HELD            -> leader            ignored; see below
     VOTE, PRE_VOTE  candidate -> voters  index, log_term: of its last entry; context: CAMPAIGN_TRANSFER or b""
+                                         commit, and in reject_hint the term of that entry
     …_RESP          -> candidate         reject, and then commit, and log_term of that entry
     SNAP            leader -> all        snapshot: to be fetched
     HEARTBEAT       leader -> all        commit; context: a round of reads, or nothing

@@ -248,10 +248,13 @@ class Raft:
         return log.applied == log.committed or not log.configurations_between(log.applied, log.committed)
 
     def _vote_requests(self, kind: MessageType, term: int, context: bytes) -> list[Message]:
+        """`commit` and `reject_hint` are the commit index and its term; release 0.1.0 ignores them."""
+        log = self.log
         return [
-            Message(kind, node, self.node_id, term, self.log.last_term, self.log.last_index, context=context)
+            Message(kind, node, self.node_id, term, log.last_term, log.last_index, self.commit,
+                    reject_hint=log.term_at(self.commit) or 0, context=context)
             for node in sorted({*self.configuration.voters, *self.configuration.outgoing} - {self.node_id})
-        ]
+        ]  # fmt: skip
 
     def _step_election(self, message: Message) -> None:
         match self.role, message.type:
@@ -283,6 +286,11 @@ class Raft:
             self.vote = request.sender
             self._election_elapsed = 0
         self._answer_vote(request, grant=grant)
+        # A learner that has missed the commit of its promotion never campaigns. If its log is the longest and
+        # its vote is needed, no other node can win.
+        is_learner = self.role is _FOLLOWER and not self._members.is_voter(self.node_id)
+        if is_learner and not grant and self.log.matches(request.commit, request.reject_hint):
+            self.log.commit_to(request.commit)
 
     def _answer_vote(self, request: Message, *, grant: bool) -> None:
         """Sends a grant, or a refusal that carries the commit index and its term (as in raft-rs).

@@ -1,5 +1,7 @@
 """Elections: pre-votes, votes, promises, and what ends a leadership."""
 
+from unittest.mock import patch
+
 import pytest
 
 from aspenfs.cluster.membership import ConfigurationChange
@@ -267,6 +269,27 @@ def test_a_learner_does_not_stand_and_its_vote_does_not_count() -> None:
     assert cluster.leader is None
     assert cluster[3].raft.role is Role.FOLLOWER
     assert not cluster[3].raft.campaign()
+
+
+def test_a_learner_with_the_longest_log_learns_of_its_promotion_from_a_candidate() -> None:
+    cluster = Cluster(2, learners=[3])
+    cluster.elect(1)
+    promotion = cluster.change(1, add(3))
+    cluster.pump()
+    later = cluster.propose(1, b"later")
+
+    def is_lost(message: Message) -> bool:
+        if message.to == 2:
+            return any(entry.index == later for entry in message.entries)
+        return message.to == 3 and message.commit >= promotion
+
+    with patch.object(cluster, "is_cut", is_lost):
+        cluster.tick(4)
+    assert (cluster[2].raft.last_index, cluster[2].raft.configuration.voters) == (promotion, (1, 2, 3))
+    assert (cluster[3].raft.last_index, cluster[3].raft.configuration.voters) == (later, (1, 2))
+    cluster.isolate(1)
+    cluster.tick(6 * ELECTION_TICKS)
+    assert cluster[3].leads
 
 
 # --- disturbing nobody ---
