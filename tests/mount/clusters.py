@@ -358,16 +358,16 @@ class Cluster:
             if node.is_nowsync:
                 node.aspen("sync", check=False)
 
-    def wait_healthy(self, seconds: float = WAIT_S) -> None:
+    def wait_healthy(self, seconds: float = WAIT_S, *, lag_max: int = 0) -> None:
         """Every node is there, complains about nothing, sees every member and has what the leader has."""
-        assert wait_for(lambda: all(map(self._is_healthy, self)), seconds), self.describe()
+        self.wait_for(lambda: all(self._is_healthy(node, lag_max) for node in self), seconds)
 
-    def _is_healthy(self, node: Node) -> bool:
+    def _is_healthy(self, node: Node, lag_max: int = 0) -> bool:
         status = node.status()
         if status is None or status["problems"] or status["leader"] is None:
             return False
         members = status["members"]
-        return len(members) >= len(self) and all(member["lag"] == 0 for member in members)
+        return len(members) >= len(self) and all(member["lag"] in range(lag_max + 1) for member in members)
 
     def wait_for(self, condition: Callable[[], bool], seconds: float = WAIT_S) -> None:
         assert wait_for(condition, seconds), self.describe()

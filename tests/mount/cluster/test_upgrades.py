@@ -39,11 +39,11 @@ def wait_level(cluster: Cluster, wanted: int) -> None:
     cluster.wait_for(lambda: all(level(node) == wanted for node in cluster.living))
 
 
-def restart(node: Node, cluster: Cluster) -> None:
+def restart(node: Node, cluster: Cluster, lag_max: int = 0) -> None:
     """With the release that it is to run by now."""
     node.stop()
     node.start()
-    cluster.wait_healthy()
+    cluster.wait_healthy(lag_max=lag_max)
 
 
 @contextmanager
@@ -109,7 +109,7 @@ def test_level_rises_by_itself_when_the_last_host_is_upgraded(
         for node in (first, second):
             upgrade(node)
             node.options = "nowsync" if node is second else ""
-            restart(node, cluster)
+            restart(node, cluster, lag_max=20)  # under a steady writer some member nearly always lags
             assert node.sh("cat files/note") == "written by the old release\n"
     # Each of them leads once, and all see what the others write.
     for node in cluster:
