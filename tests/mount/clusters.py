@@ -359,10 +359,10 @@ class Cluster:
                 node.aspen("sync", check=False)
 
     def wait_healthy(self, seconds: float = WAIT_S, *, lag_max: int = 0) -> None:
-        """Every node is there, complains about nothing, sees every member and has what the leader has."""
+        """Every node is there, complains about nothing, sees every member and lags `lag_max` at most."""
         self.wait_for(lambda: all(self._is_healthy(node, lag_max) for node in self), seconds)
 
-    def _is_healthy(self, node: Node, lag_max: int = 0) -> bool:
+    def _is_healthy(self, node: Node, lag_max: int) -> bool:
         status = node.status()
         if status is None or status["problems"] or status["leader"] is None:
             return False
