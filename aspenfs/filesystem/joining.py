@@ -18,7 +18,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.filesystem.volume import Tasks
-from aspenfs.filesystem.writing import Writer
+from aspenfs.filesystem.writing import Piece, Writer
 from aspenfs.limits import CHUNK_BYTES_MAX, FILE_BYTES_MAX, KIB
 
 PAGE_BYTES: Final = 4096  # the kernel's
@@ -26,16 +26,21 @@ PAUSES_MAX: Final = 10  # of about a millisecond, for which the second part of a
 STREAM_WRITES: Final = 8  # consecutive writes before a stream: small files stay in the log, without chunks
 STREAM_S: Final = 0.025  # for which the run of a stream stays open
 SHARED_STREAM_S: Final = 0.1  # in a contended file, whose writer then stands still for a commit
-CACHED_APPENDS_BYTES: Final = 64 * KIB  # end a run, so that it has room for both parts of a split append
+SHARED_RUN_BYTES: Final = 8 * CHUNK_BYTES_MAX  # in such a file; as an append it must fit one transaction
+SPLIT_ROOM_BYTES: Final = 960 * KIB  # a run of cached appends keeps this room for both parts of a split one
 
 
 class _Run:
     """Consecutive bytes of a file. For an append, `start` and `end` are only what the kernel assumes."""
 
-    def __init__(self, ino: int, start: int, appends: bool, tasks: Tasks) -> None:
+    def __init__(self, ino: int, start: int, appends: bool, tasks: Tasks, *, is_shared: bool) -> None:
         self.ino, self.start, self.end, self.appends = ino, start, start, appends
         self.due, self.written = tasks.event(), tasks.event()
-        self.parts: list[bytes] = []
+        self.end_max = start + (SHARED_RUN_BYTES if is_shared else CHUNK_BYTES_MAX)
+        self.duration_s = SHARED_STREAM_S if is_shared else STREAM_S
+        self.pieces: list[Piece] = []  # its first bytes, whose chunks travel to other nodes while it grows
+        self.parts: list[bytes] = []  # the rest, from `parts_start` on
+        self.parts_start = start
         self.is_open = True  # its transaction has not begun
         self.is_answered = False  # the WRITE of some part has returned
         self.is_split = False  # its last part may be the first one of an append
@@ -43,7 +48,7 @@ class _Run:
         self.failure: errors.AspenError | None = None  # of such parts
 
     def can_take(self, offset: int, size: int, appends: bool) -> bool:
-        fits = offset + size - self.start <= CHUNK_BYTES_MAX
+        fits = offset + size <= self.end_max
         return self.is_open and offset == self.end and appends == self.appends and fits
 
 
@@ -75,18 +80,29 @@ class Joiner:
             if run.failure is not None:  # these bytes would land after a gap
                 raise run.failure
         if run is None:
-            run = self.runs[ino] = _Run(ino, offset, appends, tasks)
+            is_shared = self._writer.volume.delegations.policy.is_contended(ino)
+            run = self.runs[ino] = _Run(ino, offset, appends, tasks, is_shared=is_shared)
+        elif run.end - run.parts_start >= CHUNK_BYTES_MAX:
+            self._cut_piece(run)
         run.parts.append(data)
         run.end += len(data)
         is_splittable = appends and cached
         run.is_split = is_splittable and _may_be_split(offset, len(data))
-        is_full = run.end - run.start >= (CACHED_APPENDS_BYTES if is_splittable else CHUNK_BYTES_MAX)
+        is_full = run.end_max - run.end <= (SPLIT_ROOM_BYTES if is_splittable else 0)
         streams = self._extend_streak(run, offset) and not (is_full or run.is_due)
         if not (may_defer and (streams or run.is_split)):
             await self._write(run)
         elif not run.is_answered:
             run.is_answered, run.is_due = True, not streams
             tasks.spawn(partial(self._expire, tasks, run))
+
+    def _cut_piece(self, run: _Run) -> None:
+        """Makes a piece of the run's next bytes, at most one chunk. NoSpace leaves the run as it was."""
+        data, offset = b"".join(run.parts), None if run.appends else run.parts_start
+        piece = self._writer.piece(self._writer.volume.now(), offset, data[:CHUNK_BYTES_MAX])
+        run.pieces.append(piece)
+        run.parts = [data[piece.length :]] if len(data) > piece.length else []
+        run.parts_start += piece.length
 
     def _extend_streak(self, run: _Run, offset: int) -> bool:
         """Counts the write at `offset`. True if it is part of a stream."""
@@ -117,8 +133,7 @@ class Joiner:
 
     async def _expire(self, tasks: Tasks, run: _Run) -> None:
         if not run.is_due:
-            is_shared = self._writer.volume.delegations.policy.is_contended(run.ino)
-            await tasks.wait(run.due, SHARED_STREAM_S if is_shared else STREAM_S)
+            await tasks.wait(run.due, run.duration_s)
             run.is_due = True
         for _ in range(PAUSES_MAX):  # not a deadline: a stall of the daemon must not tear the append
             if run.is_open and run.is_split:
@@ -131,7 +146,12 @@ class Joiner:
         run.is_open = False
         start, failure = None, None
         try:
-            start = await self._writer.write(run.ino, None if run.appends else run.start, b"".join(run.parts))
+            while run.parts_start < run.end:
+                self._cut_piece(run)
+            starts: list[int] = []
+            while len(starts) < len(run.pieces):
+                starts += await self._writer.write_some(run.ino, run.pieces[len(starts) :])
+            start = starts[0] if starts else run.start
         except errors.AspenError as error:
             failure = error
             raise
@@ -144,6 +164,8 @@ class Joiner:
     def _end(self, run: _Run, written_at: int | None) -> None:
         run.is_open = False
         del self.runs[run.ino]
+        for piece in run.pieces:
+            self._writer.done_with(piece)
         if written_at != run.start:
             self._invalidate(run.ino)
         run.due.set()

@@ -1,14 +1,16 @@
 """Two hosts in one file or directory: few commits and waits, whole records, and no lost error."""
 
 import os
+import random
 from collections.abc import Collection
 from functools import partial
+from itertools import pairwise
 
 import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.filesystem.joining import PAGE_BYTES
+from aspenfs.filesystem.joining import PAGE_BYTES, SHARED_RUN_BYTES
 from aspenfs.filesystem.recalls import RECALL
 from aspenfs.limits import KIB
 from aspenfs.runtime.consensus.pending import inodes_changed_by
@@ -50,6 +52,24 @@ def test_a_thousand_appends_of_two_hosts_take_few_commits(access: int, seed: int
         assert sorted((await a.read(ino)).splitlines(keepends=True)) == sorted(lines * 500)
 
     run(test, seed)
+
+
+@pytest.mark.parametrize("access", [os.O_WRONLY, os.O_RDWR])
+def test_large_appends_to_a_shared_file_are_committed_whole_and_several_chunks_at_a_time(access: int) -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b, ino = await shared_log(hosts)
+        record, sizes = random.Random(0).randbytes(100 * KIB + 1), {0}
+        b.store.observe(lambda *_: sizes.add(b.volume.inode(ino).size))
+        await append(await b.tree.open(ino, access | os.O_APPEND, CALLER), record, 90)
+        steps = [after - before for before, after in pairwise(sorted(sizes))]
+        assert SHARED_RUN_BYTES // 2 < max(steps) <= SHARED_RUN_BYTES
+        assert {each % len(record) for each in steps} == {0}
+        await a.store.barrier()
+        assert a.tree.content.read(ino, 0, max(sizes), max(sizes)) == record * 90
+        assert not b.store.ahead.position  # these were runs, not groups under a delegation
+        assert not b.volume.pinned
+
+    run(test)
 
 
 @pytest.mark.parametrize(("size", "pause_s"), [(4001, 0.0031), (100 * KIB + 1, 0.0002)])
