@@ -26,6 +26,7 @@ from aspenfs.limits import TXN_OPS_MAX
 from aspenfs.seams import PeerRequests
 
 _OVERTAKEN: Final = TxnResult(0, False, ())  # as after a failed compare: the caller reads again
+_UNASKED_MAX: Final = 10_000  # inodes; then the set starts anew
 
 
 class Gates:
@@ -76,6 +77,7 @@ class Delegations:
         self.on_loss: list[Callable[[Loss], object]] = []
         self._positions: dict[int, int] = {}  # inode -> the last accepted transaction that relies on it
         self._to_ask: dict[int, Grant] = {}  # the grants of other `nowsync` nodes, by number
+        self._unasked: set[int] = set()  # inodes found to have none of these; spares reading their marks
         self._is_observing = False  # a node alone does not pay for an observer
         self._may_hold = peers is not None
         if peers is not None:
@@ -95,7 +97,7 @@ class Delegations:
         await self._store.barrier(scope or inodes)
         if inodes and every_holder and not self._store.alone:
             await self._demand(COMMIT, inodes)
-        elif inodes and self.has_nowsync_peers():
+        elif inodes and not self._unasked.issuperset(inodes) and self.has_nowsync_peers():
             await self.ask(inodes)
         return self._store.revision
 
@@ -121,10 +123,14 @@ class Delegations:
 
     def _nowsync_holders(self, inodes: Iterable[int]) -> dict[Grant, list[int]]:
         found: dict[Grant, list[int]] = {}
+        self._unasked = self._unasked if len(self._unasked) <= _UNASKED_MAX else set()
         for ino in inodes:
-            # The first test only spares a holder the read of its own marks.
-            grant = None if self.is_under_way(ino) else self._to_ask.get(marks.read(self._store, ino))
-            if grant is not None:
+            if ino in self._unasked:
+                continue
+            grant = self._to_ask.get(marks.read(self._store, ino))
+            if grant is None:
+                self._unasked.add(ino)
+            else:
                 found.setdefault(grant, []).append(ino)
         return found
 
@@ -342,6 +348,7 @@ class Delegations:
     def state_replaced(self) -> None:
         """Reads the grants again after the state was replaced as a whole."""
         self._to_ask.clear()
+        self._unasked.clear()
         for grant in grants.read_all(self._store):
             self._on_grant(grant)
 
@@ -358,8 +365,10 @@ class Delegations:
         for key, record, previous in events:
             kind = key[:3]
             if kind == layout.INODE_PREFIX:
+                ino = int.from_bytes(key[3:], "big")
+                self._unasked.discard(ino)
                 if record and not (previous and layout.is_same_but_for_upkeep(record.value, previous.value)):
-                    changed.append(int.from_bytes(key[3:], "big"))
+                    changed.append(ino)
             elif kind == layout.GRANT_PREFIX:
                 if record is None:
                     self._to_ask.pop(int.from_bytes(key[3:], "big"), None)

@@ -5,6 +5,7 @@ import random
 from collections.abc import Collection
 from functools import partial
 from itertools import pairwise
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -139,5 +140,27 @@ def test_a_lookup_waits_only_for_the_entries_of_its_own_name_and_inode(name: byt
         b.store.barrier = barrier
         await b.tree.gate.before_lookup(d, name)
         assert len(awaited) == count
+
+    run(test)
+
+
+@pytest.mark.parametrize("by", ["entries", "snapshot"])
+def test_a_reader_notices_that_a_file_which_it_has_read_has_got_a_holder(by: str) -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b, d = await workers(hosts)
+        ino = await b.create(d, b"file")
+        await b.publish()
+        await b.tree.gate.before_read(ino)
+        await b.delegations.release(b.delegations.own.current, [ino])
+        b.store.paused = by == "snapshot"
+        await a.store.barrier()
+        while not a.delegations.is_under_way(ino):
+            await a.append(ino, b"a")
+        if by == "snapshot":
+            with patch.object(type(b.store.engine), "_notify"):  # a snapshot calls no observer
+                b.store.leap()
+            b.delegations.state_replaced()
+        await b.tree.gate.before_read(ino)
+        assert b.volume.inode(ino).size == a.volume.inode(ino).size
 
     run(test)
