@@ -167,12 +167,12 @@ async def test_a_renewal_that_loses_every_race_does_not_extend_the_lease(
 
 
 @in_trio
-async def test_a_parent_is_revoked_even_if_its_busy_child_cannot_be_orphaned(
+async def test_a_parent_is_revoked_at_once_and_its_busy_child_is_orphaned_later(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     at = test_tokens.subject()
-    parent = await at.make()
-    child = await at.make(await at.tokens.authenticate(parent), num_uses=1_000)
+    parent = await at.make(ttl="1m")
+    child = await at.make(await at.tokens.authenticate(parent), num_uses=1_000, ttl="1h")
     commit = at.place.storage.commit
 
     async def commit_after_a_use(*arguments: Any) -> int:
@@ -184,8 +184,12 @@ async def test_a_parent_is_revoked_even_if_its_busy_child_cannot_be_orphaned(
     monkeypatch.setattr(at.place.storage, "commit", commit_after_a_use)
     with pytest.raises(errors.Conflict, match="a child of this token"):
         await ask(at.tokens, "update", "revoke-orphan", {"token": parent})
+    await at.tokens.tidy(at.clock.time_ns() + 120 * 10**9)  # past the parent's expiry; it loses too
     monkeypatch.undo()
     assert (await at.works(parent), await at.works(child)) == (False, True)
+    await at.tokens.tidy(at.clock.time_ns())
+    assert ((await at.ask(child, "read", "lookup-self")).data or {})["orphan"]
+    assert (len(at.ended), at.place.storage.names("orphaning/")) == (1, [])
 
 
 @in_trio

@@ -5,9 +5,10 @@
     child/PARENT/ID         whom a revocation takes with it
     expiry/SECONDS-ID       what `tidy` looks at
     ended/ID                a revocation that is under way: its children and leases may still be there
+    orphaning/ID            a revocation of this token alone that is under way: it may still have children
 
 A revocation removes a token first and then what hangs on it. If the node stops meanwhile, the rows `ended/`
-say what is left to do, and `tidy` of any node goes on.
+and `orphaning/` say what is left to do, and `tidy` of any node goes on.
 """
 
 import json
@@ -27,7 +28,7 @@ SECOND_NS: Final = 1_000_000_000
 SPENT: Final = -1  # of `uses`: the last one is under way, or was
 LAST_USE_S: Final = 60  # so long a request that has the last use can look its token up
 ATTEMPTS: Final = 50  # to change a row that others change at the same time
-_BATCH: Final = limits.TXN_OPS_MAX // 5  # tokens removed by one commit: each has five rows
+_BATCH: Final = limits.TXN_OPS_MAX // 6  # tokens removed by one commit: each has six rows
 _ALWAYS: Final = ("accessor", "policies", "path", "created_ns")  # fields without a default
 _SECRET_BYTES: Final = 24
 TOKEN_CHARACTERS: Final = len("hvs.") + _SECRET_BYTES * 4 // 3
@@ -152,10 +153,10 @@ class TokenRows:
         await self._storage.commit(changes, {**expected, f"id/{id_}": 0})
         return shown, token
 
-    async def change(self, found: StoredToken, token: Token) -> None:
-        """Conflict if somebody else has changed it."""
+    async def change(self, found: StoredToken, token: Token, *markers: str) -> None:
+        """Conflict if somebody else has changed it. `markers`: empty rows to write in the same commit."""
         changes: dict[str, bytes | None] = dict.fromkeys(_links(found.id, found.token))
-        changes |= dict.fromkeys(_links(found.id, token), b"")
+        changes |= dict.fromkeys((*_links(found.id, token), *markers), b"")
         await self._storage.commit(
             {**changes, f"id/{found.id}": _packed(token)}, {f"id/{found.id}": found.revision}
         )
@@ -176,12 +177,16 @@ class TokenRows:
         return [child for id_ in ids for child in self._storage.names(f"child/{id_}/")]
 
     async def revoke_alone(self, found: StoredToken) -> None:
-        """Ends a token; its children become orphans."""
-        await self.change(found, replace(found.token, uses=SPENT))  # it can have no more children
-        while children := self._storage.names(f"child/{found.id}/", limit=_BATCH):
+        """Ends a token; its children become orphans. If that fails halfway, `tidy` completes it."""
+        # Spent, it can have no more children. Its expiry would revoke those that are still linked to it.
+        await self.change(found, replace(found.token, uses=SPENT, expires_ns=0), f"orphaning/{found.id}")
+        await self._remove_alone(found.id)
+
+    async def _remove_alone(self, id_: str) -> None:
+        while children := self._storage.names(f"child/{id_}/", limit=_BATCH):
             for child in children:
-                await self._orphan(found.id, child)
-        await self._finish(await self._remove([found.id]))
+                await self._orphan(id_, child)
+        await self._finish(await self._remove([id_]))
 
     async def _orphan(self, parent: str, child: str) -> None:
         """Retries by itself: the parent is spent already, so the client cannot repeat its request."""
@@ -194,7 +199,9 @@ class TokenRows:
             with suppress(errors.Conflict):
                 await self.change(known, replace(known.token, parent=""))
                 return
-        raise errors.Conflict("a child of this token is used by too many at once")
+        raise errors.Conflict(
+            "the token is revoked; a child of this token is busy and will be orphaned later"
+        )
 
     async def _remove(self, ids: Sequence[str], due_ns: int = 0) -> list[tuple[str, str]]:
         """Ends these alone; (ID, accessor) of each that there was. With `due_ns` only what has expired by
@@ -213,7 +220,7 @@ class TokenRows:
                 expected[f"id/{id_}"] = entry.revision
             gone.append((id_, token.accessor))
             changes |= dict.fromkeys((f"id/{id_}", f"accessor/{token.accessor}", *_links(id_, token)))
-            changes[f"ended/{id_}"] = token.accessor.encode()
+            changes |= {f"ended/{id_}": token.accessor.encode(), f"orphaning/{id_}": None}
         if changes:
             await self._storage.commit(changes, expected)
         return gone
@@ -226,6 +233,9 @@ class TokenRows:
 
     async def tidy(self, now_ns: int) -> None:
         """Ends what has expired, and brings revocations to an end that were interrupted."""
+        for id_ in self._storage.names("orphaning/", limit=_BATCH):
+            with suppress(errors.Conflict):  # a child is still busy
+                await self._remove_alone(id_)
         end = f"expiry/{now_ns // SECOND_NS:012d}-"
         while rows := list(
             islice(takewhile(lambda path: path <= end, self._storage.walk("expiry/")), _BATCH)
