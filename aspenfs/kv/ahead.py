@@ -218,7 +218,8 @@ class Ahead:
         """Waits until the work up to `position`, by default all, is applied locally or lost."""
         last = self.position if position is None else position
         if last > self.settled:
-            self.flush(last)
+            assert self._queue is not None  # the end of a life settles all of its work
+            self._queue.send_now(last)
             await self._wait_until(lambda: self.settled >= last)
 
     async def wait(self, position: int | None = None) -> None:

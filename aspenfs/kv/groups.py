@@ -6,9 +6,8 @@ applied. Only the writer row decides what took effect. Not here: evaluating and 
 """
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from itertools import chain
 from typing import Final, NamedTuple, Protocol
 
 from aspenfs import errors, limits
@@ -39,6 +38,9 @@ class Link(Protocol):
     def chunk_bytes(self, operations: Sequence[Operation]) -> int:
         """The size of the chunks that these operations name."""
 
+    def is_prepared(self, operations: Sequence[Operation]) -> bool:
+        """Whether these operations may be proposed without `prepare`."""
+
     async def prepare(self, operations: Sequence[Operation]) -> None:
         """Returns when these operations may be proposed: a majority has their chunks. Any AspenError."""
 
@@ -64,6 +66,10 @@ class Accepted(NamedTuple):
     accepted_ns: int
 
 
+def _operations_of(batch: Iterable[Accepted]) -> list[Operation]:
+    return [operation for one in batch for operation in one.operations]
+
+
 class GroupQueue:
     """All methods run in one thread. Others may read the public attributes."""
 
@@ -84,6 +90,7 @@ class GroupQueue:
         self._not_before_ns = 0  # for the next group that is not due
         self._in_flight = self._stalled_ns = 0
         self._must_repeat = self._is_closed = False
+        self._is_idle = False  # `run` has nothing to send, and no timer
 
     @property
     def has_room(self) -> bool:
@@ -108,13 +115,24 @@ class GroupQueue:
             or self._size_bytes + self._chunk_bytes >= limits.AHEAD_BYTES_MAX // 4
         ):
             self.flush(accepted.position)
-        elif len(self._unsent) == 1:
+        elif self._is_idle:
             self._wake.set()
 
     def flush(self, position: int) -> None:
         if position > self._due:
             self._due = position
             self._wake.set()
+
+    def send_now(self, position: int) -> None:
+        """As `flush`. If no group is under way, the first one is proposed in this call: the caller is about
+        to wait for it, and a switch to `run` would cost a pass of the event loop."""
+        unsent = self._unsent
+        is_free = len(unsent) == len(self._queue) and not (self._must_repeat or self.abandoned)
+        if is_free and self._link.is_prepared(_operations_of(unsent)):
+            self._propose_batch(self._take_batch())
+            if unsent:
+                self._wake.set()
+        self.flush(position)
 
     def drop_applied(self, position: int) -> None:
         queue, unsent, counters = self._queue, self._unsent, self.counters
@@ -152,16 +170,22 @@ class GroupQueue:
             elif self.abandoned:
                 self._revoke()
             elif not self._unsent:
-                await wake.wait()
+                await self._wait_for_work(wake)
             elif (delay_ns := self._delay_ns(self._unsent[0])) > 0:
                 await self._link.wait(wake, delay_ns / 1e9)
             else:
-                # All that is unsent goes now, even if it takes several groups.
-                self._due, self._delayed_weight = self._unsent[-1].position, 0
-                self._not_before_ns = self._clock.monotonic_ns() + limits.GROUP_INTERVAL_MS * _NS_PER_MS
                 await self._send(self._take_batch())
                 if self._unsent:
                     await self._link.wait(wake, 0)  # other tasks run between two groups
+
+    async def _wait_for_work(self, wake: Signal) -> None:
+        """Sleeps through the interval after a group, so that `add` need not wake this task each time."""
+        if (rest_ns := self._not_before_ns - self._clock.monotonic_ns()) > 0:
+            await self._link.wait(wake, rest_ns / 1e9)
+        else:
+            self._is_idle = True
+            await wake.wait()
+            self._is_idle = False
 
     def _revoke(self) -> None:
         self._must_repeat = True
@@ -177,8 +201,10 @@ class GroupQueue:
         return at_ns - self._clock.monotonic_ns()
 
     def _take_batch(self) -> list[Accepted]:
-        """The next transactions that fit into one group, at least one."""
+        """The next transactions that fit into one group, at least one. The rest becomes due."""
         unsent, batch = self._unsent, list[Accepted]()
+        self._due, self._delayed_weight = unsent[-1].position, 0
+        self._not_before_ns = self._clock.monotonic_ns() + limits.GROUP_INTERVAL_MS * _NS_PER_MS
         weight = size_bytes = 0
         fences: tuple[Compare, ...] = ()
         while unsent:
@@ -195,10 +221,13 @@ class GroupQueue:
 
     async def _send(self, batch: Sequence[Accepted]) -> None:
         try:
-            await self._link.prepare(list(chain.from_iterable(one.operations for one in batch)))
+            await self._link.prepare(_operations_of(batch))
         except errors.AspenError as error:
             self._note_stall(error)
-            return
+        else:
+            self._propose_batch(batch)
+
+    def _propose_batch(self, batch: Sequence[Accepted]) -> None:
         self.stall = None
         if not (self.abandoned or self._is_closed):
             for group in self._groups(batch):
@@ -217,7 +246,7 @@ class GroupQueue:
 
     def _groups(self, batch: Sequence[Accepted]) -> list[tuple[Command, bytes]]:
         if len(batch) > 1 and not self._engine.may_journal:
-            group = self._group(batch, fold(chain.from_iterable(one.operations for one in batch)))
+            group = self._group(batch, fold(_operations_of(batch)))
             if len(group[1]) <= limits.TXN_BYTES_MAX:  # folding spells out the holes that edits leave
                 return [group]
         return [self._group((one,), one.operations) for one in batch]

@@ -79,6 +79,9 @@ class MemberStore(ProcessTasks):
     def chunk_bytes(self, operations: Sequence[Operation]) -> int:
         return 0
 
+    def is_prepared(self, operations: Sequence[Operation]) -> bool:
+        return self.process.machine.rng.random() < 0.5
+
     async def prepare(self, operations: Sequence[Operation]) -> None:
         """Now and then it takes time, as pushing chunks does."""
         rng = self.process.machine.rng

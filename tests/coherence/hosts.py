@@ -20,6 +20,7 @@ import trio.testing
 
 from aspenfs import errors
 from aspenfs.filesystem.check import Check, Problem
+from aspenfs.filesystem.layout import named_by
 from aspenfs.filesystem.volume import Volume
 from aspenfs.kv import commands
 from aspenfs.kv.ahead import Ahead
@@ -86,6 +87,9 @@ class HostLink:
 
     def chunk_bytes(self, operations: Sequence[Operation]) -> int:
         return 0
+
+    def is_prepared(self, operations: Sequence[Operation]) -> bool:
+        return self.stall is None and not any(named_by(operations))
 
     async def prepare(self, operations: Sequence[Operation]) -> None:
         if self.stall is not None:

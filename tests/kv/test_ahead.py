@@ -80,6 +80,21 @@ async def test_a_caller_that_waits_is_not_delayed(store: HostStore, other: HostS
 
 
 @with_a_life
+async def test_a_caller_that_waits_proposes_its_group_itself_unless_one_is_under_way(
+    store: HostStore, other: HostStore
+) -> None:
+    assert store.ahead._queue is not None
+    for data in (b"a", b"b"):
+        write(store, data)
+        store.ahead._queue.send_now(store.ahead.position)
+        assert store.ahead.group_count == 1
+    await store.ahead.wait()
+    write(store, b"c")  # no caller waits for this one
+    await trio.sleep(2 * limits.GROUP_INTERVAL_MS / 1000)
+    assert (value(other), store.ahead.group_count) == (b"abc", 3)
+
+
+@with_a_life
 async def test_steady_work_makes_one_group_an_interval(store: HostStore, other: HostStore) -> None:
     for _ in range(50):
         write(store, b"a")

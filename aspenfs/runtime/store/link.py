@@ -19,6 +19,7 @@ class NodeLink:
         self._consensus = consensus
         self._nursery: trio.Nursery
         self.check, self.prepare, self.propose = writer.check, writer.prepare, writer.submit
+        self.is_prepared = writer.is_prepared
 
     def start(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery

@@ -13,7 +13,7 @@ from typing import Final
 import trio
 
 from aspenfs.errors import AspenError, NoQuorum, NoSpace, SyncFailed
-from aspenfs.filesystem import references
+from aspenfs.filesystem import layout, references
 from aspenfs.kv import commands
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
@@ -80,6 +80,9 @@ class CommandWriter:
         if not self._health.is_sound or self._space.is_refusing:
             self._health.check_sound()
             self._space.check(operations)
+
+    def is_prepared(self, operations: Sequence[Operation]) -> bool:
+        return not (self._is_congested or any(layout.named_by(operations)))
 
     async def prepare(self, operations: Sequence[Operation]) -> None:
         await self._prepare(Command(commands.TXN, 0, None, ((), operations, ())))

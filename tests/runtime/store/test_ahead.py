@@ -55,6 +55,7 @@ def hold_groups_back(store: NodeStore) -> trio.Event:
     """As chunks do that are on their way, until the event is set."""
     arrived = trio.Event()
     store._writer._before_propose = lambda _: arrived.wait()
+    vars(store._link)["is_prepared"] = lambda _: False
     return arrived
 
 
