@@ -5,9 +5,6 @@ rare peak that is a loss: whoever caused one calls `give_back` when it is over.
 """
 
 import ctypes
-from typing import Final
-
-_M_ARENA_MAX: Final = -8  # mallopt(3)
 
 
 def give_back() -> None:
@@ -18,10 +15,3 @@ def give_back() -> None:
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
         trim(ctypes.c_size_t(0))
-
-
-def share_between_threads() -> None:
-    """Makes glibc create no further arenas: each would keep the large buffers that its thread freed."""
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None:
-        mallopt(_M_ARENA_MAX, 1)

@@ -19,7 +19,6 @@ from aspenfs.limits import OBJECT_GRACE_S
 from aspenfs.runtime.bucket import settings
 from aspenfs.runtime.bucket.buckets import Buckets
 from aspenfs.runtime.chunks.replicator import ChunkReplicator
-from aspenfs.runtime.machine import free_memory
 from aspenfs.runtime.machine.repeating import repeat
 from aspenfs.runtime.objects import rows
 from aspenfs.seams import Clock, Entropy, PeerRequests
@@ -84,7 +83,6 @@ class Objects:
         from aspenfs.runtime.objects.catalog import Catalog
         from aspenfs.runtime.objects.tier import Tier
 
-        free_memory.share_between_threads()
         replicator = self._replicator
         catalog = Catalog(self._store, self._buckets, self._entropy, self._in_thread)
         tier = Tier(catalog, replicator, self._peers, self._clock, nursery, is_in_use=self._is_in_use,
