@@ -4,9 +4,13 @@ Every implementation passes `tests/runtime/bucket/test_port.py`.
 """
 
 import re
-from typing import Final, NamedTuple, Protocol
+from collections.abc import Callable
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 from aspenfs import errors
+
+T = TypeVar("T")
+Read = Callable[[int], bytes]  # blocks, and returns exactly so many further bytes
 
 _URL: Final = re.compile(r"s3://([A-Za-z0-9][\w.-]{2,254})((?:/[\w.=-]+)+)/?", re.ASCII)
 _PREFIX_BYTES_MAX: Final = 512  # half of the longest key in S3
@@ -63,6 +67,11 @@ class Bucket(Protocol):
 
     async def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
         """Exactly `length` (> 0) bytes, or the rest of the object. NotFound; OutOfRange if it is shorter."""
+
+    async def stream(self, name: str, offset: int, length: int, consume: Callable[[Read], T]) -> T:
+        """As `get`, without a buffer for the whole range: returns what `consume` makes of its pieces.
+
+        `consume` may run in any thread. It starts again with each retry, so it must have no side effects."""
 
     async def delete(self, name: str) -> None:
         """Succeeds also if there is no such object."""

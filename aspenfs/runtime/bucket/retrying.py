@@ -24,7 +24,7 @@ from aspenfs.limits import (
     BUCKET_RETRY_AFTER_S_MAX,
 )
 from aspenfs.runtime.bucket.logins import Login
-from aspenfs.runtime.bucket.port import Address, Listed
+from aspenfs.runtime.bucket.port import Address, Listed, Read
 
 if TYPE_CHECKING:
     from aspenfs.runtime.bucket.s3 import S3
@@ -66,6 +66,9 @@ class S3Bucket:
 
     async def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
         return await self._request(lambda s3: s3.get(name, offset, length), self._others, length or 0)
+
+    async def stream(self, name: str, offset: int, length: int, consume: Callable[[Read], T]) -> T:
+        return await self._request(lambda s3: s3.stream(name, offset, length, consume), self._others, length)
 
     async def delete(self, name: str) -> None:
         with suppress(errors.NotFound):

@@ -13,17 +13,20 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from email.utils import parsedate_to_datetime
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import urllib3.exceptions
 from botocore import exceptions as boto
 from botocore.parsers import ResponseParserError
+from botocore.utils import parse_timestamp
 
 from aspenfs import errors
 from aspenfs.limits import BUCKET_ANSWER_BYTES_MAX, BUCKET_PAGE_NAMES, KIB
 from aspenfs.runtime.bucket.logins import Login
-from aspenfs.runtime.bucket.port import Address, Listed
+from aspenfs.runtime.bucket.port import Address, Listed, Read
 from aspenfs.runtime.bucket.session import make_client
+
+T = TypeVar("T")
 
 _PIECE_BYTES: Final = 512 * KIB
 _LOG_IN: Final = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
@@ -88,6 +91,26 @@ class S3:
             self._client.put_object(**self._object(name), Body=body, **more)
 
     def get(self, name: str, offset: int, length: int | None) -> bytes:
+        if length is not None:
+            return self.stream(name, offset, length, lambda read: read(length))
+        with self._download(name, offset, None) as (body, size):
+            return bytes(body.read(BUCKET_ANSWER_BYTES_MAX if size is None else None))
+
+    def stream(self, name: str, offset: int, length: int, consume: Callable[[Read], T]) -> T:
+        def read(count: int) -> bytes:
+            piece: bytes = body.read(count)
+            if len(piece) < count:
+                raise self._unavailable("breaks off its answers")
+            return piece
+
+        with self._download(name, offset, length) as (body, size):
+            if size is not None and size < length:
+                raise errors.OutOfRange(f"{self._address.url}/{name} is too short")
+            return consume(read)
+
+    @contextmanager
+    def _download(self, name: str, offset: int, length: int | None) -> Iterator[tuple[Any, int | None]]:
+        """The body of a GET, and its size if the store states one."""
         last = "" if length is None else offset + length - 1
         more = {"Range": f"bytes={offset}-{last}"} if offset or length else {}
         with self._translated(name, (404, 416)):
@@ -100,12 +123,7 @@ class S3:
                         f"{self._address} sends other bytes than were requested; "
                         "check that the store and its proxies support range requests"
                     )
-                data: bytes = answer["Body"].read(most if size is None else None)
-        if length is not None and len(data) < length:
-            if size is None:  # nothing proves that the object ends here
-                raise self._unavailable("breaks off its answers")
-            raise errors.OutOfRange(f"{self._address.url}/{name} is too short")
-        return data
+                yield answer["Body"], size
 
     def delete(self, name: str) -> None:
         with self._translated(name, (404,)):
@@ -121,7 +139,7 @@ class S3:
                     Bucket=self._address.bucket, Prefix=root + prefix, MaxKeys=BUCKET_PAGE_NAMES, **more
                 )
                 found = [
-                    Listed(one["Key"][len(root) :], one["Size"], int(one["LastModified"].timestamp() * 1e9))
+                    Listed(one["Key"][len(root) :], one["Size"], _time_ns(one["LastModified"]))
                     for one in page.get("Contents", ())
                     if one["Key"] != root + after and not one["Key"].endswith("/")  # consoles make "folders"
                 ]
@@ -196,6 +214,10 @@ class S3:
 
 def _base64(data: bytes) -> str:
     return base64.b64encode(data).decode()
+
+
+def _time_ns(date: str) -> int:
+    return int(parse_timestamp(date).timestamp() * 1e9)
 
 
 def _seconds(retry_after: str) -> float:

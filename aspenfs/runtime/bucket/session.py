@@ -12,13 +12,15 @@ import botocore.session
 from botocore.config import Config
 from botocore.configprovider import ConfiguredEndpointProvider
 from botocore.exceptions import BotoCoreError
+from botocore.utils import determine_content_length
 
 from aspenfs import errors
-from aspenfs.limits import BUCKET_PUTS_MAX, BUCKET_REQUESTS_MAX
+from aspenfs.limits import BUCKET_PUTS_MAX, BUCKET_REQUESTS_MAX, KIB
 from aspenfs.runtime.bucket.logins import ENDPOINT, Login
 from aspenfs.runtime.bucket.port import Address
 
 _REGION: Final = "us-east-1"  # what stores without regions expect in a signature
+_SMALL_BODY_BYTES: Final = 64 * KIB
 _SETTINGS: Final = {
     "AWS_PROFILE": "profile",
     "AWS_CONFIG_FILE": "config_file",
@@ -68,6 +70,9 @@ def make_client(address: Address, login: Login, stall_s: float) -> Any:
         response_checksum_validation="when_required",
         user_agent_extra="aspenfs",
     )
+    # Every download would spend a tenth of its CPU time on parsing a date that only listings need.
+    session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=str)
+    session.register("before-sign.s3.PutObject", _send_small_body_at_once)
     return session.create_client(
         "s3",
         region_name=address.region or _REGION,
@@ -77,3 +82,9 @@ def make_client(address: Address, login: Login, stall_s: float) -> Any:
         aws_session_token=login.get("AWS_SESSION_TOKEN"),
         config=config,
     )
+
+
+def _send_small_body_at_once(request: Any, **_: object) -> None:
+    """`Expect: 100-continue` costs a round trip, which is worth it only before a large body."""
+    if determine_content_length(request.data) <= _SMALL_BODY_BYTES:
+        del request.headers["Expect"]

@@ -5,6 +5,7 @@ here: when any of these steps is taken.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import trio
@@ -24,7 +25,7 @@ from aspenfs.kv.types import (
     merge,
     prefix_end,
 )
-from aspenfs.limits import OBJECT_CHUNKS_MAX
+from aspenfs.limits import OBJECT_CHUNKS_MAX, SMALL_CHUNK_BYTES
 from aspenfs.runtime.bucket import settings
 from aspenfs.runtime.bucket.buckets import Buckets
 from aspenfs.runtime.objects import format as fmt
@@ -49,7 +50,7 @@ def points_at(digest: bytes, object_id: bytes, operator: int = EQUAL) -> Compare
 
 
 class Catalog:
-    """All methods belong to the loop's thread; encryption and hashing run in others."""
+    """All methods belong to the loop's thread; bulk encryption and hashing run in others."""
 
     def __init__(self, store: Store, buckets: Buckets, entropy: Entropy, in_thread: InThread) -> None:
         self._in_thread = in_thread
@@ -133,7 +134,9 @@ class Catalog:
         if place in self.buckets.in_doubt:  # the address may lead to another store by now
             await self.buckets.confirm(place)
         manifest = Manifest.of_chunks(place, self._entropy.random_bytes(ID_BYTES), chunks.items())
-        body = await self._in_thread(fmt.seal, self.key(place), manifest, chunks.values())
+        seal = partial(fmt.seal, self.key(place), manifest, chunks.values())
+        # A small object is sealed in less time than a thread takes to start.
+        body = seal() if manifest.size < SMALL_CHUNK_BYTES else await self._in_thread(seal)
         chunks.clear()
         try:
             await bucket.put(manifest.name, body)
@@ -154,13 +157,14 @@ class Catalog:
         if self.buckets.is_abandoned(first.place):
             return {}
         key, size = self.key(first.place), last.offset + last.length + TAG_BYTES - first.offset
+        bucket, consume = self.buckets.bucket(first.place), partial(fmt.open_chunks, key, wanted)
         try:
-            data = await self.buckets.bucket(first.place).get(rows.name_of(first.object), first.offset, size)
+            chunks = await bucket.stream(rows.name_of(first.object), first.offset, size, consume)
         except (errors.NotFound, errors.OutOfRange):
             return {}
         self.downloads += 1
         self.downloaded_bytes += size
-        return dict(await self._in_thread(fmt.open_chunks, key, wanted, data, first.offset))
+        return chunks
 
 
 class _Pages:

@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from aspenfs.blobs.format import digest_of
 from aspenfs.filesystem.locations import Location
 from aspenfs.limits import OBJECT_CHUNKS_MAX
+from aspenfs.runtime.bucket.port import Read
 from aspenfs.runtime.objects.rows import ENTRY, HEAD_BYTES, TAG_BYTES, Manifest
 
 TABLE_END_MAX: Final = HEAD_BYTES + OBJECT_CHUNKS_MAX * ENTRY.size + TAG_BYTES
@@ -41,12 +42,18 @@ def seal(key: bytes, manifest: Manifest, chunks: Iterable[bytes]) -> bytearray:
     return body
 
 
-def open_chunks(key: bytes, wanted: Mapping[bytes, Location], data: bytes, start: int) -> dict[bytes, bytes]:
-    """The chunks in `data`, which was read from offset `start` of one object. Damaged chunks are left out."""
-    cipher, view, chunks = _cipher(key, next(iter(wanted.values())).object), memoryview(data), {}
-    for digest, (_, _, offset, length) in wanted.items():
+def open_chunks(key: bytes, wanted: Mapping[bytes, Location], read: Read) -> dict[bytes, bytes]:
+    """Chunks of one object, without the damaged ones. `read` begins at the lowest wanted offset."""
+    first = min(wanted.values())
+    cipher, position, chunks = _cipher(key, first.object), first.offset, {}
+    for (_, _, offset, length), digest in sorted(zip(wanted.values(), wanted, strict=True)):
+        if offset > position:
+            read(offset - position)
+        elif offset < position:  # only damaged rows overlap
+            continue
+        position = offset + length + TAG_BYTES
         try:
-            chunk = cipher.decrypt(_nonce(offset), view[offset - start :][: length + TAG_BYTES], digest)
+            chunk = cipher.decrypt(_nonce(offset), read(length + TAG_BYTES), digest)
         except InvalidTag:
             continue
         if digest_of(chunk) == digest:

@@ -1,5 +1,6 @@
 """The Bucket port in memory, for tests under virtual time."""
 
+import io
 from collections import Counter
 from collections.abc import Callable
 
@@ -7,7 +8,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.limits import BUCKET_PAGE_NAMES
-from aspenfs.runtime.bucket.port import Listed
+from aspenfs.runtime.bucket.port import Listed, Read, T
 
 
 class MemoryBucket:
@@ -39,6 +40,9 @@ class MemoryBucket:
         if offset + (length or 0) > len(self.objects[name]):
             raise errors.OutOfRange(f"{self.url}/{name} is too short")
         return self.objects[name][offset:][:length]
+
+    async def stream(self, name: str, offset: int, length: int, consume: Callable[[Read], T]) -> T:
+        return consume(io.BytesIO(await self.get(name, offset, length)).read)
 
     async def delete(self, name: str) -> None:
         await self._request("delete")

@@ -28,6 +28,8 @@ def test_an_object_is_read_whole_and_in_ranges(bucket: Bucket) -> None:
     assert trio.run(bucket.get, "objects/x") == data
     for offset, length in ((0, 1), (0, len(data)), (5, 2_000_000), (len(data) - 1, 1), (77, None)):
         assert trio.run(bucket.get, "objects/x", offset, length) == data[offset:][:length]
+    pieces = trio.run(bucket.stream, "objects/x", 5, 2_000_003, lambda read: [read(2_000_000), read(3)])
+    assert pieces == [data[5:2_000_005], data[2_000_005:2_000_008]]
 
 
 @pytest.mark.parametrize(("offset", "length"), [(0, 6), (3, 3), (9, 1)])

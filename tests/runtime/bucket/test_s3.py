@@ -69,6 +69,20 @@ def test_passing_faults_are_retried(proxy: Proxy) -> None:
     assert not proxy.once
 
 
+def test_a_stream_that_breaks_off_is_consumed_again_from_its_start(proxy: Proxy) -> None:
+    proxy.once.extend([half_body, unmeasured_half])
+    with opened(proxy) as bucket:
+        pieces = trio.run(bucket.stream, "x", 10, 21_000, lambda read: [read(7_000) for _ in range(3)])
+    assert b"".join(pieces) == DATA[10:21_010]
+
+
+def test_only_a_large_upload_waits_for_permission_to_send_its_body(proxy: Proxy) -> None:
+    with opened(proxy) as bucket:
+        for data in DATA, DATA * 10:
+            trio.run(bucket.put, "z", data)
+    assert ["Expect" in request.headers for request in proxy.requests] == [False, True]
+
+
 def test_retry_after_is_waited_for(proxy: Proxy) -> None:
     proxy.once.append(error(503, "SlowDown", "1"))
     with opened(proxy) as bucket:
