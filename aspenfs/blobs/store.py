@@ -115,6 +115,11 @@ class BlobStore:
         """Keeps a verified chunk in memory for a while, whether it is on the disk or not."""
         self._cache.add(digest, chunk)
 
+    def release(self, digest: bytes) -> None:
+        """Takes a chunk out of memory, if the disk has it."""
+        if self.has(digest):
+            self._cache.drop(digest)
+
     def recall(self, digest: bytes) -> bytes | None:
         """The chunk, if it is in memory."""
         return self._cache.get(digest)

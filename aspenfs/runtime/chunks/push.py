@@ -11,7 +11,7 @@ All methods run in the loop's thread. What is between two awaits is atomic.
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import Final
+from typing import Final, Literal
 
 import trio
 
@@ -26,6 +26,7 @@ from aspenfs.limits import (
     CHUNK_PUSH_QUEUE_MAX,
     CHUNK_PUSH_REQUESTS_MAX,
     PROPOSAL_TIMEOUT_MS,
+    SMALL_CHUNK_BYTES,
 )
 from aspenfs.runtime.chunks import wire
 from aspenfs.runtime.chunks.wire import BATCH_BYTES_MAX, CHUNK_OVERHEAD, PutResult
@@ -40,6 +41,9 @@ PAUSE_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0)  # after a failure, before the 
 FULL_NS: Final = 2 * 10**9  # a peer without room is sent nothing for so long
 # What a node has answered is relied on for so long: its pin, which began later, outlasts the proposal.
 FRESH_NS: Final = CHUNK_PIN_S * 10**9 // 4
+SPREAD_S: Final = 0.1  # copies that no writer waits for gather so long, and share a request and a sync
+
+Recipients = Literal["all", "majority", "none"]
 
 
 def has_majority(configuration: Configuration, holders: Collection[int]) -> bool:
@@ -97,6 +101,7 @@ class Pusher:
         self._nursery: trio.Nursery | None = None
         self._chunks: dict[bytes, _Chunk] = {}
         self._queues: dict[int, _Peer] = {}
+        self._to_spread: list[_Chunk] = []
         self._held_bytes = 0
         self.pushed_bytes = self.pushed_chunks = 0  # acknowledged, each peer counted
         self.active_ns = 0  # when something was pushed here last
@@ -120,10 +125,21 @@ class Pusher:
     def __contains__(self, digest: bytes) -> bool:
         return self._fresh(digest) is not None
 
-    def push(self, digest: bytes, data: bytes, *, to_all: bool = True) -> None:
-        """Starts sending a new chunk to all connected members, or to just enough for a majority."""
-        if digest not in self:
-            self._begin(digest, len(data), data, None if to_all else self._least_busy_majority())
+    def push(self, digest: bytes, data: bytes, recipients: Recipients = "all") -> None:
+        """Sends a new chunk to `recipients` now, and a small one to the other members within SPREAD_S."""
+        is_small = len(data) < SMALL_CHUNK_BYTES
+        if digest in self or (recipients == "none" and not is_small):
+            return
+        chunk = self._begin(digest, len(data), data)
+        if recipients == "all" or self._nursery is None:
+            self._offer(chunk, self._members(), ask=False)
+            return
+        if recipients == "majority":
+            self._offer(chunk, self._least_busy_majority(), ask=False)
+        if is_small:
+            if not self._to_spread:
+                self._nursery.start_soon(self._spread)
+            self._to_spread.append(chunk)
 
     def forget(self, digest: bytes) -> None:
         """Discards the confirmations of a chunk, whose holders may have evicted it since."""
@@ -140,6 +156,7 @@ class Pusher:
             chunk = self._fresh(digest)
             if chunk is None:
                 chunk = self._begin(digest, self._length(digest), None)
+                self._offer(chunk, self._members(), ask=True)  # an old chunk may be on their disks too
             if chunk.settled.is_set() and not has_majority(self._configuration(), chunk.holders):
                 chunk.settled = trio.Event()  # the voters are others now
             if not chunk.settled.is_set():
@@ -192,12 +209,7 @@ class Pusher:
     def _renew(self, chunk: _Chunk) -> None:
         """Asks those who were not asked: they were not connected, or no voters yet."""
         configuration = self._configuration()
-        connected = self._peers.connected()
-        for node in {*configuration.voters, *configuration.outgoing}:
-            if node in connected and not (
-                node in chunk.queued or node in chunk.holders or node in chunk.full or node == self._node
-            ):
-                self._enqueue(node, chunk, chunk.data is None)
+        self._offer(chunk, {*configuration.voters, *configuration.outgoing}, ask=chunk.data is None)
         self._keep_here([chunk])
 
     def _keep_here(self, chunks: list[_Chunk]) -> None:
@@ -248,18 +260,28 @@ class Pusher:
                 chosen.add(node)
         return chosen
 
-    def _begin(self, digest: bytes, size: int, data: bytes | None, only: set[int] | None = None) -> _Chunk:
-        """Without `data`, the others are asked first: what was here before may be there too."""
+    def _members(self) -> set[int]:
+        configuration = self._configuration()
+        return {*configuration.voters, *configuration.outgoing, *configuration.learners}
+
+    def _offer(self, chunk: _Chunk, nodes: set[int], *, ask: bool) -> None:
+        """Queues a chunk for those connected nodes that lack it. `ask`: first ask whether they have it."""
+        lacking = nodes - chunk.queued - chunk.holders - chunk.full - {self._node}
+        for node in sorted(lacking & self._peers.connected()):
+            self._enqueue(node, chunk, ask)
+
+    async def _spread(self) -> None:
+        await trio.sleep(SPREAD_S)
+        chunks, self._to_spread, members = self._to_spread, [], self._members()
+        for chunk in chunks:
+            self._offer(chunk, members, ask=False)
+
+    def _begin(self, digest: bytes, size: int, data: bytes | None) -> _Chunk:
         self.active_ns = now = self._now()
         chunk = self._chunks[digest] = _Chunk(digest, size, now)
         if data is not None and self._held_bytes + size <= CHUNK_PUSH_BYTES_MAX:
             chunk.data = data
             self._held_bytes += size
-        configuration = self._configuration()
-        members = only or {*configuration.voters, *configuration.outgoing, *configuration.learners}
-        for node in self._peers.connected():
-            if node in members and node != self._node:
-                self._enqueue(node, chunk, data is None)
         while len(self._chunks) > CHUNK_FACTS_MAX:
             oldest = self._chunks.pop(next(iter(self._chunks)))
             if not oldest.users and not oldest.settled.is_set():

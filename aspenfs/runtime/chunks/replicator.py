@@ -7,7 +7,7 @@ through. Which rules make the parts safe together is in docs/design/chunk-replic
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, Literal, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import trio
 
@@ -26,7 +26,7 @@ from aspenfs.runtime.chunks import wire
 from aspenfs.runtime.chunks.fetch import Fetcher
 from aspenfs.runtime.chunks.garbage import GarbageSearch
 from aspenfs.runtime.chunks.pins import Pins
-from aspenfs.runtime.chunks.push import Pusher
+from aspenfs.runtime.chunks.push import Pusher, Recipients
 from aspenfs.runtime.chunks.receive import Receiver
 from aspenfs.runtime.chunks.repair import DELAY_S, Repair
 from aspenfs.runtime.chunks.room import PeerRoom
@@ -34,8 +34,6 @@ from aspenfs.seams import Clock, PeerRequests
 
 LACKS_TIMEOUT_S: Final = 5.0
 _BUSY_NS: Final = 10**9  # since somebody read or wrote
-
-Recipients = Literal["all", "majority", "none"]
 
 
 class ReplicationStatus(NamedTuple):
@@ -67,7 +65,7 @@ class Remote(ObjectTier, Protocol):
     def added(self, digest: bytes, data: bytes, is_new: bool) -> None:
         """A writer has put this chunk on this node. `is_new`: the disk did not have it."""
 
-    def recipients(self, digest: bytes, size: int) -> Recipients:
+    def recipients(self, digest: bytes) -> Recipients:
         """The nodes to which an added chunk is sent at once."""
 
     async def wait_for_uploads(self, digests: Sequence[bytes]) -> None:
@@ -139,9 +137,7 @@ class ChunkReplicator:
         # What is named already needs no push: who names it again compares the count. And what was here,
         # but is not named, may be on the others too: they are asked before it is proposed.
         if is_new and references.count(self.store, digest) <= 0:
-            recipients = "all" if self.objects is None else self.objects.recipients(digest, len(data))
-            if recipients != "none":
-                self.pusher.push(digest, data, to_all=recipients == "all")
+            self.pusher.push(digest, data, self.objects.recipients(digest) if self.objects else "all")
         return digest
 
     @property

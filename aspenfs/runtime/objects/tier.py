@@ -5,6 +5,7 @@ cache, and with upload=through at close(2) and fsync(2). Readers wait only for c
 """
 
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -17,15 +18,10 @@ from aspenfs.filesystem import references
 from aspenfs.filesystem.layout import BLOB_PREFIX
 from aspenfs.filesystem.locations import LOCATION_AT, Location, location_in
 from aspenfs.kv.types import Event, cut, exists, merge
-from aspenfs.limits import (
-    OBJECT_CHUNKS_MAX,
-    OBJECT_GRACE_S,
-    OBJECT_QUEUE_MAX,
-    OBJECT_WAIT_S,
-    SMALL_CHUNK_BYTES,
-)
+from aspenfs.limits import OBJECT_CHUNKS_MAX, OBJECT_GRACE_S, OBJECT_QUEUE_MAX, OBJECT_WAIT_S
 from aspenfs.runtime.bucket import settings
-from aspenfs.runtime.chunks.replicator import ChunkReplicator, Recipients
+from aspenfs.runtime.chunks.push import Recipients
+from aspenfs.runtime.chunks.replicator import ChunkReplicator
 from aspenfs.runtime.machine.repeating import repeat
 from aspenfs.runtime.objects import generations, rows, strays
 from aspenfs.runtime.objects.backlog import Backlog
@@ -42,6 +38,7 @@ logger = logging.getLogger(__name__)
 PERIOD_S: Final = 1.0
 SWEEP_S: Final = 6 * 3600.0
 _UNBORROWED_A_STEP: Final = 16  # chunks, in memory together
+_RECENT_MAX: Final = 8  # fetched chunks that stay in memory for their readers although the disk has them
 HEDGE_S: Final = 1.0  # a reader waits so long for the object store before the other nodes' caches are tried
 
 
@@ -65,6 +62,7 @@ class Tier:
         self._unstored: dict[int, dict[bytes, None]] = {}  # by inode, in the order of the writes
         self._inodes: dict[bytes, set[int]] = {}  # the inverse
         self._to_sweep: set[int] = set()  # the targets since the last sweep
+        self._recent: deque[bytes] = deque()
         self.waits = 0  # of writers, for a full cache
         nursery.start_soon(self.uploader.run)
         nursery.start_soon(repeat, IDLE_S, self.cache.step)
@@ -109,8 +107,8 @@ class Tier:
         elif self._is_borrowed(digest) and len(self._borrowed) < OBJECT_QUEUE_MAX:
             self._borrowed.add(digest)
 
-    def recipients(self, digest: bytes, size: int) -> Recipients:
-        if size < SMALL_CHUNK_BYTES or digest not in self.uploader or self.uploader.failure is not None:
+    def recipients(self, digest: bytes) -> Recipients:
+        if digest not in self.uploader or self.uploader.failure is not None:
             return "all"
         return "none" if self.writes_through and self._bypass.is_open else "majority"
 
@@ -239,6 +237,9 @@ class Tier:
             )
         self._keep(digest, data)
         self._replicator.chunk_store.remember(digest, data)
+        self._recent.append(digest)
+        if len(self._recent) > _RECENT_MAX:
+            self._replicator.chunk_store.release(self._recent.popleft())
         return data
 
     # --- upkeep ---

@@ -134,6 +134,18 @@ async def test_a_fetched_chunk_is_freed_without_a_collection_of_cycles():
         assert counts[0] == counts[1]
 
 
+@pytest.mark.parametrize(("is_full", "kept"), [(False, 8), (True, 12)])
+@virtual
+async def test_a_reader_leaves_only_its_latest_chunks_in_memory_if_the_disk_has_the_others(is_full, kept):
+    async with site(cache_bytes=256 * MIB) as s:
+        pieces = chunks(12)
+        await s.store(f=pieces)
+        s[1].full = is_full
+        for piece in pieces:
+            await s[1].replicator.fetch(digest_of(piece))
+        assert [piece for piece in pieces if s[1].blobs.recall(digest_of(piece))] == pieces[-kept:]
+
+
 async def check(node, *, read):
     flaws = []
 

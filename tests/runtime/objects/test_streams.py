@@ -1,5 +1,5 @@
 # mypy: allow-untyped-defs, allow-untyped-calls, no-check-untyped-defs
-"""Large chunks: which copies are saved, and that enough remain."""
+"""Which copies of chunks are saved or delayed, and that enough remain."""
 
 from itertools import count
 
@@ -11,7 +11,7 @@ from aspenfs.cluster.types import Configuration
 from aspenfs.filesystem.references import References
 from aspenfs.limits import MIB, OBJECT_BYTES, SMALL_CHUNK_BYTES
 from aspenfs.runtime.chunks import wire
-from aspenfs.runtime.chunks.push import RENEW_S
+from aspenfs.runtime.chunks.push import RENEW_S, SPREAD_S
 from aspenfs.runtime.objects.bypass import PATIENCE_S, REST_S
 from tests.runtime.chunks.blob_cluster import chunk, on_disk, until
 from tests.runtime.objects.sites import chunks, site, virtual
@@ -57,13 +57,27 @@ async def test_a_stream_goes_to_a_majority_while_the_store_is_slow_or_refuses(de
         assert not any(s[2].has(piece) or s[3].has(piece) for piece in await write_ahead(s[1], 20))
 
 
+@pytest.mark.parametrize("data", [chunk(2), LARGE], ids=["small", "large"])
 @virtual
-async def test_a_write_that_waits_for_its_commit_does_not_wait_for_the_store():
+async def test_a_write_that_waits_for_its_commit_does_not_wait_for_the_store(data):
     async with site(3, upload="through") as s:
         s.bucket.delay_s = 5
-        with trio.fail_after(PATIENCE_S / 2):
-            await s[1].create(b"f", LARGE)
-        assert len(holders(s, LARGE)) >= 2
+        with trio.fail_after(SPREAD_S / 2):
+            await s[1].create(b"f", data)
+        assert len(holders(s, data)) >= 2
+
+
+@pytest.mark.parametrize(("upload", "at_once"), [("through", 0), ("behind", 1)])
+@virtual
+async def test_copies_of_small_chunks_that_no_writer_needs_are_sent_later_and_together(upload, at_once):
+    async with site(3, upload=upload) as s:
+        for piece in (pieces := chunks(5)):
+            s[1].replicator.put(piece)
+            await trio.sleep(SPREAD_S / 10)
+            assert s[2].has(piece) + s[3].has(piece) == at_once
+        await trio.sleep(SPREAD_S)
+        assert all(node.has(*pieces) for node in s)
+        assert sum(kind == wire.PUT for _, _, kind, _ in s.network.requests) <= at_once * len(pieces) + 2
 
 
 @pytest.mark.parametrize("voters", [3, 5])

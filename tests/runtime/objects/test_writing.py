@@ -144,6 +144,8 @@ async def test_the_leader_uploads_for_a_dead_writer_but_not_for_a_slow_one():
         assert s.bucket.requests["put"] == 1
         s.bucket.delay_s = 0
         await s[2].create(b"dead", chunk(2))
+        await until(lambda: all(node.has(chunk(2)) for node in s))
+        assert not s.location(chunk(2))
         s.kill(s[2])
         await trio.sleep(1)
         damage(s[1], chunk(2))
