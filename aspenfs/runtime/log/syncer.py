@@ -135,6 +135,7 @@ class Syncer:
             if self._requested:
                 self._begin()  # first of all: the disk need not wait for what we do now
             self._synced(ticket, index)
+        self._wal.mark_synced()
 
     def _count(self, began: int) -> None:
         self.last_ns = self._clock() - began

@@ -22,6 +22,7 @@ during an fdatasync. An append waits for more only when a segment is full and th
 import contextlib
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from aspenfs.errors import Busy, Closed, NoSpace, StorageError, SyncFailed, TxnTooLarge
@@ -47,6 +48,7 @@ from aspenfs.seams import Disk, DiskFile
 __all__ = ["Frame", "Kind", "PendingSync", "Report", "Wal", "verify"]
 
 SEGMENT_BYTES_MIN: Final = 4 * KIB
+_kind: Final = itemgetter(0)  # of a frame
 
 
 class PendingSync(NamedTuple):
@@ -217,8 +219,7 @@ class Wal:
             return
         size, last, hard_state = self._checked(frames)
         tail = self._tail
-        entries = any(kind <= ENTRY_KIND_MAX for kind, *_ in frames)
-        if size > tail.room(entries=entries):
+        if size > tail.room(entries=min(map(_kind, frames)) <= ENTRY_KIND_MAX):
             self._roll(size)
         begin = self._begin() if tail.end == FIRST_FRAME else None
         tail.write(frames, self._last_index, begin)
@@ -339,7 +340,9 @@ class Wal:
                     file.datasync()
             except OSError as error:
                 raise self._die(error) from error
-            return self._sync_ended(pending)
+            index = self._sync_ended(pending)
+            self.mark_synced()
+            return index
 
     def begin_sync(self) -> "PendingSync | None":
         """The first half of `sync`, for a caller that syncs `files` itself and then calls `end_sync`. Does
@@ -356,13 +359,21 @@ class Wal:
         return pending
 
     def end_sync(self, pending: "PendingSync", error: OSError | None) -> int:
-        """Ends a sync whose files are durable or gave `error`. Returns and raises like `sync`."""
+        """Ends a sync whose files are durable or gave `error`. Returns and raises like `sync`.
+
+        The caller calls `mark_synced` once it has reported the sync to those who wait for it."""
         try:
             if error is not None:
                 raise self._die(error) from error
             return self._sync_ended(pending)
         finally:
             self._sync_lock.release()
+
+    def mark_synced(self) -> None:
+        """Records in the log how far it is durable, unless a later frame does."""
+        with self._lock:
+            if self._dead is None:
+                self._mark(self._synced)
 
     def abandon_sync(self) -> None:
         """As if `begin_sync` had not been called."""
@@ -392,7 +403,6 @@ class Wal:
             self._synced = self._clean = target
             index = self._synced_index = self._sync_floor  # lower if a truncation came meanwhile
             self._update_synced_hint(target)
-            self._mark(target)
         for segment in full:
             segment.file.close()
         if self._pool.failure is not None:
