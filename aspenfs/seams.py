@@ -83,3 +83,15 @@ class PeerRequests(Protocol):
 
     def connected(self) -> Set[int]:
         """The nodes to which a connection is up."""
+
+
+class PeerCallbacks(PeerRequests, Protocol):
+    """The same requests without a task. `done` is called once, with the answer or an exception."""
+
+    def start_request(
+        self, to: int, kind: str, body: Any, done: Callable[[Any], object], *, timeout_s: float
+    ) -> bool:
+        """False, and no effect, if the request would have to wait. The timeout may be a second late."""
+
+    def handle_at_once(self, kind: str, handler: Callable[[Any, Any, Callable[[Any], None]], None]) -> None:
+        """As `handle`. The handler gets the sender's id, the body and `done`; it cannot be cancelled."""

@@ -375,7 +375,6 @@ class Node:
                             "chunks.check": patient(objects_check.handle),
                             **cluster.handlers, **self.chunks.handlers}  # fmt: skip
                 control = ControlServer(
-                    self.store,
                     partial(self.status, with_paths=True),
                     {method: ControlCommand(handler) for method, handler in handlers.items()},
                     *self.trees.control(),

@@ -1,7 +1,7 @@
 """Waiting for the FUSE descriptor in trio's place, when nothing is runnable in trio.
 
-The only file that looks at trio's private parts; `private_parts_missing` tells whether they are where
-this file expects them. Who waits, and what happens between waits, is `loop.py`.
+It uses private parts of trio, as `polling.py` does; `private_parts_missing` tells whether they are where
+the two files expect them. Who waits, and what happens between waits, is `loop.py`.
 """
 
 import os
@@ -11,6 +11,8 @@ from time import monotonic
 from typing import Any, Final
 
 import trio
+
+from aspenfs import polling
 
 SPIN_US: Final = 50  # default bound of the spin before a blocking wait
 
@@ -37,17 +39,17 @@ class Runnable(trio.abc.Instrument):
 class Waiter:
     """Says whether the FUSE descriptor is readable, or whether trio must run first.
 
-    Blocks in place of trio, on the FUSE descriptor and trio's own epoll together, when nothing is
-    runnable. Uses trio's private parts: make one only where `private_parts_missing` found nothing amiss.
+    When nothing is runnable, it blocks in place of trio, on the FUSE descriptor and the loop's poller, and
+    runs the poller's callbacks. Make one only where `private_parts_missing` found nothing amiss.
     """
 
     def __init__(
         self, fd: int, runnable: set[trio.lowlevel.Task], spin_us: int, no_spin: Callable[[], bool]
     ) -> None:
-        runner: Any = getattr(trio.lowlevel.current_task(), "_runner")  # noqa: B009 – private
+        poller = polling.current_poller()
+        assert poller is not None
         self._runnable = runnable
-        self._next_deadline = runner.deadlines.next_deadline
-        self._sleep_time = runner.clock.deadline_to_sleep_time
+        self._sleep_s, self._dispatch = poller.sleep_s, poller.dispatch
         self._spin_s = spin_us / 1e6 if (os.cpu_count() or 1) > 1 else 0.0
         self._no_spin = no_spin
         self._spins_to_skip = 0
@@ -55,7 +57,7 @@ class Waiter:
         self._fd = fd
         self._epoll = select.epoll()
         self._epoll.register(fd, select.EPOLLIN)
-        self._epoll.register(runner.io_manager._epoll.fileno(), select.EPOLLIN)  # noqa: SLF001 – of trio
+        self._epoll.register(poller.fileno(), select.EPOLLIN)
         self._poll = self._epoll.poll
         self.visited_s = monotonic()
 
@@ -66,7 +68,7 @@ class Waiter:
         """True: read now. False: visit trio, then ask again. May block when trio has nothing to do.
 
         `task` is the caller's trio task. `settling`: what is runnable is not all known, so do not block.
-        Atomic for trio; other threads run while it blocks or spins.
+        No task runs meanwhile, but callbacks do; other threads run while it blocks or spins.
         """
         now_s = monotonic()
         if self._runnable or settling:
@@ -74,25 +76,27 @@ class Waiter:
                 return False
             ready = self._poll(0, 2)
             return bool(ready) and (ready[0][0] == self._fd or ready[-1][0] == self._fd)
-        sleep_s = self._sleep_time(self._next_deadline())
-        if sleep_s <= 0.0 or now_s - self.visited_s > _VISIT_S:
-            return False
         # A handler of the caller's may just have cancelled it: then nothing would end the wait.
-        if task._cancel_status.effectively_cancelled:  # noqa: SLF001 – of trio
-            return False
-        ready = self._spin(now_s) if self._spin_s and not self._no_spin() else []
-        if not ready:
-            ready = self._poll(min(sleep_s, _BLOCK_S_MAX), 2)
-            woken_s = monotonic()
-            if woken_s - now_s > _SLICE_S:
-                self.visited_s = woken_s  # asleep, not serving: trio was owed nothing meanwhile
-        fuse_ready = trio_ready = False
-        for fd, _ in ready:
-            if fd == self._fd:
-                fuse_ready = True
-            else:
-                trio_ready = True
-        return fuse_ready and (not trio_ready or monotonic() - self.visited_s <= _SLICE_S)
+        while not task._cancel_status.effectively_cancelled:  # noqa: SLF001 – of trio
+            sleep_s = self._sleep_s()
+            if sleep_s <= 0.0 or now_s - self.visited_s > _VISIT_S:
+                break
+            ready = self._spin(now_s) if self._spin_s and not self._no_spin() else []
+            if not ready:
+                ready = self._poll(min(sleep_s, _BLOCK_S_MAX), 2)
+                woken_s = monotonic()
+                if woken_s - now_s > _SLICE_S:
+                    self.visited_s = woken_s  # asleep, not serving: trio was owed nothing meanwhile
+            fuse_ready, trio_ready = False, not ready
+            for fd, _ in ready:
+                if fd == self._fd:
+                    fuse_ready = True
+                else:
+                    trio_ready = self._dispatch(0) or bool(self._runnable)
+            now_s = monotonic()
+            if fuse_ready or trio_ready:
+                return fuse_ready and (not trio_ready or now_s - self.visited_s <= _SLICE_S)
+        return False
 
     def _spin(self, now_s: float) -> list[tuple[int, int]]:
         """Polls for a bounded time; after misses, skips up to `_SPIN_BACKOFF_MAX` waits.
@@ -117,17 +121,7 @@ class Waiter:
 
 def private_parts_missing() -> str | None:
     """Looks for each private part of trio that `Waiter` uses, in the running loop. None: all there."""
-    task = trio.lowlevel.current_task()
-    runner = getattr(task, "_runner", None)
-    if getattr(runner, "is_guest", None) is not False:
-        return "not trio's own run loop (guest mode)"
-    if not isinstance(getattr(getattr(runner, "io_manager", None), "_epoll", None), select.epoll):
-        return "trio does not wait by epoll"
-    clock = getattr(runner, "clock", None)
-    if type(clock).__name__ != "SystemClock" or not hasattr(clock, "deadline_to_sleep_time"):
-        return "trio does not run on the system clock"
-    if not callable(getattr(getattr(runner, "deadlines", None), "next_deadline", None)):
-        return "trio keeps its deadlines elsewhere"
-    if not isinstance(getattr(getattr(task, "_cancel_status", None), "effectively_cancelled", None), bool):
+    status = getattr(trio.lowlevel.current_task(), "_cancel_status", None)
+    if not isinstance(getattr(status, "effectively_cancelled", None), bool):
         return "trio keeps its cancel status elsewhere"
-    return None
+    return polling.private_parts_missing()

@@ -12,6 +12,7 @@ from aspenfs.events.topics.ports import Chunks
 from aspenfs.events.topics.service import Topics
 from aspenfs.events.topics.upkeep import Upkeep
 from aspenfs.kv.store import Store
+from aspenfs.kv.types import Compare, Operation
 from aspenfs.sim.cluster import Cluster
 from aspenfs.sim.process import Process
 from aspenfs.sim.scheduler import MS, SECOND
@@ -46,6 +47,8 @@ class Nodes:
 class Node(ProcessStore):
     """`Host`, `Entropy`, and as much of `Store` and `Chunks` as topics with small payloads use."""
 
+    alone = False
+
     def __init__(self, nodes: Nodes, process: Process) -> None:
         super().__init__(process)
         self._nodes = nodes
@@ -60,6 +63,14 @@ class Node(ProcessStore):
 
     async def send(self, node: int, envelope: Any) -> Any:
         return await self._request(node, lambda topics: topics.sequencer.submit(envelope))
+
+    def start_send(self, node: int, envelope: Any, done: Done) -> bool:
+        self.serve(lambda: self.send(node, envelope), done)
+        return True
+
+    def start_txn(self, compares: Sequence[Compare], then: Sequence[Operation], done: Done) -> bool:
+        self.serve(lambda: self.txn(compares, then), done)
+        return True
 
     async def announce(self, node: int, waiters: Sequence[Any]) -> None:
         await self._request(node, lambda topics: topics.sequencer.waitlist.replace(self.node_id, waiters))

@@ -28,7 +28,7 @@ def _make(resources: Resources) -> TopicsTree:
     chunks = CountedChunks(resources.volume)
     topics = Topics(resources.store, chunks, resources.clock, SystemEntropy(), NodeHost(resources))
     if resources.peers is not None:
-        resources.peers.handle(ENVELOPE, lambda _, envelope: topics.sequencer.submit(envelope))
+        resources.peers.handle_at_once(ENVELOPE, lambda _, fields, done: topics.sequencer.post(fields, done))
         resources.peers.handle(WAITERS, topics.sequencer.waitlist.replace)
     return TopicsTree(topics, resources)
 

@@ -8,7 +8,7 @@ from typing import Any
 from aspenfs.events.stream.notices import View
 from aspenfs.filesystem.volume import Volume
 from aspenfs.kv.store import Store
-from aspenfs.seams import Clock, PeerRequests
+from aspenfs.seams import Clock, PeerCallbacks
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Tree, Usage
 
@@ -31,7 +31,7 @@ class Resources:
     gid: int = 0
     node_names: Callable[[], Mapping[int, str]] = dict  # of all members, by node id
     has_network: bool = False  # other nodes can join this one while it is mounted
-    peers: PeerRequests | None = None  # asking other nodes
+    peers: PeerCallbacks | None = None  # asking other nodes
     unseal: str | None = None  # file with what opens the secrets at the start
     hooks_file: str = ""  # says what hooks may do on this host
     state_directory: str = ""  # of this node, on its disk

@@ -63,7 +63,6 @@ class Daemon:
         self._token, self._scope = trio.lowlevel.current_trio_token(), trio.CancelScope()
         with self._scope:
             self.server = ControlServer(
-                self.store,
                 self._status,
                 kv_commands(self.store, SystemClock()),
                 {method: Command(handler) for method, handler in (self._extra or {}).items()},

@@ -5,13 +5,14 @@ leader fails, the same envelope goes to the next leader.
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.events.topics.model import BATCH_BYTES_MAX
-from aspenfs.events.topics.ports import Host
+from aspenfs.events.topics.ports import Done, Host
 from aspenfs.events.topics.sequencer import GATHER_NS_MAX, Envelope, Promise, Reply, Sequencer
 from aspenfs.limits import MIB, PROPOSAL_TIMEOUT_MS
 from aspenfs.seams import Clock, Entropy
@@ -19,8 +20,6 @@ from aspenfs.seams import Clock, Entropy
 _REQUEST_BYTES: Final = 2_048  # added to the size of each request, which bounds their number too
 _QUEUE_BYTES_MAX: Final = 128 * MIB  # a largest batch from each connection of the control socket
 _RETRY_S: Final = 0.05
-
-Done = Callable[[Any], object]  # gets the result of a request, or its exception; must not raise
 
 
 @dataclass(slots=True)
@@ -40,6 +39,7 @@ class Courier:
         self._queue_bytes = self._serial = self._expected = 0
         self._gathered = host.event()
         self._is_running = False
+        self._is_quiet = True  # requests come one at a time
 
     async def ask(self, *request: Any, size: int = 0) -> Any:
         """The result of a request of `requests.py`, once committed. NoQuorum: it may yet take effect."""
@@ -51,19 +51,50 @@ class Courier:
             letter.is_abandoned = True
 
     def post(self, request: Sequence[Any], size: int, done: Done) -> _Letter:
-        """As `ask`, for a caller without a task. `done` is called in a later turn of the loop. Overloaded."""
+        """As `ask`, for a caller without a task. Overloaded."""
         if self._queue_bytes > _QUEUE_BYTES_MAX:
             raise errors.Overloaded("too many requests for topics wait on this node")
         deadline_ns = self._clock.monotonic_ns() + PROPOSAL_TIMEOUT_MS * 1_000_000
         letter = _Letter(request, size + _REQUEST_BYTES, deadline_ns, done)
+        if self._is_quiet and not self._is_running and self._start_alone(letter):
+            return letter
         self._queue.append(letter)
         self._queue_bytes += letter.size
         if len(self._queue) == self._expected:
             self._gathered.set()
         if not self._is_running:
             self._is_running = True
-            self._host.spawn(self._run)
+            self._host.spawn(partial(self._run, []))
         return letter
+
+    def _start_alone(self, letter: _Letter) -> bool:
+        """Sends a lone request at once, which saves a task. `_run` deals with anything but a result."""
+        envelope, leader = self._envelope([letter]), self._host.leader()
+
+        def ended(reply: Any) -> None:
+            try:
+                self._serial, (result,) = reply
+                outcome = _outcome(*result)
+            except (TypeError, ValueError):  # an error, or a reply without a result
+                self._host.spawn(partial(self._run, [letter], envelope))
+                return
+            self._is_running = bool(self._queue)
+            if self._is_running:
+                self._host.spawn(partial(self._run, []))
+            letter.done(outcome)
+
+        self._is_running = True
+        if leader == self._node:
+            is_started = self._sequencer.start(envelope, ended)
+        else:
+            is_started = bool(leader) and self._host.start_send(leader, tuple(envelope), ended)
+        if not is_started:
+            self._is_running = False
+        return is_started
+
+    def _envelope(self, letters: Sequence[_Letter]) -> Envelope:
+        requests = [letter.request for letter in letters]
+        return Envelope(self._node, self._serial, self._entropy.random_bytes(12), requests)
 
     def _take(self) -> list[_Letter]:
         taken: list[_Letter] = []
@@ -76,16 +107,17 @@ class Courier:
                 size += letter.size
         return taken
 
-    async def _run(self) -> None:
+    async def _run(self, taken: list[_Letter], envelope: Envelope | None = None) -> None:
+        """Delivers `taken`, then the queue. `envelope`: in which `taken` was sent before."""
         try:
-            taken: list[_Letter] = []
             while taken := taken or self._take():
                 began_ns = self._clock.monotonic_ns()
                 try:
-                    self._serial, results = await self._deliver(taken)
-                    outcomes = [_error(name, value) if name else value for name, value in results]
+                    self._serial, results = await self._deliver(envelope or self._envelope(taken), taken)
+                    outcomes = [_outcome(*result) for result in results]
                 except Exception as error:  # each caller raises it, and logs it if it is a bug
                     outcomes = [error] * len(taken)
+                envelope, self._is_quiet = None, len(taken) == 1 and not self._queue
                 for letter, outcome in zip(taken, outcomes, strict=False):
                     letter.done(outcome)
                 del taken[: len(outcomes)]
@@ -102,10 +134,8 @@ class Courier:
         self._expected, self._gathered = len(self._queue) + answered, self._host.event()
         await self._host.wait(self._gathered, min(round_trip_ns // 2, GATHER_NS_MAX) / 1e9)
 
-    async def _deliver(self, letters: Sequence[_Letter]) -> Reply:
-        host, requests = self._host, [letter.request for letter in letters]
-        envelope = Envelope(self._node, self._serial, self._entropy.random_bytes(12), requests)
-        cause = "there is no leader"
+    async def _deliver(self, envelope: Envelope, letters: Sequence[_Letter]) -> Reply:
+        host, cause = self._host, "there is no leader"
         while self._clock.monotonic_ns() < letters[-1].deadline_ns:
             try:
                 if (leader := host.leader()) == self._node:
@@ -120,6 +150,9 @@ class Courier:
         )
 
 
-def _error(name: str, message: str) -> Exception:
-    kind: type[Exception] = getattr(errors, name, errors.RemoteFailure)
-    return kind.__new__(kind, message)  # some constructors want more than the message
+def _outcome(error_name: str, value: Any) -> Any:
+    """The value, or the error whose message it is."""
+    if not error_name:
+        return value
+    kind: type[Exception] = getattr(errors, error_name, errors.RemoteFailure)
+    return kind.__new__(kind, value)  # some constructors want more than the message

@@ -4,7 +4,7 @@ Topics and groups are decoded once, changed in place, and written back if they d
 partition share rows, and only their keys can be read before the commit. A draft is made between two awaits.
 """
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
@@ -34,7 +34,7 @@ class Draft:
         written_ms, token = rows.unpack(clock.value) if clock else (0, 0)
         self._token: int = token
         self.now_ms: int = max(now_ms, written_ms)
-        self.chunks: Counter[bytes] = Counter()  # changes of their reference counts
+        self.chunks: dict[bytes, int] = defaultdict(int)  # changes of their reference counts
         self._relied_on = {rows.CLOCK: clock.mod_revision if clock else 0}
         self._read: dict[bytes, bytes | None] = {}
         self._rows: dict[bytes, bytes | Topic | Group | None] = {}

@@ -6,6 +6,8 @@ from typing import Any, Protocol
 from aspenfs.kv.types import Compare, Operation, TxnResult
 from aspenfs.kv.watch import Signal
 
+Done = Callable[[Any], object]  # gets a result or an exception, once; must not raise
+
 
 class Host(Protocol):
     def event(self) -> Signal: ...
@@ -21,6 +23,12 @@ class Host(Protocol):
 
     async def send(self, node: int, envelope: Any) -> Any:
         """What `Sequencer.submit` returns or raises on another node. PeerUnreachable after a few seconds."""
+
+    def start_send(self, node: int, envelope: Any, done: Done) -> bool:
+        """`send` without a task. False, and no effect, if it would have to wait before it sends."""
+
+    def start_txn(self, compares: Sequence[Compare], then: Sequence[Operation], done: Done) -> bool:
+        """Commits a transaction without a task. False, and no effect, if that is not possible now."""
 
     async def announce(self, node: int, waiters: Sequence[Any]) -> None:
         """Calls `Waitlist.replace` for this node on another node. PeerUnreachable after a few seconds."""

@@ -99,7 +99,8 @@ def sweep(draft: Draft) -> bool:
             operations += 2 + len(digests)
             if operations > _SWEEP_OPS_MAX:
                 return True
-            draft.chunks.subtract(digests)
+            for digest in digests:
+                draft.chunks[digest] -= 1
             draft.set(key, None)
             draft.set(upload, None)
     return len(old) == _REMOVED_MAX

@@ -6,12 +6,13 @@ with its changes, and an envelope that comes again gets them again (docs/design/
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.events.topics import requests, rows
 from aspenfs.events.topics.draft import Draft
-from aspenfs.events.topics.ports import Chunks, Host
+from aspenfs.events.topics.ports import Chunks, Done, Host
 from aspenfs.events.topics.waitlist import Waitlist
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.store import Store
@@ -20,6 +21,7 @@ from aspenfs.kv.watch import Signal
 from aspenfs.seams import Clock
 
 _ATTEMPTS: Final = 16  # at a transaction whose compare fails
+_SUPERSEDED: Final = "another envelope of that node has arrived"
 GATHER_NS_MAX: Final = 10_000_000  # that a courier or the sequencer waits for more requests
 
 
@@ -89,42 +91,67 @@ class Sequencer:
     def __init__(self, store: Store, chunks: Chunks, clock: Clock, host: Host) -> None:
         self._store, self._chunks, self._clock, self._host = store, chunks, clock, host
         self.time = LogTime(store, clock)
-        self._waiting: dict[int, tuple[Envelope, Promise]] = {}  # the newest of each node
+        self._waiting: dict[int, tuple[Envelope, Done]] = {}  # the newest of each node
         self.waitlist = Waitlist(clock)
         self._is_running = False
-        self._direct: Signal | None = None  # while a caller commits its own envelope; set at the end of that
         self._expected: set[int] = set()  # busy nodes that have their reply and have sent nothing since
         self._gathered = host.event()
         self.transactions = self.conflicts = 0
 
     async def submit(self, fields: Sequence[Any]) -> Reply:
         """Returns when the envelope's changes are committed. After a ClusterError, send it again."""
-        envelope = Envelope(*fields)
-        if not self._is_running and self._direct is None and len(envelope.requests) == 1:
-            # Saves two turns of the loop. If the caller is cancelled, the next compare fails at worst.
-            self._direct = direct = self._host.event()
-            try:
-                return (await self._commit([envelope]))[0]
-            finally:
-                self._direct = None
-                direct.set()
-        self._expected.discard(envelope.node)
-        if not self._expected:
-            self._gathered.set()
-        if former := self._waiting.get(envelope.node):
-            former[1].keep(errors.OutcomeUnknown("another envelope of that node has arrived"))
         promise = Promise(self._host.event())
-        self._waiting[envelope.node] = envelope, promise
-        if not self._is_running:
-            self._is_running = True
-            self._host.spawn(self._run)
+        self.post(fields, promise.keep)
         reply: Reply = await promise.outcome()
         return reply
 
+    def post(self, fields: Sequence[Any], done: Done) -> None:
+        """As `submit`, for a caller without a task."""
+        envelope = Envelope(*fields)
+        if self.start(envelope, done):
+            return
+        self._expected.discard(envelope.node)
+        if not self._expected:
+            self._gathered.set()
+        former, self._waiting[envelope.node] = self._waiting.get(envelope.node), (envelope, done)
+        if former:
+            former[1](errors.OutcomeUnknown(_SUPERSEDED))
+        self._resume()
+
+    def _resume(self) -> None:
+        if self._waiting and not self._is_running:
+            self._is_running = True
+            self._host.spawn(self._run)
+
+    def start(self, envelope: Envelope, done: Done) -> bool:
+        """Proposes a lone request at once, which saves a task. False, and no effect, if that cannot be."""
+
+        def ended(result: Any) -> None:
+            self._is_running = False
+            if isinstance(result, errors.ClusterError):
+                done(result)
+            elif not isinstance(result, Exception) and result.succeeded:
+                self.transactions += 1
+                done(replies[0])
+            elif envelope.node in self._waiting:
+                done(errors.OutcomeUnknown(_SUPERSEDED))
+            else:
+                self._waiting[envelope.node] = envelope, done  # `_commit` drafts it again
+            self._resume()
+
+        if self._is_running or self._waiting or len(envelope.requests) != 1 or self._store.alone:
+            return False
+        self._is_running = True
+        with suppress(Exception):  # `_commit` meets the error again, and reports it
+            draft, replies = self._draft([envelope], 1)
+            if not draft.chunks and self._host.start_txn(*draft.transaction(), ended):
+                self.waitlist.remove(draft.served)
+                return True
+        self._is_running = False
+        return False
+
     async def _run(self) -> None:
         try:
-            if self._direct is not None:
-                await self._direct.wait()
             while self._waiting:
                 taken, self._waiting = list(self._waiting.values()), {}
                 began_ns = self._clock.monotonic_ns()
@@ -136,7 +163,7 @@ class Sequencer:
                     except Exception as error:  # each caller raises it, and logs it if it is a bug
                         outcomes = [error] * len(taken)
                     for outcome in outcomes:
-                        taken.pop(0)[1].keep(outcome)
+                        taken.pop(0)[1](outcome)
                 await self._gather(self._clock.monotonic_ns() - began_ns)
         finally:
             self._is_running = False
@@ -155,14 +182,7 @@ class Sequencer:
         limit, attempts = sum(len(envelope.requests) for envelope in envelopes), 0
         no_space, leases_ahead = "", True
         while attempts < _ATTEMPTS:
-            draft = Draft(self._store, self.time.now_ms(), self._clock.time_ns(), no_space)
-            replies, room = [], limit
-            for envelope in envelopes:
-                if room > 0:
-                    replies.append(_open(draft, envelope, room))
-                    room -= len(envelope.requests)
-            if leases_ahead:
-                self.waitlist.lease(draft)
+            draft, replies = self._draft(envelopes, limit, no_space, leases_ahead=leases_ahead)
             self.waitlist.remove(draft.served)  # before the commit, whose outcome may stay unknown
             compares, operations = draft.transaction()
             if no_space and _only_refuses(replies, operations):
@@ -186,6 +206,19 @@ class Sequencer:
             attempts += 1
             self.conflicts += 1
         raise errors.OutcomeUnknown("another node sequences the requests of topics")
+
+    def _draft(
+        self, envelopes: Sequence[Envelope], limit: int, no_space: str = "", *, leases_ahead: bool = True
+    ) -> tuple[Draft, list[Reply]]:
+        """Evaluates the first `limit` requests."""
+        draft, replies = Draft(self._store, self.time.now_ms(), self._clock.time_ns(), no_space), []
+        for envelope in envelopes:
+            if limit > 0:
+                replies.append(_open(draft, envelope, limit))
+                limit -= len(envelope.requests)
+        if leases_ahead:
+            self.waitlist.lease(draft)
+        return draft, replies
 
 
 def _only_refuses(replies: Sequence[Reply], operations: Sequence[Operation]) -> bool:

@@ -11,10 +11,10 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.events.topics import model, rows
 from aspenfs.events.topics.catalog import Catalog, page
-from aspenfs.events.topics.courier import Courier, Done
+from aspenfs.events.topics.courier import Courier
 from aspenfs.events.topics.group import Group, Receipt
 from aspenfs.events.topics.model import Delivery, GroupSettings, Message, Settings, Stored, check_number
-from aspenfs.events.topics.ports import Chunks, Host
+from aspenfs.events.topics.ports import Chunks, Done, Host
 from aspenfs.events.topics.sequencer import Sequencer
 from aspenfs.events.topics.waiting import Waiting
 from aspenfs.events.topics.waitlist import Waiter

@@ -23,7 +23,7 @@ from aspenfs.cluster.progress import ProgressView
 from aspenfs.cluster.raft import Raft
 from aspenfs.cluster.reads import Scope
 from aspenfs.cluster.replica import Replica
-from aspenfs.cluster.types import Configuration, Entry, EntryKind, HardState, Role, Snapshot
+from aspenfs.cluster.types import Configuration, Done, Entry, EntryKind, HardState, Role, Snapshot
 from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
@@ -228,13 +228,18 @@ class Consensus:
 
         After a cancellation the command may still be applied.
         """
-        waiter, is_idle = self._new_waiter(), self.replica.is_idle
-        self.replica.propose(encoded, (command, origin), waiter.resolve, repeatable=command.dedup is not None)
+        waiter = self._new_waiter()
+        self.submit(command, encoded, origin, waiter.resolve)
+        return await waiter.wait()
+
+    def submit(self, command: Command, encoded: bytes, origin: object, done: Done) -> None:
+        """As `propose`, but calls `done` with the result. Must not be called while an entry is applied."""
+        is_idle = self.replica.is_idle
+        self.replica.propose(encoded, (command, origin), done, repeatable=command.dedup is not None)
         if is_idle:
             self._guarded(self.replica.pump)  # saves a turn of the loop; there is no batch to wait for
         else:
             self.wake()
-        return await waiter.wait()
 
     def raise_level(self, known: Callable[[int], int]) -> bool:
         """Proposes the highest feature level that all members support; False if it is in effect already.

@@ -59,14 +59,15 @@ class Call:
 
 Handler = Callable[[Call], Awaitable[Any]]
 
-# (params, done) -> whether it has started the request; if not, the handler runs. It does not raise. In a
-# later turn of the loop it calls `done` once, with an exception or a small result.
-Shortcut = Callable[[Mapping[str, Any], Callable[[Any], None]], bool]
+# (params, client id, done) -> whether it has started the request; if not, the handler runs. It does not
+# raise. If it has, it calls `done` once, with an exception or a small result.
+Shortcut = Callable[[Mapping[str, Any], bytes, Callable[[Any], None]], bool]
 
 
 class Command(NamedTuple):
     """`ordered`: no later request of the connection starts before the handler calls `accepted` or ends.
     `lasting`: it goes on until it is cancelled, so a connection that is kept for short requests refuses it.
+    `shortcut_keeps_order`: later requests may start before the shortcut has called `done`.
 
     The handler's return value is the result: whatever msgpack carries. An AspenError that it raises
     goes to the client; anything else is logged as a bug.
@@ -76,3 +77,4 @@ class Command(NamedTuple):
     ordered: bool = False
     lasting: bool = False
     shortcut: Shortcut | None = None
+    shortcut_keeps_order: bool = False

@@ -31,15 +31,25 @@ CLIENT_ID_BYTES = 16
 SOCKET_PATH_BYTES_MAX = 107  # sun_path of Linux is 108 bytes with its closing NUL
 _BEFORE_ID, _BEFORE_ITEM = b"\x82\xa2id", b"\xa4item"  # msgpack: a map of two, and its keys
 
+# A new packer costs more than a small message. Several threads pack, so each takes one from this list.
+_idle_packers: list[msgpack.Packer] = []
+_REUSE_BYTES_MAX = 1 << 16  # a packer keeps the memory of its largest message
+
 Message = dict[str, Any]
 
 
 def pack(value: object) -> bytes:
     """InvalidArgument for what msgpack cannot carry."""
     try:
-        packed: bytes = msgpack.packb(value, use_bin_type=True)
+        packer = _idle_packers.pop()
+    except IndexError:
+        packer = msgpack.Packer()
+    try:
+        packed: bytes = packer.pack(value)
     except (TypeError, ValueError, OverflowError) as error:
         raise errors.InvalidArgument(f"a message cannot be packed: {error}") from None
+    if len(packed) <= _REUSE_BYTES_MAX:
+        _idle_packers.append(packer)
     return packed
 
 
@@ -76,7 +86,7 @@ class ItemFrames:
         return packed.join(pieces)
 
 
-def payload_size(header: bytes) -> int:
+def payload_size(header: bytes | bytearray) -> int:
     """How many bytes follow the header; ProtocolError where no message can be that long."""
     size = int.from_bytes(header, "big")
     if not 0 < size <= CONTROL_FRAME_BYTES_MAX:
@@ -84,7 +94,7 @@ def payload_size(header: bytes) -> int:
     return size
 
 
-def decode(payload: bytes) -> Message:
+def decode(payload: bytes | bytearray) -> Message:
     """The map in `payload`; ProtocolError for anything else.
 
     The bounds on arrays and maps keep a short message from announcing, level within level, arrays

@@ -21,8 +21,7 @@ from typing import Any, NamedTuple
 
 import trio
 
-from aspenfs import errors
-from aspenfs.kv.store import Store
+from aspenfs import errors, polling
 from aspenfs.limits import (
     CONTROL_CONNECTIONS_MAX,
     CONTROL_HELLO_SECONDS_MAX,
@@ -47,8 +46,8 @@ _LEAVING_SECONDS = 1  # clients tend to leave together
 class ControlServer:
     """Serves the status, and the commands of the daemon and of its trees, on one unix socket."""
 
-    def __init__(self, store: Store, status: Callable[[], Mapping[str, Any]],
-                 *commands: Mapping[str, Command], release: str = "") -> None:
+    def __init__(self, status: Callable[[], Mapping[str, Any]], *commands: Mapping[str, Command],
+                 release: str = "") -> None:
         async def answer_status(call: Call) -> Mapping[str, Any]:
             return status()
 
@@ -57,7 +56,7 @@ class ControlServer:
             if taken := self.commands.keys() & some.keys():
                 raise ValueError(f"control methods are taken: {', '.join(sorted(taken))}")
             self.commands.update(some)
-        self.release, self._store = release, store
+        self.release = release
         self._connections = 0
         self._feeds = Feeds()
         self._slow_one_left = trio.Event()
@@ -115,8 +114,7 @@ class ControlServer:
             await stream.send_all(protocol.encode({
                 "hello": protocol.GREETING, "version": hello.version, "release": self.release,
                 "pid": os.getpid()}))
-            connection = _Connection(stream, frames, self.commands, hello.client, peer, self._store,
-                                     spare=spare)
+            connection = _Connection(stream, frames, self.commands, hello.client, peer, spare=spare)
             try:
                 await connection.run(self._feeds)
             finally:
@@ -130,32 +128,47 @@ class ControlServer:
 class _Frames:
     """Messages out of a byte stream."""
 
-    __slots__ = ("_buffer", "_stream")
+    __slots__ = ("_buffer", "_fd")
 
     def __init__(self, stream: trio.SocketStream) -> None:
-        self._stream, self._buffer = stream, bytearray()
+        self._fd, self._buffer = stream.socket.fileno(), bytearray()
 
-    async def receive(self) -> protocol.Message | None:
-        """The next message, None at the end; a cancelled call loses nothing that came in."""
-        buffer, source = self._buffer, self._stream.socket
-        needed = protocol.HEADER_BYTES
-        while True:
-            if len(buffer) >= needed:
-                needed = protocol.HEADER_BYTES + protocol.payload_size(bytes(buffer[:protocol.HEADER_BYTES]))
-                if len(buffer) >= needed:
-                    payload = bytes(buffer[protocol.HEADER_BYTES:needed])
-                    del buffer[:needed]
-                    return protocol.decode(payload)
-            await trio.lowlevel.wait_readable(source)
+    async def receive(
+        self, take: Callable[[protocol.Message], bool] = lambda _: False
+    ) -> protocol.Message | None:
+        """The next message that `take` declines, None at the end; a cancelled call loses nothing.
+
+        `take` is a callback of `polling.serve`.
+        """
+        message = self._next(take)
+
+        def read() -> bool:
+            nonlocal message
             try:
-                received = os.read(source.fileno(), _RECEIVE_BYTES)
+                received = os.read(self._fd, _RECEIVE_BYTES)
             except BlockingIOError:
-                continue
+                return False
             except OSError as error:
                 raise trio.BrokenResourceError from error
-            if not received:
-                return None
-            buffer += received
+            self._buffer += received
+            message = self._next(take)
+            return message is not None or not received
+
+        if message is None:
+            await polling.serve(self._fd, read)
+        return message
+
+    def _next(self, take: Callable[[protocol.Message], bool]) -> protocol.Message | None:
+        buffer, header = self._buffer, protocol.HEADER_BYTES
+        while len(buffer) >= header:
+            end = header + protocol.payload_size(buffer[:header])
+            if len(buffer) < end:
+                break
+            message = protocol.decode(buffer[header:end])
+            del buffer[:end]
+            if not take(message):
+                return message
+        return None
 
 
 class _Peer(NamedTuple):
@@ -165,18 +178,19 @@ class _Peer(NamedTuple):
 
 
 class _Connection:
-    """An admitted client. One task reads and starts requests, one writes; each request is a task until it
-    ends or becomes a follower, unless its command has a shortcut."""
+    """An admitted client. Requests start as they are read, unless they must wait for an earlier one or for
+    the client. Each is a task until it ends or becomes a follower, unless its command has a shortcut."""
 
     def __init__(self, stream: trio.SocketStream, frames: _Frames, commands: Mapping[str, Command],
-                 client: bytes, peer: _Peer, store: Store, *, spare: bool) -> None:
+                 client: bytes, peer: _Peer, *, spare: bool) -> None:
         """`spare`: the connection is reserved for short requests."""
         self.client, self.peer, self._spare = client, peer, spare
-        self._store = store
         self._frames, self._commands = frames, commands
         self._running: dict[int, trio.CancelScope] = {}
         self.outbox = Outbox(stream)
-        self._shortcuts = Shortcuts(self.outbox)
+        self._shortcuts = Shortcuts(self.outbox, client)
+        self._accepted = trio.Event()  # of the last request: the next one may start
+        self._accepted.set()
 
     async def run(self, feeds: Feeds) -> None:
         """Until the client leaves or breaks the protocol (ProtocolError); what still ran is cancelled."""
@@ -206,47 +220,72 @@ class _Connection:
         connection.cancel()
 
     async def _read(self, nursery: trio.Nursery) -> None:
-        taskless = self._shortcuts.running
-        while (message := await self._received()) is not None:
-            if type(number := message.get("cancel")) is int:
-                if scope := self._running.get(number):
-                    scope.cancel()
-                elif number in taskless:
-                    self._shortcuts.cancel(number)
-                elif number in self._followers:
-                    self._followers.remove(number)
-                    self._end_follower(nursery, number, errors.Closed("cancelled"))
-                continue
-            request = protocol.read_request(message)
-            if self.outbox.waiting_count >= CONTROL_REQUESTS_MAX:
-                # A finished request no longer counts below, but its answer stays in memory until it is sent.
-                await self.outbox.wait_room()
-            if request.id in self._running or request.id in self._followers or request.id in taskless:
-                raise errors.ProtocolError(f"request {request.id} is still under way")
-            if len(self._running) + len(self._followers) + len(taskless) >= CONTROL_REQUESTS_MAX:
-                overloaded = errors.Overloaded(f"{CONTROL_REQUESTS_MAX} requests are under way here")
-                await self.outbox.send({"id": request.id, "error": protocol.encode_error(overloaded)})
-                continue
-            command = self._commands.get(request.method)
-            if command is not None and command.shortcut and self._shortcuts.start(request, command.shortcut):
-                continue
-            if command is not None and command.ordered and not self._store.alone:
-                # In a cluster a request has its place only once it is committed. Until then no later message
-                # is read, not even a cancel, so the request needs no task.
-                await self._answer(request, *await self._outcome(request, command, _nothing))
-                continue
-            accepted = trio.Event()
-            nursery.start_soon(self._run, request, command, accepted.set)
-            await accepted.wait()
+        while True:
+            message = await self._received(nursery)
+            if not self._accepted.is_set():
+                await self._accepted.wait()
+            if message is None:
+                return
+            if type(message.get("cancel")) is not int:
+                if self.outbox.waiting_count >= CONTROL_REQUESTS_MAX:
+                    # A finished request no longer counts, but its answer stays in memory until it is sent.
+                    await self.outbox.wait_room()
+                if self._is_full:
+                    overloaded = errors.Overloaded(f"{CONTROL_REQUESTS_MAX} requests are under way here")
+                    await self._answer(self._new_request(message), None, overloaded)
+                    continue
+            self._take(nursery, message)
 
-    async def _received(self) -> protocol.Message | None:
-        """The next message. None at the end, also where a spare connection is kept without a request."""
+    async def _received(self, nursery: trio.Nursery) -> protocol.Message | None:
+        """The next message that may have to wait. None at the end, or if a spare connection is idle."""
         while self._spare:
             with trio.move_on_after(CONTROL_SPARE_SECONDS_MAX):
                 return await self._frames.receive()
             if not self._running and not self._shortcuts.running and not self.outbox.is_busy:
                 return None
-        return await self._frames.receive()
+        return await self._frames.receive(partial(self._take_at_once, nursery))
+
+    @property
+    def _is_full(self) -> bool:
+        count = len(self._running) + len(self._followers) + len(self._shortcuts.running)
+        return count >= CONTROL_REQUESTS_MAX
+
+    def _take_at_once(self, nursery: trio.Nursery, message: protocol.Message) -> bool:
+        if not self._accepted.is_set() or self.outbox.is_busy or self._is_full:
+            return False
+        self._take(nursery, message)
+        return True
+
+    def _take(self, nursery: trio.Nursery, message: protocol.Message) -> None:
+        """Starts or cancels a request."""
+        if type(number := message.get("cancel")) is int:
+            self._cancel(nursery, number)
+            return
+        request = self._new_request(message)
+        command = self._commands.get(request.method)
+        accepted = trio.Event()
+        if command and command.shortcut and self._shortcuts.start(request, command.shortcut, accepted.set):
+            if not command.shortcut_keeps_order:
+                self._accepted = accepted
+        else:
+            self._accepted = accepted
+            nursery.start_soon(self._run, request, command, accepted.set)
+
+    def _new_request(self, message: protocol.Message) -> protocol.Request:
+        request = protocol.read_request(message)
+        number = request.id
+        if number in self._running or number in self._followers or number in self._shortcuts.running:
+            raise errors.ProtocolError(f"request {number} is still under way")
+        return request
+
+    def _cancel(self, nursery: trio.Nursery, number: int) -> None:
+        if scope := self._running.get(number):
+            scope.cancel()
+        elif number in self._shortcuts.running:
+            self._shortcuts.cancel(number)
+        elif number in self._followers:
+            self._followers.remove(number)
+            self._end_follower(nursery, number, errors.Closed("cancelled"))
 
     async def _run(self, request: protocol.Request, command: Command | None,
                    accepted: Callable[[], None]) -> None:
@@ -301,10 +340,6 @@ class _Connection:
                 log.exception("control: the result of method=%s cannot be sent", request.method)
                 error = errors.RemoteFailure(f"the result of {request.method} cannot be sent; see its log")
         await self.outbox.send({"id": request.id, "error": protocol.encode_error(error)})
-
-
-def _nothing() -> None:
-    """The `accepted` of a request that runs in the reading task."""
 
 
 def _peer(stream: trio.SocketStream) -> _Peer:

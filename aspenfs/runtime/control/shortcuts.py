@@ -5,7 +5,7 @@ of their arrival, and the answers of one turn of the loop share a write.
 """
 
 import logging
-from functools import partial
+from collections.abc import Callable
 from typing import Any
 
 import trio
@@ -21,18 +21,24 @@ log = logging.getLogger(__name__)
 class Shortcuts:
     """`running` keeps a request until its answer is written, so the bound on requests bounds answers too."""
 
-    def __init__(self, outbox: Outbox) -> None:
-        self._outbox = outbox
+    def __init__(self, outbox: Outbox, client: bytes) -> None:
+        self._outbox, self._client = outbox, client
         self.running: dict[int, protocol.Request] = {}
         self._answers: dict[int, bytes] = {}
         self._answered = trio.Event()
 
-    def start(self, request: protocol.Request, shortcut: Shortcut) -> bool:
-        """False: the request needs its handler."""
-        is_started = shortcut(request.params, partial(self._answer, request))
-        if is_started:
-            self.running[request.id] = request
-        return is_started
+    def start(self, request: protocol.Request, shortcut: Shortcut, ended: Callable[[], None]) -> bool:
+        """False: the request needs its handler. Otherwise `ended` is called when its outcome is known."""
+
+        def done(outcome: Any) -> None:
+            self._answer(request, outcome)
+            ended()
+
+        self.running[request.id] = request
+        if not shortcut(request.params, self._client, done):
+            del self.running[request.id]
+            return False
+        return True
 
     def cancel(self, number: int) -> None:
         """Answers with Closed. The request may still take effect."""

@@ -5,6 +5,8 @@ from typing import Any, Final
 
 import trio
 
+from aspenfs.events.topics.ports import Done
+from aspenfs.kv.types import Compare, Operation
 from aspenfs.kv.watch import Signal
 from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.views import Resources
@@ -12,6 +14,7 @@ from aspenfs.views import Resources
 ENVELOPE: Final = "topics.envelope"
 WAITERS: Final = "topics.waiters"
 _ANSWER_S: Final = 2.0  # then the envelope is sent again, to the node that leads by then
+_FIRST_ANSWER_S: Final = 1.0  # of `start_send`, whose timeout may be a second late
 
 
 class NodeHost:
@@ -40,6 +43,13 @@ class NodeHost:
     async def send(self, node: int, envelope: Any) -> Any:
         assert self._peers is not None
         return await self._peers.request(node, ENVELOPE, envelope, timeout_s=_ANSWER_S)
+
+    def start_send(self, node: int, envelope: Any, done: Done) -> bool:
+        assert self._peers is not None
+        return self._peers.start_request(node, ENVELOPE, envelope, done, timeout_s=_FIRST_ANSWER_S)
+
+    def start_txn(self, compares: Sequence[Compare], then: Sequence[Operation], done: Done) -> bool:
+        return isinstance(self._store, NodeStore) and self._store.start_txn(compares, then, (), None, done)
 
     async def announce(self, node: int, waiters: Sequence[Any]) -> None:
         assert self._peers is not None

@@ -15,9 +15,9 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
-import trio
 from caio import linux_aio
 
+from aspenfs import polling
 from aspenfs.runtime.machine.disk import RealFile
 
 logger = logging.getLogger(__name__)
@@ -100,14 +100,14 @@ class KernelSync:
 
     async def run(self) -> None:
         """Calls the `done` of each `start`, until cancelled."""
-        context = self._context
-        while True:
-            await trio.lowlevel.wait_readable(context.fileno)
-            try:
-                context.poll()
-            except BlockingIOError:
-                continue
-            self._hear()
+        await polling.serve(self._context.fileno, self._on_readable)
+
+    def _on_readable(self) -> None:
+        try:
+            self._context.poll()
+        except BlockingIOError:
+            return
+        self._hear()
 
     def wait(self) -> None:
         """Blocks until the sync in flight has ended and its `done` was called. When `run` has ended."""

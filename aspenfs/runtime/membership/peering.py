@@ -24,6 +24,7 @@ from aspenfs.runtime.peers.admission import JoinServer
 from aspenfs.runtime.peers.authority import CertificateManager
 from aspenfs.runtime.peers.credentials import Credentials
 from aspenfs.runtime.peers.network import PeerNetwork
+from aspenfs.runtime.peers.server import AtOnce
 from aspenfs.runtime.peers.settings import PeerSettings
 from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.seams import Clock, Entropy
@@ -42,9 +43,11 @@ class LatePeers:
     def __init__(self) -> None:
         self._network: PeerNetwork | None = None
         self._handlers: dict[str, Handler] = {}
+        self._handlers_at_once: dict[str, AtOnce] = {}
 
     def attach(self, network: PeerNetwork) -> None:
         self._network = network
+        network.handlers_at_once.update(self._handlers_at_once)
         for kind, handler in self._handlers.items():
             network.handle(kind, handler)  # type: ignore[arg-type]  # NodeId is an int
 
@@ -60,6 +63,17 @@ class LatePeers:
         if self._network is None:
             raise errors.PeerUnreachable("this node has no network")
         return await self._network.request(to, kind, body, timeout_s=timeout_s)
+
+    def handle_at_once(self, kind: str, handler: AtOnce) -> None:
+        self._handlers_at_once[kind] = handler
+        if self._network is not None:
+            self._network.handlers_at_once[kind] = handler
+
+    def start_request(
+        self, to: int, kind: str, body: Any, done: Callable[[Any], object], *, timeout_s: float
+    ) -> bool:
+        network = self._network
+        return network is not None and network.start_request(to, kind, body, done, timeout_s=timeout_s)
 
     def connected(self) -> Set[Any]:
         return self._network.connected() if self._network is not None else frozenset()

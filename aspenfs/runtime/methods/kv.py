@@ -18,7 +18,7 @@ from aspenfs.filesystem.layout import SESSION_PREFIX
 from aspenfs.kv import types, writers
 from aspenfs.kv.keys import KEYS
 from aspenfs.kv.store import Dedup, Store
-from aspenfs.kv.types import Compare, Operation, Record
+from aspenfs.kv.types import Compare, Operation, Record, TxnResult
 from aspenfs.limits import (
     CONTROL_DELETE_KEYS,
     CONTROL_PAGE_BYTES,
@@ -27,6 +27,7 @@ from aspenfs.limits import (
     TXN_OPS_MAX,
 )
 from aspenfs.runtime.control.command import Call, Command, Cursor, Follower
+from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.seams import Clock
 from aspenfs.views.kv_attributes import stamp
 
@@ -50,7 +51,7 @@ def kv_commands(store: Store, clock: Clock) -> dict[str, Command]:
     keys, leases = _Keys(store, clock), _Leases(store)
     return {
         "kv.range": Command(keys.range),
-        "kv.txn": Command(keys.txn, ordered=True),
+        "kv.txn": Command(keys.txn, ordered=True, shortcut=keys.start_txn),
         "kv.delete_range": Command(keys.delete_range, ordered=True),
         "kv.watch": Command(keys.watch, lasting=True),
         "lease.grant": Command(leases.grant, ordered=True),
@@ -144,9 +145,9 @@ def _several(params: Mapping[str, Any], name: str, read: Callable[[Any], T]) -> 
     return [read(body) for body in bodies]
 
 
-def _dedup(call: Call) -> Dedup | None:
-    sequence = _int_param(call.params, "sequence", 0)
-    return (call.client, sequence) if sequence else None
+def _dedup(params: Mapping[str, Any], client: bytes) -> Dedup | None:
+    sequence = _int_param(params, "sequence", 0)
+    return (client, sequence) if sequence else None
 
 
 # --- answers ---
@@ -173,6 +174,15 @@ def _wire(key: bytes, record: Record | None, *, keys_only: bool = False) -> Wire
         record.lease,
         dict(record.attributes),
     ]
+
+
+def _count(response: Any) -> dict[str, int] | None:
+    """The response of an operation that writes."""
+    return None if response is None else {"count": int(response)}
+
+
+def _txn_result(result: TxnResult, responses: list[dict[str, int] | None]) -> dict[str, Any]:
+    return {"revision": result.revision, "succeeded": result.succeeded, "responses": responses}
 
 
 def _pages(found: Iterable[KeyRecord], *, keys_only: bool = False) -> Iterator[list[WireRecord]]:
@@ -250,17 +260,11 @@ class _Keys:
 
         A response is {count} of records found or keys deleted, or nil.
         """
-        params = call.params
-        compares = _several(params, "compares", _compare)
-        then, else_ = _several(params, "then", _operation), _several(params, "else", _operation)
+        compares, then, else_ = self._transaction(call.params)
         # What only reads is not remembered: it may be repeated, and its result may be large.
-        is_remembered = "sequence" in params and any(one[0] not in _READS for one in chain(then, else_))
-        result = await self._store.txn(
-            compares,
-            self._stamped(then),
-            else_ and self._stamped(else_),
-            dedup=_dedup(call) if is_remembered else None,
-        )
+        is_remembered = any(one[0] not in _READS for one in chain(then, else_))
+        dedup = _dedup(call.params, call.client) if is_remembered else None
+        result = await self._store.txn(compares, then, else_, dedup=dedup)
         call.accepted()
         await self._store.committed(result.revision)
         responses: list[dict[str, int] | None] = []
@@ -272,8 +276,34 @@ class _Keys:
                     await call.item({"response": number, "records": page})
                 responses.append({"count": len(found)})
             else:
-                responses.append(None if response is None else {"count": int(response)})
-        return {"revision": result.revision, "succeeded": result.succeeded, "responses": responses}
+                responses.append(_count(response))
+        return _txn_result(result, responses)
+
+    def start_txn(self, params: Mapping[str, Any], client: bytes, done: Callable[[Any], None]) -> bool:
+        """The `Shortcut` of `txn`, for one that only writes. `txn` reports the mistakes in a request."""
+
+        def answer(result: Any) -> None:
+            is_error = isinstance(result, Exception)
+            done(result if is_error else _txn_result(result, list(map(_count, result.responses))))
+
+        store = self._store
+        if not isinstance(store, NodeStore) or store.alone:
+            return False
+        try:
+            compares, then, else_ = self._transaction(params)
+            for operation in then + else_:
+                if operation[0] in _READS:
+                    return False
+            return bool(then) and store.start_txn(compares, then, else_, _dedup(params, client), answer)
+        except errors.AspenError:
+            return False
+
+    def _transaction(
+        self, params: Mapping[str, Any]
+    ) -> tuple[list[Compare], list[Operation], list[Operation]]:
+        compares = _several(params, "compares", _compare)
+        then, else_ = _several(params, "then", _operation), _several(params, "else", _operation)
+        return compares, self._stamped(then), else_ and self._stamped(else_)
 
     def _stamped(self, operations: Sequence[Operation]) -> list[Operation]:
         """The operations, with the time of the change for who looks at the keys as files.
@@ -302,7 +332,8 @@ class _Keys:
         await self._store.barrier()
         keys = self._store.range(start, end, limit=CONTROL_DELETE_KEYS, keys_only=True)
         first, stop = (keys[0][0], keys[-1][0] + b"\0") if keys else (start, start)
-        result = await self._store.txn([], [types.delete_range(first, stop)], dedup=_dedup(call))
+        dedup = _dedup(call.params, call.client)
+        result = await self._store.txn([], [types.delete_range(first, stop)], dedup=dedup)
         call.accepted()
         await self._store.committed(result.revision)
         more = bool(self._store.range(stop, end, limit=1, keys_only=True))

@@ -71,7 +71,7 @@ class _Methods:
             raise errors.InvalidArgument("messages is a list of {payload, key, headers, upload}") from None
         return _published(await self._topics.publish_counted(topic, batch, producer, sequence))
 
-    def start_publish(self, params: Mapping[str, Any], done: Callable[[Any], None]) -> bool:
+    def start_publish(self, params: Mapping[str, Any], client: bytes, done: Callable[[Any], None]) -> bool:
         """The `Shortcut` of `publish`, which reports the mistakes in a request."""
 
         def answer(outcome: Any) -> None:
@@ -144,7 +144,9 @@ def topic_commands(topics: Topics) -> Mapping[str, Command]:
         "topic.list": _command(methods.all),
         "topic.show": _command(methods.show),
         "topic.groups": _command(methods.groups),
-        "topic.publish": _command(methods.publish)._replace(ordered=True, shortcut=methods.start_publish),
+        "topic.publish": _command(methods.publish)._replace(
+            ordered=True, shortcut=methods.start_publish, shortcut_keeps_order=True
+        ),
         "topic.download": _command(methods.download),
         "topic.read": _command(methods.read, lasting=True),
         "topic.receive": _command(methods.receive, lasting=True),

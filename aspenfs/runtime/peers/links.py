@@ -7,10 +7,11 @@ A link has at most one connection that is used. A renewal makes the next one fir
 *retired*: nothing new goes over it, and it ends when what was asked over it has been answered.
 """
 
+import math
 import random
 import ssl
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import trio
 from cryptography import x509
@@ -72,15 +73,12 @@ class LinkOwner(Protocol):
         """An attempt failed, or a connection was lost."""
 
 
-class _Asked:
+class _Asked(NamedTuple):
     """One request on its way."""
 
-    __slots__ = ("answer", "answered", "error")
-
-    def __init__(self) -> None:
-        self.answered = trio.Event()
-        self.answer: Any = None
-        self.error: AspenError | None = None
+    size: int
+    done: Callable[[Any], object]  # gets the answer or an AspenError, in the loop; must not raise
+    deadline: float = math.inf  # by the loop's clock
 
 
 class Outgoing(Channel):
@@ -105,9 +103,9 @@ class Outgoing(Channel):
             await super().run()
         finally:
             self.due.set()
-            for asked in self._asked.values():
-                asked.error = self.failure(f"node {self.peer} went away before it answered: {self.cause}")
-                asked.answered.set()
+            cause = f"node {self.peer} went away before it answered: {self.cause}"
+            for number in list(self._asked):
+                self._answered(number, self.failure(cause))
             self._waiting.unpark_all()
 
     # --- requests ---
@@ -120,26 +118,56 @@ class Outgoing(Channel):
         """
         size = sum(map(len, frame))
         await self._await_turn(size)
-        self._asked[number] = asked = _Asked()
-        self._asked_bytes += size
-        self.push_now(*frame)
+        answered, outcomes = trio.Event(), []
+
+        def done(outcome: Any) -> None:
+            outcomes.append(outcome)
+            answered.set()
+
+        self._send(number, frame, _Asked(size, done))
         try:
-            await asked.answered.wait()
+            await answered.wait()
         finally:
-            del self._asked[number]
-            self._asked_bytes -= size
-            self._waiting.unpark()
-            if not asked.answered.is_set():
-                self.push(frames.encode(Type.CANCEL, (number,)))
+            self._give_up(number)
+        if isinstance(outcomes[0], AspenError):
+            raise outcomes.pop()
+        return outcomes[0]
+
+    def start(self, number: int, frame: Parts, done: Callable[[Any], object], timeout_s: float) -> bool:
+        """As `ask`, with a callback. False if it would wait its turn. Each ping looks for timeouts."""
+        size = sum(map(len, frame))
+        if self._waiting_count or not self._has_room(size) or self.over.is_set():
+            return False
+        self._send(number, frame, _Asked(size, done, trio.current_time() + timeout_s))
+        return True
+
+    def _send(self, number: int, frame: Parts, asked: _Asked) -> None:
+        self._asked[number] = asked
+        self._asked_bytes += asked.size
+        self.push_now(*frame)
+
+    def _give_up(self, number: int) -> None:
+        """Ends a request that has no answer yet, and cancels it at the other end."""
+        if number in self._asked:
+            self.push(frames.encode(Type.CANCEL, (number,)))
+            self._answered(number, PeerUnreachable(f"node {self.peer} did not answer in time"))
+
+    def _answered(self, number: int, outcome: Any) -> None:
+        asked = self._asked.pop(number, None)  # None: nobody waits any more
+        if asked is not None:
+            self._asked_bytes -= asked.size
+            asked.done(outcome)
+            if self._waiting_count:
+                self._waiting.unpark()
             self._end_if_retired()
-        if asked.error is not None:
-            raise asked.error
-        return asked.answer
+
+    def _has_room(self, size: int) -> bool:
+        return not self._asked or (
+            len(self._asked) < PEER_REQUESTS_MAX and self._asked_bytes + size <= PEER_REQUESTS_BYTES_MAX
+        )
 
     async def _await_turn(self, size: int) -> None:
-        while self._asked and not self.over.is_set() and (
-            len(self._asked) >= PEER_REQUESTS_MAX or self._asked_bytes + size > PEER_REQUESTS_BYTES_MAX
-        ):  # fmt: skip
+        while not self._has_room(size) and not self.over.is_set():
             self._waiting_count += 1
             try:
                 await self._waiting.park()
@@ -165,26 +193,29 @@ class Outgoing(Channel):
 
     def _on_ping_interval(self) -> None:
         self.push(frames.encode(Type.PING, (self._clock(),)))
-        used = self.stream.bytes_sent + self.stream.bytes_received
-        if used > PEER_LINK_BYTES_MAX or trio.current_time() > self._renew_at:
+        now, used = trio.current_time(), self.stream.bytes_sent + self.stream.bytes_received
+        if used > PEER_LINK_BYTES_MAX or now > self._renew_at:
             self.due.set()
+        for number in [number for number, asked in self._asked.items() if asked.deadline <= now]:
+            self._give_up(number)
 
     # --- what comes in ---
 
     async def _read(self) -> None:
         guard = FrameGuard(self.peer)
-        while True:
-            for frame in await self.stream.receive(PEER_FRAME_BYTES_MAX):
+
+        def take(received: list[memoryview]) -> None:
+            for frame in received:
                 with guard:
                     self._take_in(*frames.split(frame))
 
+        await self.stream.serve(PEER_FRAME_BYTES_MAX, take)
+
     def _take_in(self, kind: int, payload: memoryview) -> None:
         if kind == Type.ANSWER:
-            number, answer = frames.decode_answer(payload)
-            self._answered(number, answer, None)
+            self._answered(*frames.decode_answer(payload))
         elif kind == Type.FAILURE:
-            number, error = frames.decode_failure(payload)
-            self._answered(number, None, error)
+            self._answered(*frames.decode_failure(payload))
         elif kind == Type.PONG:
             (sent,) = frames.decode_numbers(payload, 1)
             if sent:  # else it only says that it lives
@@ -193,12 +224,6 @@ class Outgoing(Channel):
             self.refused(frames.decode_refusal(payload))
         else:
             raise ProtocolError(f"a frame of type {kind} is not for the end that connected")
-
-    def _answered(self, number: int, answer: Any, error: AspenError | None) -> None:
-        asked = self._asked.get(number)  # None: nobody waits any more
-        if asked is not None:
-            asked.answer, asked.error = answer, error
-            asked.answered.set()
 
 
 class Link:

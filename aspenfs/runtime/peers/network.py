@@ -44,7 +44,7 @@ from aspenfs.runtime.peers.credentials import Credentials
 from aspenfs.runtime.peers.frames import Hello, LinkKind, Welcome
 from aspenfs.runtime.peers.incarnations import Incarnations, Refused
 from aspenfs.runtime.peers.links import Link, Outgoing
-from aspenfs.runtime.peers.server import Handler, Incoming, Server, open_listeners
+from aspenfs.runtime.peers.server import AtOnce, Handler, Incoming, Server, open_listeners
 from aspenfs.runtime.peers.stream import TlsStream
 from aspenfs.seams import Clock
 
@@ -84,6 +84,7 @@ class PeerNetwork:
         self.node_id = credentials.name.node_id
         self.deliver = deliver
         self.handlers: dict[str, Handler] = {}
+        self.handlers_at_once: dict[str, AtOnce] = {}
         self._gathers = gathers
         self._pack = msgpack.Packer().pack  # a new one costs more than a message
         self._gathered: dict[int, Channel] = {}  # channels whose messages wait for `flush`
@@ -145,6 +146,21 @@ class PeerNetwork:
                 raise self._not_connected(to)
             return await link.channel.ask(number, frame)
         raise PeerUnreachable(f"node {to} did not answer {kind} in {timeout_s:g} s")
+
+    def start_request(
+        self, to: int, kind: str, body: Any, done: Callable[[Any], object], *, timeout_s: float
+    ) -> bool:
+        """`request` without a task, for a small request with a small answer. See `seams.PeerCallbacks`."""
+        link = self._links.get((to, LinkKind.MESSAGES))
+        if link is None or link.channel is None:
+            return False
+        number = next(self._numbers)
+        try:
+            frame = frames.encode_request(number, kind, body)
+        except AspenError:  # `request` raises it
+            return False
+        is_small = sum(map(len, frame)) <= PEER_SMALL_REQUEST_BYTES
+        return is_small and link.channel.start(number, frame, done, timeout_s)
 
     def connected(self) -> Set[int]:
         """The peers that messages reach, as far as this node knows."""

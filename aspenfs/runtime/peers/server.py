@@ -15,6 +15,7 @@ import logging
 import ssl
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 import trio
@@ -44,6 +45,7 @@ from aspenfs.runtime.peers.stream import Broken, TlsStream
 log = logging.getLogger(__name__)
 
 Handler = Callable[[int, Any], Awaitable[Any]]
+AtOnce = Callable[[int, Any, Callable[[Any], None]], None]  # without a task: see `seams.PeerCallbacks`
 
 _LINES_MAX, _LINES_S = 20, 10  # of the log, about strangers
 
@@ -53,6 +55,9 @@ class ServerOwner(Protocol):
 
     @property
     def handlers(self) -> Mapping[str, Handler]: ...
+
+    @property
+    def handlers_at_once(self) -> Mapping[str, AtOnce]: ...
 
     def server_context(self) -> ssl.SSLContext: ...
 
@@ -94,12 +99,17 @@ class Incoming(Channel):
 
     async def _read(self) -> None:
         guard = FrameGuard(self.peer)
-        while True:
-            for frame in await self.stream.receive(PEER_FRAME_BYTES_MAX):
+
+        def take(received: list[memoryview]) -> bool:
+            for frame in received:
                 with guard:
                     messages = self._take_in(*frames.split(frame))
                 if messages:
                     self._owner.deliver(self.peer, messages)
+            return self.queued_bytes > PEER_REQUESTS_BYTES_MAX
+
+        while True:
+            await self.stream.serve(PEER_FRAME_BYTES_MAX, take)
             # Who does not fetch its answers may not ask for more.
             await self.drained_to(PEER_REQUESTS_BYTES_MAX)
 
@@ -131,36 +141,46 @@ class Incoming(Channel):
         if len(self._running) >= PEER_REQUESTS_MAX:
             raise ProtocolError(f"more than {PEER_REQUESTS_MAX} requests under way")
         self._running[request.number] = scope = trio.CancelScope()
-        assert self.nursery is not None
-        self.nursery.start_soon(self._run_request, request, scope)
-
-    async def _run_request(self, request: Request, scope: trio.CancelScope) -> None:
-        number, kind, body = request
-        frame: Parts = ()
+        if handler := self._owner.handlers.get(request.kind):
+            assert self.nursery is not None
+            self.nursery.start_soon(self._run_request, handler, request, scope)
+            return
+        done = partial(self._reply, request, scope)
         try:
-            with scope:
-                frame = await self._answer(number, kind, body)
-        finally:
-            if not scope.cancel_called:
-                del self._running[number]
-        if frame:
-            self.push_now(*frame)
+            at_once = self._owner.handlers_at_once.get(request.kind)
+            if at_once is None:
+                raise errors.NotSupported(f"this node answers no requests of kind {request.kind!r}")
+            at_once(self.peer, request.body, done)
+        except Exception as error:
+            done(error)
 
-    async def _answer(self, number: int, kind: str, body: Any) -> Parts:
-        handler = self._owner.handlers.get(kind)
-        try:
-            if handler is None:
-                raise errors.NotSupported(f"this node answers no requests of kind {kind!r}")
-            return frames.encode_answer(number, kind, await handler(self.peer, body))
-        except (errors.TooLarge, InvalidArgument) as error:
-            log.info("peers: node=%d request=%s refused: %s", self.peer, kind, error)
-            return frames.encode_failure(number, error)
-        except AspenError as error:
-            return frames.encode_failure(number, error)
-        except Exception:
-            log.exception("peers: node=%d request=%s failed", self.peer, kind)
-            failure = errors.RemoteFailure(f"the node failed at {kind}; its log has the cause")
-            return frames.encode_failure(number, failure)
+    async def _run_request(self, handler: Handler, request: Request, scope: trio.CancelScope) -> None:
+        with scope:
+            try:
+                outcome = await handler(self.peer, request.body)
+            except Exception as error:
+                outcome = error
+            self._reply(request, scope, outcome)
+
+    def _reply(self, request: Request, scope: trio.CancelScope, outcome: Any) -> None:
+        """Sends an answer or an exception, unless the request was cancelled or the connection has ended."""
+        if self._running.get(request.number) is scope and not self.over.is_set():
+            del self._running[request.number]
+            self.push_now(*self._frame(request, outcome))
+
+    def _frame(self, request: Request, outcome: Any) -> Parts:
+        number, kind, _ = request
+        if not isinstance(outcome, Exception):
+            try:
+                return frames.encode_answer(number, kind, outcome)
+            except AspenError as error:
+                outcome = error
+        if isinstance(outcome, errors.TooLarge | InvalidArgument):
+            log.info("peers: node=%d request=%s refused: %s", self.peer, kind, outcome)
+        elif not isinstance(outcome, AspenError):
+            log.error("peers: node=%d request=%s failed", self.peer, kind, exc_info=outcome)
+            outcome = errors.RemoteFailure(f"the node failed at {kind}; its log has the cause")
+        return frames.encode_failure(number, outcome)
 
 
 class _Stranger:

@@ -22,6 +22,7 @@ from typing import Final
 import trio
 from cryptography import x509
 
+from aspenfs import polling
 from aspenfs.errors import ProtocolError
 from aspenfs.runtime.peers import ca
 from aspenfs.runtime.peers.credentials import ALPN
@@ -46,6 +47,8 @@ class TlsStream:
         self._received = memoryview(bytearray(_PIECE))
         self._plain = memoryview(bytearray(_BUFFER))
         self._start = self._end = 0  # what of `_plain` has not been handed out
+        self._large: memoryview | None = None  # a frame beyond the buffer, with its header, while it arrives
+        self._large_end = 0
         self._closed = False
         self._broken: Broken | None = None  # how what comes in ended
         self.flushing = False  # a record may have been sent in part; for ever, if a sender was cancelled
@@ -151,19 +154,44 @@ class TlsStream:
         They are valid until the next call, except that one larger than the buffer is the caller's.
         ProtocolError for a length of 0 or above the bound; Broken at the end of the connection.
         """
+        while not (frames := self._next_frames(frame_bytes_max)):
+            await self._fill()
+        return frames
+
+    async def serve(self, frame_bytes_max: int, take: Callable[[list[memoryview]], object]) -> None:
+        """Passes to `take` what `receive` would return, again and again, until `take` returns a true value.
+
+        `take` is a callback of `polling.serve`, so the stream must not be closed meanwhile.
+        """
+
+        def take_all() -> bool:
+            while frames := self._next_frames(frame_bytes_max):
+                if take(frames):
+                    return True
+            return False
+
+        if not take_all():
+            await polling.serve(self.socket.fileno(), lambda: self._read_socket() and take_all())
+
+    def _next_frames(self, frame_bytes_max: int) -> list[memoryview]:
+        """As `receive`, but empty if more must come in first."""
+        if self._large is not None:
+            return self._fill_large(self._large)
         if self._start == self._end:
             self._start = self._end = 0
-            if self._broken is None and not self._incoming.pending and not self._tls.pending():
-                await self._fill()  # as below, without looking for frames in empty buffers
-            self._decrypt()
+            if not self._decrypt():
+                return []
         while True:
             frames, wanted = self._cut(frame_bytes_max)
             if frames:
                 return frames
             if wanted > _BUFFER:
-                return [await self._receive_large(wanted)]
+                self._large, self._large_end = memoryview(bytearray(wanted)), self._end - self._start
+                self._large[:self._large_end] = self._plain[self._start:self._end]
+                self._start = self._end = 0
+                return self._fill_large(self._large)
             if not self._decrypt():
-                await self._fill()
+                return []
 
     def _cut(self, frame_bytes_max: int) -> tuple[list[memoryview], int]:
         """The whole frames in the buffer, and how many bytes the one that is not whole has in all."""
@@ -202,19 +230,15 @@ class TlsStream:
             self._broken = error  # after what came before it has been handed out
         return self._end - before
 
-    async def _receive_large(self, wanted: int) -> memoryview:
-        """A frame that does not fit the buffer, decrypted in place."""
-        frame = memoryview(bytearray(wanted))
-        filled = self._end - self._start
-        frame[:filled] = self._plain[self._start:self._end]
-        self._start = self._end = 0
-        while filled < wanted:
-            read = self._read_some(frame[filled:])
-            if read:
-                filled += read
-            else:
-                await self._fill()
-        return frame[_HEADER:]
+    def _fill_large(self, frame: memoryview) -> list[memoryview]:
+        """Decrypts in place a frame that does not fit the buffer. Empty until it is whole."""
+        while self._large_end < len(frame):
+            read = self._read_some(frame[self._large_end:])
+            if not read:
+                return []
+            self._large_end += read
+        self._large = None
+        return [frame[_HEADER:]]
 
     def _read_some(self, target: memoryview) -> int:
         """Bytes of one record, or the rest of one; 0 if more must come in first."""
@@ -237,18 +261,23 @@ class TlsStream:
         """Takes what the socket has, at least one byte."""
         while True:
             await self._wait(trio.lowlevel.wait_readable)
-            try:
-                size = self.socket.recv_into(self._received)
-            except BlockingIOError:
-                continue
-            except OSError as error:
-                raise Broken(_cause(error)) from None
-            if not size:
-                raise Broken("it closed the connection")
-            self.bytes_received += size
-            self.received_at = trio.current_time()
-            self._incoming.write(self._received[:size])
-            return
+            if self._read_socket():
+                return
+
+    def _read_socket(self) -> bool:
+        """Takes what the socket has; False if that is nothing."""
+        try:
+            size = self.socket.recv_into(self._received)
+        except BlockingIOError:
+            return False
+        except OSError as error:
+            raise Broken(_cause(error)) from None
+        if not size:
+            raise Broken("it closed the connection")
+        self.bytes_received += size
+        self.received_at = trio.current_time()
+        self._incoming.write(self._received[:size])
+        return True
 
     async def _wait(self, condition: Callable[[socket.socket], Awaitable[None]]) -> None:
         if self._closed:

@@ -73,7 +73,7 @@ class NodeStore:
         self.suspended, self.replaced = self.replacement.suspended, self.replacement.replaced
         self._writer = writer = CommandWriter(storage.wal, engine, pipeline, health, space, before_propose)
         # Bound once: a wrapper would cost every write a second coroutine.
-        self.txn, self.compact = writer.txn, writer.compact
+        self.txn, self.start_txn, self.compact = writer.txn, writer.start_txn, writer.compact
         self._link = NodeLink(self.consensus, writer)
         self.ahead = Ahead(
             engine, self.node_id, clock, trio.Event, self._link, lambda: writer.are_chunks_refused

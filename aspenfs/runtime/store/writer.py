@@ -58,6 +58,19 @@ class CommandWriter:
         assert type(result) is TxnResult
         return result
 
+    def start_txn(self, compares: Sequence[Compare], then: Sequence[Operation], else_: Sequence[Operation],
+                  dedup: Dedup | None, done: Callable[[object], object]) -> bool:  # fmt: skip
+        """As `txn` for a caller without a task; `done` gets the committed result or an AspenError.
+
+        False, and no effect, on a node alone or if the transaction must wait for chunks or for room.
+        """
+        if self._replica.alone or self._consensus.run_inline or not self.is_prepared((*then, *else_)):
+            return False
+        command, encoded = self._engine.txn_command(compares, then, else_, dedup)
+        self.check(then)
+        self._consensus.submit(command, encoded, None, done)
+        return True
+
     async def execute(self, command: Command) -> object:
         """The result of a command other than a transaction. `DiskSpace` refuses none of these."""
         if self._replica.alone:
@@ -89,8 +102,7 @@ class CommandWriter:
 
     def submit(self, command: Command, encoded: bytes, done: Callable[[object], None]) -> None:
         """A node that was left alone proposes too: `Ahead` takes an applied group for a committed one."""
-        self._replica.propose(encoded, (command, None), done)
-        self._consensus.wake()
+        self._consensus.submit(command, encoded, None, done)
 
     # --- on a node alone ---
 

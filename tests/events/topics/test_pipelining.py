@@ -27,7 +27,7 @@ async def connection() -> AsyncIterator[tuple[Node, trio.SocketStream]]:
         async with trio.open_nursery() as nursery:
             node, path = Node(nursery), f"{directory}/ctl.sock"
             await node.topics.create("t")
-            await nursery.start(ControlServer(node.store, dict, topic_commands(node.topics)).serve, path)
+            await nursery.start(ControlServer(dict, topic_commands(node.topics)).serve, path)
             async with await trio.open_unix_socket(path) as stream:
                 await exchange(stream, [protocol.hello(bytes(16))], 1)
                 yield node, stream

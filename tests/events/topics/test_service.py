@@ -49,6 +49,11 @@ class Node:
 
     announce = send
 
+    def start_send(self, *_: Any) -> bool:
+        return False
+
+    start_txn = start_send
+
     async def consumer(self, group: str = "g", limit: int = 1) -> tuple[list[Any], trio.CancelScope]:
         """Starts a `receive` that waits; the list that its deliveries go to."""
         found: list[Any] = []

@@ -1,10 +1,11 @@
 """One control connection in the test's own event loop: backpressure, cancelled followers, failures."""
 
 import logging
+import os
 import socket
 from contextlib import ExitStack, asynccontextmanager
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import DEFAULT, AsyncMock, Mock
 
 import pytest
 import trio
@@ -18,7 +19,6 @@ from aspenfs.runtime.control.patience import patient
 from tests.forge.hosted import in_trio
 from tests.runtime.control.test_followers import Numbers
 from tests.runtime.controlled import CLIENT, short_directory
-from tests.secrets.engines import bench
 
 
 class Client:
@@ -41,7 +41,7 @@ async def connected(command: Any) -> Any:
     with short_directory() as directory, trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             path = str(directory / "ctl.sock")
-            await nursery.start(server.ControlServer(bench().store, dict, {"m": command}).serve, path)
+            await nursery.start(server.ControlServer(dict, {"m": command}).serve, path)
             async with await trio.open_unix_socket(path) as stream:
                 client = Client(stream, path)
                 await client.send(protocol.hello(CLIENT))
@@ -94,7 +94,7 @@ async def failing_follower(call: Call) -> Any:
     return Follower(source, (0, 0))
 
 
-def failing_shortcut(params: Any, done: Any) -> Any:
+def failing_shortcut(params: Any, client: bytes, done: Any) -> Any:
     trio.lowlevel.current_trio_token().run_sync_soon(done, KeyError("private"))
     return True
 
@@ -160,10 +160,12 @@ async def test_a_failed_greeting_ends_only_its_connection_and_is_logged_if_it_is
 @in_trio
 async def test_a_wakeup_without_data_ends_no_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     one, two = map(trio.SocketStream, trio.socket.socketpair())
-    arrivals = [b"", protocol.encode(request(1))]
-    monkeypatch.setattr(trio.lowlevel, "wait_readable", lambda _: one.send_all(arrivals.pop(0)))
+    await one.send_all(protocol.encode(request(1)))
+    read = Mock(wraps=os.read, side_effect=[BlockingIOError, DEFAULT])
+    monkeypatch.setattr(server, "os", Mock(read=read))
     async with one, two:
         assert await Client(two).receive() == request(1)
+    assert read.call_count == 2
 
 
 def test_a_slow_method_sends_a_sign_of_life_each_second() -> None:

@@ -172,13 +172,13 @@ async def test_an_error_of_the_source_ends_each_follower(connect: Connect) -> No
 async def test_the_answer_of_a_shortcut_waits_for_the_end_of_a_half_sent_item(connect: Connect) -> None:
     source, connection, pending = Numbers(bytes(CONTROL_PAGE_BYTES)), connect(), list[Any]()
 
-    def shortcut(params: object, done: Any) -> bool:
+    def shortcut(params: object, client: bytes, done: Any) -> bool:
         pending.append(done)
         return True
 
-    shortcuts = Shortcuts(connection.outbox)
+    shortcuts = Shortcuts(connection.outbox, b"")
     connection.nursery.start_soon(shortcuts.run)
-    shortcuts.start(protocol.Request(1, "method", {}), shortcut)
+    shortcuts.start(protocol.Request(1, "method", {}), shortcut, lambda: None)
     connection.follow(0, source)
     source.grow(3)
     await trio.sleep(60)

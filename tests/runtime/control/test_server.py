@@ -151,7 +151,7 @@ async def _serve_and_flatten(daemon: Daemon) -> None:
     from aspenfs.runtime.control.server import ControlServer
 
     with trio.fail_after(10):
-        await ControlServer(daemon.store, dict).serve(str(daemon.path))
+        await ControlServer(dict).serve(str(daemon.path))
 
 
 def test_clients_that_stay_leave_room_for_short_requests(daemon: Daemon) -> None:
@@ -338,7 +338,7 @@ async def _make_server_with(extra: Any) -> None:
 
     daemon = Daemon(Path("/nowhere"))
     commands = {method: Command(handler) for method, handler in extra.items()}
-    ControlServer(daemon.store, dict, kv_commands(daemon.store, SystemClock()), commands)
+    ControlServer(dict, kv_commands(daemon.store, SystemClock()), commands)
 
 
 def test_a_request_can_be_cancelled_and_its_number_used_again(daemon: Daemon) -> None:

@@ -16,6 +16,7 @@ import trio.testing
 
 from aspenfs import errors
 from aspenfs.kv.types import put
+from aspenfs.runtime.log.format import FRAME_HEADER_BYTES
 from aspenfs.runtime.log.kernel_sync import Descriptor, Done, KernelSync
 from aspenfs.runtime.log.syncer import Syncer
 from aspenfs.runtime.log.wal import Wal
@@ -393,15 +394,12 @@ def test_a_probe_that_ends_with_an_error_leaves_syncs_to_the_thread(tmp_path: Pa
     assert Failing.open(tmp_path) is None
 
 
-def test_a_wakeup_without_a_result_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_wakeup_without_a_result_is_ignored(tmp_path: Path) -> None:
     kernel, file, results = opened(tmp_path), written(tmp_path, "f"), list[OSError | None]()
-
-    async def wake_once(descriptor: int) -> None:
-        monkeypatch.undo()
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            monkeypatch.setattr(trio.lowlevel, "wait_readable", wake_once)
+            kernel._on_readable()
             nursery.start_soon(kernel.run)
             await trio.testing.wait_all_tasks_blocked()
             kernel.start([file], results.append)
@@ -424,3 +422,15 @@ def test_a_request_to_sync_a_dead_log_reports_the_failure_in_a_later_turn(tmp_pa
     syncer.stop()
     failed.assert_not_called()
     loop.run_sync_soon.assert_called_once_with(failed, failure)
+
+
+def test_a_sync_by_the_kernel_leaves_a_mark_of_how_far_the_log_is_durable(tmp_path: Path) -> None:
+    async def main() -> None:
+        store = open_store(tmp_path)
+        async with running(store):
+            await store.committed((await store.txn([], [put(b"k/a", b"x")])).revision)
+            wal = store._storage.wal
+            assert wal._tail.end == wal._synced[1] + FRAME_HEADER_BYTES
+        store.close()
+
+    trio.run(main)

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from unittest.mock import Mock
 
 import pytest
@@ -162,3 +162,51 @@ async def test_a_backlog_of_answers_is_awaited_without_spinning(tmp_path: Path) 
         await wait_all_tasks_blocked()
         assert nursery.child_tasks
         link.incoming.flush()
+
+
+def start(link: Connection, kind: str, outcomes: list[Any], number: int = 1_000) -> bool:
+    return link.outgoing.start(number, frames.encode_request(number, kind, 7), outcomes.append, 1.0)
+
+
+@timeless
+async def test_a_request_without_a_task_gets_the_answer_or_the_error_of_its_handler(tmp_path: Path) -> None:
+    def refuse(peer: int, body: Any, done: Any) -> None:
+        raise errors.NoSpace("full")
+
+    async with connection(tmp_path) as link:
+        link.owner.handlers_at_once = {"echo": lambda peer, body, done: done((peer, body)), "refuse": refuse}
+        outcomes: list[Any] = []
+        assert all(start(link, kind, outcomes, at) for at, kind in enumerate(("echo", "refuse", "unknown")))
+        await wait_all_tasks_blocked()
+        assert [outcomes[0], *map(type, outcomes[1:])] == [(1, 7), errors.NoSpace, errors.NotSupported]
+
+
+@pytest.mark.parametrize("end", ["timeout", "connection"])
+@timeless
+async def test_a_request_without_a_task_fails_once_and_its_late_answer_is_dropped(
+    tmp_path: Path, end: str
+) -> None:
+    async with connection(tmp_path) as link:
+        answers: list[Any] = []
+        outcomes: list[Any] = []
+        link.owner.handlers_at_once = {"late": lambda peer, body, done: answers.append(done)}
+        assert start(link, "late", outcomes)
+        await wait_all_tasks_blocked()
+        if end == "timeout":
+            cast("MockClock", trio.lowlevel.current_clock()).jump(PEER_PING_MS / 1000)
+        else:
+            link.incoming.end("stopped")
+        await wait_all_tasks_blocked()
+        sent = link.incoming.stream.bytes_sent
+        answers[0]("too late")
+        await wait_all_tasks_blocked()
+        assert list(map(type, outcomes)) == [errors.PeerUnreachable]
+        assert link.incoming.stream.bytes_sent == sent
+
+
+@timeless
+async def test_a_request_without_a_task_does_not_start_on_a_full_link(tmp_path: Path) -> None:
+    async with connection(tmp_path) as link:
+        await link.ask(PEER_REQUESTS_MAX)
+        assert not start(link, "wait", [])
+        assert await link.answer() == ["answered"] * PEER_REQUESTS_MAX
