@@ -3,8 +3,8 @@
 Belongs here: `serve`, and the `Poller` that takes the place of trio's epoll object. Not here: reading, and
 waiting for /dev/fuse (`fuse/idle.py`). These two files are the only ones that use trio's private parts.
 
-A callback runs between the steps of tasks, so it is atomic for them. It has no current task: it may set
-events and start tasks, but not acquire a lock.
+A callback runs between the steps of tasks, so it is atomic for them. It must not rely on a current task:
+it may set events and start tasks, but not acquire a lock.
 """
 
 import select

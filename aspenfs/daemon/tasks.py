@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -41,8 +42,10 @@ class Tasks:
             await signal.wait()
 
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Does nothing once `run` has ended: a node that stops still calls the callbacks of its requests."""
         assert self._nursery is not None, "run comes first"
-        self._nursery.start_soon(self._run, work)
+        with suppress(RuntimeError):  # trio's error for a nursery that is closed
+            self._nursery.start_soon(self._run, work)
 
     @staticmethod
     async def _run(work: Callable[[], Awaitable[None]]) -> None:

@@ -76,7 +76,8 @@ class Courier:
                 self._serial, (result,) = reply
                 outcome = _outcome(*result)
             except (TypeError, ValueError):  # an error, or a reply without a result
-                self._host.spawn(partial(self._run, [letter], envelope))
+                cause = str(reply) if isinstance(reply, Exception) else ""
+                self._host.spawn(partial(self._run, [letter], envelope, cause))
                 return
             self._is_running = bool(self._queue)
             if self._is_running:
@@ -107,17 +108,18 @@ class Courier:
                 size += letter.size
         return taken
 
-    async def _run(self, taken: list[_Letter], envelope: Envelope | None = None) -> None:
-        """Delivers `taken`, then the queue. `envelope`: in which `taken` was sent before."""
+    async def _run(self, taken: list[_Letter], envelope: Envelope | None = None, cause: str = "") -> None:
+        """Delivers `taken`, then the queue. `taken` was sent in `envelope` before, and failed by `cause`."""
         try:
             while taken := taken or self._take():
                 began_ns = self._clock.monotonic_ns()
                 try:
-                    self._serial, results = await self._deliver(envelope or self._envelope(taken), taken)
+                    envelope = envelope or self._envelope(taken)
+                    self._serial, results = await self._deliver(envelope, taken, cause)
                     outcomes = [_outcome(*result) for result in results]
                 except Exception as error:  # each caller raises it, and logs it if it is a bug
                     outcomes = [error] * len(taken)
-                envelope, self._is_quiet = None, len(taken) == 1 and not self._queue
+                envelope, cause, self._is_quiet = None, "", len(taken) == 1 and not self._queue
                 for letter, outcome in zip(taken, outcomes, strict=False):
                     letter.done(outcome)
                 del taken[: len(outcomes)]
@@ -134,8 +136,8 @@ class Courier:
         self._expected, self._gathered = len(self._queue) + answered, self._host.event()
         await self._host.wait(self._gathered, min(round_trip_ns // 2, GATHER_NS_MAX) / 1e9)
 
-    async def _deliver(self, envelope: Envelope, letters: Sequence[_Letter]) -> Reply:
-        host, cause = self._host, "there is no leader"
+    async def _deliver(self, envelope: Envelope, letters: Sequence[_Letter], cause: str) -> Reply:
+        host = self._host
         while self._clock.monotonic_ns() < letters[-1].deadline_ns:
             try:
                 if (leader := host.leader()) == self._node:
@@ -145,6 +147,7 @@ class Courier:
             except (errors.ClusterError, errors.Closed) as error:
                 cause = str(error)
             await host.wait(host.event(), _RETRY_S)
+        cause = cause or "there is no leader"
         raise errors.NoQuorum(
             f"no majority confirmed the request in time ({cause}); it may still take effect"
         )

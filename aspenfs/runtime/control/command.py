@@ -67,7 +67,7 @@ Shortcut = Callable[[Mapping[str, Any], bytes, Callable[[Any], None]], bool]
 class Command(NamedTuple):
     """`ordered`: no later request of the connection starts before the handler calls `accepted` or ends.
     `lasting`: it goes on until it is cancelled, so a connection that is kept for short requests refuses it.
-    `shortcut_keeps_order`: later requests may start before the shortcut has called `done`.
+    `shortcut_keeps_order`: later requests may start before the shortcut's answer is written.
 
     The handler's return value is the result: whatever msgpack carries. An AspenError that it raises
     goes to the client; anything else is logged as a bug.

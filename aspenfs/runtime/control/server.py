@@ -221,9 +221,11 @@ class _Connection:
 
     async def _read(self, nursery: trio.Nursery) -> None:
         while True:
-            message = await self._received(nursery)
-            if not self._accepted.is_set():
-                await self._accepted.wait()
+            try:
+                message = await self._received(nursery)
+            finally:  # whatever follows a request, even the end of the connection, waits for its acceptance
+                if not self._accepted.is_set():
+                    await self._accepted.wait()
             if message is None:
                 return
             if type(message.get("cancel")) is not int:
@@ -263,13 +265,11 @@ class _Connection:
             return
         request = self._new_request(message)
         command = self._commands.get(request.method)
-        accepted = trio.Event()
-        if command and command.shortcut and self._shortcuts.start(request, command.shortcut, accepted.set):
-            if not command.shortcut_keeps_order:
-                self._accepted = accepted
-        else:
-            self._accepted = accepted
-            nursery.start_soon(self._run, request, command, accepted.set)
+        if not (command and command.shortcut and self._shortcuts.start(request, command.shortcut)):
+            self._accepted = trio.Event()
+            nursery.start_soon(self._run, request, command, self._accepted.set)
+        elif not command.shortcut_keeps_order:
+            self._accepted = self._shortcuts.written(request.id)
 
     def _new_request(self, message: protocol.Message) -> protocol.Request:
         request = protocol.read_request(message)

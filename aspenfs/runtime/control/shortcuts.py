@@ -5,7 +5,7 @@ of their arrival, and the answers of one turn of the loop share a write.
 """
 
 import logging
-from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import trio
@@ -26,19 +26,22 @@ class Shortcuts:
         self.running: dict[int, protocol.Request] = {}
         self._answers: dict[int, bytes] = {}
         self._answered = trio.Event()
+        self._awaited = -1, trio.Event()
 
-    def start(self, request: protocol.Request, shortcut: Shortcut, ended: Callable[[], None]) -> bool:
-        """False: the request needs its handler. Otherwise `ended` is called when its outcome is known."""
-
-        def done(outcome: Any) -> None:
-            self._answer(request, outcome)
-            ended()
-
+    def start(self, request: protocol.Request, shortcut: Shortcut) -> bool:
+        """False: the request needs its handler."""
         self.running[request.id] = request
-        if not shortcut(request.params, self._client, done):
+        is_started = shortcut(request.params, self._client, partial(self._answer, request))
+        if not is_started:
             del self.running[request.id]
-            return False
-        return True
+        return is_started
+
+    def written(self, number: int) -> trio.Event:
+        """Set when the answer to that request is written. For one request at a time."""
+        self._awaited = number, trio.Event()
+        if number not in self.running:
+            self._awaited[1].set()
+        return self._awaited[1]
 
     def cancel(self, number: int) -> None:
         """Answers with Closed. The request may still take effect."""
@@ -65,6 +68,8 @@ class Shortcuts:
         for number in answers:
             del self.running[number]
         self._outbox.write(b"".join(answers.values()))
+        if self._awaited[0] in answers:
+            self._awaited[1].set()
 
     async def run(self) -> None:
         """Writes the answers that had to wait, until the connection cancels it."""

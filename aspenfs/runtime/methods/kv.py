@@ -283,8 +283,12 @@ class _Keys:
         """The `Shortcut` of `txn`, for one that only writes. `txn` reports the mistakes in a request."""
 
         def answer(result: Any) -> None:
-            is_error = isinstance(result, Exception)
-            done(result if is_error else _txn_result(result, list(map(_count, result.responses))))
+            try:
+                if not isinstance(result, Exception):
+                    result = _txn_result(result, list(map(_count, result.responses)))
+            except TypeError as error:  # the remembered result of another transaction with that sequence
+                result = error
+            done(result)
 
         store = self._store
         if not isinstance(store, NodeStore) or store.alone:

@@ -92,3 +92,16 @@ async def test_an_envelope_that_comes_again_while_its_transaction_fails_takes_ef
         assert (await node.topics.sequencer.submit(envelope)).serial == 1
         assert list(map(type, outcomes)) == [errors.OutcomeUnknown]
         assert node.topics.describe("t")["messages"] == 1
+
+
+@in_trio
+async def test_a_publish_that_times_out_names_the_cause():
+    async with member() as node:
+
+        def time_out(result):
+            node.clock.advance_ms(11_000)
+            return errors.NoQuorum("two voters are silent")
+
+        node.after = time_out
+        with pytest.raises(errors.NoQuorum, match="two voters are silent"):
+            await node.publish()

@@ -69,3 +69,23 @@ async def test_no_later_request_starts_before_the_commit_even_if_the_client_has_
         cluster.cut.clear()
         assert [(await client.receive())["result"]["succeeded"] for _ in range(2)] == [True, True]
         assert store.get(b"k/a").value == b"xy"
+
+
+@in_trio
+async def test_a_sequence_that_another_transaction_has_used_fails_only_that_request(tmp_path, caplog):
+    async with at_follower(tmp_path) as (_, store, client):
+        await client.send(
+            txn(1, append(b"x"), {"op": "get", "key": b"a"}, sequence=1),
+            txn(2, append(b"y"), append(b"z"), sequence=1),
+        )
+        assert [await client.receive() for _ in range(3)][2]["error"]["name"] == "RemoteFailure"
+        assert (store.condition, store.get(b"k/a").value) == ("ok", b"x")
+    assert "method=kv.txn failed" in caplog.text
+
+
+@in_trio
+async def test_a_transaction_is_answered_before_a_malformed_frame_behind_it_is_refused(tmp_path):
+    async with at_follower(tmp_path) as (_, _, client):
+        await client.stream.send_all(protocol.encode(txn(1, append(b"x"))) + bytes(4))
+        assert (await client.receive()).get("id") == 1
+        assert (await client.receive())["error"]["name"] == "ProtocolError"

@@ -178,7 +178,7 @@ async def test_the_answer_of_a_shortcut_waits_for_the_end_of_a_half_sent_item(co
 
     shortcuts = Shortcuts(connection.outbox, b"")
     connection.nursery.start_soon(shortcuts.run)
-    shortcuts.start(protocol.Request(1, "method", {}), shortcut, lambda: None)
+    shortcuts.start(protocol.Request(1, "method", {}), shortcut)
     connection.follow(0, source)
     source.grow(3)
     await trio.sleep(60)
