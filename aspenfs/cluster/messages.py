@@ -143,8 +143,11 @@ def from_wire(value: object) -> Message:
     if not isinstance(value, (tuple, list)) or len(value) != _FIELDS:
         raise errors.InvalidArgument(f"a message is an array of {_FIELDS}")
     number, to, sender, term, log_term, index, commit, entries, reject, reject_hint, context, snapshot = value
-    numbers = number, to, sender, term, log_term, index, commit, reject_hint
-    if set(map(type, numbers)) != {int} or min(numbers) < 0 or max(numbers) > NUMBER_MAX:
+    if not (
+        int is type(number) is type(to) is type(sender) is type(term)
+        and int is type(log_term) is type(index) is type(commit) is type(reject_hint)
+        and 0 <= (number | to | sender | term | log_term | index | commit | reject_hint) <= NUMBER_MAX
+    ):
         raise errors.InvalidArgument("a number in a message is not one, or out of range")
     kind = _TYPES.get(number)
     if kind is None:
