@@ -46,11 +46,11 @@ def current_poller() -> "Poller | None":
 
 
 class _Reader:
-    __slots__ = ("callback", "error", "task")
+    __slots__ = ("callback", "errors", "task")
 
     def __init__(self, callback: Callback) -> None:
         self.callback, self.task = callback, trio.lowlevel.current_task()
-        self.error: BaseException | None = None
+        self.errors: list[BaseException] = []  # at most one; if it stayed here, it would be in a cycle
 
 
 class Poller:
@@ -83,8 +83,8 @@ class Poller:
         try:
             await trio.lowlevel.wait_task_rescheduled(abort)
         finally:
-            if reader.error is not None:  # even if the callback has cancelled its own task before it raised
-                raise reader.error
+            if reader.errors:  # even if the callback has cancelled its own task before it raised
+                raise reader.errors.pop()
 
     def _remove(self, fd: int) -> None:
         del self._readers[fd]
@@ -102,7 +102,7 @@ class Poller:
                 if not reader.callback():
                     continue
             except BaseException as error:
-                reader.error = error
+                reader.errors.append(error)
             if fd in readers:
                 self._remove(fd)
                 trio.lowlevel.reschedule(reader.task)

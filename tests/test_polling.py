@@ -1,8 +1,11 @@
 # mypy: allow-untyped-defs, allow-untyped-calls, no-check-untyped-defs
 """Callbacks for readable descriptors, with the poller and through plain trio."""
 
+import gc
 import socket
 import threading
+import weakref
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -49,6 +52,25 @@ def test_the_error_of_a_callback_is_raised_in_its_task(run, cancels):
         theirs.send(b"a")
         with pytest.raises(KeyError), trio.CancelScope() as scope:
             await polling.serve(ours.fileno(), fail)
+
+    run(test)
+
+
+def test_a_failed_callback_is_freed_without_the_garbage_collector(run):
+    async def test(ours, theirs):
+        def fail():
+            raise KeyError
+
+        theirs.send(b"a")
+        alive = weakref.ref(fail)
+        gc.disable()
+        try:
+            with suppress(KeyError):
+                await polling.serve(ours.fileno(), fail)
+            del fail
+            assert alive() is None
+        finally:
+            gc.enable()
 
     run(test)
 

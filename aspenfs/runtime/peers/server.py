@@ -157,10 +157,11 @@ class Incoming(Channel):
     async def _run_request(self, handler: Handler, request: Request, scope: trio.CancelScope) -> None:
         with scope:
             try:
-                outcome = await handler(self.peer, request.body)
+                answer = await handler(self.peer, request.body)
             except Exception as error:
-                outcome = error
-            self._reply(request, scope, outcome)
+                self._reply(request, scope, error)
+            else:
+                self._reply(request, scope, answer)
 
     def _reply(self, request: Request, scope: trio.CancelScope, outcome: Any) -> None:
         """Sends an answer or an exception, unless the request was cancelled or the connection has ended."""
