@@ -10,6 +10,7 @@ from aspenfs.runtime.control import protocol
 from aspenfs.runtime.control.server import ControlServer
 from aspenfs.runtime.machine.system import SystemClock
 from aspenfs.runtime.methods.kv import kv_commands
+from aspenfs.runtime.store import writer
 from tests.forge.hosted import in_trio
 from tests.runtime.control.test_connections import Client
 from tests.runtime.controlled import CLIENT, short_directory
@@ -89,3 +90,13 @@ async def test_a_transaction_is_answered_before_a_malformed_frame_behind_it_is_r
         await client.stream.send_all(protocol.encode(txn(1, append(b"x"))) + bytes(4))
         assert (await client.receive()).get("id") == 1
         assert (await client.receive())["error"]["name"] == "ProtocolError"
+
+
+@in_trio
+async def test_a_transaction_that_must_wait_for_room_gets_a_task(tmp_path, monkeypatch):
+    async with at_follower(tmp_path) as (_, store, client):
+        with monkeypatch.context() as patch:
+            patch.setattr(writer, "PROPOSALS_BYTES_MAX", -1)
+            await client.send(txn(1, append(b"x")))
+            assert (store.consensus.replica.proposed_bytes, store.get(b"k/a")) == (0, None)
+        assert (await client.receive())["result"]["succeeded"]

@@ -175,3 +175,14 @@ def test_a_slow_method_sends_a_sign_of_life_each_second() -> None:
     item, handler = AsyncMock(), patient(slow)
     trio.run(handler, Call({}, CLIENT, 0, item, lambda: None), clock=MockClock(autojump_threshold=0))
     assert [call.args for call in item.await_args_list] == [(None,)] * 3
+
+
+@in_trio
+async def test_a_shortcut_that_answers_at_once_lets_the_next_request_start() -> None:
+    def at_once(params: Any, client: bytes, done: Any) -> bool:
+        done(7)
+        return True
+
+    async with connected(Command(oversized, shortcut=at_once)) as client:
+        await client.send(request(1), request(2))
+        assert [await client.receive() for _ in range(2)] == [{"id": 1, "result": 7}, {"id": 2, "result": 7}]

@@ -16,7 +16,9 @@ from aspenfs.limits import (
     PEER_REQUEST_BYTES_MAX,
     PEER_REQUESTS_BYTES_MAX,
     PEER_REQUESTS_MAX,
+    PEER_SMALL_REQUEST_BYTES,
 )
+from aspenfs.runtime.membership.peering import LatePeers
 from aspenfs.runtime.peers import frames, links
 from aspenfs.runtime.peers.frames import LinkKind
 from tests.runtime.peers.nodes import (
@@ -720,3 +722,22 @@ def test_the_log_names_node_and_address(tmp_path: Path, caplog: pytest.LogCaptur
     connect()
     assert {record.levelno for record in caplog.records} == {logging.INFO}
     assert any("node=1 link=messages address=127.0.0.1:" in record.message for record in caplog.records)
+
+
+@in_trio
+async def test_a_request_without_a_task_starts_only_if_it_is_small_and_connected(tmp_path: Path) -> None:
+    one, two = make_nodes(tmp_path, 2)
+    asking, answering, answers = LatePeers(), LatePeers(), list[object]()
+
+    def start(to: int, body: object) -> bool:
+        return asking.start_request(to, "echo", body, answers.append, timeout_s=60)
+
+    assert not start(2, 7)
+    asking.attach(one.network)
+    answering.attach(two.network)
+    answering.handle_at_once("echo", lambda peer, body, done: done((peer, body)))
+    async with running(one, two):
+        large = bytes(PEER_SMALL_REQUEST_BYTES)
+        assert [start(3, 7), start(2, large), start(2, object()), start(2, 7)] == [False, False, False, True]
+        await until(lambda: answers)
+        assert answers == [(1, 7)]
