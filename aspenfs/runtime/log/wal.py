@@ -192,6 +192,9 @@ class Wal:
         Entries as in `append`; and Kind.HARD_STATE with payload = vote (its index is ignored).
         Together they must fit into one segment.
         """
+        if len(frames) == 1 and frames[0][0] <= ENTRY_KIND_MAX:
+            self.append(*frames[0])
+            return
         with self._lock:
             self._append(frames)
 

@@ -54,7 +54,8 @@ class TlsStream:
         self.flushing = False  # a record may have been sent in part; for ever, if a sender was cancelled
         self._left = b""  # of what `send_now` began to send
         self.bytes_sent = self.bytes_received = 0  # encrypted
-        self.received_at = trio.current_time()  # when bytes last came in
+        self._now = trio.lowlevel.current_clock().current_time
+        self.received_at = self._now()  # when bytes last came in
 
     # --- the handshake ---
 
@@ -275,7 +276,7 @@ class TlsStream:
         if not size:
             raise Broken("it closed the connection")
         self.bytes_received += size
-        self.received_at = trio.current_time()
+        self.received_at = self._now()
         self._incoming.write(self._received[:size])
         return True
 
