@@ -50,7 +50,7 @@ class Raft:
         self.term, self.vote = self._hard_state = hard_state  # the latter as last handed to the owner
         self.role = _FOLLOWER
         self.leader: int = NOBODY
-        self.suspended = False
+        self.suspended = self._may_defer_apply = False
         self.stopped: errors.EntriesLost | None = None  # once set, the node has no input or output
         self.log = log = RaftLog(base_index, base_term, entries, applied)
         assert log.last_term <= hard_state.term, "the log is of a later term than the node"
@@ -437,8 +437,15 @@ class Raft:
 
     # --- output ---
 
+    def defer_apply(self, may: bool) -> None:
+        """Whether a lone committed entry may wait for the sync of the only entry after it."""
+        self._may_defer_apply = may
+
     @property
     def _can_apply(self) -> bool:
+        log = self.log
+        if self._may_defer_apply and log.applying + 1 == log.committed == log.persisted == log.last_index - 1:
+            return False
         return self._follower.fetching is None and not self.suspended
 
     @property

@@ -73,6 +73,10 @@ class ReadTracker:
         self._leases_allowed: Callable[[], bool] = lambda: True
         self._ticks = self._renew_until_tick = 0
 
+    @property
+    def is_waiting(self) -> bool:
+        return bool(self.queued or self._in_round or self._indexed or self._leased)
+
     # --- leases ---
 
     def has_lease(self) -> bool:

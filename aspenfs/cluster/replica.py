@@ -312,6 +312,8 @@ class Replica:
         """Does all work that is possible now."""
         raft = self.raft
         self._timer.observe()
+        # The kernel's worker syncs on this thread's CPU, so an evaluation would delay the acknowledgement.
+        raft.defer_apply(raft.leadership is None and not (self.proposals.size_bytes or self.reads.is_waiting))
         while True:
             if self.proposals.unsent:
                 self.proposals.send_batch()

@@ -149,3 +149,24 @@ def test_proposals_wait_for_a_large_quick_commit_of_a_busy_leader(
     assert (leader.raft.last_index == last) is is_held
     cluster.settle()
     assert results == [last + 1]
+
+
+@pytest.mark.parametrize("end", ["sync", "commit", "read", "proposal"])
+def test_a_follower_applies_a_lone_entry_after_the_sync_of_the_next_unless_it_is_needed(end: str) -> None:
+    cluster = busy()
+    assert commits(cluster)
+    (follower,) = (cluster[node] for node in cluster[1].appends)
+    committed, follower.syncs = cluster[1].revision, False
+    assert not commits(cluster)
+    assert (follower.raft.commit, follower.revision) == (committed, committed - 1)
+    if end == "sync":
+        follower.syncs = True
+        follower.sync()
+    elif end == "commit":
+        end_period(cluster)
+        end_period(cluster)
+    elif end == "read":
+        follower.read()
+    else:
+        follower.propose(b"b")
+    assert follower.revision == committed
