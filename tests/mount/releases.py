@@ -32,6 +32,7 @@ class Release:
 
 
 FIRST: Final = functools.partial(Release, "aspenfs-0.1.0-py3-none-any.whl")
+SECOND: Final = functools.partial(Release, "aspenfs-0.2.0.dev0-py3-none-linux_x86_64.whl")
 
 
 def upgrade(node: Mount) -> None:
