@@ -62,6 +62,15 @@ def verify_file(path: str, transaction: int | None = None,
     return found.summary()
 
 
+def may_be_cut_off(path: str) -> bool:
+    """Whether the file may lack a page that is in use. Reading such a page through LMDB is SIGBUS."""
+    try:
+        with open(path, "rb") as file:
+            return Pages(file.fileno()).may_be_cut_off()
+    except (DamagedPage, OSError):
+        return True
+
+
 class _Verifier:
     def __init__(self, path: str, known: Format) -> None:
         self._path, self._seals = path, Seals(path, known.seals, known.complete)

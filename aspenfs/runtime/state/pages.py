@@ -3,10 +3,14 @@
 LMDB 0.9 trusts its file. A changed byte in a page can hide rows, bring old ones back, or make it write over
 rows that are in use; a checksum of a row shows none of that. This walk reads the file by itself and finds it:
 
-- each page is used once, no page in use is called free, and none lies beyond the end of the file;
+- each page is used once, no page in use is called free, and none in use lies beyond the end of the file;
 - the nodes of a page fill it without a gap, their keys ascend, and lie between the keys that lead to the
   page;
 - each tree has as many levels, pages and entries as LMDB has counted.
+
+A sound file may end before the last page that its head names: LMDB does not write pages that a transaction
+takes from the end and frees again. A large value may have more pages than it needs: LMDB overwrites it in
+place with a shorter one in the same transaction, as it does with its lists of free pages.
 
 Belongs here: the format of the file, as in LMDB's mdb.c (data version 1, 64 bits, little-endian). Not here:
 what an entry means (`check.py`). """
@@ -35,6 +39,7 @@ _BIG, _SUBTREE = 1, 2  # flags of a node: its value has pages of its own; it is 
 _NUMBERS: Final = 8  # flag of a tree: its keys are numbers
 _NO_ROOT: Final = (1 << 64) - 1
 _PAGE_BYTES_MIN, _PAGE_BYTES_MAX = 512, 65_536
+_FILE_BYTES_MAX: Final = 1 << 40  # no larger map is ever asked for
 
 _Entry = tuple[bytes, bytes]
 Look = Callable[[Sequence[_Entry]], object]  # gets the entries of a page: key and value
@@ -98,6 +103,14 @@ class Pages:
         """Verifies the list of free pages. Call it once."""
         self._walk(_Walk(self._head.free, self._note_free, numbers=True))
 
+    def may_be_cut_off(self) -> bool:
+        """Whether the file lacks a page that is not listed as free. Call it in place of `check_free`."""
+        present = os.fstat(self._file).st_size // self._page_bytes
+        if present > self._head.last_page:
+            return False
+        self.check_free()
+        return 0 in self._used[present:]
+
     def entries(self, tree: str, look: Look) -> None:
         """Every entry of the tree of that name goes to `look`, page by page, in order; each tree once."""
         if not self._trees:
@@ -157,8 +170,8 @@ class Pages:
             raise DamagedPage(at, "this is no head of a file of LMDB")
         if (free.flags, main.flags, main.pad) != (_NUMBERS, 0, 0):
             raise DamagedPage(at, "its first trees are none of LMDB's")
-        if last * self._page_bytes > max(os.fstat(self._file).st_size, self._page_bytes):
-            raise DamagedPage(at, "the file is shorter than its head says")
+        if not 0 < last < _FILE_BYTES_MAX // self._page_bytes:
+            raise DamagedPage(at, f"its last page would be page {last}")
         return _Head(transaction, last, free, main)
 
     def _note_tree(self, entries: Sequence[_Entry]) -> None:
@@ -273,11 +286,13 @@ class Pages:
     def _large(self, walk: _Walk, page: bytes, at: int, length: int) -> bytes:
         """A value in pages of its own."""
         (first,) = _NUMBER.unpack_from(page, at)
-        count = (_PAGE.size + length - 1) // self._page_bytes + 1
-        self._use(first, count)
-        pages = self._read(first, count)
+        needed = (_PAGE.size + length - 1) // self._page_bytes + 1
+        self._use(first, needed)
+        pages = self._read(first, needed)
         found, _, flags, _, _ = _PAGE.unpack_from(pages)
-        if (found, flags, _OVERFLOW_PAGES.unpack_from(pages)[0]) != (first, _OVERFLOW, count):
+        (count,) = _OVERFLOW_PAGES.unpack_from(pages)
+        if (found, flags) != (first, _OVERFLOW) or not needed <= count <= len(self._used) - first:
             raise DamagedPage(first * self._page_bytes, "not the pages of a large value")
+        self._use(first + needed, count - needed)
         walk.overflow_pages += count
         return pages[_PAGE.size : _PAGE.size + length]

@@ -1,12 +1,14 @@
 """Scrubbing: the whole state database is verified, before the node serves and now and then while it does.
 
-Before the start it may take START_CHECK_S; a larger state is verified right after it. In the background a
-thread takes DIGEST_PERCENT of a core. Damage that it finds is treated like damage that a read meets.
+Before the start it may take START_CHECK_S; a larger state is verified right after it, unless its file may be
+cut off. In the background a thread takes DIGEST_PERCENT of a core. Damage that it finds is treated like
+damage that a read meets.
 
 Belongs here: when, and how fast. Not here: detecting damage (`check.py`), reporting it (`damage.py`).
 """
 
 import logging
+import math
 import time
 from pathlib import Path
 from typing import Final
@@ -15,7 +17,7 @@ import trio
 
 from aspenfs.errors import Closed, Corrupt
 from aspenfs.limits import DIGEST_GROWTH_BYTES_MAX, DIGEST_PERCENT, SCRUB_PERIOD_S, START_CHECK_S
-from aspenfs.runtime.state.check import Summary, verify_file
+from aspenfs.runtime.state.check import Summary, may_be_cut_off, verify_file
 from aspenfs.runtime.state.damage import Damage
 from aspenfs.runtime.state.database import StateDb
 from aspenfs.runtime.state.pages import READABLE
@@ -35,7 +37,7 @@ def before_start(path: Path, budget_s: float = START_CHECK_S) -> Summary | None:
     file = path / "data.mdb"
     if not file.exists() or not READABLE:
         return None
-    deadline = time.monotonic() + budget_s
+    deadline = math.inf if may_be_cut_off(str(file)) else time.monotonic() + budget_s
 
     def pause() -> None:
         if time.monotonic() > deadline:
