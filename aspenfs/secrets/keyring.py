@@ -39,7 +39,8 @@ class RowKeys(Protocol):
     @property
     def guards(self) -> Sequence[Compare]:
         """What must hold in the store when a row is written that was sealed just now: the keyring is still
-        the same. Else a row could keep a term that everybody takes for unused."""
+        the same. Else a row could keep a term that everybody takes for unused. Read it no later than `term`:
+        it may name an older keyring than that of `term`, never a newer one."""
 
     async def refresh(self) -> bool:
         """Takes a keyring that another node has changed; whether there was one. Sealed."""

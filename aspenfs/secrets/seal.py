@@ -105,7 +105,8 @@ class Seal:
         if not result.succeeded:
             await self.keys.ask("seal")
             raise errors.InvalidArgument("Vault is already initialized")
-        self._keyring_at = await self._store.committed(result.revision)
+        self._keyring_at = result.revision
+        await self._store.committed(result.revision)
 
     async def unseal(self, share: bytes) -> None:
         """Takes a share; with `threshold` of them this node is open."""
@@ -113,7 +114,7 @@ class Seal:
         ring = self._store.get(KEYRING)
         assert ring is not None
         if await self.keys.ask("offer_share", share, config.threshold, config.root, ring.value) == 0:
-            self._keyring_at = ring.mod_revision
+            await self._load_keyring()
 
     async def unseal_by_file(self, path: str) -> None:
         """Opens with a file of this host: age identities, or a SOPS file. AccessDenied if the identities are
@@ -121,7 +122,12 @@ class Seal:
         config, ring = self.needed(), self._store.get(KEYRING)
         assert ring is not None
         await self.keys.ask("open_by_file", path, config.root, list(config.wraps.values()), ring.value)
-        self._keyring_at = ring.mod_revision
+        await self._load_keyring()
+
+    async def _load_keyring(self) -> None:
+        """After an unseal. The key process may have been open already, with any keyring."""
+        self._keyring_at = 0
+        await self.refresh()
 
     async def add_opener(self, name: str, recipient: str) -> None:
         """Whoever has the identity of that age recipient can open any node alone."""
@@ -168,6 +174,7 @@ class Seal:
             return False
         await self.keys.ask("load", ring.value)
         self._keyring_at = ring.mod_revision
+        self._row_keys.clear()  # they would hide that a term is gone
         return True
 
     async def derive(self, wanted: Sequence[Derivation]) -> Sequence[bytes]:
@@ -208,8 +215,8 @@ class Seal:
 
     async def _change_keyring(self, method: str, *arguments: Any) -> int:
         await self.refresh()
+        (same,) = self.guards  # before the await, in which another request may load a newer keyring
         changed = await self.keys.ask(method, *arguments)
-        same = compare_mod_revision(KEYRING, EQUAL, self._keyring_at)
         result = await self._store.txn([same], [put(KEYRING, changed)])
         if not result.succeeded:
             raise errors.Conflict("another node changes the keyring: try again")

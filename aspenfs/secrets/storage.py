@@ -17,12 +17,14 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from aspenfs import errors, limits
 from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, Operation, Record, compare_mod_revision, delete, prefix_end, put
+from aspenfs.kv.types import EQUAL, Compare, Operation, Record, compare_mod_revision, delete, prefix_end, put
 from aspenfs.seams import Entropy
 from aspenfs.secrets.keyring import SALT_BYTES, Derivation, RowKeys
 from aspenfs.secrets.listing import names_below
 
 ENTRIES: Final = b"s/e/"
+ENTRIES_END: Final = prefix_end(ENTRIES)
+MOUNT_BYTES: Final = 8
 PATH_BYTES_MAX: Final = limits.KEY_BYTES_MAX
 HEADER_BYTES: Final = 1 + 4 + SALT_BYTES
 OVERHEAD_BYTES: Final = HEADER_BYTES + 16
@@ -98,12 +100,15 @@ class SealedStorage:
 
     async def get_many(self, paths: Sequence[str]) -> list[Entry | None]:
         self._check_open()
-        records = [self._store.get(self._key(path)) for path in paths]
-        keys = iter(
-            await self._keys.derive(
-                [_derivation_of(record.value) for record in records if record is not None]
-            )
-        )
+        while True:
+            guards, records = self._keys.guards, [self._store.get(self._key(path)) for path in paths]
+            wanted = [_derivation_of(record.value) for record in records if record is not None]
+            try:
+                keys = iter(await self._keys.derive(wanted))
+                break
+            except errors.Corrupt:  # a term is missing: it may be new, or dropped since the rows were read
+                if not await self._has_new_keyring(guards):
+                    raise
         return [
             Entry(self._open(path, record, next(keys)), record.mod_revision) if record is not None else None
             for path, record in zip(paths, records, strict=True)
@@ -148,13 +153,18 @@ class SealedStorage:
                 raise errors.TooLarge(f"{path}: {len(value)} bytes; {VALUE_BYTES_MAX} are possible")
         compares = [compare_mod_revision(self._key(path), EQUAL, at) for path, at in (expected or {}).items()]
         while True:
+            guards = self._keys.guards  # of the keyring whose term seals: no await before that is read
             operations = await self._sealed(changes)
-            result = await self._store.txn([*compares, *self._keys.guards], operations)
+            result = await self._store.txn([*compares, *guards], operations)
             if result.succeeded:
                 await self._store.committed(result.revision)  # which returns a later one if there is one
                 return result.revision
-            if not await self._keys.refresh():
+            if not await self._has_new_keyring(guards):
                 raise errors.Conflict("somebody else has changed it")
+
+    async def _has_new_keyring(self, guards: Sequence[Compare]) -> bool:
+        """Since `guards` were read; another request may have loaded it already."""
+        return await self._keys.refresh() or self._keys.guards != guards
 
     async def _sealed(self, changes: Mapping[str, bytes | None]) -> list[Operation]:
         term = self._keys.term
@@ -167,6 +177,12 @@ class SealedStorage:
             sealed = AESGCM(key).encrypt(_NONCE, value, self._associated(path, header))
             operations.append(put(self._key(path), header + sealed))
         return operations
+
+
+def place_of(key: bytes) -> tuple[bytes, str]:
+    """The id of the mount, and the path, of a sealed row."""
+    rest = key[len(ENTRIES) :]
+    return rest[:MOUNT_BYTES], rest[MOUNT_BYTES:].decode()
 
 
 def term_of(value: bytes) -> int:

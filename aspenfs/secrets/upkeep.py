@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
 from aspenfs.kv.types import EQUAL, compare_mod_revision, put
-from aspenfs.secrets.storage import ENTRIES, SealedStorage, term_of
+from aspenfs.secrets.storage import ENTRIES, ENTRIES_END, SealedStorage, place_of, term_of
 
 if TYPE_CHECKING:
     from aspenfs.secrets.core import Core
@@ -46,24 +46,34 @@ class Upkeep:
             await engine.tidy(now_ns)
 
     async def seal_anew(self) -> int:
-        """Seals the rows of former terms with the newest one, then forgets these terms; how many rows."""
+        """One pass: seals the rows of former terms anew, then drops these terms; returns how many rows.
+
+        Only terms that were former ones when the pass began are dropped. No row of these can be written any
+        more (`RowKeys.guards`), so the walk meets them all. A rotation meanwhile is left to the next pass.
+        Corrupt, at the end: a row does not open, and its term stays."""
         core, count = self._core, 0
-        if len(await core.seal.terms()) == 1:
+        former = set((await core.seal.terms())[:-1])
+        if not former:
             return 0
         opened, start = core.opened(), ENTRIES
-        while page := core.store.range(start, ENTRIES[:-1] + b"0", limit=ROWS_A_STEP):
+        damaged: dict[int, errors.Corrupt] = {}
+        while page := core.store.range(start, ENTRIES_END, limit=ROWS_A_STEP):
             start = page[-1][0] + b"\0"
             for key, record in page:
-                if term_of(record.value) != core.seal.keys.term:
-                    mount, path = key[len(ENTRIES) :][:8], key[len(ENTRIES) + 8 :].decode()
-                    count += await self._seal_row(opened.storage(mount), path)
-        for term in await core.seal.terms():
-            if term != core.seal.keys.term:
-                await core.seal.drop_term(term)
+                if (term := term_of(record.value)) in former:
+                    mount, path = place_of(key)
+                    try:
+                        count += await self._seal_row(opened.storage(mount), path)
+                    except errors.Corrupt as error:
+                        damaged[term] = error
+        for term in sorted(former - damaged.keys()):
+            await core.seal.drop_term(term)
+        if damaged:
+            raise damaged[min(damaged)]
         return count
 
     async def _seal_row(self, storage: SealedStorage, path: str) -> int:
-        """Until it has the newest term: somebody else may have written it by a former one meanwhile."""
+        """Writes the row again with the value that it has; 0 if it has been deleted."""
         for _ in range(ATTEMPTS):
             entry = await storage.get(path)
             if entry is None:
