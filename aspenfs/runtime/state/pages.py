@@ -120,6 +120,19 @@ class Pages:
             raise DamagedPage(0, f"the tree {tree!r} is missing")
         self._walk(_Walk(found, look, numbers=False))
 
+    def freed_up_to(self, transaction: int) -> list[int]:
+        """The free pages that no snapshot from `transaction` on uses, in order. In place of `check_free`."""
+        def note(entries: Sequence[_Entry]) -> None:
+            self._note_free(entries)
+            for key, value in entries:
+                if int.from_bytes(key, "little") <= transaction:
+                    (count,) = _NUMBER.unpack_from(value)
+                    found.extend(Struct(f"<{count}Q").unpack_from(value, _NUMBER.size))
+
+        found: list[int] = []
+        self._walk(_Walk(self._head.free, note, numbers=True))
+        return sorted(found)
+
     def salvage(self) -> Iterator[_Entry]:
         """Entries of every page that is not free and still looks like a leaf, whichever tree it belongs to,
         and whether or not one leads to it. After `check_free`."""
