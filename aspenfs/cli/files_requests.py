@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import click
@@ -15,17 +15,25 @@ PATHS_HELP: Final = "A path is one in this host's mount, or begins with files/."
 _IN_CLUSTER: Final = re.compile("(files|#[0-9]+)(/|$)")
 
 
-def request(settings: Settings, method: str, **params: Any) -> Answer:
-    """Sends a request once. `path` and `to` are translated to paths of the cluster."""
+def request(
+    settings: Settings, method: str, on_item: Callable[[Any], None] | None = None, /, **params: Any
+) -> Answer:
+    """Sends a request once. `path` and `to` are translated to paths of the cluster. With `on_item`, the items
+    are passed to it as they arrive, and the answer has none."""
     if any(isinstance(value, int) and value >> 63 for value in params.values()):
         raise click.UsageError("that number is too large")
     items: list[Any] = []
+
+    def receive(item: Any) -> None:
+        if item:  # an empty one only shows that the daemon is at work
+            (on_item or items.append)(item)
+
     with failures(), settings.client() as client:
         for name in ("path", "to"):
             if params.get(name) is not None:
                 params[name] = os.fsencode(_in_cluster(client, params[name]))
-        result = client.follow(method, items.append, **params)
-    return Answer(result, [item for item in items if item])
+        result = client.follow(method, receive, **params)
+    return Answer(result, items)
 
 
 def for_json(item: Mapping[str, Any]) -> dict[str, Any]:

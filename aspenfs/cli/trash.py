@@ -2,13 +2,14 @@
 
 import stat
 import sys
+from typing import Any
 
 import click
 
 from aspenfs.cli.aspen import Settings
 from aspenfs.cli.files_requests import PATHS_HELP, for_json, request
 from aspenfs.cli.kv import json_option
-from aspenfs.cli.output import EXIT_CODES_HELP, EXIT_REFUSED, local_time, print_json, shown, size
+from aspenfs.cli.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, local_time, print_json, shown, size
 from aspenfs.cli.table import print_table
 from aspenfs.cli.topic_options import TIME
 
@@ -72,7 +73,7 @@ def list_(settings: Settings, path: str | None, since: int | None, as_json: bool
     epilog=f"""\b
 Examples:
   aspen trash restore /mnt/aspen/files/project         undoes rm -r project, or rm -r project/*
-  aspen trash restore files/project --since 2h
+  aspen trash restore files/project --since 2h --dry-run
   aspen trash restore files/notes --to files/notes.old
 
 {PATHS_HELP}
@@ -85,24 +86,53 @@ Examples:
     "--id", "chosen", metavar="ID", help="Which version, from `aspen trash list`. Default: the newest."
 )
 @click.option("--since", type=TIME, help="Of a directory: all that was removed within this time.")
+@click.option("--dry-run", is_flag=True, help="Name what would be restored, and change nothing.")
 @json_option
 @click.pass_obj
 def restore(
-    settings: Settings, path: str, to: str | None, chosen: str | None, since: int | None, as_json: bool
+    settings: Settings,
+    path: str,
+    to: str | None,
+    chosen: str | None,
+    since: int | None,
+    dry_run: bool,
+    as_json: bool,
 ) -> None:
-    """Bring a file or a tree back, with owners, modes and attributes.
+    """Bring a file or a tree back, with owners, modes and attributes, and name each path.
 
-    A directory gets back what its last removal took. Nothing is overwritten: a name that is in use is
-    skipped, and the exit code is 1.
+    A directory gets back what its last removal took, such as one `rm` or one `find`, but not the journals and
+    lock files that programs deleted. Nothing is overwritten: a name that is in use is skipped, and the exit
+    code is 1.
     """
-    result, skipped = request(settings, "trash.restore", path=path, to=to, id=chosen, since_ms=since)
+    restored: list[Any] = []
+    skipped: list[Any] = []
+
+    def receive(item: Any) -> None:
+        if "reason" in item:
+            skipped.append(for_json(item))
+            if not as_json:
+                click.echo(f"aspen: skipped {shown(item['path'])}: {item['reason']}", err=True)
+        elif as_json:
+            restored.append(for_json(item))
+        else:
+            click.echo(shown(item["path"]))
+
+    params = {"path": path, "to": to, "id": chosen, "since_ms": since}
+    try:
+        result = request(settings, "trash.restore", receive, names=True, dry_run=dry_run, **params).result
+    except Failure as failure:
+        if "unknown parameter" not in failure.message or failure.name != "InvalidArgument":
+            raise
+        if dry_run:
+            advice = "Unmount and mount again, so that the installed release runs."
+            raise Failure("the running daemon is too old for --dry-run", advice=advice) from None
+        result = request(settings, "trash.restore", receive, **params).result  # as release 0.2.0 takes it
     if as_json:
-        print_json({**result, "skipped": [for_json(item) for item in skipped]})
+        print_json({**result, "items": restored, "skipped": skipped, "dry_run": dry_run})
     else:
-        for item in skipped:
-            click.echo(f"aspen: skipped {shown(item['path'])}: {item['reason']}", err=True)
+        verb = "would restore" if dry_run else "restored"
         left = f"; the trash has {result['left']:,} more for this path (see --since and --id)"
-        click.echo(f"restored {_items(result['restored'])}{left if result['left'] else ''}")
+        click.echo(f"{verb} {_items(result['restored'])}{left if result['left'] else ''}")
     if skipped:
         sys.exit(EXIT_REFUSED)
 

@@ -25,6 +25,13 @@ def is_within(path: bytes, top: bytes) -> bool:
     return not top or path == top or path.startswith(top + b"/")
 
 
+def joined(path: bytes, name: bytes) -> bytes:
+    """Returns the path of a subdirectory, with `...` for the rest of a very long one."""
+    if len(path) < _PATH_BYTES_MAX:
+        return path + b"/" + name
+    return path if path.endswith(_CUT) else path + _CUT
+
+
 def find_directory(names: Namespace, path: bytes) -> int:
     """Follows no symbolic link. NotFound, NotADirectory."""
     top, *parts = path.split(b"/")
@@ -63,11 +70,7 @@ class DirectoryPaths:
             await self._names.volume.yield_to_loop()
         path = self._paths[directory]
         for below, name in reversed(way.items()):
-            if len(path) < _PATH_BYTES_MAX:
-                path += b"/" + name
-            elif not path.endswith(_CUT):
-                path += _CUT
-            self._paths[below] = path
+            path = self._paths[below] = joined(path, name)
         return path
 
     async def _place(self, directory: int) -> tuple[bytes, int] | None:

@@ -40,6 +40,7 @@ from aspenfs.filesystem.layout import (
 )
 from aspenfs.filesystem.references import References
 from aspenfs.filesystem.transaction import Transaction
+from aspenfs.filesystem.trash_rows import UNKNOWN_REMOVER, Remover
 from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import (
@@ -64,6 +65,8 @@ from aspenfs.kv.types import (
 from aspenfs.limits import LINKS_MAX, NAME_BYTES_MAX, SYMLINK_BYTES_MAX
 
 SYMLINK: Final = stat.S_IFLNK >> 12
+
+Identify = Callable[[int], Remover]  # gives the remover of a name of this inode; called if the trash is on
 
 
 def check_name_length(name: bytes) -> None:
@@ -296,7 +299,7 @@ class Namespace:
 
     # --- removing ---
 
-    async def unlink(self, parent: int, name: bytes) -> Removed:
+    async def unlink(self, parent: int, name: bytes, identify: Identify | None = None) -> Removed:
         """Takes a name from a file. NotFound, IsADirectory."""
         await self.refresh(parent)
         for _ in range(ATTEMPTS):
@@ -305,13 +308,13 @@ class Namespace:
                 raise errors.IsADirectory(name)
             now = self.volume.now()
             change = Transaction()
-            removed = self.drop_name(change, parent, name, ino, kind, now)
+            removed = self.drop_name(change, parent, name, ino, kind, now, identify=identify)
             change.then.append(merge(inode_key(parent), *parent_edits(-1, 0, now)))
             if await self.apply(change):
                 return removed
         raise conflict("unlink")
 
-    async def rmdir(self, parent: int, name: bytes) -> Removed:
+    async def rmdir(self, parent: int, name: bytes, identify: Identify | None = None) -> Removed:
         """Removes an empty directory. NotFound, NotADirectory, DirectoryNotEmpty."""
         await self.refresh(parent, name)
         for _ in range(ATTEMPTS):
@@ -320,14 +323,15 @@ class Namespace:
                 raise errors.NotADirectory(name)
             now = self.volume.now()
             change = Transaction()
-            removed = self.drop_name(change, parent, name, ino, kind, now)
+            removed = self.drop_name(change, parent, name, ino, kind, now, identify=identify)
             change.then.append(merge(inode_key(parent), *parent_edits(-1, -1, now)))
             if await self.apply(change):
                 return removed
         raise conflict("rmdir")
 
     def drop_name(self, change: Transaction, parent: int, name: bytes, ino: int, kind: int, now: int,
-                  keep: bool = False, *, is_replaced: bool = False) -> Removed:  # fmt: skip
+                  keep: bool = False, *, is_replaced: bool = False,
+                  identify: Identify | None = None) -> Removed:  # fmt: skip
         """Adds to `change` what removing this name does to the entry and its inode, not to the parent.
 
         With `keep` the inode of a file stays as an orphan, as one that is open does, and on several nodes
@@ -345,7 +349,8 @@ class Namespace:
         change.then.append(delete(name_key))
         if retention_ns := trash_rows.retention_ns(self.store):
             row = record.value if kind == DIRECTORY else b""
-            item = trash_rows.Item(ino, now, parent, name, now + retention_ns, is_replaced, 0, row)
+            remover = UNKNOWN_REMOVER if identify is None else identify(ino)
+            item = trash_rows.Item(ino, now, parent, name, now + retention_ns, is_replaced, 0, row, remover)
             change.then.append(item.written())
             if kind == DIRECTORY:
                 inode = inode._replace(flags=0)  # so its extended attributes stay, for the item

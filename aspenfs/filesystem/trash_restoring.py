@@ -1,7 +1,8 @@
 """Restoration: brings one file or one tree back from the trash (docs/design/trash.md).
 
 An item returns to the directory that it was removed from, never to another one of the same name, whose
-permissions may be wider. Nothing is overwritten. Each name is one transaction.
+permissions may be wider. Nothing is overwritten. Each name is one transaction. Not here: which items
+form one removal (`trash_removals.py`).
 """
 
 from collections.abc import Awaitable, Callable
@@ -9,18 +10,19 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.filesystem import layout, quota_rows, trash_rows
-from aspenfs.filesystem.directory_paths import find_directory, shown
+from aspenfs.filesystem.directory_paths import find_directory, joined, shown
 from aspenfs.filesystem.layout import DIRECTORY, DIRENT, IN_TRASH, Inode, dirent_key, inode_key, xattr_key
 from aspenfs.filesystem.namespace import check_name_length, parent_edits
 from aspenfs.filesystem.transaction import Transaction
 from aspenfs.filesystem.trash import Listing, Trash
+from aspenfs.filesystem.trash_removals import Candidate, Removals
 from aspenfs.filesystem.trash_rows import Item
 from aspenfs.filesystem.volume import ATTEMPTS, conflict
 from aspenfs.kv.types import Operation, absent, delete, exists, merge, put
-from aspenfs.limits import TRASH_PAUSE_S, VALUE_BYTES_MAX, XATTR_VALUE_BYTES_MAX
+from aspenfs.limits import VALUE_BYTES_MAX, XATTR_VALUE_BYTES_MAX
 
-_NS_PER_S: Final = 10**9
 _ATTRIBUTES_A_STEP: Final = VALUE_BYTES_MAX // XATTR_VALUE_BYTES_MAX
+_NOT_MADE: Final = 0  # no inode has this number
 _OF_ONE_NAME: Final = (errors.AlreadyExists, errors.NotFound, errors.CrossTree, errors.TooManyLinks)
 
 Report = Callable[[bytes, str], Awaitable[None]]
@@ -28,44 +30,56 @@ Report = Callable[[bytes, str], Awaitable[None]]
 
 class Restoration:
     """One command. `invalidate(parent, name, ino)` is called for each new name. `report(path, reason)` is
-    called for each skipped item, and with an empty reason after each step."""
+    called for each skipped item, with an empty reason for each restored one, and with an empty path after
+    each step of the search. A dry run reports the same, and changes nothing."""
 
-    def __init__(self, trash: Trash, invalidate: Callable[[int, bytes, int], None], report: Report) -> None:
-        self._trash, self._invalidate, self._report = trash, invalidate, report
+    def __init__(
+        self,
+        trash: Trash,
+        invalidate: Callable[[int, bytes, int], None],
+        report: Report,
+        *,
+        is_dry_run: bool = False,
+    ) -> None:
+        self._trash, self._invalidate, self._report, self._is_dry_run = trash, invalidate, report, is_dry_run
         self._names, self._volume, self._store = trash.names, trash.names.volume, trash.names.store
         self._top: Item | None = None  # the chosen item of the path itself
-        self._below: dict[int, dict[bytes, Item]] = {}  # by directory: the newest item of each name
-        self._paths: dict[int, bytes] = {}  # of those directories
-        self._seconds: set[int] = set()  # in which something below the path was removed
+        self._below = Removals(self._volume.yield_to_loop)
+        self._paths: dict[int, bytes] = {}  # of the directories that those items were removed from
         self.restored = 0
         self.left = 0  # items at or below the path that are still in the trash
 
     async def run(self, path: bytes, *, to: bytes = b"", id: str = "", since_ns: int | None = None) -> None:
         """Restores the item `id` of a path, by default its newest, and what was removed from below it.
 
-        If the path is an existing directory, only the latter. Without `since_ns` that is the last removal:
-        it reaches back to a pause of TRASH_PAUSE_S. NotFound, AlreadyExists, QuotaExceeded.
+        If the path is an existing directory, only the latter. Without `since_ns` that is one removal.
+        NotFound, AlreadyExists, QuotaExceeded.
         """
         await self._trash.search(path, lambda found: self._collect(found, path, id))
-        existing = []
-        for directory in () if to or id else self._below:
+        existing: dict[int, bytes] = {}
+        for directory in () if to or id else self._paths:
             if self._store.get(inode_key(directory)):
-                existing.append((directory, directory))
+                existing[directory] = self._paths[directory]
             await self._volume.yield_to_loop()
-        if existing:
-            last_s = max(self._seconds)
-        elif top := self._top:
-            last_s, existing = (
-                top.removed_ns // _NS_PER_S,
-                [(top.ino, await self._restore_top(top, path, to))],
-            )
-        else:
+        if not existing and self._top is None:
             raise errors.NotFound(f"the trash has no {shown(path)}" + (f" with the id {id}" if id else ""))
-        await self._restore_below(existing, self._start_ns(last_s) if since_ns is None else since_ns)
+        if since_ns is not None:
+            chosen = await self._below.since(since_ns)
+        elif last := await self._below.last_item(existing) if existing else self._top:
+            chosen = await self._below.around(last, existing)
+        else:
+            raise errors.NotFound(
+                f"the trash has only journals and lock files from {shown(path)}; "
+                "to restore one of them, give its own path"
+            )
+        directories = [(ino, ino, at) for ino, at in existing.items()]
+        if not existing and self._top is not None:
+            directories = [(self._top.ino, await self._restore_top(self._top, path, to), to or path)]
+        await self._restore_below(directories, chosen)
 
     async def _collect(self, found: Listing, top: bytes, id: str) -> None:
         for path, item in found:
-            if trash_rows.inode_of(self._store, item) is None:
+            if (inode := trash_rows.inode_of(self._store, item)) is None:
                 continue
             self.left += 1
             if path == top:
@@ -73,17 +87,9 @@ class Restoration:
                     self._top = _newer(item, self._top)
             elif not item.is_replaced:
                 parent = trash_rows.successor(self._store, item.parent)[0]
-                newest = self._below.setdefault(parent, {})
-                newest[item.name] = _newer(item, newest.get(item.name))
+                self._below.add(Candidate.of(item, parent, inode))
                 self._paths[parent] = path.rpartition(b"/")[0]
-                self._seconds.add(item.removed_ns // _NS_PER_S)
-        await self._report(top, "")
-
-    def _start_ns(self, second: int) -> int:
-        """When the removal began that was under way in this second."""
-        while earlier := self._seconds.intersection(range(second - TRASH_PAUSE_S, second)):
-            second = min(earlier)
-        return second * _NS_PER_S
+        await self._report(b"", "")
 
     async def _restore_top(self, item: Item, path: bytes, to: bytes) -> int:
         """Without `to`, restores the removed directories above the item first. Returns its inode."""
@@ -91,15 +97,14 @@ class Restoration:
             if to:
                 above, _, name = to.rpartition(b"/")
                 check_name_length(name)
-                ino = await self._restore(item, find_directory(self._names, above), name)
+                ino = await self._place(item, find_directory(self._names, above), name, to)
             else:
-                way = [item]
-                while (found := trash_rows.successor(self._store, way[-1].parent))[1] is not None:
-                    way.append(found[1])
+                way = [(item, path)]
+                while (found := trash_rows.successor(self._store, way[-1][0].parent))[1] is not None:
+                    way.append((found[1], way[-1][1].rpartition(b"/")[0]))
                 ino = found[0]
-                for each in reversed(way):
-                    ino = await self._restore(each, ino, each.name)
-                    await self._report(path, "")
+                for each, at in reversed(way):
+                    ino = await self._place(each, ino, each.name, at)
                     await self._volume.yield_to_loop()
         except (errors.AlreadyExists, errors.NotFound) as error:
             raise type(error)(
@@ -108,22 +113,44 @@ class Restoration:
         self.left -= 1
         return ino
 
-    async def _restore_below(self, directories: list[tuple[int, int]], since_ns: int) -> None:
-        """`directories`: their numbers at the time of the search, and now."""
+    async def _restore_below(
+        self, directories: list[tuple[int, int, bytes]], chosen: list[Candidate]
+    ) -> None:
+        """`directories`: their numbers at the time of the search and now, and their paths."""
+        newest: dict[int, dict[bytes, Item]] = {}  # by directory and name
+        for item, parent, *_ in chosen:
+            items = newest.setdefault(parent, {})
+            items[item.name] = _newer(item, items.get(item.name))
         while directories:
-            old, new = directories.pop()
-            for name, item in self._below.get(old, {}).items():
-                reason = ""
-                if item.removed_ns >= since_ns:
-                    try:
-                        ino = await self._restore(item, new, name)
-                        self.left -= 1
-                        if item.directory_row:
-                            directories.append((item.ino, ino))
-                    except _OF_ONE_NAME as error:
-                        reason = str(error)
-                await self._report(self._paths[old] + b"/" + name, reason)
+            old, new, above = directories.pop()
+            for name, item in newest.get(old, {}).items():
+                path = above + b"/" + name
+                try:
+                    ino = await self._place(item, new, name, path)
+                except _OF_ONE_NAME as error:
+                    await self._report(path, str(error))
+                else:
+                    self.left -= 1
+                    if item.directory_row:
+                        directories.append((item.ino, ino, joined(above, name)))
                 await self._volume.yield_to_loop()
+
+    async def _place(self, item: Item, parent: int, name: bytes, path: bytes) -> int:
+        """Restores and reports one item. Returns its inode, which is _NOT_MADE in a dry run."""
+        ino = _NOT_MADE
+        if not self._is_dry_run:
+            ino = await self._restore(item, parent, name)
+        elif parent != _NOT_MADE:
+            self._check_place(parent, name)
+        self.restored += 1
+        await self._report(path, "")
+        return ino
+
+    def _check_place(self, parent: int, name: bytes) -> None:
+        if self._store.get(inode_key(parent)) is None:
+            raise errors.NotFound("its directory is gone")
+        if self._store.get(dirent_key(parent, name)):
+            raise errors.AlreadyExists(f"the name {shown(name)!r} is in use")
 
     async def _restore(self, item: Item, parent: int, name: bytes) -> int:
         # A kernel refuses a removed directory's number for as long as any process still refers to it.
@@ -136,10 +163,7 @@ class Restoration:
             )
             if inode is None:
                 raise errors.NotFound("it has left the trash meanwhile")
-            if self._store.get(inode_key(parent)) is None:
-                raise errors.NotFound("its directory is gone")
-            if self._store.get(dirent_key(parent, name)):
-                raise errors.AlreadyExists(f"the name {shown(name)!r} is in use")
+            self._check_place(parent, name)
             change, attributes = Transaction(), self._attributes(item, ino)
             change.require_unchanged(self._volume, item.key)
             if item.directory_row:
@@ -156,7 +180,6 @@ class Restoration:
             if succeeded:
                 if self._store.get(layout.orphan_key(ino)) is None:
                     self._trash.orphans.over(ino)
-                self.restored += 1
                 await self._add_attributes(ino, attributes[_ATTRIBUTES_A_STEP:])
                 return ino
         raise conflict("restoring")

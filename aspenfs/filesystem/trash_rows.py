@@ -13,7 +13,28 @@ from aspenfs.kv.store import Store
 from aspenfs.kv.types import Operation, Record, RowLookup, merge, patch, put
 
 _KEY: Final = struct.Struct(">3sQqQ")  # then the name
-_VALUE: Final = struct.Struct("<q?Q")  # then the row of a directory
+_VALUE: Final = struct.Struct("<q?Q")  # then, of a directory, its row and its remover
+_REMOVER: Final = struct.Struct("<Q")
+REMOVER_ID_BYTES: Final = 7  # the eighth byte has the flags
+
+
+class Remover(NamedTuple):
+    """The process that removed a name. All the `rm` that one `find` or `xargs` starts have one `id`."""
+
+    id: int  # 0: not known
+    is_command: bool  # `rm`, `find` or the like, whose whole run is one removal
+    is_writer: bool  # it had created the inode, or opened it for writing
+
+    @property
+    def packed(self) -> int:
+        return self.id << 8 | self.is_command << 1 | self.is_writer
+
+    @classmethod
+    def unpack(cls, packed: int) -> "Remover":
+        return cls(packed >> 8, bool(packed & 2), bool(packed & 1))
+
+
+UNKNOWN_REMOVER: Final = Remover(0, False, False)
 
 
 class Item(NamedTuple):
@@ -27,6 +48,7 @@ class Item(NamedTuple):
     is_replaced: bool  # by a rename
     restored_as: int  # the new number of a restored directory, else 0
     directory_row: bytes
+    remover: Remover
 
     @property
     def key(self) -> bytes:
@@ -38,13 +60,22 @@ class Item(NamedTuple):
         return f"{self.removed_ns:x}"
 
     def written(self) -> Operation:
+        # The remover lies in bytes that release 0.2.0 ignores, so its nodes read the item.
+        if not self.directory_row:
+            return put(self.key, _VALUE.pack(self.expires_ns, self.is_replaced, self.remover.packed))
         value = _VALUE.pack(self.expires_ns, self.is_replaced, self.restored_as)
-        return put(self.key, value + self.directory_row)
+        return put(self.key, value + self.directory_row + _REMOVER.pack(self.remover.packed))
 
 
 def unpack(key: bytes, row: Record) -> Item:
     head = *_KEY.unpack_from(key)[1:], key[_KEY.size :]
-    return Item._make((*head, *_VALUE.unpack_from(row.value), row.value[_VALUE.size :]))
+    expires_ns, is_replaced, number = _VALUE.unpack_from(row.value)
+    end = _VALUE.size + layout.INODE.size
+    if directory_row := row.value[_VALUE.size : end]:
+        restored_as, remover = number, int.from_bytes(row.value[end : end + _REMOVER.size], "little")
+    else:
+        restored_as, remover = 0, number
+    return Item._make((*head, expires_ns, is_replaced, restored_as, directory_row, Remover.unpack(remover)))
 
 
 def span(ino: int) -> tuple[bytes, bytes]:

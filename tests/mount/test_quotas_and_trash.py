@@ -69,7 +69,12 @@ def test_restored_tree_shows_at_once_although_the_kernel_saw_it_go(own_mount: Mo
         assert os.listdir(project.parent) == []
         assert "3 items, 4 B; removed files are kept for 1h" in _aspen(mount, "trash", "list")
         assert _json(mount, "trash", "list", project)["items"][0]["path_encoding"] == "base64"
-        assert _json(mount, "trash", "restore", project) == {"restored": 3, "left": 0, "skipped": []}
+        named = "files/project\nfiles/project/src\nfiles/project/src/\\xff\nwould restore 3 items\n"
+        assert _aspen(mount, "trash", "restore", project, "--dry-run") == named
+        assert not project.exists()
+        result = _json(mount, "trash", "restore", project)
+        assert [item["path"] for item in result.pop("items")][:2] == ["files/project", "files/project/src"]
+        assert result == {"restored": 3, "left": 0, "skipped": [], "dry_run": False}
         assert os.listdir(project.parent) == ["project"]
         assert (file.read_text(), file.stat().st_nlink, file.parent.stat().st_mode) == ("text", 1, 0o40700)
     finally:

@@ -78,11 +78,17 @@ class _Request:
         return self._retention()
 
     async def restore(self) -> Any:
+        # The command of release 0.2.0 takes every item for a skipped one, so names are sent on request.
+        sends_names, is_dry_run = self._bool_param("names"), self._bool_param("dry_run")
+
         async def report(path: bytes, reason: str) -> None:
-            await (self._call.item({"path": path, "reason": reason}) if reason else self._progress(0))
+            if reason:
+                await self._call.item({"path": path, "reason": reason})
+            else:
+                await (self._call.item({"path": path}) if path and sends_names else self._progress(0))
 
         mount, chosen = self._tree.mount, str(self._call.params.get("id") or "")
-        restoration = Restoration(self._tree.trash, mount.invalidate_name, report)
+        restoration = Restoration(self._tree.trash, mount.invalidate_name, report, is_dry_run=is_dry_run)
         path, to = self._path("path"), self._path("to", is_optional=True)
         await restoration.run(path, to=to, id=chosen, since_ns=self._ago_ns("since_ms"))
         await mount.wait_invalidated(layout.ROOT)
@@ -111,6 +117,12 @@ class _Request:
         if number is None or (type(number) is int and 0 <= number <= _NUMBER_MAX):
             return number
         raise errors.InvalidArgument(f"{name!r} is a number from 0 to {_NUMBER_MAX}")
+
+    def _bool_param(self, name: str) -> bool:
+        flag = self._call.params.get(name)
+        if flag is None or type(flag) is bool:
+            return bool(flag)
+        raise errors.InvalidArgument(f"{name!r} is true or false")
 
     def _ago_ns(self, name: str) -> int | None:
         age_ms = self._int_param(name)
@@ -142,6 +154,6 @@ def files_commands(tree: FilesTree) -> dict[str, Command]:
         "quota.list": command(_Request.list_quotas),
         "trash.keep": command(_Request.keep, "retention_ms"),
         "trash.list": command(_Request.list_items, "path", "since_ms"),
-        "trash.restore": command(_Request.restore, "path", "to", "id", "since_ms"),
+        "trash.restore": command(_Request.restore, "path", "to", "id", "since_ms", "names", "dry_run"),
         "trash.empty": command(_Request.empty, "path", "older_ms"),
     }
