@@ -49,6 +49,12 @@ class SmallDisk:
             while True:
                 file.write(piece)
 
+    def leave(self, free_bytes: int) -> None:
+        """Another program takes all but so much of the free space."""
+        free = os.statvfs(self._path)
+        with self._filler.open("wb") as file:
+            os.posix_fallocate(file.fileno(), 0, max(1, free.f_bavail * free.f_frsize - free_bytes))
+
     def empty(self) -> None:
         self._filler.unlink(missing_ok=True)
 

@@ -86,12 +86,12 @@ class Torture:
         found = look(self.mount.mountpoint)
         operations = cut_off = found_done = 0
         for job, model in zip(jobs, self.models, strict=True):
-            done, pending = _replayed(job, model)
+            done, pending = replayed(job, model)
             self.kinds.update(operation[0] for operation in done)
             operations += len(done)
             cut_off += pending is not None
             mine = {path: seen for path, seen in found.items() if owner(path) == job.number}
-            right = _identified(model, pending, mine)
+            right = identified(model, pending, mine)
             found_done += pending is not None and right is not model
             self.models[job.number] = right
         self._check()
@@ -106,7 +106,7 @@ class Torture:
         self.mount.start()
         found = look(self.mount.mountpoint)
         for number, model in enumerate(self.models):
-            _identified(model, None, {path: seen for path, seen in found.items() if owner(path) == number})
+            identified(model, None, {path: seen for path, seen in found.items() if owner(path) == number})
 
     # --- the parts of a round ---
 
@@ -196,7 +196,7 @@ def owner(path: str) -> int:
     return int(found[1])
 
 
-def _replayed(job: Job, model: Model) -> tuple[list[Operation], Operation | None]:
+def replayed(job: Job, model: Model) -> tuple[list[Operation], Operation | None]:
     """Brings the model to the last acknowledged operation; these, and the one that was not."""
     done: list[Operation] = []
     pending: Operation | None = None
@@ -215,7 +215,7 @@ def _replayed(job: Job, model: Model) -> tuple[list[Operation], Operation | None
     return done, pending
 
 
-def _identified(model: Model, pending: Operation | None, found: dict[str, Seen]) -> Model:
+def identified(model: Model, pending: Operation | None, found: dict[str, Seen]) -> Model:
     """The state among the possible ones that is there."""
     for candidate in [model] if pending is None else model.possible(pending):
         if candidate.seen() == found:
