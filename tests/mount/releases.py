@@ -45,3 +45,10 @@ def unpack_state(directory: Path) -> None:
     above = directory.parent
     subprocess.run(["tar", "--sparse", "-xJf", COMPAT / "state-61cef80.tar.xz", "-C", above], check=True)
     (above / "stateref").rename(directory)
+
+
+def unpack_second_state(directory: Path) -> None:
+    """Makes `directory`, which is not there yet, the state directory that release 0.2.0 has written."""
+    directory.mkdir(mode=0o700)
+    archive = COMPAT / "state-d8a8600.tar.xz"
+    subprocess.run(["tar", "--sparse", "--strip-components=2", "-xJf", archive, "-C", directory], check=True)
