@@ -232,7 +232,7 @@ class Node:
             sync=self.blob_sync,
             leads=lambda: consensus.leading,
             refusal=lambda: store.space.refusal,
-            free_bytes=disk.free_bytes,
+            free_bytes=lambda: 0 if store.space.is_log_full else disk.free_bytes(),
         )
         store.observe(replicator.observe, (BLOB_PREFIX[:2],))
         store.replaced.append(replicator.state_replaced)

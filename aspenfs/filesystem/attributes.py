@@ -46,6 +46,7 @@ from aspenfs.limits import XATTR_BYTES_MAX, XATTR_LIST_BYTES_MAX, XATTR_VALUE_BY
 NAMESPACES: Final = (b"user.", b"trusted.", b"security.")
 PERMISSIONS: Final = 0o7777
 _CAPABILITY: Final = b"security.capability"
+Membership = Callable[[int], bool]  # whether the calling process belongs to the group with this id
 # ns that an inode holds: the years 1677 to 2262. Times beyond are kept as the nearest, as the kernel does
 # for file systems that tell it their range.
 Change = Mapping[str, int]  # mode, uid, gid, atime, mtime, ctime: those that are set
@@ -89,10 +90,13 @@ def access_of(store: Store, ino: int, inode: Inode, change: Change) -> list[Oper
     return []
 
 
-def without_set_ids(mode: int) -> int:
-    """What a write by a user without privilege leaves of a mode. Where the group may not execute it, the
-    set-group-ID bit means something else."""
-    return mode & ~(stat.S_ISUID | stat.S_ISGID if mode & stat.S_IXGRP else stat.S_ISUID)
+def without_set_ids(inode: Inode, is_member: Membership) -> int:
+    """What a write by a user without privilege leaves of a mode. The set-group-ID bit stays only if the group
+    may not execute the file and the user belongs to it, as in setattr_should_drop_sgid of Linux."""
+    mode = inode.mode
+    if mode & stat.S_ISGID and (mode & stat.S_IXGRP or not is_member(inode.gid)):
+        mode &= ~stat.S_ISGID
+    return mode & ~stat.S_ISUID
 
 
 def _raising(inos: Sequence[int], atimes: Mapping[int, int]) -> tuple[list[Compare], list[Operation]]:
@@ -135,13 +139,15 @@ class AttributeOperations:
         """Whether a program in this file gets capabilities(7) that its caller lacks."""
         return bool(inode.flags & HAS_XATTRS) and self.store.get(xattr_key(ino, _CAPABILITY)) is not None
 
-    async def drop_privileges(self, ino: int, *, set_ids: bool) -> None:
+    async def drop_privileges(
+        self, ino: int, *, set_ids: bool, is_member: Membership = lambda _: False
+    ) -> None:
         """Removes what gives a program more rights than its caller has: capabilities(7), and with `set_ids`
         the set-user-ID and set-group-ID bits, as Linux does in file_remove_privs. Stale."""
         key = inode_key(ino)
         for _ in range(ATTEMPTS):
             record, inode = self._row(ino)
-            mode, held = without_set_ids(inode.mode) if set_ids else inode.mode, self.lends(ino, inode)
+            mode, held = without_set_ids(inode, is_member) if set_ids else inode.mode, self.lends(ino, inode)
             if mode == inode.mode and not held:
                 return
             edits = edits_of(inode, {"mode": mode, "ctime": self.volume.now()})

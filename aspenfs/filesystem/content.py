@@ -31,7 +31,7 @@ from aspenfs.filesystem.layout import (
 from aspenfs.filesystem.quota_rows import growth
 from aspenfs.filesystem.read_ahead import ReadAhead
 from aspenfs.filesystem.references import References
-from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
+from aspenfs.filesystem.volume import ATTEMPTS, Fence, Volume, conflict
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import (
     EQUAL,
@@ -207,7 +207,7 @@ class Content:
                 references.change(extent.digest, pieces - 1)
         return operations, -freed
 
-    async def truncate(self, ino: int, size: int) -> Inode:
+    async def truncate(self, ino: int, size: int, fence: Fence = None) -> Inode:
         """Sets the size; the inode after. A long tail is cut from its end in several transactions,
         each of which leaves a file of a size between the old and the new one."""
         if size > FILE_BYTES_MAX:
@@ -223,14 +223,15 @@ class Content:
             edits = patch(SIZE, I64(reached)), add(ALLOCATED, -freed), patch(MTIME, TIMES2(now, now))
             return Step([*operations, merge(inode_key(ino), *edits)], freed, reached, now)
 
-        inode, last = await self.free_in_steps(ino, FILE_BYTES_MAX, size, plan, "truncate of")
+        inode, last = await self.free_in_steps(ino, FILE_BYTES_MAX, size, plan, fence, "truncate of")
         return inode._replace(
             size=size, allocated=inode.allocated - last.freed, mtime=last.now, ctime=last.now
         )
 
     async def free_in_steps(
-        self, ino: int, offset: int, goal: int, plan: Callable[[Inode, int, References], Step], what: str
-    ) -> tuple[Inode, Step]:
+        self, ino: int, offset: int, goal: int, plan: Callable[[Inode, int, References], Step], fence: Fence,
+        what: str
+    ) -> tuple[Inode, Step]:  # fmt: skip
         """Commits steps until one reaches `goal`; returns the inode before that step, and the step.
         `plan` gets the offset reached so far, and is called again if the inode changed meanwhile. Stale."""
         key = inode_key(ino)
@@ -243,7 +244,7 @@ class Content:
             references = References()
             step = plan(inode, offset, references)
             same = compare_mod_revision(key, EQUAL, record.mod_revision)
-            result = await self.volume.write(ino, same, step.operations, growth(inode, -step.freed))
+            result = await self.volume.write(ino, same, step.operations, growth(inode, -step.freed), fence)
             if not result.succeeded:
                 failures += 1
                 continue

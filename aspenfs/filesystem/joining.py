@@ -7,6 +7,9 @@ A WRITE is answered from a *run* in memory, which the next ones extend, in two c
 - A *stream* of small writes would cost every node a transaction for each, and be stored in small chunks. In
   a file that several nodes change, each would also wait for its commit.
 
+A WRITE is answered from a run only if its bytes have room: they are reserved in the file's quota, and the
+disks are not nearly full. Otherwise it is written at once, so that its own caller gets the refusal.
+
 A file has one run at a time, so the writers of one node never conflict with each other. Not here: what a
 write does to a file (`writing.py`), and which calls end a run (`views/files_gate.py`).
 """
@@ -17,9 +20,9 @@ from functools import partial
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.filesystem.volume import Tasks
+from aspenfs.filesystem.volume import Fence, Tasks
 from aspenfs.filesystem.writing import Piece, Writer
-from aspenfs.limits import CHUNK_BYTES_MAX, FILE_BYTES_MAX, KIB
+from aspenfs.limits import BLOB_SEGMENT_BYTES, CHUNK_BYTES_MAX, FILE_BYTES_MAX, KIB, WAL_SEGMENT_BYTES
 
 PAGE_BYTES: Final = 4096  # the kernel's
 PAUSES_MAX: Final = 10  # of about a millisecond, for which the second part of an append is awaited
@@ -28,13 +31,17 @@ STREAM_S: Final = 0.025  # for which the run of a stream stays open
 SHARED_STREAM_S: Final = 0.1  # in a contended file, whose writer then stands still for a commit
 SHARED_RUN_BYTES: Final = 8 * CHUNK_BYTES_MAX  # in such a file; as an append it must fit one transaction
 SPLIT_ROOM_BYTES: Final = 960 * KIB  # a run of cached appends keeps this room for both parts of a split one
+STREAM_FREE_BYTES: Final = WAL_SEGMENT_BYTES + BLOB_SEGMENT_BYTES  # log and collection may take it at once
 
 
 class _Run:
     """Consecutive bytes of a file. For an append, `start` and `end` are only what the kernel assumes."""
 
-    def __init__(self, ino: int, start: int, appends: bool, tasks: Tasks, *, is_shared: bool) -> None:
+    def __init__(self, ino: int, start: int, appends: bool, tasks: Tasks, *, fence: Fence, quota: int,
+                 is_shared: bool) -> None:  # fmt: skip
         self.ino, self.start, self.end, self.appends = ino, start, start, appends
+        self.fence, self.quota = fence, quota
+        self.reserved_bytes = 0  # in the quota: all of its bytes once it is answered
         self.due, self.written = tasks.event(), tasks.event()
         self.end_max = start + (SHARED_RUN_BYTES if is_shared else CHUNK_BYTES_MAX)
         self.duration_s = SHARED_STREAM_S if is_shared else STREAM_S
@@ -47,8 +54,8 @@ class _Run:
         self.is_due = False  # it waits only for the second one
         self.failure: errors.AspenError | None = None  # of such parts
 
-    def can_take(self, offset: int, size: int, appends: bool) -> bool:
-        fits = offset + size <= self.end_max
+    def can_take(self, offset: int, size: int, appends: bool, fence: Fence) -> bool:
+        fits = offset + size <= self.end_max and fence == self.fence
         return self.is_open and offset == self.end and appends == self.appends and fits
 
 
@@ -66,22 +73,31 @@ class Joiner:
     def __init__(self, writer: Writer, on_failure: Callable[[int, errors.AspenError], None],
                  invalidate: Callable[[int], None]) -> None:  # fmt: skip
         self._writer, self._on_failure, self._invalidate = writer, on_failure, invalidate
+        self._volume, self._ledger = writer.volume, writer.volume.ledger
         self.runs: Final[dict[int, _Run]] = {}  # by inode
         self._streaks: dict[int, tuple[int, int]] = {}  # inode -> end and number of its consecutive writes
 
-    async def write(self, tasks: Tasks, ino: int, offset: int, data: bytes, *, appends: bool, cached: bool,
-                    may_defer: bool) -> None:  # fmt: skip
+    async def write(self, tasks: Tasks, ino: int, offset: int, data: bytes, fence: Fence, *, appends: bool,
+                    cached: bool, may_defer: bool) -> None:  # fmt: skip
         """Writes `data` at `offset`, or at the end of the file if it `appends`. `cached`: it comes through
-        the kernel's pages. `may_defer`: it may return before its transaction. TooLarge, NoSpace, Stale."""
+        the kernel's pages. `may_defer`: it may return before its transaction. TooLarge, NoSpace, Stale,
+        QuotaExceeded, LockLost."""
         if offset + len(data) > FILE_BYTES_MAX:
             raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
-        while (run := self.runs.get(ino)) is not None and not run.can_take(offset, len(data), appends):
+        while (run := self.runs.get(ino)) is not None:
+            if run.can_take(offset, len(data), appends, fence) and self._ledger.fits(run.quota, len(data)):
+                break
             await (self._write(run) if run.is_open else run.written.wait())
             if run.failure is not None:  # these bytes would land after a gap
                 raise run.failure
+        if fence is not None:
+            self._volume.fence_compares(ino, fence)  # the lock may have been lost while this call waited
         if run is None:
-            is_shared = self._writer.volume.delegations.policy.is_contended(ino)
-            run = self.runs[ino] = _Run(ino, offset, appends, tasks, is_shared=is_shared)
+            quota = self._volume.opened(ino).quota
+            is_shared = self._volume.delegations.policy.is_contended(ino)
+            run = _Run(ino, offset, appends, tasks, fence=fence, quota=quota, is_shared=is_shared)
+            self.runs[ino] = run
+            may_defer = may_defer and self._ledger.fits(quota, len(data))
         elif run.end - run.parts_start >= CHUNK_BYTES_MAX:
             self._cut_piece(run)
         run.parts.append(data)
@@ -90,16 +106,35 @@ class Joiner:
         run.is_split = is_splittable and _may_be_split(offset, len(data))
         is_full = run.end_max - run.end <= (SPLIT_ROOM_BYTES if is_splittable else 0)
         streams = self._extend_streak(run, offset) and not (is_full or run.is_due)
-        if not (may_defer and (streams or run.is_split)):
+        if run.is_answered or (may_defer and (streams or run.is_split)):
+            self._ledger.reserve(run.quota, len(data))
+            run.reserved_bytes += len(data)
+        streams = streams and may_defer and self._may_stream(run)
+        if not (streams or (may_defer and run.is_split and self._has_disk_room(run, 0))):
             await self._write(run)
         elif not run.is_answered:
             run.is_answered, run.is_due = True, not streams
             tasks.spawn(partial(self._expire, tasks, run))
 
+    def _may_stream(self, run: _Run) -> bool:
+        """Whether the quota lets the run stay open, and the disks of this node and of a majority do."""
+        if self._ledger.must_commit(run.quota):
+            return False
+        return run.is_answered or (
+            self._has_disk_room(run, STREAM_FREE_BYTES) and self._volume.replicas.poll_room()
+        )
+
+    def _has_disk_room(self, run: _Run, spare_bytes: int) -> bool:
+        """Whether this node's disk can take all runs at their largest. It is tested once for each run."""
+        if run.is_answered:
+            return True
+        wanted_bytes = sum(each.end_max - each.parts_start for each in self.runs.values())
+        return self._volume.replicas.room_bytes() >= wanted_bytes + spare_bytes
+
     def _cut_piece(self, run: _Run) -> None:
         """Makes a piece of the run's next bytes, at most one chunk. NoSpace leaves the run as it was."""
         data, offset = b"".join(run.parts), None if run.appends else run.parts_start
-        piece = self._writer.piece(self._writer.volume.now(), offset, data[:CHUNK_BYTES_MAX])
+        piece = self._writer.piece(self._volume.now(), offset, data[:CHUNK_BYTES_MAX])
         run.pieces.append(piece)
         run.parts = [data[piece.length :]] if len(data) > piece.length else []
         run.parts_start += piece.length
@@ -109,7 +144,7 @@ class Joiner:
         end, count = self._streaks.get(run.ino, (0, 0))
         count = count + 1 if offset == end else 1
         self._streaks[run.ino] = run.end, count
-        delegations = self._writer.volume.delegations
+        delegations = self._volume.delegations
         if count > 1 and (run.is_answered or delegations.policy.is_contended(run.ino)):
             return True
         return count > STREAM_WRITES and delegations.holds(run.ino)
@@ -150,7 +185,9 @@ class Joiner:
                 self._cut_piece(run)
             starts: list[int] = []
             while len(starts) < len(run.pieces):
-                starts += await self._writer.write_some(run.ino, run.pieces[len(starts) :])
+                starts += await self._writer.write_some(
+                    run.ino, run.pieces[len(starts) :], run.fence, is_reserved=run.reserved_bytes > 0
+                )
             start = starts[0] if starts else run.start
         except errors.AspenError as error:
             failure = error
@@ -164,6 +201,7 @@ class Joiner:
     def _end(self, run: _Run, written_at: int | None) -> None:
         run.is_open = False
         del self.runs[run.ino]
+        self._ledger.release(run.quota, run.reserved_bytes)
         for piece in run.pieces:
             self._writer.done_with(piece)
         if written_at != run.start:

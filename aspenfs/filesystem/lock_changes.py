@@ -34,6 +34,11 @@ class LockChange:
         """The table after this change. Appends to `conditions` any further compares for its commit."""
         return self._change(table)
 
+    def foreseen(self, table: Table) -> Table:
+        """The table as this node's processes see it while the change is queued. A release counts at once,
+        because it cannot be refused; a request or a check for deadlocks counts only when it is committed."""
+        return self._change(table)
+
     def failed(self, error: errors.AspenError) -> "LockChange | None":
         """The change to queue in its place after a commit that failed, or whose outcome is unknown."""
         return self

@@ -140,15 +140,13 @@ class Locks:
 
     def blocking_lock(self, ino: int, wanted: Lock) -> Lock | None:
         """A lock that conflicts with `wanted` in this node's state. A lock of another node has pid 0, because
-        its pid would name an unrelated local process."""
-        host = self.store.node_id
-        for lock in holders(self._rows(ino).table, wanted._replace(host=host)):
+        its pid would name an unrelated local process. A lock whose release is queued counts as released."""
+        host, table = self.store.node_id, self._rows(ino).table
+        for change in self._queues.get(ino, ()):
+            table = change.foreseen(table)
+        for lock in holders(table, wanted._replace(host=host)):
             return lock if lock.host == host else lock._replace(pid=0)
         return None
-
-    def fence(self, ino: int) -> list[Compare]:
-        """Compares for a write to a file, which hold while this node has its locks on it. LockLost."""
-        return self.volume.fence(ino)
 
     # --- waiting ---
 
@@ -238,7 +236,7 @@ class Locks:
             self.times_lost += 1
             self.lost.update(dict.fromkeys(gone, self.times_lost))
             for ino in gone:
-                self._enter(ino, LockChange())  # removes the fence after those writes have failed
+                self._enter(ino, LockChange())  # removes the fence; calls under way have their copy
 
     # --- the queue of a file ---
 

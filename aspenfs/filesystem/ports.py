@@ -58,6 +58,9 @@ class Replicas(Protocol):
     def poll_room(self) -> bool:
         """Whether a majority has lately reported room for more chunks. Requests new reports when due."""
 
+    def room_bytes(self) -> int:
+        """The free space on this node's disk; 0 while the node refuses writes."""
+
     def is_pinned(self, digest: bytes) -> bool:
         """A node was promised that this chunk stays. Losing that makes it a candidate again."""
 

@@ -31,7 +31,7 @@ class Ledger:
         self._store, self._now, self._sleep = store, monotonic_ns, sleep
         self._queue: deque[tuple[int, Charges]] = deque()  # accepted transactions, with their positions
         self._accepted: dict[int, Amount] = {}  # the sums of `_queue`
-        self._reserved: dict[int, Amount] = {}  # growth by transactions that have not returned
+        self._reserved: dict[int, Amount] = {}  # growth by runs, and by transactions that have not returned
         self._freeing: dict[int, tuple[int, int]] = {}  # quota -> its newest orphan, and a deadline
 
     def usage(self, quota: int) -> Amount:
@@ -44,11 +44,14 @@ class Ledger:
             self._freeing[inode.quota] = ino, self._now() + _FREEING_NS
 
     async def txn(self, run: Callable[[Sequence[Operation]], Awaitable[TxnResult]], then: Sequence[Operation],
-                  charges: Charges) -> TxnResult:  # fmt: skip
-        """Runs a transaction with its charges, whose inputs its compares must fix. QuotaExceeded."""
-        wanted = {quota: Amount(max(one.bytes, 0), max(one.inodes, 0)) for quota, one in charges.items()}
+                  charges: Charges, allowance: Charges) -> TxnResult:  # fmt: skip
+        """Runs a transaction with its charges, whose inputs its compares must fix. QuotaExceeded if they do
+        not fit without their `allowance`: what was reserved for it, or is about to be freed by it."""
+        wanted = {
+            quota: _growth(one.plus(allowance.get(quota, NOTHING), -1)) for quota, one in charges.items()
+        }
         for quota, amount in wanted.items():
-            if amount != NOTHING:
+            if _growth(charges[quota]) != NOTHING:
                 await self.admit(quota, amount)
         _add(self._reserved, wanted, 1)
         try:
@@ -75,6 +78,24 @@ class Ledger:
                 if self._sleep is None or self._now() > deadline_ns or not self._may_shrink(quota):
                     raise errors.QuotaExceeded(f"the directory's quota of {unit} is used up")
                 await self._sleep(_POLL_S)
+
+    def fits(self, quota: int, size_bytes: int) -> bool:
+        """Whether a quota has room for so many more bytes, as far as this node knows."""
+        return not quota or not self._exceeded(quota, Amount(size_bytes))
+
+    def reserve(self, quota: int, size_bytes: int) -> None:
+        """Counts bytes that fit as used, until `release`. Their transaction has them as its allowance."""
+        if quota:
+            _add(self._reserved, {quota: Amount(size_bytes)}, 1)
+
+    def release(self, quota: int, size_bytes: int) -> None:
+        """Ends a reservation whose bytes are written or given up."""
+        self.reserve(quota, -size_bytes)
+
+    def must_commit(self, quota: int) -> bool:
+        """Whether this node has as much uncommitted growth in a quota as it may hide from other nodes."""
+        limits = quota_rows.limits_of(self._store, quota) if quota else None
+        return limits is not None and self._is_far_ahead(limits, self._uncommitted(quota))
 
     @staticmethod
     def _is_far_ahead(limits: Amount, ahead: Amount) -> bool:
@@ -104,6 +125,10 @@ class Ledger:
     def _drop_settled(self) -> None:
         while self._queue and self._queue[0][0] <= self._store.ahead.settled:
             _add(self._accepted, self._queue.popleft()[1], -1)
+
+
+def _growth(change: Amount) -> Amount:
+    return Amount(max(change.bytes, 0), max(change.inodes, 0))
 
 
 def _add(sums: dict[int, Amount], charges: Charges, times: int) -> None:

@@ -23,7 +23,7 @@ from aspenfs.filesystem.layout import (
     part,
 )
 from aspenfs.filesystem.references import References
-from aspenfs.filesystem.volume import Volume
+from aspenfs.filesystem.volume import Fence, Volume
 from aspenfs.filesystem.writing import BLOBS_MAX, Piece, Writer
 from aspenfs.kv.types import Operation, add, merge, patch
 from aspenfs.limits import CHUNK_BYTES_MAX, COPY_BYTES_MAX, FILE_BYTES_MAX
@@ -62,7 +62,9 @@ class Ranges:
 
     # --- holes ---
 
-    async def clear(self, ino: int, start: int, end: int, *, extends: bool = False) -> None:
+    async def clear(
+        self, ino: int, start: int, end: int, fence: Fence = None, *, extends: bool = False
+    ) -> None:
         """Makes [start, end) a hole, as far as the file goes; with `extends` it then goes to `end` at least.
         Stale, TooLarge."""
         if extends and end > FILE_BYTES_MAX:
@@ -78,7 +80,7 @@ class Ranges:
                 edits.append(patch(SIZE, I64(end)))
             return Step([*operations, merge(inode_key(ino), *edits)], freed, reached, now)
 
-        await self.content.free_in_steps(ino, start, end, plan, "hole in")
+        await self.content.free_in_steps(ino, start, end, plan, fence, "hole in")
 
     def _cleared(
         self, ino: int, inode: Inode, start: int, end: int, references: References
@@ -110,7 +112,7 @@ class Ranges:
 
     # --- copies ---
 
-    async def copy(self, source: int, start: int, ino: int, at: int, length: int) -> int:
+    async def copy(self, source: int, start: int, ino: int, at: int, length: int, fence: Fence = None) -> int:
         """Copies up to `length` bytes from `start` of one file to `at` in another, or in the same one where
         the two ranges do not overlap; how many: fewer at the end of the source, beyond COPY_BYTES_MAX, and
         where something failed after the first step. Stale, TooLarge, NoSpace."""
@@ -122,7 +124,7 @@ class Ranges:
         done = start
         while done < end:
             try:
-                done = await self._copy_some(source, done, end, ino, at - start)
+                done = await self._copy_some(source, done, end, ino, at - start, fence)
             except errors.AspenError:
                 if done == start:
                     raise
@@ -130,7 +132,7 @@ class Ranges:
             await self.volume.yield_to_loop()
         return done - start
 
-    async def _copy_some(self, source: int, start: int, end: int, ino: int, shift: int) -> int:
+    async def _copy_some(self, source: int, start: int, end: int, ino: int, shift: int, fence: Fence) -> int:
         """One step of a copy of [start, end) to `shift` bytes further on; how far it went."""
         pieces: list[Piece] = []
         reached = stop = start
@@ -149,12 +151,12 @@ class Ranges:
                 stop = end
             written = 0
             while written < len(pieces):
-                written += len(await self.writer.write_some(ino, pieces[written:]))
+                written += len(await self.writer.write_some(ino, pieces[written:], fence))
         finally:
             for piece in pieces:
                 self.writer.done_with(piece)
         if reached < stop:
-            await self.clear(ino, reached + shift, stop + shift, extends=True)
+            await self.clear(ino, reached + shift, stop + shift, fence, extends=True)
         return stop
 
     def _runs(self, ino: int, start: int, end: int) -> Iterator[Extent]:

@@ -150,6 +150,8 @@ def _move(
         removed = names.drop_name(
             change, new_parent, new_name, victim, victim_kind, now, keep, is_replaced=True
         )
+        if not (removed.gone or removed.inode.nlink):
+            change.allowance[removed.inode.quota] = quota_rows.weight(removed.inode)
     else:
         change.compares.append(absent(new_key))
     change.compares.append(compare_value(name_key, EQUAL, entry))

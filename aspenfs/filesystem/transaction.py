@@ -26,6 +26,7 @@ class Transaction:
         self.then: list[Operation] = []
         self.references: list[References] = []
         self.charges: dict[int, Amount] = {}  # by quota; each takes one more operation
+        self.allowance: dict[int, Amount] = {}  # the weight of the orphan that it makes, which is freed later
         self.locked = False  # it changes the lock of renames
         self.deleting = 0  # the inode that it destroys because this node does not have it open
 
@@ -57,7 +58,9 @@ class Transaction:
 
     async def apply(self, volume: Volume, *, is_upkeep: bool = False) -> bool:
         """False if a compare did not hold: nothing has happened then."""
-        result = await volume.txn(self.compares, self.then, is_upkeep=is_upkeep, charges=self.charges)
+        result = await volume.txn(
+            self.compares, self.then, is_upkeep=is_upkeep, charges=self.charges, allowance=self.allowance
+        )
         if result.succeeded:
             for references in self.references:
                 volume.unreference(references.lost())

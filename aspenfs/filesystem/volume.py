@@ -37,6 +37,10 @@ from aspenfs.seams import Clock, PeerRequests
 
 ATTEMPTS: Final = 64  # at a transaction whose compares fail, before Conflict
 
+# The session under which this node had locks on a file when a call began; None if it had none. The call takes
+# it before its first await, because `Volume.fences` loses the entry once the node finds its locks lost.
+Fence = int | None
+
 
 class NoReplicas:
     """A node that is alone."""
@@ -46,6 +50,9 @@ class NoReplicas:
 
     def poll_room(self) -> bool:
         return True
+
+    def room_bytes(self) -> int:
+        return limits.FILE_BYTES_MAX
 
     def is_pinned(self, digest: bytes) -> bool:
         return False
@@ -177,31 +184,38 @@ class Volume:
         *,
         is_upkeep: bool = False,
         charges: Charges = NO_CHARGES,
+        allowance: Charges = NO_CHARGES,
     ) -> Awaitable[TxnResult]:
         """The only way to change inodes. Observers get the volume as the origin. In a cluster it may return
-        before the commit, and may fail although the compares hold (`Delegations.txn`)."""
+        before the commit, and may fail although the compares hold (`Delegations.txn`). `allowance`: the part
+        of the charges that no quota may refuse."""
         if charges:
             run = partial(self.txn, compares, fences=fences, is_upkeep=is_upkeep)
-            return self.ledger.txn(run, then, charges)
+            return self.ledger.txn(run, then, charges, allowance)
         if not self.store.alone:
             return self.delegations.txn(compares, then, fences=fences, is_upkeep=is_upkeep)
         if self.replicas.is_clustered:
             compares = [*compares, *references.guards(self.store, then)]
         return self.store.txn([*compares, *fences] if fences else compares, then, origin=self)
 
-    async def write(self, ino: int, same: Compare, then: Sequence[Operation], charges: Charges) -> TxnResult:
-        """A transaction that changes the bytes of a file. This node's locks on the file, if any, still hold
-        at the commit. LockLost: the node was cut off, and other nodes may have them."""
-        if ino not in self.fences:
-            return await self.txn((same,), then, charges=charges)
-        result = await self.txn((same,), then, self.fence(ino), charges=charges)
+    async def write(self, ino: int, same: Compare, then: Sequence[Operation], charges: Charges, fence: Fence,
+                    *, is_reserved: bool = False) -> TxnResult:  # fmt: skip
+        """A transaction that changes the bytes of a file, under the `fence` of its call. `is_reserved`: the
+        ledger has set its bytes aside. LockLost: the node was cut off, and other nodes may have its locks."""
+        fences, allowance = self.fence_compares(ino, fence), charges if is_reserved else NO_CHARGES
+        result = await self.txn((same,), then, fences, charges=charges, allowance=allowance)
         if not result.succeeded:
-            self.fence(ino)
+            self.fence_compares(ino, fence)
         return result
 
-    def fence(self, ino: int) -> list[Compare]:
-        """Compares that hold as long as this host has the locks on a file that it got. LockLost."""
-        created = self.fences.get(ino)
+    def fence(self, ino: int) -> Fence:
+        """The fence of a call that begins now."""
+        return self.fences.get(ino)
+
+    def fence_compares(self, ino: int, fence: Fence) -> list[Compare]:
+        """Compares that hold as long as the session of `fence` lasts. A call that began without a lock gets
+        those of the locks that this node has taken since. LockLost."""
+        created = self.fences.get(ino) if fence is None else fence
         if created is None:
             return []
         key = layout.session_key(self.store.node_id)

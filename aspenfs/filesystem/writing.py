@@ -29,7 +29,7 @@ from aspenfs.filesystem.layout import (
 )
 from aspenfs.filesystem.quota_rows import growth
 from aspenfs.filesystem.references import References
-from aspenfs.filesystem.volume import ATTEMPTS, Volume, conflict
+from aspenfs.filesystem.volume import ATTEMPTS, Fence, Volume, conflict
 from aspenfs.kv.types import (
     EQUAL,
     PUT,
@@ -146,14 +146,14 @@ class Writer:
     def __init__(self, volume: Volume, content: Content) -> None:
         self.volume, self.store, self.content, self.blobs = volume, volume.store, content, volume.blobs
 
-    async def write(self, ino: int, offset: int | None, data: bytes) -> int:
+    async def write(self, ino: int, offset: int | None, data: bytes, fence: Fence = None) -> int:
         """Writes all of `data` at `offset`, or at the end (None: O_APPEND); the offset it went to."""
         written_at = offset
         for at in range(0, len(data), CHUNK_BYTES_MAX):
             chunk = data if len(data) <= CHUNK_BYTES_MAX else data[at : at + CHUNK_BYTES_MAX]
             piece = self.piece(self.volume.now(), None if offset is None else offset + at, chunk)
             try:
-                (went,) = await self.write_some(ino, (piece,))
+                (went,) = await self.write_some(ino, (piece,), fence)
             finally:
                 self.done_with(piece)
             written_at = went if written_at is None else written_at
@@ -174,9 +174,11 @@ class Writer:
         if piece.digest:
             self._unpin(piece.digest)
 
-    async def write_some(self, ino: int, pieces: Sequence[Piece]) -> list[int]:
+    async def write_some(
+        self, ino: int, pieces: Sequence[Piece], fence: Fence = None, *, is_reserved: bool = False
+    ) -> list[int]:
         """Writes as many of the pieces, in order, as fit into one transaction, one at least. Returns their
-        offsets. Stale, TooLarge."""
+        offsets. `fence`, `is_reserved`: see `Volume.write`. Stale, TooLarge."""
         key = inode_key(ino)
         for _ in range(ATTEMPTS):
             record = self.store.get(key)
@@ -186,7 +188,7 @@ class Writer:
             same = compare_mod_revision(key, EQUAL, record.mod_revision)
             plan = self._plan(ino, inode, pieces) if len(pieces) > 1 else self._single(ino, inode, pieces[0])
             if plan is None:
-                return [await self._write_halves(ino, inode, pieces[0])]
+                return [await self._write_halves(ino, inode, pieces[0], fence, is_reserved)]
             starts, operations, references, allocated, size, sealed = plan
             # Never before the last change, so that a search for newer files finds this write.
             written = max(pieces[len(starts) - 1].time, inode.ctime)
@@ -198,8 +200,11 @@ class Writer:
             if references.deltas:
                 operations += references.operations()
             operations.append(merge(key, *edits))
+            charges = growth(inode, allocated)
             try:
-                result = await self.volume.write(ino, same, operations, growth(inode, allocated))
+                result = await self.volume.write(
+                    ino, same, operations, charges, fence, is_reserved=is_reserved
+                )
             finally:
                 for digest in sealed:
                     self._unpin(digest)
@@ -211,10 +216,12 @@ class Writer:
                 return starts
         raise conflict(f"write to inode {ino}")
 
-    async def _write_halves(self, ino: int, inode: Inode, piece: Piece) -> int:
+    async def _write_halves(
+        self, ino: int, inode: Inode, piece: Piece, fence: Fence, is_reserved: bool
+    ) -> int:
         start = inode.size if piece.offset is None else piece.offset
         for half in piece.halves(start):
-            await self.write_some(ino, (half,))
+            await self.write_some(ino, (half,), fence, is_reserved=is_reserved)
         return start
 
     # --- planning ---

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection
 from aspenfs import errors
 from aspenfs.filesystem import layout, scopes
 from aspenfs.filesystem.joining import Joiner
-from aspenfs.filesystem.volume import Volume
+from aspenfs.filesystem.volume import Fence, Volume
 from aspenfs.filesystem.writing import Writer
 from aspenfs.kv.ahead import Loss
 from aspenfs.limits import LOST_INODES_MAX
@@ -100,12 +100,12 @@ class Gate:
         return self._delegations.nowsync or (close_follows and self._mount.sends_flush)
 
     async def write(
-        self, ino: int, offset: int, data: bytes, *, appends: bool, cached: bool, mapped: bool
+        self, ino: int, offset: int, data: bytes, fence: Fence, *, appends: bool, cached: bool, mapped: bool
     ) -> None:
         """One WRITE request. `cached`: it comes through the kernel's pages; `mapped`: from a mapping."""
         tasks = self._volume.tasks
         if tasks is None or (self._store.alone and not self._joiner.runs):
-            await self._writer.write(ino, None if appends else offset, data)
+            await self._writer.write(ino, None if appends else offset, data, fence)
             return
         if self._delegations.nowsync:  # a loss must leave a prefix of the changes of all files
             for other in [each for each in self._joiner.runs if each != ino]:
@@ -113,7 +113,7 @@ class Gate:
         # Without FLUSH, close(2) would return while bytes are still in a run. It does not follow a mapping.
         may_defer = self._mount.sends_flush and not (self._waits_always or mapped)
         await self._joiner.write(
-            tasks, ino, offset, data, appends=appends, cached=cached, may_defer=may_defer
+            tasks, ino, offset, data, fence, appends=appends, cached=cached, may_defer=may_defer
         )
         await self.leave(ino, close_follows=True)
 

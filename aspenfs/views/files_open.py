@@ -5,20 +5,22 @@ Not here: what a call waits for (`files_gate.py`), names and attributes (`files.
 
 import os
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from aspenfs import errors
 from aspenfs.filesystem import layout
-from aspenfs.filesystem.attributes import AttributeOperations, without_set_ids
+from aspenfs.filesystem.attributes import AttributeOperations, Membership, without_set_ids
 from aspenfs.filesystem.content import Content
 from aspenfs.filesystem.locks import Locks
 from aspenfs.filesystem.namespace import Namespace
 from aspenfs.filesystem.orphans import Orphans
 from aspenfs.filesystem.ranges import Ranges
-from aspenfs.filesystem.volume import Volume
+from aspenfs.filesystem.volume import Fence, Volume
 from aspenfs.filesystem.writing import Writer
 from aspenfs.limits import INLINE_WRITE_BYTES_MAX
 from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.permissions import in_group
 from aspenfs.vfs.tree import (
     FALLOC_KEEP_SIZE,
     FALLOC_PUNCH_HOLE,
@@ -64,7 +66,7 @@ class OpenFiles:
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         """Stale if a rename or unlink came between the kernel's lookup and this call: it looks up again."""
         # First, so that an unlink of the last name from now on leaves an orphan.
-        handle = self.new_handle(ino, flags, caller)
+        handle, fence = self.new_handle(ino, flags, caller), self.volume.fence(ino)
         try:
             record = self.store.get(layout.INODE_PREFIX + ino.to_bytes(8, "big"))
             if record is None:
@@ -77,13 +79,19 @@ class OpenFiles:
                 await self.names.keep(ino)
             if flags & os.O_TRUNC:
                 await self.gate.enter()
-                await self.content.truncate(ino, 0)
-                await self.attributes.drop_privileges(ino, set_ids=caller.uid != 0)
+                await self.truncate(ino, 0, caller, fence)
                 await self.gate.leave(ino, close_follows=closes_later(flags))
         except BaseException:
             self.released(handle)
             raise
         return handle
+
+    async def truncate(self, ino: int, size: int, caller: Caller, fence: Fence) -> layout.Inode:
+        """Sets a file's size and removes its privileges; returns the inode after the first of the two."""
+        inode = await self.content.truncate(ino, size, fence)
+        is_member = partial(in_group, caller)
+        await self.attributes.drop_privileges(ino, set_ids=caller.uid != 0, is_member=is_member)
+        return inode
 
     def _admit_orphan(self, ino: int, flags: int, caller: Caller) -> None:
         """Before an inode without a name is opened. Stale: nothing holds it, so it may be about to end.
@@ -109,7 +117,7 @@ class OpenFiles:
         self.counts[ino] = self.counts.get(ino, 0) + 1
         if flags & os.O_ACCMODE == os.O_RDWR:
             self.mappable[ino] = self.mappable.get(ino, 0) + 1
-        handle = OpenInode(self, ino, flags, unprivileged=caller.uid != 0)
+        handle = OpenInode(self, ino, flags, caller)
         if flags & os.O_ACCMODE and caller.pid:  # 0: a process in another pid namespace
             handle.writer = writer = ino, caller.pid
             self.writers[writer] = self.writers.get(writer, 0) + 1
@@ -142,7 +150,7 @@ class OpenFiles:
         if not self.mount.knows(ino):
             self.orphans.unused(ino)
 
-    async def before_write(self, ino: int, unprivileged: bool) -> None:
+    async def before_write(self, ino: int, unprivileged: bool, is_member: Membership) -> None:
         """Removes a file's privileges before its content changes: capabilities and, if the writer is
         `unprivileged`, set-user-ID and set-group-ID bits. The kernel does this for writes to its pages, but
         by its cached attributes, which may be old; it does not do it for direct I/O."""
@@ -151,10 +159,10 @@ class OpenFiles:
         if record is None:
             return  # the write itself raises the error
         inode = layout.unpack_inode(record.value)
-        mode = inode.mode if unprivileged else 0
-        if without_set_ids(mode) != mode or self.attributes.lends(ino, inode):
+        mode = without_set_ids(inode, is_member) if unprivileged else inode.mode
+        if mode != inode.mode or self.attributes.lends(ino, inode):
             await self.gate.enter()
-            await self.attributes.drop_privileges(ino, set_ids=unprivileged)
+            await self.attributes.drop_privileges(ino, set_ids=unprivileged, is_member=is_member)
 
     def size_of(self, ino: int) -> int:
         return self.volume.opened(ino).size
@@ -170,12 +178,14 @@ class OpenInode(Descriptor):
     """One open file description."""
 
     __slots__ = (
-        "appends", "direct_io", "files", "flags", "needs_flush", "times_lost", "unprivileged", "writer"
+        "appends", "direct_io", "files", "flags", "is_member", "needs_flush", "times_lost", "unprivileged",
+        "writer"
     )  # fmt: skip
 
-    def __init__(self, files: OpenFiles, ino: int, flags: int, *, unprivileged: bool) -> None:
+    def __init__(self, files: OpenFiles, ino: int, flags: int, opener: Caller) -> None:
         Descriptor.__init__(self, files.gate, ino)
-        self.files, self.flags, self.unprivileged = files, flags, unprivileged
+        self.files, self.flags, self.unprivileged = files, flags, opener.uid != 0
+        self.is_member: Membership = partial(in_group, opener)
         self.times_lost = files.locks.times_lost
         self.writer: tuple[int, int] | None = None  # in `OpenFiles.writers`
         self.appends = bool(flags & os.O_APPEND)
@@ -200,7 +210,8 @@ class OpenInode(Descriptor):
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
-        files, ino = self.files, self.ino
+        files, ino, is_member = self.files, self.ino, self.is_member
+        fence = files.volume.fence(ino)
         if files.locks.lost:
             self.check_locks()
         if not mapped:  # an error would drop the page, and reach no program
@@ -211,12 +222,15 @@ class OpenInode(Descriptor):
         if objects is not None and offset + len(data) >= INLINE_WRITE_BYTES_MAX:  # else it makes no chunk
             await objects.wait_for_room()
         if (self.direct_io or unprivileged) and not mapped:
-            await files.before_write(ino, unprivileged)
+            await files.before_write(ino, unprivileged, is_member)
         appends = self.appends and not await self._is_write_back(offset, len(data), mapped)
         await self.gate.write(
-            ino, offset, data, appends=appends, cached=not self.direct_io, mapped=bool(mapped)
+            ino, offset, data, fence, appends=appends, cached=not self.direct_io, mapped=bool(mapped)
         )
         return len(data)
+
+    def note_writer(self, is_member: Membership) -> None:
+        self.is_member = is_member
 
     def check_locks(self) -> None:
         # The file was open when this node lost its locks.
@@ -239,13 +253,13 @@ class OpenInode(Descriptor):
         that the disk of this node cannot hold."""
         files, ino, end = self.files, self.ino, offset + length
         extends = not mode & FALLOC_KEEP_SIZE
-        await self.before_change(unprivileged)
+        fence = await self.before_change(unprivileged)
         if mode & (FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE):
-            await files.ranges.clear(ino, offset, end, extends=extends)
+            await files.ranges.clear(ino, offset, end, fence, extends=extends)
         else:
             files.check_room(ino, length)
             await check_quota(files.volume, ino, offset, length)
-            await files.ranges.clear(ino, end, end, extends=extends)  # changes only size and times
+            await files.ranges.clear(ino, end, end, fence, extends=extends)  # changes only size and times
         await self.after_change()
 
     async def seek(self, offset: int, whence: int) -> int:
@@ -283,18 +297,20 @@ class OpenInode(Descriptor):
         if not isinstance(target, OpenInode):
             return await super().copy(offset, target, target_offset, length, unprivileged)
         files, ino = self.files, self.ino
-        await target.before_change(unprivileged)
+        fence = await target.before_change(unprivileged)
         files.stats.record_read(ino, files.volume.opened(ino))
-        copied = await files.ranges.copy(ino, offset, target.ino, target_offset, length)
+        copied = await files.ranges.copy(ino, offset, target.ino, target_offset, length, fence)
         await target.after_change()
         return copied
 
-    async def before_change(self, unprivileged: bool) -> None:
-        """Before bytes are changed by another call than write(2)."""
+    async def before_change(self, unprivileged: bool) -> Fence:
+        """The first step of a call other than write(2) that changes bytes; returns the call's fence."""
         self.check_locks()
+        fence, is_member = self.files.volume.fence(self.ino), self.is_member
         await self.gate.enter()
         self.raise_late_error()
-        await self.files.before_write(self.ino, unprivileged)
+        await self.files.before_write(self.ino, unprivileged, is_member)
+        return fence
 
     async def after_change(self) -> None:
         """After such a change. Under O_SYNC and O_DSYNC the kernel sends no FSYNC for it."""

@@ -32,14 +32,16 @@ from aspenfs.views.kv_space import CONFLICTS_MAX, KeySpace, TxnPart
 
 async def edit(space: KeySpace, inode: FileInode, *edits: Edit) -> int:
     """Applies edits to the file wherever it is now, its key or its orphan; the revision, 0 for an orphan."""
+    locks = space.locks
+    fence = None if locks is None else locks.fence(inode)
     for _ in range(CONFLICTS_MAX):
+        fences = () if locks is None else locks.fence_compares(inode, fence)
         if space.record(inode) is None or inode.key is None:
             inode.orphan = _edited(space.content(inode), edits)
             return 0
         key = inode.key
-        fence = space.locks.fence(inode) if space.locks is not None else ()
         result = await space.commit(TxnPart(
-            [compare_create_revision(key, EQUAL, inode.created), *fence], [merge(key, *edits)],
+            [compare_create_revision(key, EQUAL, inode.created), *fences], [merge(key, *edits)],
         ))
         if result is not None:
             return result.revision

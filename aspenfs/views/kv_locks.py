@@ -11,6 +11,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.filesystem.lock_table import Lock
 from aspenfs.filesystem.locks import Locks
+from aspenfs.filesystem.volume import Fence
 from aspenfs.kv.types import Compare
 from aspenfs.kv.watch import Signal
 from aspenfs.views.kv_inodes import FileInode
@@ -49,9 +50,13 @@ class KeyLocks:
     def may_have(self, inode: FileInode) -> bool:
         return bool(inode.locked_as) and self.locks.may_have(inode.locked_as)
 
-    def fence(self, inode: FileInode) -> list[Compare]:
-        """What a change of the key compares if this host has locks on it. LockLost."""
-        return self.locks.fence(inode.locked_as) if self.may_have(inode) else []
+    def fence(self, inode: FileInode) -> Fence:
+        """The fence of a change of the key that begins now."""
+        return self.locks.volume.fence(inode.locked_as)
+
+    def fence_compares(self, inode: FileInode, fence: Fence) -> list[Compare]:
+        """What such a change compares. LockLost."""
+        return self.locks.volume.fence_compares(inode.locked_as, fence)
 
     def check(self, inode: FileInode, times_lost: int) -> None:
         """LockLost if this host has lost locks on the key more than `times_lost` times in all."""

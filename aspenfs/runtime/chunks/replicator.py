@@ -151,6 +151,9 @@ class ChunkReplicator:
     def poll_room(self) -> bool:
         return self._room.poll()
 
+    def room_bytes(self) -> int:
+        return self._free_bytes() if self._has_room() else 0
+
     def is_pinned(self, digest: bytes) -> bool:
         return digest in self.pins
 
@@ -277,7 +280,7 @@ class ChunkReplicator:
         return missing, is_all
 
     async def _report_room(self, node: int, body: Any) -> int:
-        return self._free_bytes() if self._has_room() else 0
+        return self.room_bytes()
 
     def status(self) -> ReplicationStatus:
         pusher, fetcher, repair = self.pusher, self.fetcher, self.repair

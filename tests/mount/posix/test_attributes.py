@@ -123,9 +123,8 @@ def test_chown_to_nothing_new(here: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", [0o6777, 0o4777, 0o2777, 0o2767, 0o1777])
-def test_a_write_by_another_user_clears_the_set_id_bits(place: Place, mode: int) -> None:
-    """Set-group-ID without x for the group, once a mark for locking: the kernel's FUSE leaves that alone."""
-    path = owned(place.path / "file", USER, 500, mode)
+def test_a_write_by_another_user_clears_the_set_id_bits(here: Path, mode: int) -> None:
+    path = owned(here / "file", USER, 500, mode)
 
     def write() -> None:
         descriptor = os.open(path, os.O_WRONLY)
@@ -133,10 +132,7 @@ def test_a_write_by_another_user_clears_the_set_id_bits(place: Place, mode: int)
         os.close(descriptor)
 
     as_user(OTHER, write)
-    kept = mode & ~SUID
-    if mode & 0o010 or not place.is_aspen:
-        kept &= ~SGID
-    assert mode_of(path) == kept
+    assert mode_of(path) == mode & ~(SUID | SGID)
     assert path.read_bytes() == b"xata"
 
 
