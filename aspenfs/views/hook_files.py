@@ -9,7 +9,7 @@ import os
 import stat
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from aspenfs import errors
@@ -18,6 +18,7 @@ from aspenfs.events.hooks.declaration import FILE_BYTES_MAX, check_name
 from aspenfs.events.hooks.registry import Registry
 from aspenfs.secrets.age.keys import text_of
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
+from aspenfs.views.buffer import Buffer, BufferedFile
 from aspenfs.views.secrets.places import same_process
 
 DIRECTORY: Final = 1 << 20  # its inode in cluster/; those of its files follow
@@ -31,6 +32,7 @@ _NO_REPLACE: Final = 1
 class _Text:
     content: bytes
     time_ns: int
+    source: Buffer | None = None  # of a draft: the buffer in which a write was refused
 
 
 def _hook_of(name: bytes) -> str:
@@ -157,12 +159,18 @@ class HookFiles:
             raise errors.NotPermitted("a hook keeps its name, to which its cursor belongs")
         ino = self._assign_ino(name)
         for edit in [edit for edit in self.edits if edit.ino == ino]:
-            await edit.sync(False)
-        await self._save(new_name, self._drafts[name].content)
+            await edit.commit()
+        draft = self._drafts[name]
+        await self._save(new_name, draft.content if draft.source is None else draft.source.whole_for_rename())
         self._drafts.pop(name, None)
         self.forgotten(ino)
         self.forgotten(self._inos.get(new_name, 0))
         self._inos[new_name], self._names[ino] = ino, new_name
+
+    def keep_refused(self, ino: int, buffer: Buffer) -> None:
+        """Keeps a draft from being renamed after a write to it was refused."""
+        if (name := self._names.get(ino, b"")) in self._drafts:
+            self._drafts[name] = replace(self._drafts[name], source=buffer)
 
     async def save(self, ino: int, content: bytes) -> None:
         if ino in self._names:  # else it was unlinked
@@ -186,52 +194,39 @@ class HookFiles:
             del self._drafts[next(iter(self._drafts))]
 
 
-class Edit(OpenFile):
-    """An open file, with its own copy of the text. `is_pending`: that copy is yet to be saved."""
-
-    direct_io = True
-    keep_cache = False
-    needs_flush = True
+class Edit(BufferedFile):
+    """An open file, with its own copy of the text."""
 
     def __init__(self, files: HookFiles, ino: int, content: bytes | None, flags: int, pid: int) -> None:
-        self._files, self.ino, self._content, self._pid = files, ino, bytearray(content or b""), pid
+        self._files, self.ino, self._pid = files, ino, pid
         self._writes = flags & os.O_ACCMODE != os.O_RDONLY
-        self.is_pending = self._writes and content is None
-        self._is_cut = False  # a write was refused, so the text is not whole
+        too_large = f"the file of a hook has {FILE_BYTES_MAX} bytes at most"
+        buffer = Buffer(content or b"", _BYTES_MAX, too_large)
+        super().__init__(buffer, is_changed=self._writes and content is None)
         files.edits.append(self)
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether its copy is yet to be saved."""
+        return self._is_changed
 
     def is_written_by(self, thread: int) -> bool:
         return self._writes and same_process(thread, self._pid)
 
-    def resize(self, size: int) -> None:
-        if size > _BYTES_MAX:
-            self._is_cut = True
-            raise errors.TooLarge(f"the file of a hook has {FILE_BYTES_MAX} bytes at most")
-        self._content[size:] = bytes(max(0, size - len(self._content)))
-        self.is_pending = True
+    async def store(self, content: bytes) -> None:
+        await self._files.save(self.ino, content)
 
-    async def read(self, offset: int, size: int) -> bytes:
-        return bytes(self._content[offset : offset + size])
-
-    async def write(
-        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
-    ) -> int:
-        start = len(self._content) if self.appends else offset
-        self.resize(max(len(self._content), start + len(data)))
-        self._content[start : start + len(data)] = data
-        return len(data)
+    async def commit(self) -> None:
+        if not self.buffer.is_whole:
+            self._files.keep_refused(self.ino, self.buffer)
+        await super().commit()
 
     async def flush(self, thread: int = 0) -> None:
         """A shell closes a copy of the descriptor before it writes, and each child closes its own."""
-        if self._content and self.is_written_by(thread):
-            await self.sync(False)
-
-    async def sync(self, data_only: bool) -> None:
-        if self.is_pending and not self._is_cut:
-            self.is_pending = False
-            await self._files.save(self.ino, bytes(self._content))
+        if self.buffer and self.is_written_by(thread):
+            await self.commit()
 
     async def release(self) -> None:
         self._files.edits.remove(self)
         with suppress(errors.AspenError):  # nobody is left to get it; NAME.error has it
-            await self.sync(False)
+            await self.commit()

@@ -21,7 +21,7 @@ def test_drafts_are_bounded_and_expire_an_hour_after_their_last_write() -> None:
         with pytest.raises(error):
             drafts.create(1, name, caller)
     for _minute in range(61):
-        used.write(0, b"a")
+        used.truncate(1)
         clock.advance_ms(60_000)
     drafts.expire()
     assert drafts.names(1) == [b"0"]
@@ -33,9 +33,10 @@ def test_drafts_share_one_limit_of_bytes() -> None:
     with patch("aspenfs.views.topics.drafts.UNPUBLISHED_BYTES_MAX", 10):
         drafts = Drafts(Budget(), FakeClock())
     first, second = (drafts.create(1, name, ROOT) for name in (b"a", b"b"))
-    first.write(0, bytes(10))
+    first.buffer.write(0, bytes(10))
     with pytest.raises(errors.NoSpace):
-        second.write(0, b"x")
+        second.buffer.write(0, b"x")
     drafts.remove(1, b"a")
-    second.write(1, bytes(9))
-    assert second.is_incomplete
+    assert not second.buffer.is_whole
+    second.truncate(0)
+    second.buffer.write(1, bytes(9))

@@ -1,18 +1,48 @@
-"""Exchange: a file into which a request is written and from which its answer is read, by one open file.
+"""Files into which a request is written: a `Submission` is carried out when it is closed, and the answer of
+an `Exchange` is read from the same open file.
 
     exec 3<>encrypt; printf hello >&3; cat <&3
 
 The kernel moves the file's position on with the request, so the answer begins where the request ended; for
-pread(2) it begins at 0. A write after an answer begins the next request.
+pread(2) it begins at 0. A write after an answer begins the next request. After a refused write, the open file
+gives no answer.
 """
 
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from aspenfs import errors
 from aspenfs.vfs.tree import OpenFile
+from aspenfs.views.buffer import Buffer, BufferedFile
 
 REQUEST_BYTES_MAX: Final = 1 << 20
+
+
+def _new_request() -> Buffer:
+    return Buffer(b"", REQUEST_BYTES_MAX, f"a request has {REQUEST_BYTES_MAX} bytes at most")
+
+
+class Submission(BufferedFile):
+    """`submit` gets what was written before each close(2), which reports its errors."""
+
+    def __init__(self, submit: Callable[[bytes], Awaitable[None]]) -> None:
+        super().__init__(_new_request())
+        self._submit = submit
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        return await super().write(len(self.buffer), data)
+
+    async def store(self, content: bytes) -> None:
+        self.buffer.resize(0)
+        await self._submit(content)
+
+    async def flush(self, thread: int = 0) -> None:
+        await self.commit()
+
+    async def sync(self, data_only: bool) -> None:
+        """More of the request may follow."""
+        self.buffer.check()
 
 
 class Exchange(OpenFile):
@@ -23,7 +53,7 @@ class Exchange(OpenFile):
 
     def __init__(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
         self._make = answer
-        self._request = bytearray()
+        self._request = _new_request()
         self._ends = 0  # where the request ended in the file
         self._answer: bytes | None = None
 
@@ -31,16 +61,14 @@ class Exchange(OpenFile):
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
         if self._answer is not None:
-            self._request.clear()
+            self._request.resize(0)
             self._answer = None
-        if len(self._request) + len(data) > REQUEST_BYTES_MAX:
-            raise errors.TooLarge(f"a request has {REQUEST_BYTES_MAX} bytes at most")
-        self._request += data
+        self._request.append(data)
         self._ends = offset + len(data)
         return len(data)
 
     async def read(self, offset: int, size: int) -> bytes:
         if self._answer is None:
-            self._answer = await self._make(bytes(self._request))
+            self._answer = await self._make(self._request.whole())
         start = offset - self._ends if offset >= self._ends else offset
         return self._answer[start : start + size]

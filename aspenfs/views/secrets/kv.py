@@ -19,7 +19,7 @@ from aspenfs.secrets.kv.versions import CAS_MISMATCH
 from aspenfs.secrets.request import Operation
 from aspenfs.secrets.storage import VALUE_BYTES_MAX
 from aspenfs.vfs.tree import OpenFile
-from aspenfs.views.secrets.draft import Draft
+from aspenfs.views.buffer import Buffer, BufferedFile
 from aspenfs.views.secrets.places import (
     VALUE_NAME,
     Area,
@@ -86,7 +86,9 @@ class KvArea(Area):
         newest = metadata.versions.get(metadata.current) if metadata is not None else None
         if metadata is None or newest is None or not newest.is_readable(self.versions.clock.time_ns()):
             if secret in self._new:
-                return Stat(stat.S_IFREG | 0o600, self._new[secret].size, self.versions.clock.time_ns())
+                return Stat(
+                    stat.S_IFREG | 0o600, len(self._new[secret].buffer), self.versions.clock.time_ns()
+                )
             raise errors.NotFound(path)
         size = self.versions.stat(secret, metadata.current)
         mode = stat.S_IFREG | (0o400 if reads else 0) | (0o200 if writes else 0)
@@ -241,26 +243,23 @@ class KvArea(Area):
         await self.versions.delete(secret)
 
 
-class Writer(Draft):
+class Writer(BufferedFile):
     """A secret that is open for writing. `seen`: the number of the version that its bytes come from; if that
     is not the newest one any more at the end, nobody's work is overwritten: Conflict. None: whatever there
     is gets a new version."""
 
     def __init__(self, area: KvArea, secret: str, who: Asker, content: bytes, seen: int | None) -> None:
-        super().__init__(content, SECRET_BYTES_MAX)
+        super().__init__(Buffer(content, SECRET_BYTES_MAX, f"a secret has {SECRET_BYTES_MAX} bytes at most"))
         self._area, self._secret, self._who, self._seen = area, secret, who, seen
         self.uid = who.identity.uid
         area.opened(secret, self)
         self._closing = self._committing = False
         self._emptied = not content  # which is a change by itself, if nothing follows
 
-    async def commit(self) -> None:
+    async def store(self, content: bytes) -> None:
         """Conflict; then the bytes are lost with this open file, and no others."""
-        if not self._changed:
-            return
-        self._changed = self._emptied = False
-        self._committing = True
-        value = Value.of_file(bytes(self.content))
+        self._emptied, self._committing = False, True
+        value = Value.of_file(content)
         try:
             with self._who.record(Operation.UPDATE, self._area.data(self._secret)) as entry:
                 number, _ = await self._area.versions.write(self._secret, lambda: value, self._seen)
@@ -283,20 +282,18 @@ class Writer(Draft):
     @property
     def unsettled(self) -> bytes | None:
         """What `release` is writing just now, for which close(2) has not waited."""
-        return bytes(self.content) if self._closing and self._committing and self._seen is None else None
+        is_unsettled = self._closing and self._committing and self._seen is None and self.buffer.is_whole
+        return self.buffer.whole() if is_unsettled else None
 
     async def commit_if_emptied(self) -> None:
         """Somebody opens the secret. If it was only emptied, and perhaps closed, it is empty from now on. A
         shell closes a copy of the descriptor before it writes, so close(2) alone does not tell."""
         if self._closing and self._emptied:
-            self._changed = True
+            self._is_changed = True
             await self.commit()
 
-    async def sync(self, data_only: bool) -> None:
-        await self.commit()
-
     async def release(self) -> None:
-        self._changed = self._changed or self._emptied
+        self._is_changed |= self._emptied
         try:
             await self.commit()
         finally:

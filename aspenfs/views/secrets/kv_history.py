@@ -17,7 +17,7 @@ from aspenfs.secrets.kv.engine import KvEngine
 from aspenfs.secrets.kv.rows import METADATA
 from aspenfs.secrets.request import Operation, Request
 from aspenfs.vfs.tree import OpenFile
-from aspenfs.views.secrets.exchange import REQUEST_BYTES_MAX
+from aspenfs.views.secrets.exchange import Submission
 from aspenfs.views.secrets.places import Area, Content, Names, Place, Stat, directory
 
 
@@ -118,7 +118,7 @@ class MetadataArea(_Beside):
             await who.check(Operation.READ, policy_path)
             return Content(await self._content(who, path))
         await who.check(Operation.UPDATE, policy_path)
-        return _Settings(self.engine, who, path)
+        return Submission(partial(self._change_settings, who, path))
 
     async def truncate(self, who: Asker, path: str, size: int) -> None:
         """`>` does that first."""
@@ -128,35 +128,8 @@ class MetadataArea(_Beside):
         await who.check(Operation.DELETE, f"{self.mount}/metadata/{path}")
         await self.versions.remove(path)
 
-
-class _Settings(OpenFile):
-    """Takes a JSON object; its fields are changed when the file is closed."""
-
-    direct_io = True
-    keep_cache = False
-    needs_flush = True
-
-    def __init__(self, engine: KvEngine, who: Asker, path: str) -> None:
-        self._engine, self._who, self._path = engine, who, path
-        self._text = bytearray()
-
-    async def write(
-        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
-    ) -> int:
-        if len(self._text) + len(data) > REQUEST_BYTES_MAX:
-            raise errors.TooLarge(f"settings have {REQUEST_BYTES_MAX} bytes at most")
-        self._text += data
-        return len(data)
-
-    async def flush(self, thread: int = 0) -> None:
-        if not self._text:
-            return
-        text = bytes(self._text)
-        self._text.clear()
-        data = _object(text)
-        await self._engine.handle(
-            Request(Operation.UPDATE, f"metadata/{self._path}", data, self._who.identity)
-        )
+    async def _change_settings(self, who: Asker, path: str, text: bytes) -> None:
+        await self.engine.handle(Request(Operation.UPDATE, f"metadata/{path}", _object(text), who.identity))
 
 
 def _object(text: bytes) -> Mapping[str, Any]:

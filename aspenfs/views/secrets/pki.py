@@ -21,7 +21,7 @@ from aspenfs.secrets import fields
 from aspenfs.secrets.core import Asker
 from aspenfs.secrets.request import Operation, Request, Response
 from aspenfs.vfs.tree import OpenFile
-from aspenfs.views.secrets.exchange import REQUEST_BYTES_MAX
+from aspenfs.views.secrets.exchange import Submission
 from aspenfs.views.secrets.places import Area, Content, Names, Place, Stat, directory, fixed
 
 ISSUED: Final = "files/"  # rows: files/<uid>/<role>/<name>
@@ -175,38 +175,13 @@ class PkiArea(Area):
     async def create(self, who: Asker, path: str, flags: int) -> OpenFile:
         match path.split("/"):
             case ["roles", role, "csr", file] if file.endswith(".csr"):
-                return _Request(self, who, role, file.removesuffix(".csr"))
+                return Submission(partial(self.sign, who, role, file.removesuffix(".csr")))
         raise errors.AccessDenied(f"{path}: only csr/NAME.csr can be written")
 
-    async def sign(self, who: Asker, role: str, name: str, request: str) -> None:
-        signed = await self._ask(who, Operation.UPDATE, f"sign/{role}", {"csr": request})
+    async def sign(self, who: Asker, role: str, name: str, request: bytes) -> None:
+        data = {"csr": request.decode(errors="replace")}
+        signed = await self._ask(who, Operation.UPDATE, f"sign/{role}", data)
         await self._keep(self._row(who, role, f"signed/{name}"), signed)
-
-
-class _Request(OpenFile):
-    """Takes a CSR; it is signed when the file is closed, and close(2) has the errors."""
-
-    direct_io = True
-    keep_cache = False
-    needs_flush = True
-
-    def __init__(self, area: PkiArea, who: Asker, role: str, name: str) -> None:
-        self._area, self._who, self._role, self._name = area, who, role, name
-        self._text = bytearray()
-
-    async def write(
-        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
-    ) -> int:
-        if len(self._text) + len(data) > REQUEST_BYTES_MAX:
-            raise errors.TooLarge(f"a request has {REQUEST_BYTES_MAX} bytes at most")
-        self._text += data
-        return len(data)
-
-    async def flush(self, thread: int = 0) -> None:
-        if self._text:
-            text = self._text.decode(errors="replace")
-            self._text.clear()
-            await self._area.sign(self._who, self._role, self._name, text)
 
 
 def _file(issued: Mapping[str, Any], name: str) -> bytes:

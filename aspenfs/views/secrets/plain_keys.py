@@ -8,7 +8,7 @@ from aspenfs.secrets.core import Asker
 from aspenfs.secrets.plain_keys import PlainKeys
 from aspenfs.secrets.request import Operation
 from aspenfs.vfs.tree import OpenFile
-from aspenfs.views.secrets.draft import Draft
+from aspenfs.views.buffer import Buffer, BufferedFile
 from aspenfs.views.secrets.places import (
     VALUE_NAME,
     Area,
@@ -104,11 +104,11 @@ class PlainKeysArea(Area):
             await file.release()
 
 
-class KeyWriter(Draft):
+class KeyWriter(BufferedFile):
     """A key that is open for writing: its value is written when the program that opened it closes it."""
 
     def __init__(self, area: PlainKeysArea, who: Asker, key: str, value: bytes) -> None:
-        super().__init__(value, limits.VALUE_BYTES_MAX)
+        super().__init__(Buffer(value, limits.VALUE_BYTES_MAX))
         self._area, self._who = area, who
         self.key, self.uid = key, who.identity.uid
         self._emptied = not value  # not stored by `flush`: a shell closes a copy before it writes
@@ -118,15 +118,19 @@ class KeyWriter(Draft):
         own, other = self._who.identity, who.identity
         return (key, other.uid) == (self.key, self.uid) and same_process(other.pid or 0, own.pid or 0)
 
+    async def store(self, content: bytes) -> None:
+        self._emptied = False
+        await self._area.keys.write(self.key, content)
+
     async def flush(self, thread: int = 0) -> None:
-        if self._changed and same_process(thread, self._who.identity.pid or 0):
-            await self.sync(True)
+        if same_process(thread, self._who.identity.pid or 0):
+            await self.commit()
 
     async def sync(self, data_only: bool) -> None:
-        if self._changed or self._emptied:
-            self._changed = self._emptied = False
-            await self._area.keys.write(self.key, bytes(self.content))
+        self._is_changed |= self._emptied
+        await super().sync(data_only)
 
     async def release(self) -> None:
         self._area.writers.remove(self)
-        await self.sync(True)
+        self._is_changed |= self._emptied
+        await self.commit()

@@ -11,7 +11,8 @@ from aspenfs import errors
 from aspenfs.events.topics import model
 from aspenfs.limits import MIB
 from aspenfs.seams import Clock
-from aspenfs.vfs.tree import Caller, OpenFile
+from aspenfs.vfs.tree import Caller
+from aspenfs.views.buffer import Buffer, BufferedFile
 
 UNPUBLISHED_BYTES_MAX: Final = 256 * MIB  # of one mount: drafts and unfinished lines
 DRAFTS_MAX: Final = 1_024
@@ -19,71 +20,60 @@ IDLE_NS_MAX: Final = 3_600 * 10**9
 
 
 class Budget:
-    """Every change of the size of a buffer goes through it."""
+    """The room that the buffers of one mount share. Empty a buffer before dropping it."""
 
     def __init__(self) -> None:
         self._left = UNPUBLISHED_BYTES_MAX
 
-    def resize(self, buffer: bytearray, size: int) -> None:
-        growth = size - len(buffer)
-        if size > model.PAYLOAD_BYTES_MAX:
-            raise model.too_large()
+    def new_buffer(self) -> Buffer:
+        return Buffer(b"", model.PAYLOAD_BYTES_MAX, str(model.too_large()), self._reserve)
+
+    def _reserve(self, growth: int) -> None:
         if growth > self._left:
             raise errors.NoSpace("too many bytes wait to be published: remove files in topics/*/tmp/")
         self._left -= growth
-        del buffer[size:]
-        buffer += bytes(max(growth, 0))
-
-    def write(self, buffer: bytearray, offset: int, data: bytes) -> None:
-        self.resize(buffer, max(len(buffer), offset + len(data)))
-        buffer[offset : offset + len(data)] = data
 
 
 class Draft:
     def __init__(self, serial: int, caller: Caller, budget: Budget, clock: Clock) -> None:
-        self.serial, self.owner, self._budget, self._clock = serial, (caller.uid, caller.gid), budget, clock
-        self.content = bytearray()
-        self.is_incomplete = self._is_gone = False
+        self.serial, self.owner, self._clock = serial, (caller.uid, caller.gid), clock
+        self.buffer = budget.new_buffer()
+        self._is_gone = False
         self.written_ns = clock.time_ns()
 
     def check(self) -> None:
         if self._is_gone:
             raise errors.Stale("the file was published or removed")
 
-    def write(self, offset: int, data: bytes) -> None:
+    def before_change(self) -> None:
         self.check()
         self.written_ns = self._clock.time_ns()
-        try:
-            self._budget.write(self.content, offset, data)
-        except errors.AspenError:
-            self.is_incomplete = True
-            raise
 
     def truncate(self, size: int) -> None:
-        self.write(size, b"")
-        self._budget.resize(self.content, size)
-        self.is_incomplete &= bool(size)
+        self.before_change()
+        self.buffer.resize(size)
 
     def discard(self) -> None:
-        self._budget.resize(self.content, 0)
+        self.buffer.resize(0)
         self._is_gone = True
 
 
-class DraftFile(OpenFile):
-    direct_io = True
+class DraftFile(BufferedFile):
+    needs_flush = False
 
     def __init__(self, draft: Draft) -> None:
+        super().__init__(draft.buffer)
         self._draft = draft
 
     async def read(self, offset: int, size: int) -> bytes:
         self._draft.check()
-        return bytes(self._draft.content[offset : offset + size])
+        return await super().read(offset, size)
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
-        self._draft.write(len(self._draft.content) if self.appends else offset, data)
-        return len(data)
+        self._draft.before_change()
+        return await super().write(offset, data)
 
 
 class Drafts:

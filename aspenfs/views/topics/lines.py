@@ -28,9 +28,8 @@ class Lines(OpenFile):
     direct_io = needs_flush = True
 
     def __init__(self, topics: Topics, place: Place, budget: Budget, pid: int) -> None:
-        self._topics, self._place, self._budget, self._pid = topics, place, budget, pid
-        self._unfinished = bytearray()
-        self._failure: errors.AspenError | None = None
+        self._topics, self._place, self._pid = topics, place, pid
+        self._unfinished = budget.new_buffer()
 
     async def read(self, offset: int, size: int) -> bytes:
         return b""
@@ -38,15 +37,14 @@ class Lines(OpenFile):
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
-        if self._failure is not None:
-            raise self._failure.with_traceback(None)
+        self._unfinished.check()
         is_whole = not self._unfinished and data.endswith(b"\n")
         try:
             if lines := self._split(data):
                 await (self._decide(lines) if self._place.group else self._publish(lines))
         except errors.AspenError as error:
             if not is_whole:  # the rest of a line would pass for a line
-                self._failure = error
+                self._unfinished.refuse(error)
             raise
         return len(data)
 
@@ -55,9 +53,9 @@ class Lines(OpenFile):
         if max(len(self._unfinished) + len(parts[0]), max(map(len, parts))) > LINE_BYTES_MAX:
             raise errors.TooLarge(f"a line has at most {LINE_BYTES_MAX} bytes: publish by tmp/ and new/")
         if lines:
-            lines[0] = bytes(self._unfinished) + lines[0]
-            self._budget.resize(self._unfinished, 0)
-        self._budget.write(self._unfinished, len(self._unfinished), rest)
+            lines[0] = self._unfinished.whole() + lines[0]
+            self._unfinished.resize(0)
+        self._unfinished.append(rest)
         return lines
 
     async def _publish(self, lines: Sequence[bytes]) -> None:
@@ -91,11 +89,11 @@ class Lines(OpenFile):
 
     async def flush(self, thread: int = 0) -> None:
         """Only the opener's close counts: after that of a child, the line may go on."""
-        if self._unfinished and self._failure is None and same_process(thread, self._pid):
+        if self._unfinished and self._unfinished.is_whole and same_process(thread, self._pid):
             raise errors.InvalidArgument("the last line has no newline, and does not count")
 
     async def release(self) -> None:
-        self._budget.resize(self._unfinished, 0)
+        self._unfinished.resize(0)
 
 
 def _keyed(line: bytes) -> model.Message:

@@ -79,7 +79,7 @@ class TopicsTree(Tree):
                 size, time_ns = message.size, message.time_ns
             case Kind.DRAFT:
                 draft = self._drafts.numbered(place.number)
-                owner, size, time_ns = draft.owner, len(draft.content), draft.written_ns
+                owner, size, time_ns = draft.owner, len(draft.buffer), draft.written_ns
             case Kind.STREAM:
                 size = self._streams.size(place)
             case Kind.INFO | Kind.LAG:
@@ -229,9 +229,7 @@ class TopicsTree(Tree):
             raise errors.NotPermitted("a file in tmp/ can only move to new/")
         self._admit(target, caller)
         draft = self._drafts.named(source.topic_id, name)
-        if draft.is_incomplete:
-            raise errors.NotPermitted("a write to this file has failed: write it again")
-        await self.topics.publish(target.topic, [Message(bytes(draft.content))])
+        await self.topics.publish(target.topic, [Message(draft.buffer.whole_for_rename())])
         self._drafts.remove(source.topic_id, name)
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:

@@ -344,6 +344,23 @@ async def test_files_refuse_other_users_and_drafts_never_displace_a_hook(scene: 
 
 
 @staged
+async def test_no_text_is_declared_after_a_refused_write(scene: Scene) -> None:
+    files = HookFiles(scene.registry, lambda: 0, 0, 0)
+    root: Any = SimpleNamespace(uid=0, pid=1)
+    for name in (b"h.toml", b"draft"):
+        _, file = files.create(name, os.O_WRONLY | os.O_TRUNC, root)
+        size = await file.write(0, TEXT.encode() + b"# new")
+        if name == b"draft":
+            await file.sync(False)
+        with pytest.raises(errors.TooLarge):
+            await file.write(size, bytes(1 << 20))
+        await file.release()
+    with pytest.raises(errors.NotPermitted, match="write it again"):
+        await files.rename(b"draft", b"h.toml", 0, root)
+    assert scene.registry.text("h") == TEXT
+
+
+@staged
 async def test_a_pause_stops_an_owner_that_would_win_every_race(scene: Scene) -> None:
     store, owner_key = scene.registry.store, rows.key(rows.OWNER, "h")
     txn, owned = store.txn, rows.unchanged(owner_key, store.get(owner_key))

@@ -87,6 +87,62 @@ def test_a_refused_call_changes_nothing(case: tuple[Any, ...]) -> None:
     as_root(main)
 
 
+@pytest.mark.parametrize("refused", ["first write", "later write", "truncate"])
+@pytest.mark.parametrize("path", ["secret/app/db", "secret/new", "keys/a"])
+def test_nothing_is_stored_after_a_refused_change(path: str, refused: str) -> None:
+    async def main(root: User) -> None:
+        await fill(root)
+        revision, file = root.api.store.revision, await root.open(path, REPLACE)
+        await file.flush(root.pid)
+        if refused == "later write":
+            await file.write(0, b"beginning")
+        with pytest.raises(errors.TooLarge):
+            await (
+                root.change(path, SetAttr(size=1 << 30)) if refused == "truncate" else file.write(9, TOO_MUCH)
+            )
+        for call in (lambda: file.write(0, b"end"), lambda: file.sync(False)):
+            with pytest.raises(errors.TooLarge):
+                await call()
+        await file.flush(root.pid)
+        await root.read(path)
+        await file.release()
+        assert root.api.store.revision == revision
+
+    as_root(main)
+
+
+def test_a_file_that_is_emptied_after_a_refused_write_begins_anew() -> None:
+    async def main(root: User) -> None:
+        file = await root.open("secret/a", REPLACE)
+        with pytest.raises(errors.TooLarge):
+            await file.write(0, TOO_MUCH)
+        await root.change("secret/a", SetAttr(size=0))
+        await file.write(0, b"short")
+        await file.release()
+        assert await root.read("secret/a") == b"short"
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("path", [".metadata/secret/app/db", "pki/roles/web/csr/a.csr", "transit/k/encrypt"])
+def test_the_beginning_of_a_refused_request_is_not_carried_out(path: str) -> None:
+    async def main(root: User) -> None:
+        await fill(root)
+        is_exchange, revision = path.startswith("transit"), root.api.store.revision
+        file = await root.open(path, os.O_RDWR if is_exchange else REPLACE)
+        size = await file.write(0, csr("b.example").encode() if "csr" in path else b'{"max_versions": 3}')
+        with pytest.raises(errors.TooLarge):
+            await file.write(size, TOO_MUCH)
+        if is_exchange:
+            with pytest.raises(errors.TooLarge):
+                await file.read(size, 100)
+        await file.flush(root.pid)
+        await file.release()
+        assert root.api.store.revision == revision
+
+    as_root(main)
+
+
 @pytest.mark.parametrize("path", ["secret/app/db.d", ".versions/secret", ".metadata/secret", "transit/k"])
 def test_a_name_is_hidden_from_a_user_without_a_rule_for_it(path: str) -> None:
     async def main(root: User) -> None:
