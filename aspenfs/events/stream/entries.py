@@ -5,8 +5,11 @@ from typing import Final
 
 from aspenfs.kv import journal
 from aspenfs.kv.journal import Entry
+from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.store import Store
+from aspenfs.kv.types import Operation, prefix_end, put
 
+LEAPS: Final = b"j/l"  # the last revision that a restore or a recovery left out: the first one
 _PAGE_CHANGES: Final = 256  # a few milliseconds of decoding
 
 
@@ -17,6 +20,25 @@ def oldest(store: Store) -> int:
         return store.revision + 1
     floor: int = journal.HEAD_FIELDS.unpack(head.value)[0]
     return max(floor, head.create_revision + 1)
+
+
+def leap_row(first: int, last: int) -> Operation:
+    """Records that the revisions [first, last] are those of a lost cluster, whose events are unknown."""
+    return put(LEAPS + pack_u64(last), pack_u64(first))
+
+
+def next_leap(store: Store, revision: int) -> range | None:
+    """The first revisions left out that are not all before `revision`."""
+    for key, row in store.range(LEAPS + pack_u64(revision), prefix_end(LEAPS), limit=1):
+        return range(int.from_bytes(row.value), int.from_bytes(key[len(LEAPS) :]) + 1)
+    return None
+
+
+def known_from(store: Store, revision: int) -> int:
+    """`revision` if the journal has it, otherwise the first one after the gap that it lies in."""
+    revision = max(revision, oldest(store))
+    leap = next_leap(store, revision)
+    return leap.stop if leap is not None and revision in leap else revision
 
 
 def size_bytes(store: Store) -> int:

@@ -68,14 +68,15 @@ class Stream:
     async def read(self, position: Position, selection: Selection, *, gaps: bool = False) -> Page:
         """The next committed events; does not wait for any.
 
-        If the journal does not reach back to `position`: Compacted, or with `gaps` one event of type GAP."""
+        If the journal does not reach back to `position`, or a restore has left it out: Compacted, or with
+        `gaps` one event of type GAP."""
         await self._yield_to_loop()
         self._read_ns = self.clock.monotonic_ns()
-        if position.revision >= entries.oldest(self.store):
+        if position.revision == entries.known_from(self.store, position.revision):
             page = await self._read(position, selection)
             if position.revision >= entries.oldest(self.store):  # decoders depend on that too
                 return page
-        oldest = entries.oldest(self.store)
+        oldest = entries.known_from(self.store, position.revision)
         if not gaps:
             raise errors.Compacted(oldest)
         lost = {"from_revision": position.revision, "to_revision": oldest - 1}
@@ -86,7 +87,11 @@ class Stream:
         rows = tuple(prefix for decoder in self._needed(selection) for prefix in decoder.rows)
         found: list[Event] = []
         end_ns = self.clock.monotonic_ns() + _PAGE_NS
-        for entry in entries.page(self.store, position.revision, await self._committed()):
+        committed, leap = await self._committed(), entries.next_leap(self.store, position.revision)
+        page = entries.page(self.store, position.revision, leap.start - 1 if leap else committed)
+        if leap and not page:
+            return Page(found, Position(leap.start))
+        for entry in page:
             if any(change.key.startswith(rows) for change in entry.changes):
                 first = position.ordinal if entry.revision == position.revision else 0
                 for event in filter(selection.matches, (await self._events(entry))[first:]):
@@ -126,9 +131,11 @@ class Stream:
                 await anext(changes)
 
     def has_more(self, position: Position, revision: int) -> bool:
-        """Whether the journal has an entry from `position` up to `revision`, or has lost `position`."""
+        """Whether the journal has an entry from `position` up to `revision`, or a gap from it on."""
         rows = journal.row_key(position.revision), journal.row_key(revision + 1)
-        return position.revision < entries.oldest(self.store) or bool(self.store.range(*rows, limit=1))
+        if position.revision < entries.oldest(self.store) or self.store.range(*rows, limit=1):
+            return True
+        return entries.next_leap(self.store, position.revision) is not None
 
     def areas(self, selection: Selection) -> list[str]:
         """The beginnings of the types that must be decoded for it."""

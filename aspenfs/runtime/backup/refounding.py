@@ -1,9 +1,11 @@
 """A state becomes the first state of a new cluster, whose only member is one node.
 
 What a restored backup and a cluster that lost its quorum have in common: the members of before are
-members no more, and nothing that only holds among them is kept. Everything else stays, and revisions go
-on: the changes are entries like any other, evaluated here, behind those that made the state.
+members no more, and nothing that only holds among them is kept. Everything else stays. The changes are
+entries like any other, evaluated here, behind those that made the state.
 
+ - revisions and the tokens of topics leap beyond all that the old cluster may have given out since
+ - history is compacted up to the leap, and the journal records it: a watcher from before gets a gap
  - every member's row says "removed", but the own one goes: the node is a founder, and has none yet
  - join tickets and the CAs go: the new cluster makes its own
  - sessions of mounts end with their leases, and with them what they held of deleted files
@@ -15,6 +17,7 @@ from (`restoring.py`, `recovering.py`).
 """
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -23,9 +26,11 @@ import msgpack
 import trio
 
 from aspenfs.cluster.types import Configuration, EntryKind
-from aspenfs.errors import AspenError, InvalidArgument
+from aspenfs.errors import AspenError, Corrupt, InvalidArgument
+from aspenfs.events.stream.entries import leap_row
+from aspenfs.events.topics import rows as topic_rows
 from aspenfs.filesystem.layout import HOLD_PREFIX, KEPT_LOCKS_PREFIX, LOCK_PREFIX, SESSION_PREFIX
-from aspenfs.kv import commands, writers
+from aspenfs.kv import commands, journal, writers
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.state import nothing_changed
@@ -47,13 +52,15 @@ from aspenfs.seams import Clock, Entropy
 PROPOSAL_HEADER_BYTES: Final = 16  # node id and number, before the command
 _FLUSH_BYTES: Final = 16 * MIB  # in the overlay
 _NO_VOTE: Final = bytes(8)
+_NS_PER_REVISION: Final = 1_000  # no cluster makes revisions faster; they stay below 2**53 until 2255
+_BLIND_LEAP: Final = 1 << 40  # without a usable clock, between this and twice as many revisions are left out
 
 
 class Entries:
     """Entries evaluated on a state that nobody else has open. `close` writes what is left."""
 
     def __init__(self, state: StateDb, clock: Clock, entropy: Entropy) -> None:
-        self._state, self._clock = state, clock
+        self._state, self._clock, self._entropy = state, clock, entropy
         self.engine = Engine(state, clock, entropy, trio.Event, index=state.applied_index)
 
     def replay(self, kind: int, payload: bytes) -> None:
@@ -69,12 +76,26 @@ class Entries:
                 engine.accept(index, nothing_changed(error))
         self._flush(_FLUSH_BYTES)
 
-    def run(self, command: Command) -> None:
-        """An entry more."""
+    def leap(self) -> int:
+        """Continues after a revision that no cluster from this state, or from an ancestor, has reached.
+
+        It is the wall clock in microseconds. No fixed distance would do: two clusters made of one backup
+        know nothing of each other, and only the time tells which is the later one.
+        """
+        self._flush(0)
+        last, revision = self.engine.revision, self._clock.time_ns() // _NS_PER_REVISION
+        if revision < last + _BLIND_LEAP and not _BLIND_LEAP < last < revision:  # the clock is or was wrong
+            revision = last + _BLIND_LEAP + int.from_bytes(self._entropy.random_bytes(8)) % _BLIND_LEAP
+        self.engine.rebase(revision)
+        return revision
+
+    def run(self, command: Command) -> object:
+        """An entry more; its result."""
         _, outcome = self.engine.submit(command)
         if isinstance(outcome.result, AspenError):
             raise outcome.result
         self._flush(_FLUSH_BYTES)
+        return outcome.result
 
     def change(self, operations: Sequence[Operation]) -> None:
         """As many entries more as these operations need."""
@@ -103,6 +124,7 @@ class Entries:
 def refound(entries: Entries, node: int) -> None:
     """The entries that make the state that of a new cluster of `node`; see the head of this file."""
     engine = entries.engine
+    _leave_out_revisions(entries)
     gone = [
         authority.ROW_KEY,
         members.key_of(node),
@@ -119,6 +141,30 @@ def refound(entries: Entries, node: int) -> None:
         else:
             entries.run(engine.keepalive_command(lease))
     entries.change([delete(key) for key, _ in _of_mounts(engine)])
+
+
+def _leave_out_revisions(entries: Entries) -> None:
+    engine, first = entries.engine, entries.engine.revision + 1
+    last = entries.leap()
+    while entries.run(engine.compact_command(last)):
+        pass
+    if engine.get(journal.HEAD) is not None:
+        entries.change([leap_row(first, last)])
+    for operation in _raised_tokens(engine, last):  # one by one: a group may be as large as a transaction
+        entries.change([operation])
+
+
+def _raised_tokens(engine: Engine, least: int) -> Iterator[Operation]:
+    """Of topics. A row that cannot be decoded gives out no tokens, and is left to `aspen check`."""
+    with suppress(Corrupt):
+        clock = engine.get(topic_rows.CLOCK)
+        written_ms, token = topic_rows.unpack(clock.value) if clock else (0, 0)
+        yield put(topic_rows.CLOCK, topic_rows.pack(written_ms, max(token, least)))
+    for key, record in engine.range(topic_rows.GROUP, prefix_end(topic_rows.GROUP)):
+        with suppress(Corrupt):
+            group = topic_rows.unpack_group(record.value)
+            group.token = max(group.token, least)
+            yield put(key, topic_rows.pack_group(group))
 
 
 def _removals(engine: Engine) -> Iterator[Operation]:

@@ -31,6 +31,7 @@ Deliver = Callable[[Delivery], Awaitable[Outcome]]
 
 _THREADS_MAX: Final = 4  # of our own: a disk that hangs must not take those that commits need
 _ORDINALS: Final = 1 << 22  # more than a revision has events
+_REVISIONS: Final = 1 << 41  # of one producer: with the ordinals, its sequence numbers have 63 bits
 _BLOCKED_S: Final = 20.0
 _SHOWN_CHARS_MAX: Final = 120
 
@@ -87,9 +88,11 @@ class Handlers:
         """Once for each event of a series. It comes from the hook or ticket (`kind`) of that `name`."""
         headers = {"content-type": b"application/cloudevents+json", f"aspen-{kind}": name.encode()}
         key = event.subject.encode(errors="replace")[:KEY_BYTES_MAX]
-        producer = hashlib.sha256(json.dumps([kind, name, event.source, series]).encode()).digest()
+        era, revision = divmod(event.revision, _REVISIONS)  # a restore makes revisions that large
+        origin = [kind, name, event.source, series, *([era] if era else [])]
+        producer = hashlib.sha256(json.dumps(origin).encode()).digest()
         # A gap comes after all events of its revision.
-        sequence = event.revision * _ORDINALS + (_ORDINALS - 1 if event.type == GAP else event.ordinal)
+        sequence = revision * _ORDINALS + (_ORDINALS - 1 if event.type == GAP else event.ordinal)
         await self._topics.publish(
             topic, [Message(json.dumps(event.envelope()).encode(), key, headers)], producer, sequence
         )

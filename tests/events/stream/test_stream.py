@@ -412,3 +412,22 @@ async def test_decoders_give_back_their_memory_after_an_hour_without_readers(wor
         await world.stream.tend()
         assert len(forgotten) == count
     assert (len(events), await world.events(start)) == (25 * 101, events)
+
+
+@in_world
+async def test_a_follower_gets_what_the_backup_had_and_then_a_gap(world: World) -> None:
+    start = await world.register()
+    first = await world.do(put(b"k/before", b"")) + 1
+    last = first + 5
+    while world.store.revision < last:
+        await world.do(put(b"x/other", b""))
+    await world.do(entries.leap_row(first, last))
+    assert world.stream.has_more(Position(first), world.store.revision)
+    await world.do(put(b"k/after", b""))
+    before, gap, after = await world.events(start)
+    assert (before.subject, gap.type, after.subject) == ("kv/before", "gap", "kv/after")
+    assert gap.data == {"from_revision": first, "to_revision": last}
+    for revision in (first, last):
+        with pytest.raises(errors.Compacted):
+            await world.stream.read(Position(revision), ALL)
+    assert await world.events(Position(last + 1)) == [after]

@@ -81,9 +81,8 @@ def test_what_was_in_the_old_cluster_is_in_the_new_one(tmp_path: Path, backup: b
         record = store.get(b"k/app")
         assert record is not None
         assert (record.value, record.version) == (b"4", 5)
-        older = store.get(b"k/app", revision=record.mod_revision - 1)
-        assert older is not None
-        assert older.value == b"3"
+        with pytest.raises(errors.Compacted):
+            store.watch(b"k/", b"k0", from_revision=made.header.index + 1)
         result = await store.txn([], [put(b"k/app", b"goes on")])
         assert result.revision > made.index
         while await node.tree.reap():
@@ -252,3 +251,14 @@ def test_a_disk_that_fills_up_at_the_commit_leaves_nothing(
     with pytest.raises(OSError, match="full"):
         restored(backup, tmp_path)
     assert not list(tmp_path.iterdir())
+
+
+def test_no_revision_comes_twice_however_often_a_backup_is_restored(tmp_path: Path, backup: bytes) -> None:
+    clock, newest = FakeClock(), 1 << 39  # which the lost cluster has reached
+    for number in range(3):
+        (tmp_path / str(number)).mkdir()
+        made = restore(io.BytesIO(backup), "a.aspen", tmp_path / str(number), name=None, clock=clock,
+                       entropy=SystemEntropy(), segment_bytes=1 << 16)  # fmt: skip
+        assert newest < made.index < 1 << 53
+        newest = made.index + 500_000
+        clock.now_ns += 10**9
