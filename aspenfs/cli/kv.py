@@ -1,7 +1,7 @@
 """`aspen kv`: keys read and changed from the shell.
 
-Belongs here: get, put, delete, cas, ls, and the arguments that all of `aspen kv` shares. Not here:
-txn (`kv_txn.py`), watch (`kv_watch.py`), lease (`kv_lease.py`).
+Belongs here: get, put, delete, cas, ls, compact, and the arguments that all of `aspen kv` shares.
+Not here: txn (`kv_txn.py`), watch (`kv_watch.py`), lease (`kv_lease.py`).
 """
 
 import binascii
@@ -44,6 +44,7 @@ COMMANDS = {
     "delete": (_HERE, "delete", "Delete keys, or all keys with a prefix."),
     "cas": (_HERE, "cas", "Set a value only if it is still what you think."),
     "ls": (_HERE, "ls", "List keys."),
+    "compact": (_HERE, "compact", "Forget replaced and deleted values now."),
     "txn": ("aspenfs.cli.kv_txn", "txn", "Several compares and changes as one, from a small text."),
     "watch": ("aspenfs.cli.kv_watch", "watch", "Print changes as they happen."),
     "lease": ("aspenfs.cli.kv_lease", "lease", "Keys that go away by themselves."),
@@ -202,8 +203,8 @@ Examples:
   aspen kv delete --force app/maybe            no error where it is not there
 
 \b
-Up to {TXN_OPS_MAX} keys go in one transaction: all or none. By prefix it is {CONTROL_DELETE_KEYS:,} keys at a
-time: others may see it half done.
+Up to {TXN_OPS_MAX} keys go in one transaction: all or none. By prefix it is at most
+{CONTROL_DELETE_KEYS:,} keys at a time: others may see it half done.
 """)
 @click.argument("keys", nargs=-1, required=True, type=Key(), metavar="KEY...")
 @click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY.")
@@ -356,6 +357,28 @@ def ls(settings: Settings, prefix: str, limit: int, revision: int, keys_only: bo
             click.echo(f"aspen: stopped after {limit} keys (--limit), there are more", err=True)
         if not result["snapshot"]:
             click.echo("aspen: history was compacted meanwhile: later keys are newer than earlier", err=True)
+
+
+@click.command(epilog="""\b
+Examples:
+  aspen kv compact             all history
+  aspen kv compact 1207        what is older than revision 1207
+""")
+@click.argument("revision", type=click.IntRange(1, 2**63 - 1), required=False)
+@json_option
+@click.pass_obj
+def compact(settings: Settings, revision: int | None, as_json: bool) -> None:
+    """Forget the history of keys before REVISION, by default all of it, on every node.
+
+    Current values stay. Reads and watches from an older revision fail afterwards. The cluster also does
+    this by itself, when history has grown long or large, or when a disk is short of space.
+    """
+    with failures(), settings.client() as client:
+        oldest = client.call("kv.compact", revision=revision or 0).result["revision"]
+        if as_json:
+            print_json({"revision": oldest})
+        else:
+            click.echo(f"history begins at revision {oldest}")
 
 
 def _each(listing: Generator[Record, None, dict[str, Any]], show: Callable[[Record], None], *,

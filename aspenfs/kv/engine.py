@@ -19,12 +19,13 @@ from aspenfs import errors
 from aspenfs.kv import commands, history, journal, keys, leases, levels, writers
 from aspenfs.kv.apply import evaluate
 from aspenfs.kv.commands import TXN, Command
+from aspenfs.kv.history_size import HISTORY_BYTES_MAX, HistorySize
 from aspenfs.kv.log_clock import LogClock
 from aspenfs.kv.overlay import Overlay
 from aspenfs.kv.state import Effect, Outcome, State
 from aspenfs.kv.types import Batch, Compare, Event, Operation, Record
 from aspenfs.kv.watch import Hub, Signal, Watcher
-from aspenfs.limits import HISTORY_REVISIONS, LEASE_EXPIRE_MAX, LEASE_TTL_MS_MAX
+from aspenfs.limits import LEASE_EXPIRE_MAX, LEASE_TTL_MS_MAX
 from aspenfs.seams import Clock, Entropy
 
 Dedup = tuple[bytes, int]  # (client id of 16 bytes, sequence number from 1)
@@ -34,7 +35,6 @@ _new = tuple.__new__
 _NS_PER_MS = 1_000_000
 _NEVER = 1 << 63
 _CONCERNED_MAX = 256  # combinations of keyspaces whose observers are cached
-_COMPACT_EVERY = 1_000  # revisions of history above HISTORY_REVISIONS that make a compaction due
 
 
 class Engine:
@@ -129,10 +129,9 @@ class Engine:
         commands.check_level(level)
         return self._command(commands.LEVEL, level)
 
-    def compaction_due(self) -> int | None:
-        """The revision to compact at so that HISTORY_REVISIONS are left; None while it is not worth it."""
-        excess = len(self._history) - HISTORY_REVISIONS
-        return self._history[excess] if excess >= _COMPACT_EVERY else None
+    def compaction_due(self, bytes_max: int = HISTORY_BYTES_MAX, *, is_strict: bool = False) -> int | None:
+        """See `HistorySize.due`."""
+        return self._history.due(bytes_max, is_strict=is_strict)
 
     def _command(self, kind: int, *body: int) -> Command:
         return Command(kind, self.log_clock.now_ns(), None, body)
@@ -246,11 +245,8 @@ class Engine:
 
     def _reload_caches(self) -> None:
         """Reads from the state everything that the engine caches of it."""
-        self._history: deque[int] = deque()  # revisions that changed a key with history
+        self._history = HistorySize(self.overlay)
         self._expiry_ns = 0  # no lease ends before; 0 = unknown
-        with suppress(errors.Corrupt):  # a damaged row: compaction comes no further than that either
-            for key, _ in self.overlay.items(keys.CHANGED_AT, history.CHANGED_END):
-                self._history.append(int.from_bytes(key[2:], "big"))
         self._note_level()
         self._note_journal()
 
@@ -265,10 +261,10 @@ class Engine:
         for key, record in effects:
             kind = key[:2]
             if kind == keys.CHANGED_AT:
+                self._history.note_revision(record)
+            elif kind == keys.VERSION_OF:
                 if record is not None:
-                    self._history.append(record.mod_revision)
-                else:
-                    self._history.popleft()  # compaction walks from the oldest
+                    self._history.note_version(key, record)
             elif kind == keys.LEASE:
                 self._expiry_ns = 0
             elif kind == keys.LOG_TIME:

@@ -77,13 +77,18 @@ def compaction(state: State, index: int, revision: int) -> tuple[int, list[Effec
     for looked_at, (row_key, row) in enumerate(rows):
         if looked_at == COMPACT_REVISIONS_MAX or len(effects) >= COMPACT_EFFECTS_MAX:
             return 1, effects
-        for key, replaced, deleted in msgpack.unpackb(row.value):
-            if replaced:
-                effects.append((keys.version_key(key, replaced), None))
-            if deleted:
-                effects.append((keys.version_key(key, row.mod_revision), None))
+        effects += [(key, None) for key in version_keys(row)]
         effects.append((row_key, None))
     return 0, effects
+
+
+def version_keys(row: Record) -> Iterator[bytes]:
+    """The keys of the former records and tombstones that were stored with the row of a revision."""
+    for key, replaced, deleted in msgpack.unpackb(row.value):
+        if replaced:
+            yield keys.version_key(key, replaced)
+        if deleted:
+            yield keys.version_key(key, row.mod_revision)
 
 
 def check_readable(state: State, revision: int, newest: int) -> None:

@@ -705,3 +705,18 @@ def test_any_key_is_reachable_by_base64(lasting_shell: Shell, key: bytes, value:
     name = base64.b64encode(key).decode()
     lasting_shell("kv", "put", "--key-base64", "--", name, "-", stdin=value)
     assert lasting_shell.out("kv", "get", "--key-base64", "--", name) == value
+
+
+# --- compact ---
+
+
+def test_compact_forgets_history_and_keeps_values(shell: Shell) -> None:
+    first, second, third = (shell.json("kv", "put", "a", value, "--json")[0]["revision"] for value in "123")
+    assert shell.json("kv", "compact", str(second), "--json") == [{"revision": second}]
+    assert shell.json("kv", "compact", str(first), "--json") == [{"revision": second}]
+    assert shell.out("kv", "get", "a", "--revision", str(second)) == b"2"
+    assert "compacted" in shell("kv", "get", "a", "--revision", str(first), code=1).stderr
+    assert "not there yet" in shell("kv", "compact", "99999", code=1).stderr
+    assert "history begins at revision" in shell("kv", "compact").stdout
+    assert "compacted" in shell("kv", "get", "a", "--revision", str(third), code=1).stderr
+    assert shell.out("kv", "get", "a") == b"3"

@@ -24,6 +24,7 @@ from aspenfs.limits import (
     CONTROL_PAGE_BYTES,
     CONTROL_PAGE_KEYS,
     KEY_BYTES_MAX,
+    MIB,
     TXN_OPS_MAX,
 )
 from aspenfs.runtime.control.command import Call, Command, Cursor, Follower
@@ -31,6 +32,7 @@ from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.seams import Clock
 from aspenfs.views.kv_attributes import stamp
 
+CONTROL_DELETE_BYTES = 4 * MIB  # of values, after which a step of a deletion ends: history copies them
 KEYS_END = types.prefix_end(KEYS)
 _PREFIX_BYTES = len(KEYS)
 _NUMBER_MAX = (1 << 63) - 1
@@ -53,6 +55,7 @@ def kv_commands(store: Store, clock: Clock) -> dict[str, Command]:
         "kv.range": Command(keys.range),
         "kv.txn": Command(keys.txn, ordered=True, shortcut=keys.start_txn),
         "kv.delete_range": Command(keys.delete_range, ordered=True),
+        "kv.compact": Command(keys.compact),
         "kv.watch": Command(keys.watch, lasting=True),
         "lease.grant": Command(leases.grant, ordered=True),
         "lease.keepalive": Command(leases.keepalive, ordered=True),
@@ -334,12 +337,18 @@ class _Keys:
         """
         start, end = _range(call.params)
         await self._store.barrier()
-        keys = self._store.range(start, end, limit=CONTROL_DELETE_KEYS, keys_only=True)
-        first, stop = (keys[0][0], keys[-1][0] + b"\0") if keys else (start, start)
+        first, stop, size = start, start, 0
+        for key, record in islice(self._store.scan(start, end), CONTROL_DELETE_KEYS):
+            first, stop, size = first if size else key, key + b"\0", size + len(key) + len(record.value)
+            if size >= CONTROL_DELETE_BYTES:
+                break
+        began = self._store.revision
         dedup = _dedup(call.params, call.client)
         result = await self._store.txn([], [types.delete_range(first, stop)], dedup=dedup)
         call.accepted()
         await self._store.committed(result.revision)
+        if result.revision <= began:  # the remembered result of a repetition: these keys were not deleted
+            stop = first
         more = bool(self._store.range(stop, end, limit=1, keys_only=True))
         return {
             "revision": result.revision,
@@ -347,6 +356,22 @@ class _Keys:
             "more": more,
             "next": stop[_PREFIX_BYTES:],
         }
+
+    async def compact(self, call: Call) -> Any:
+        """Forgets the history below `revision`, with 0 all of it. Result {revision}: the oldest one left."""
+        store, revision = self._store, _int_param(call.params, "revision", 0)
+        newest = await store.barrier()
+        if revision > newest:
+            raise errors.FutureRevision(f"revision {revision} is not there yet; the newest is {newest}")
+        try:
+            await store.compact(revision or newest)
+            if not revision:  # the values that the newest revision replaced can only go now
+                revision = min(newest + 1, store.revision)
+                await store.compact(revision)
+        except errors.Compacted as error:
+            revision = error.oldest
+        await store.committed(store.revision)
+        return {"revision": revision}
 
     async def watch(self, call: Call) -> Any:
         """Items {revision, events, last}: the records as they became, a bare key for a deletion.

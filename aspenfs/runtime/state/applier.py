@@ -8,6 +8,9 @@ batch is a whole number of entries, each key once with its newest record. It end
 every node has the state of exactly that entry for a moment. After a batch the loop gets its *steps*: indices
 up to which it evicts the overlay in turn. Evicting tens of thousands of effects at once would stall the loop.
 
+A batch that finds no room takes in all later entries that are committed, checkpoints or not. They may delete
+what it would have written: above all the copies in history of deleted values, once those are compacted.
+
 Threads: `add` and `request` are called by the loop's thread, all else that changes is the applier's.
 The deque between them needs no lock: one thread appends, the other takes from the left.
 """
@@ -25,7 +28,7 @@ from aspenfs.runtime.state.database import StateDb
 
 Effects = Sequence[tuple[bytes, Record | None]]
 
-_APPLY, _SYNC, _SEAL, _STOP = range(4)
+_APPLY, _SYNC, _SEAL, _RELEASE, _STOP = range(5)
 _STEP_EFFECTS = 512  # evicted in one go: about 0.2 ms of the loop
 _BATCH_BYTES_MAX = 16 * MIB  # of values in one transaction
 _RETRY_SECONDS = (0.1, 0.2, 0.5, 1.0, 2.0)  # pauses between attempts on a full disk
@@ -47,8 +50,9 @@ class Applier:
         self.at_checkpoint: list[Callable[[int], object]] = []
         self._backlog: deque[tuple[int, Effects]] = deque()
         self._checkpoints: deque[int] = deque()  # entries with which a batch ends
-        self._queue: SimpleQueue[int] = SimpleQueue()  # wakes the thread: _APPLY, _SYNC, _SEAL, _STOP
+        self._queue: SimpleQueue[int] = SimpleQueue()  # wakes the thread: _APPLY to _STOP
         self._requested = 0
+        self._is_release_requested = False
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
         self.batches = 0
@@ -85,6 +89,12 @@ class Applier:
         if self._queue.empty():
             self._queue.put(_SEAL)
 
+    def request_release(self) -> None:
+        """The state shall give its free pages back to the disk, if that is worth it."""
+        if not self._is_release_requested:
+            self._is_release_requested = True
+            self._queue.put(_RELEASE)
+
     def start(self, loop: Loop) -> None:
         self._stopping.clear()
         self._thread = threading.Thread(target=self._run, args=(loop,), name="state-apply", daemon=True)
@@ -108,10 +118,13 @@ class Applier:
             try:
                 self.state.apply(items, batch_steps[-1], self._meta_at(batch_steps[-1]))
             except NoSpace:
-                self._backlog.appendleft((batch_steps[-1], items))
-                raise
-            if self._is_checkpoint(batch_steps[-1]):
-                self._checkpoints.popleft()
+                items, batch_steps = self._extended(items, batch_steps, upto)
+                try:
+                    self._apply_again(items, batch_steps[-1])
+                except NoSpace:
+                    self._backlog.appendleft((batch_steps[-1], items))
+                    raise
+            self._pass_checkpoints(batch_steps[-1])
             self.reported_index = batch_steps[-1]
             steps += batch_steps
         return steps
@@ -125,6 +138,10 @@ class Applier:
                     loop.run_sync_soon(self._applied, [])
                 elif request == _SEAL:
                     self._seal(loop)
+                elif request == _RELEASE:
+                    self._is_release_requested = False
+                    if self.state.release_free_pages():
+                        loop.run_sync_soon(self._applied, [])  # it has synced, so the log can be trimmed
                 # Up to the newest request, so that those queued meanwhile find nothing to do: many
                 # small batches cost a sync each.
                 while not self._stopping.is_set() and (batch := self._next_batch(self._requested)):
@@ -145,7 +162,11 @@ class Applier:
         attempt = 0
         while True:
             try:
-                self.state.apply(items, steps[-1], self._meta_at(steps[-1]))
+                if attempt:
+                    items, steps = self._extended(items, steps, self._requested)
+                    self._apply_again(items, steps[-1])
+                else:
+                    self.state.apply(items, steps[-1], self._meta_at(steps[-1]))
                 break
             except NoSpace as error:
                 loop.run_sync_soon(self._stalled, error)
@@ -154,20 +175,35 @@ class Applier:
                 return
             attempt += 1
         self.batches += 1
-        if self._is_checkpoint(steps[-1]):
-            self._checkpoints.popleft()
+        if self._pass_checkpoints(steps[-1]):
             for callback in tuple(self.at_checkpoint):  # the loop may change the list
                 callback(steps[-1])
         loop.run_sync_soon(self._report, steps)
+
+    def _apply_again(self, items: Effects, index: int) -> None:
+        self.state.release_free_pages()
+        self.state.apply(items, index, self._meta_at(index), insists=True)
+
+    def _extended(self, items: Effects, steps: list[int], upto: int) -> tuple[Effects, list[int]]:
+        """The batch with all entries up to `upto`."""
+        backlog, newest, more = self._backlog, dict(items), []
+        while backlog and backlog[0][0] <= upto:
+            index, effects = backlog.popleft()
+            newest.update(effects)
+            more = [index]
+        return list(newest.items()), steps + more
 
     def _report(self, steps: list[int]) -> None:
         """In the loop's thread, after anything that `at_checkpoint` has scheduled on the loop."""
         self.reported_index = steps[-1]
         self._applied(steps)
 
-    def _is_checkpoint(self, index: int) -> bool:
-        """Whether a batch that ends with `index` has reached the next checkpoint."""
-        return bool(self._checkpoints) and index >= self._checkpoints[0]
+    def _pass_checkpoints(self, index: int) -> bool:
+        """Forgets the checkpoints up to `index`, with which a batch has ended; whether it is one itself."""
+        last = None
+        while self._checkpoints and self._checkpoints[0] <= index:
+            last = self._checkpoints.popleft()
+        return last == index
 
     def _next_batch(self, upto: int) -> tuple[Effects, list[int]] | None:
         """The newest record of each key in the next entries up to `upto`, and their steps."""

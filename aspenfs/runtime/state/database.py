@@ -15,7 +15,9 @@ write transactions are bound to the thread that began them), a snapshot to its c
 One process, one environment a file.
 """
 
+import logging
 import os
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
@@ -31,12 +33,12 @@ from aspenfs.kv.types import Record
 from aspenfs.limits import MIB, SEAL_ROWS, STORE_KEY_BYTES_MAX
 from aspenfs.runtime.machine.disk import sync_directory
 from aspenfs.runtime.state import format as stateformat
-from aspenfs.runtime.state import longkeys
+from aspenfs.runtime.state import holes, longkeys
 from aspenfs.runtime.state.check import APPLIED_KEY, Summary, decodes, verify_file
 from aspenfs.runtime.state.checksums import HEAD, RESIDUE, TAIL, Seals, is_sealed, sealed
 from aspenfs.runtime.state.format import Format
 from aspenfs.runtime.state.longkeys import CHUNK, Databases
-from aspenfs.runtime.state.pages import READABLE
+from aspenfs.runtime.state.pages import READABLE, DamagedPage
 from aspenfs.runtime.state.readers import (
     DISK_ERRORS,
     Environment,
@@ -46,9 +48,13 @@ from aspenfs.runtime.state.readers import (
     translated,
 )
 
+logger = logging.getLogger(__name__)
+
 MAP_BYTES = 1 << 40  # address space, not disk: the file is as large as what is in it
 _unpack = records.unpack
 _SLICE_KEYS = 256  # read at a time while sealing
+_RELEASE_SHARE = 8  # free pages go back to the disk when they are more than an eighth of what it has free
+_RELEASE_PAUSE = 10  # times as long as that took, before it is done again
 
 Items = Sequence[tuple[bytes, Record | None]]
 
@@ -64,9 +70,9 @@ class StateDb:
     """The ordered map of the state machine, as of the last `refresh`; a `kv.state.State`."""
 
     __slots__ = (
-        "_all_sealed", "_databases", "_env", "_environment", "_format", "_free_bytes", "_generation", "_get",
-        "_in_doubt", "_last_loaded", "_path", "_root", "_to_seal", "_txn", "_written_index",
-        "applied_index", "durable_index",
+        "_all_sealed", "_databases", "_env", "_environment", "_format", "_generation", "_get", "_in_doubt",
+        "_last_loaded", "_path", "_release_at_s", "_released", "_root", "_to_seal", "_txn", "_written_index",
+        "applied_index", "durable_index", "free_bytes",
     )  # fmt: skip
 
     def __init__(self, path: str | os.PathLike[str], *, map_bytes: int = MAP_BYTES,
@@ -80,7 +86,7 @@ class StateDb:
         a state that is being made (`load`).
         """
         self._path = os.fspath(path)
-        self._free_bytes = free_bytes or self._free_bytes_of_file_system
+        self.free_bytes = free_bytes or self._free_bytes_of_file_system
         new = not os.path.exists(os.path.join(self._path, "data.mdb"))
         if new and readonly:
             raise Corrupt(self._path, 0, "there is no state here", "is this a state directory?")
@@ -114,6 +120,7 @@ class StateDb:
         self._generation = 0
         self._in_doubt = False
         self._last_loaded = b""
+        self._released, self._release_at_s = 0, 0.0  # up to this transaction; not again before this time
         self._begin()
         # The pages just read may come from the page cache of a process that died before its sync.
         self._written_index = self.applied_index
@@ -196,9 +203,12 @@ class StateDb:
 
     # --- writing; the applier's thread ---
 
-    def apply(self, items: Items, applied_index: int, meta: Mapping[str, bytes] | None = None) -> None:
+    def apply(self, items: Items, applied_index: int, meta: Mapping[str, bytes] | None = None,
+              *, insists: bool = False) -> None:  # fmt: skip
         """Writes `items` (None deletes) with the applied index in one transaction: all or nothing.
 
+        It is not tried without room for the worst case. If it `insists` and deletes, room for its records is
+        enough: the worst case of many deletions is the whole tree, and only they can make room.
         NoSpace changes nothing and may be retried; SyncFailed is fatal.
         """
         assert applied_index >= self._written_index
@@ -211,9 +221,11 @@ class StateDb:
                 txn.put(key, self._databases.seals.stored(key, value), db=self._databases.meta)
             return record_bytes
 
-        self._commit(write, len(items), applied_index)
+        is_hopeful = insists and any(record is None for _, record in items)
+        self._commit(write, len(items), applied_index, is_hopeful=is_hopeful)
 
-    def _commit(self, write: Callable[[longkeys.Transaction], int], keys: int, applied_index: int) -> None:
+    def _commit(self, write: Callable[[longkeys.Transaction], int], keys: int, applied_index: int,
+                *, is_hopeful: bool = False) -> None:  # fmt: skip
         """One transaction in which `write` changes at most so many keys, and returns their values' size."""
         need = 0
         try:
@@ -221,14 +233,14 @@ class StateDb:
                 value_bytes = write(txn)
                 format_ = self._note_format(txn)
                 need = self._bytes_to_write(txn, keys, value_bytes)
-                self._check_room(need)
+                self._check_room(min(need, value_bytes + MIB) if is_hopeful else need)
         except lmdb.Error as error:
             if error.code in DISK_ERRORS:
                 # It may have been the sync, and the meta page before may be lost: trust a new one. LMDB calls
                 # a write that a full disk cut short EIO, as it does a real one; and a thin volume without
                 # room says ENOSPC to a sync.
-                self._in_doubt = True
-                self._check_room(need)
+                self._in_doubt, self._released = True, 0
+                self._check_room(need or MIB)  # a large transaction writes pages before its commit
             raise translated(error, self._path) from error
         self._format = format_
         before, self._written_index = self._written_index, applied_index
@@ -307,7 +319,7 @@ class StateDb:
         return stat["psize"] * (pages + 16) + 2 * record_bytes
 
     def _check_room(self, need: int) -> None:
-        free = self._free_bytes()
+        free = self.free_bytes()
         if free < need:
             raise NoSpace(f"{self._path}: {need} bytes to write, {free} free")
 
@@ -378,6 +390,32 @@ class StateDb:
         self.durable_index, self._in_doubt = written, False
         return written
 
+    def release_free_pages(self) -> bool:
+        """Syncs, and gives the free pages back to the file system. False, and cheap, if that has room."""
+        began_s = time.monotonic()
+        if not READABLE or began_s < self._release_at_s:
+            return False
+        oldest = holes.oldest_snapshot(self._env)
+        if oldest == self._released or self._unused_bytes() < max(MIB, self.free_bytes() // _RELEASE_SHARE):
+            return False
+        self.sync()
+        self._released = oldest
+        try:
+            holes.punch(self._env, os.path.join(self._path, "data.mdb"), oldest)
+        except (OSError, DamagedPage) as error:  # finding and reporting damage is the scrubber's job
+            logger.debug("path=%s free pages stay in the file: %s", self._path, error)
+        ended_s = time.monotonic()
+        self._release_at_s = ended_s + _RELEASE_PAUSE * (ended_s - began_s)
+        return True
+
+    def _unused_bytes(self) -> int:
+        """Of the file, holes included."""
+        with self._env.begin() as txn:
+            trees = [txn.stat(database) for database in self._databases[:3]]
+        pages = sum(tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"] for tree in trees)
+        used_bytes: int = pages * trees[0]["psize"]
+        return os.path.getsize(os.path.join(self._path, "data.mdb")) - used_bytes
+
     # --- maintenance ---
 
     def report_damage_to(self, found: Callable[[Corrupt], object]) -> None:
@@ -441,7 +479,7 @@ class StateDb:
         self._environment, self._path = newer._environment, newer._path
         former.retire()  # only now, or `snapshot` in another thread would find the state closed
         self._written_index, self._in_doubt = newer._written_index, newer._in_doubt
-        self.durable_index = newer.durable_index
+        self.durable_index, self._released = newer.durable_index, 0
         newer._txn.abort()
         self._generation += 1
         self._begin()

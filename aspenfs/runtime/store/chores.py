@@ -1,7 +1,8 @@
 """The periodic work of a store, every SYNC_INTERVAL_MS.
 
-Every node syncs and applies the entries that no caller waits for, and refills its reserve of disk space. The
-leader, or a node alone, also expires leases, ends the lives of former members and compacts history.
+Every node syncs and applies the entries that no caller waits for, gives free pages of its state back to the
+disk, and refills its reserve of disk space. The leader, or a node alone, also expires leases, ends the lives
+of former members and compacts history. So does, for history, a follower whose state finds no room.
 """
 
 import logging
@@ -15,6 +16,7 @@ from aspenfs.kv import levels, writers
 from aspenfs.kv.ahead import Ahead
 from aspenfs.kv.engine import Engine
 from aspenfs.limits import SYNC_INTERVAL_MS
+from aspenfs.runtime.store.compaction import Compaction
 from aspenfs.runtime.store.disk_space import DiskSpace
 from aspenfs.runtime.store.health import Health
 from aspenfs.runtime.store.pipeline import Pipeline
@@ -31,6 +33,7 @@ class Chores:
                  space: DiskSpace, ahead: Ahead) -> None:  # fmt: skip
         self._engine, self._pipeline, self._writer, self._ahead = engine, pipeline, writer, ahead
         self._consensus, self._health, self._space = pipeline.consensus, health, space
+        self._compaction = Compaction(engine, writer, space, pipeline.applier.state.free_bytes)
         self._is_writing = False
 
     async def run(self) -> None:
@@ -40,7 +43,8 @@ class Chores:
                 await trio.sleep(SYNC_INTERVAL_MS / 1000)
                 self._pipeline.advance()
                 self._space.refill_reserve()
-                if self._consensus.leading and self._health.is_sound and not self._is_writing:
+                has_work = self._consensus.leading or self._space.stall is not None
+                if has_work and self._health.is_sound and not self._is_writing:
                     self._is_writing = True
                     nursery.start_soon(self._write)  # its wait for a quorum must not delay the local chores
 
@@ -60,18 +64,23 @@ class Chores:
             elif self._consensus.replica.alone:
                 await self._ahead.end()
 
+    async def _lead(self) -> None:
+        if self._consensus.replica.alone and self._space.is_log_full:
+            await self._writer.probe_log_space()
+        await self.expire_leases()
+        if self._engine.level >= levels.DELEGATIONS:
+            await self._end_lives()
+
     async def _write(self) -> None:
         alone = self._consensus.replica.alone
         tolerated = _TOLERATED_ALONE if alone else (errors.AspenError,)
         try:
-            if alone and self._space.is_log_full:
-                await self._writer.probe_log_space()
-            await self.expire_leases()
-            if self._engine.level >= levels.DELEGATIONS:
-                await self._end_lives()
-            revision = self._engine.compaction_due()
-            if revision is not None:
-                await self._writer.compact(revision)
+            try:
+                if self._consensus.leading:
+                    await self._lead()
+            except errors.NoSpace as error:  # compaction may be what makes room
+                logger.debug("revision=%d a chore waits: %s", self._engine.revision, error)
+            await self._compaction.take_turn()
         except tolerated as error:
             logger.debug("revision=%d a chore waits: %s", self._engine.revision, error)
         except Exception as error:

@@ -151,6 +151,7 @@ class Pipeline:
             self.applier.request_sync()  # no further batch will make the last one durable
         elif not state.sealed and (state.seals or self._may_seal()):
             self.applier.request_sealing()
+        self.applier.request_release()
 
     async def wait_for_room(self) -> None:
         """Drains the overlay. Returns when it is within its bound, the applier stalls or the store stops."""

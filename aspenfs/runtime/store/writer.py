@@ -29,6 +29,7 @@ BeforePropose = Callable[[Command], Awaitable[object]]
 
 _ENTRY: Final = int(Kind.ENTRY)
 _POLL_S: Final = 0.005  # while too many bytes are in flight
+_STALL_PATIENCE_S: Final = 8.0  # of a deletion: some turns of compaction, and attempts of the applier
 
 
 class CommandWriter:
@@ -134,6 +135,7 @@ class CommandWriter:
 
     async def _wait_to_accept(self, operations: Sequence[Operation]) -> None:
         """Waits until the overlay has room. NoSpace, if only space on the disk would help."""
+        deadline = trio.current_time() + _STALL_PATIENCE_S
         while True:
             self._health.check_sound()
             if self._wal.short_of_space and not self._pipeline.is_running:
@@ -142,11 +144,22 @@ class CommandWriter:
             self._space.check(operations)
             if self._overlay.bytes <= OVERLAY_BYTES_MAX:
                 return
-            if self._space.stall is not None:
-                if self._space.is_exempt(operations) and self._overlay.bytes <= 2 * OVERLAY_BYTES_MAX:
-                    return
-                raise self._space.stall.with_traceback(None)
-            await self._pipeline.wait_for_room()
+            if self._space.stall is None:
+                await self._pipeline.wait_for_room()
+            elif self._passes_stall(self._space.stall, operations, deadline):
+                return
+            else:
+                await trio.sleep(_POLL_S)
+
+    def _passes_stall(self, stall: NoSpace, operations: Sequence[Operation], deadline: float) -> bool:
+        """Whether a transaction may add to a full overlay while the state finds no room. Raises `stall`,
+        unless it is worth waiting: deleted values fill the overlay until their history is compacted."""
+        if self._space.is_exempt(operations):
+            if self._overlay.bytes <= 2 * OVERLAY_BYTES_MAX:
+                return True
+            if trio.current_time() < deadline:
+                return False
+        raise stall.with_traceback(None)
 
     # --- in a cluster ---
 
@@ -167,8 +180,8 @@ class CommandWriter:
         return result
 
     async def _prepare(self, command: Command) -> None:
-        if self._is_congested:
-            await self._wait_to_propose()
+        if self._is_congested and command.kind != commands.COMPACT:  # which is small, and makes room
+            await self._wait_to_propose(command.body[1] if command.kind == commands.TXN else ())
         if self._before_propose is not None:
             try:
                 await self._before_propose(command)
@@ -178,14 +191,17 @@ class CommandWriter:
             if self.are_chunks_refused and references.unguarded(command):
                 self.are_chunks_refused = False
 
-    async def _wait_to_propose(self) -> None:
+    async def _wait_to_propose(self, operations: Sequence[Operation]) -> None:
         """Waits until fewer bytes are in flight. NoQuorum after the time that a proposal may take."""
         deadline = trio.current_time() + PROPOSAL_TIMEOUT_MS / 1000
         while self._is_congested:
             self._health.check_not_stopped()
-            if self._space.stall is not None:
-                raise self._space.stall.with_traceback(None)
-            if trio.current_time() > deadline:
+            if (stall := self._space.stall) is not None:
+                if not operations or self._replica.proposed_bytes > PROPOSALS_BYTES_MAX:
+                    raise stall.with_traceback(None)
+                if self._passes_stall(stall, operations, deadline):
+                    return
+            elif trio.current_time() > deadline:
                 raise NoQuorum("what was proposed before is still under way: `aspen status` tells why")
             self._pipeline.applier.request(self._engine.committed_revision)
             await trio.sleep(_POLL_S)

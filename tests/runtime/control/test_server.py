@@ -231,6 +231,7 @@ METHODS = [
     "kv.range",
     "kv.txn",
     "kv.delete_range",
+    "kv.compact",
     "lease.grant",
     "lease.keepalive",
     "lease.revoke",
@@ -426,6 +427,16 @@ def test_a_deletion_goes_on_behind_what_it_has_deleted(daemon: Daemon) -> None:
         last = client.ask("kv.delete_range", start=first["next"], end=b"a0")["result"]
         assert (last["deleted"], last["more"]) == (1, False)
         assert client.ask("kv.delete_range", start=b"a/", end=b"a0")["result"]["next"] == b"a/"
+
+
+def test_a_step_of_a_deletion_is_bounded_in_bytes_and_its_repetition_skips_nothing(daemon: Daemon) -> None:
+    for number in range(6):
+        daemon.run(daemon.store.txn, [], [(1, b"k/a/%d" % number, bytes(VALUE_BYTES_MAX), 0, None)])
+    for _ in range(2):
+        with Raw(daemon.path) as client:
+            step = client.ask("kv.delete_range", start=b"a/", end=b"a0", sequence=1)["result"]
+        assert (step["deleted"], step["more"]) == (4, True)
+        assert b"a/3" < step["next"] <= b"a/4"
 
 
 def test_a_key_of_another_keyspace_cannot_be_reached(daemon: Daemon) -> None:
