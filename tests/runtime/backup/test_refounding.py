@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -38,7 +39,7 @@ def test_the_tokens_of_topics_leap_too_and_the_journal_records_the_gap(tmp_path:
             put(group, rows.pack_group(Group(GroupSettings(), [Lane(0)], 3))), put(broken, b"no group"),
         ])  # fmt: skip
         refound(made, 1)
-        engine = made.engine
+        engine: Any = made.engine
         written_ms, token = rows.unpack(engine.get(rows.CLOCK).value)
         assert written_ms == 77
         assert min(token, rows.unpack_group(engine.get(group).value).token) > FAR

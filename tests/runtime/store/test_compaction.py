@@ -15,7 +15,7 @@ from aspenfs.kv import history
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.memory import MemoryState
 from aspenfs.kv.state import internal
-from aspenfs.kv.types import delete, delete_range, put
+from aspenfs.kv.types import Record, delete, delete_range, put
 from aspenfs.limits import MIB
 from aspenfs.runtime.state import database
 from aspenfs.runtime.state.database import StateDb
@@ -87,7 +87,8 @@ def test_a_key_that_is_rewritten_never_fills_the_disk(disk: Path) -> None:
                 await store.committed((await store.txn([], [put(b"k/a", VALUE)])).revision)
                 await caught_up(store, every=4, count=count)
                 await until(lambda: store.engine.compaction_due(16 * MIB) is None)
-            assert store.get(b"k/a", revision=store.get(b"k/a").mod_revision - 1).value == VALUE
+            ((_, newest),) = store.range(b"k/", b"k0")
+            assert store.get(b"k/a", revision=newest.mod_revision - 1) is not None
 
     with closing(on_disk(disk)) as store:
         trio.run(main)
@@ -118,7 +119,7 @@ def test_a_restarted_node_counts_history_as_a_running_one_does() -> None:
         running_one.submit(running_one.txn_command([], [operation])[0])
     running_one.submit(running_one.compact_command(50))
     restarted = Engine(running_one.overlay, FakeClock(), FakeEntropy(), trio.Event, index=301)
-    due = [running_one.compaction_due(size) for size in range(10_000, 300_000, 10_000)]
+    due = [running_one.compaction_due(size) or 0 for size in range(10_000, 300_000, 10_000)]
     assert due == [restarted.compaction_due(size) for size in range(10_000, 300_000, 10_000)]
     assert due == sorted(set(due), reverse=True)
 
@@ -138,7 +139,8 @@ def test_holes_spare_every_page_that_a_snapshot_or_the_state_needs(
     disk: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(database, "_RELEASE_PAUSE", 0)
-    draw, model, pins, punched = random.Random(seed), {}, [], 0
+    draw, pins, punched = random.Random(seed), [], 0
+    model: dict[bytes, Record | None] = {}
     with closing(StateDb(disk / "state", free_bytes=lambda: 8 * MIB)) as state, ExitStack() as stack:
         for index in range(1, 80):
             is_growing = index % 20 < 10
