@@ -38,6 +38,7 @@ told nothing. A member that differs from a majority serves nothing until it has 
 \b
 With an object store, both online checks download and verify every object, upload damaged chunks again if a
 host has them, and name foreign objects. --cluster then also has "findings" and "totals".
+The same holds where the secrets are unsealed: both open every sealed row with the stored keyring.
 
 {EXIT_CODES_HELP}
 Here 1 means: something is wrong, and is still so.
@@ -91,17 +92,26 @@ def _offline(settings: Settings, repair: bool) -> tuple[list[dict[str, object]],
 def _online(settings: Settings, quick: bool) -> tuple[list[dict[str, object]], dict[str, int]]:
     with failures(), settings.client() as client:
         answer = client.call("check")
-    findings, totals = _objects(settings, quick=quick)
+    findings, totals = _beside_state(settings, quick=quick)
     return _findings(answer.items) + findings, answer.result | totals
 
 
-def _objects(settings: Settings, **params: bool) -> tuple[list[dict[str, object]], dict[str, int]]:
-    with failures(), settings.client() as client:
-        try:
-            answer = client.call("chunks.check", **params)
-        except errors.NotSupported:  # the daemon runs release 0.1.0
-            return [], {}
-    return _findings(answer.items), answer.result
+def _beside_state(settings: Settings, **params: bool) -> tuple[list[dict[str, object]], dict[str, int]]:
+    """The findings and totals of the object store, which gets `params`, and of the sealed rows."""
+    findings: list[dict[str, object]] = []
+    totals: dict[str, int] = {}
+    for method, given in (("chunks.check", params), ("secrets.check", {})):
+        with failures(), settings.client() as client:
+            try:
+                answer = client.call(method, **given)
+            except errors.NotSupported:  # the daemon runs an older release
+                continue
+            except errors.Sealed:
+                click.echo("aspen: the secrets are sealed here, so their rows were not opened", err=True)
+                continue
+        findings += _findings(answer.items)
+        totals |= answer.result
+    return findings, totals
 
 
 def _findings(items: Iterable[Any]) -> list[dict[str, object]]:
@@ -114,12 +124,12 @@ def _compare(settings: Settings, quick: bool, as_json: bool) -> None:
         found = client.follow("state.compare", lambda _: None)
     members, digest = found["members"], found["digest"] or None
     is_same = digest is not None and not any(member["differs"] for member in members)
-    findings, totals = _objects(settings, quick=quick, cluster=True)
+    findings, totals = _beside_state(settings, quick=quick, cluster=True)
     clean = is_same and all(one["mended"] for one in findings)
     if as_json:
         shown = [{name: member[name] for name in ("name", "id", "digest", "differs", "cause")}
                  for member in members]  # fmt: skip
-        objects = {"findings": findings, "totals": totals} if totals else {}
+        objects = {"findings": findings, "totals": totals} if totals or findings else {}
         print_json({"clean": clean, "index": found["index"], "digest": digest, "members": shown, **objects})
     else:
         rows = [(member["name"], str(member["id"]), _digest(member["digest"]), _verdict(member, digest))
@@ -130,7 +140,7 @@ def _compare(settings: Settings, quick: bool, as_json: bool) -> None:
         if digest is None and not any(member["differs"] for member in members):
             told = "too few members told: aspen status shows who is missing"
         click.echo(f"{told}, at entry {found['index']}")
-        if totals:
+        if totals or findings:
             _show(findings, totals, offline=False)
     if not clean:
         sys.exit(EXIT_REFUSED)
@@ -153,7 +163,8 @@ def _show(findings: list[dict[str, object]], totals: dict[str, int], offline: bo
         what = "mended" if one["mended"] else "can be mended" if one["mendable"] else "PROBLEM"
         click.echo(f"{what}: {one['part']}: {one['where']}: {one['text']}".replace(": :", ":"))
     if totals:
-        click.echo("checked " + ", ".join(f"{count} {name}" for name, count in totals.items()))
+        counts = ", ".join(f"{count} {name}" for name, count in totals.items())
+        click.echo(f"checked {counts.replace('_', ' ')}")
     if not findings:
         click.echo("clean")
     elif any(one["mendable"] and not one["mended"] for one in findings):

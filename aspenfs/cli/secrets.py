@@ -3,8 +3,12 @@
 Not here: reading and writing them (`secrets_kv.py`, `secrets_api.py`).
 """
 
+import os
+import stat
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from io import UnsupportedOperation
 from typing import Any, Final
 
 import click
@@ -81,22 +85,26 @@ def ask(
 @secrets.command("init")
 @click.option("--shares", default=5, show_default=True, help="How many shares there are.")
 @click.option("--threshold", default=3, show_default=True, help="How many of them open the secrets.")
+@click.option("--again", is_flag=True, help="Replace secrets that are still unused: their shares are lost.")
 @json_option
 @click.pass_obj
-def init(settings: Settings, shares: int, threshold: int, as_json: bool) -> None:
+def init(settings: Settings, shares: int, threshold: int, again: bool, as_json: bool) -> None:
     """Make the keys of the cluster's secrets. The secrets are open on this host afterwards.
 
     The shares are shown once, and kept nowhere. Give them to different people or places: after a restart,
     any THRESHOLD of them open the secrets again. Without them the secrets are lost.
     """
-    data = ask(settings, "update", "sys/init", {"secret_shares": shares, "secret_threshold": threshold})[
-        "data"
-    ]
+    wanted = {"secret_shares": shares, "secret_threshold": threshold, **({"again": True} if again else {})}
+    try:
+        data = ask(settings, "update", "sys/init", wanted)["data"]
+    except Failure as failure:
+        if "already initialized" in failure.message and not again:
+            failure.advice = "if their shares never arrived: `aspen secrets init --again`"
+        raise
     if as_json:
         print_json(data)
         return
-    for number, share in enumerate(data["keys_base64"], 1):
-        click.echo(f"share {number}: {share}")
+    _print_shares(data["keys_base64"])
     if data["root_token"]:
         click.echo(f"root token: {data['root_token']}")
     click.echo(
@@ -153,14 +161,18 @@ def _next_share(given: int, needed: int) -> str | None:
 @secrets.command("rekey")
 @click.option("--shares", default=5, show_default=True, help="How many new shares there are.")
 @click.option("--threshold", default=3, show_default=True, help="How many of them open the secrets.")
+@click.option("--undo", is_flag=True, help="Put the former shares back: the new ones never arrived.")
 @click.pass_obj
-def rekey(settings: Settings, shares: int, threshold: int) -> None:
+def rekey(settings: Settings, shares: int, threshold: int, undo: bool) -> None:
     """Make new shares. It takes the former ones, which open nothing afterwards but old backups.
 
-    They are read as `aspen secrets unseal` reads them.
+    They are read as `aspen secrets unseal` reads them, and stay valid until the new ones are printed.
     """
+    if undo:
+        _undo_rekey(settings)
+        return
     ask(settings, "delete", "sys/rekey/init")
-    wanted = {"secret_shares": shares, "secret_threshold": threshold}
+    wanted = {"secret_shares": shares, "secret_threshold": threshold, "require_verification": True}
     status = ask(settings, "update", "sys/rekey/init", wanted)["data"]
     while not status.get("complete"):
         share = _next_share(status["progress"], status["required"])
@@ -168,8 +180,39 @@ def rekey(settings: Settings, shares: int, threshold: int) -> None:
             ask(settings, "delete", "sys/rekey/init")  # the daemon forgets the shares given so far
             raise Failure(f"{status['required']} shares are needed; nothing was changed")
         status = ask(settings, "update", "sys/rekey/update", {"key": share, "nonce": status["nonce"]})["data"]
-    for number, new in enumerate(status["keys_base64"], 1):
-        click.echo(f"share {number}: {new}")
+    try:
+        _print_shares(status["keys_base64"])
+    except OSError as error:
+        raise Failure(f"the new shares cannot be written: {error.strerror}",
+                      advice="keep the former shares, and run the command again") from None  # fmt: skip
+    if not status["verification_required"]:  # the daemon runs release 0.2.0 or older
+        return
+    try:
+        for share in status["keys_base64"][:threshold]:
+            ask(settings, "update", "sys/rekey/verify", {"key": share, "nonce": status["verification_nonce"]})
+    except Failure as failure:
+        failure.advice = "keep the former shares and the new ones: one of the sets opens the secrets"
+        raise
+
+
+def _undo_rekey(settings: Settings) -> None:
+    needed, given = ask(settings, "read", "sys/rekey/undo")["data"]["required"], list[str]()
+    while len(given) < needed:
+        share = _next_share(len(given), needed)
+        if share is None:
+            raise Failure(f"{needed} of the former shares are needed; nothing was changed")
+        given.append(share)
+    ask(settings, "update", "sys/rekey/undo", {"keys": given})
+    click.echo("the former shares open the secrets again")
+
+
+def _print_shares(shares: Sequence[str]) -> None:
+    """Returns when they are written; if the output is a file, when they are on its disk."""
+    for number, share in enumerate(shares, 1):
+        click.echo(f"share {number}: {share}")
+    with suppress(UnsupportedOperation):  # a stream without a descriptor
+        if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
+            os.fsync(sys.stdout.fileno())
 
 
 @secrets.command("seal")

@@ -139,6 +139,13 @@ def _recipient(file: Path) -> str:
         text = secret_text(Identity, SystemEntropy().random_bytes(KEY_BYTES))
         with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400), "w", encoding="ascii") as new:
             new.write(text + "\n")
+            new.flush()
+            os.fsync(new.fileno())  # the only copy: it is on the disk before anything depends on it
+        directory = os.open(file.parent, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
     return str(read_identities(file.read_bytes())[0].recipient)
 
 

@@ -144,6 +144,8 @@ def _print_node(daemon: Mapping[str, Any], serving: str) -> None:
         is_borrowed = any(store["is_target"] and store["read_only"] for store in chunks["stores"])
         mode = "only read: see aspen chunks status" if is_borrowed else f"upload={chunks['upload']}"
         click.echo(f"  chunks: {chunks['target']}, {mode}")
+    if daemon.get("figures", {}).get("secrets_resealing"):
+        click.echo("  secrets: a pass seals the rows anew after a rotation; it needs one unsealed host")
     newest = installed.release()
     if serving and newest and serving != newest:
         click.echo(f"  release {newest} is installed: unmount and mount again to run it")

@@ -59,8 +59,8 @@ class Core:
 
     def opened(self) -> Opened:
         """The parts that need the keys. Sealed."""
-        if not self.seal.is_open:
-            raise errors.Sealed
+        if not self.seal.keys.term:  # init needs them before the node counts as open
+            raise self.seal.refusal()
         realm = self.seal.needed().realm
         if self._opened is None or self._opened[0] != realm:
             opened = Opened(self.store, self.seal, self.clock, self.entropy, self.work, realm, self._system())
@@ -82,7 +82,7 @@ class Core:
         path = clean(path)
         if not System.answers_sealed(path):
             await self.store.barrier()  # a token that was revoked on another node before this call is
-            await self.seal.refresh()
+            await self.seal.prepare()
             shown = (await self.opened().path_hashes.load())(path)
         elif operation is Operation.READ:
             return await self._system().handle_sealed(Request(operation, path.removeprefix("sys/"), data))
@@ -107,7 +107,9 @@ class Core:
         wrap_ttl_s: int,
     ) -> Response:
         if System.answers_sealed(path):
-            return await self._system().handle_sealed(Request(operation, path.removeprefix("sys/"), data))
+            is_root = caller.token is None and caller.uid in (0, self.owner)
+            request = Request(operation, path.removeprefix("sys/"), data, anybody(caller))
+            return await self._system().handle_sealed(request, is_host_root=is_root)
         opened = self.opened()
         mount, engine, below = await opened.route(path)
         if engine.is_open(below, operation):
@@ -137,11 +139,11 @@ class Core:
         """Identifies a caller once for many paths; cached until the store changes. Sealed."""
         if not self.seal.is_open:
             self._askers.clear()
-            raise errors.Sealed
+            raise self.seal.refusal()
         known, revision = self._askers.get(caller), self.store.revision
         if known is not None:
             return known
-        await self.seal.refresh()
+        await self.seal.prepare()
         opened = self.opened()
         identity, hashed = await self._identify(opened, caller), await opened.path_hashes.load()
         asker = Asker(
@@ -154,7 +156,7 @@ class Core:
     async def admit(self, caller: Credentials, path: str) -> "Asker":
         """`asker` for one request to another tree. Nothing is cached, for a token expires without any change
         of the store. The audit trail records the attempt as a read of `path`. Sealed, AccessDenied."""
-        await self.seal.refresh()
+        await self.seal.prepare()
         opened = self.opened()
         with self._entry(caller, Operation.READ, (await opened.path_hashes.load())(path)) as entry:
             identity = await self._identify(opened, caller)

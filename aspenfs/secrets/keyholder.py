@@ -117,6 +117,10 @@ class KeyHolder:
             raise errors.AccessDenied("these shares are not those of these secrets")
         return 0
 
+    def check_set(self, shares: Sequence[bytes], root: bytes) -> None:
+        """AccessDenied unless these shares open `root`. It needs no key, and keeps none."""
+        _opened(shares, root)
+
     def give_up(self, purpose: str) -> None:
         """Forgets what `prove` has."""
         self._proving.pop(purpose, None)
@@ -175,6 +179,13 @@ class KeyHolder:
     def derive(self, wanted: Sequence[Derivation]) -> Sequence[bytes]:
         _, keyring = self._open()
         return [keyring.row_key(term, salt) for term, salt in wanted]
+
+    def derive_by(self, keyring: bytes, wanted: Sequence[Derivation]) -> Sequence[bytes | None]:
+        """As `derive`, by a sealed keyring in place of the loaded one; None for a term that it does not have.
+        AccessDenied: it does not open."""
+        opened = Keyring.open(keyring, self._open()[0])
+        terms = set(opened.terms)
+        return [opened.row_key(term, salt) if term in terms else None for term, salt in wanted]
 
 
 def _opened(shares: Sequence[bytes], root: bytes) -> bytes:

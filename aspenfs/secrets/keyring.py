@@ -26,6 +26,8 @@ _NONCE_BYTES: Final = 12
 _INFO: Final = b"aspenfs secrets row 1\0"
 _AAD: Final = b"aspenfs secrets keyring 1"
 
+_ONE_TERM_BYTES_MAX: Final = _NONCE_BYTES + 16 + 2 * KEY_BYTES  # two keys and their framing take more
+
 Derivation = tuple[int, bytes]  # (term, salt)
 
 
@@ -113,6 +115,11 @@ class Keyring:
             raise errors.AccessDenied("this root key does not open the keyring") from None
         terms: dict[int, Any] = msgpack.unpackb(packed, strict_map_key=False)
         return cls(terms)
+
+
+def has_former_terms(sealed: bytes) -> bool:
+    """Of a sealed keyring, by its length: a sealed node can tell it too."""
+    return len(sealed) > _ONE_TERM_BYTES_MAX
 
 
 def check_shares(shares: int, threshold: int) -> None:

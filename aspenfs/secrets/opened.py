@@ -113,6 +113,7 @@ class Opened:
     async def found(self) -> str:
         """Creates the first mounts, and returns a new root token."""
         await self.mount_first()
+        await self.path_hashes.load()  # else the first read would count as a change of the secrets
         return await self.root_token()
 
     async def mount_first(self) -> None:

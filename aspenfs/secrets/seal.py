@@ -1,21 +1,30 @@
 """Seal: whether this node can read the secrets, and how it gets there.
 
-Two rows of the store, in clear, say how: `s/c/seal` (the root key, sealed, and how many shares open it) and
-`s/c/keyring`. The keys themselves are where `Keys` keeps them.
+Rows of the store, in clear, say how: those of the shares (`share_sets.py`), that of init (`init_state.py`)
+and `s/c/keyring`. The keys themselves are where `Keys` keeps them.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
-
-import msgpack
 
 from aspenfs import errors
 from aspenfs.kv.store import Store
-from aspenfs.kv.types import EQUAL, Compare, absent, compare_mod_revision, put
+from aspenfs.kv.types import EQUAL, Compare, compare_mod_revision, delete, delete_range, put
 from aspenfs.seams import Clock, Entropy
-from aspenfs.secrets.keyring import Derivation
+from aspenfs.secrets import init_state
+from aspenfs.secrets.keyring import Derivation, check_shares, has_former_terms
+from aspenfs.secrets.share_sets import (
+    NO_SECRETS,
+    SPARE,
+    Config,
+    ShareSet,
+    ShareSets,
+    digest,
+    put_config,
+    unchanged,
+)
+from aspenfs.secrets.storage import ENTRIES, ENTRIES_END
 
-SEAL: Final = b"s/c/seal"
 KEYRING: Final = b"s/c/keyring"
 REALM_BYTES: Final = 16
 ROW_KEYS_KEPT: Final = 4_096
@@ -39,16 +48,12 @@ class Keys(Protocol):
         """Forgets every key, for good."""
 
 
-class Config(NamedTuple):
-    """`realm` names these secrets; it is a part of what each value is bound to. `wraps`: the root key for
-    identities that open a node at its start, name -> sealed."""
+class Initialized(NamedTuple):
+    """`is_confirmed`: False if the outcome of the last commit is unknown. The shares work either way."""
 
-    realm: bytes
-    shares: int
-    threshold: int
-    root: bytes
-    created_ns: int
-    wraps: Mapping[str, bytes]
+    shares: Sequence[bytes]
+    root_token: str
+    is_confirmed: bool
 
 
 class Seal:
@@ -56,65 +61,123 @@ class Seal:
 
     def __init__(self, store: Store, keys: Keys, clock: Clock, entropy: Entropy) -> None:
         self._store, self.keys, self._clock, self._entropy = store, keys, clock, entropy
-        self._config: tuple[int, Config] | None = None
+        self.sets = ShareSets(store)
         self._keyring_at = 0
         self._row_keys: dict[Derivation, bytes] = {}
+        self._is_founding = False
+        self._offered_root = b""  # of the set to which the last share belonged
 
     @property
     def is_open(self) -> bool:
-        return self.keys.term != 0
+        """False during an init on this node: nothing may be stored until somebody has the shares."""
+        return self.keys.term != 0 and not self._is_founding
 
     @property
     def config(self) -> Config | None:
         """None: there are no secrets yet."""
-        row = self._store.get(SEAL)
-        if row is None:
-            return None
-        if self._config is None or self._config[0] != row.mod_revision:
-            self._config = row.mod_revision, Config(**msgpack.unpackb(row.value))
-        return self._config[1]
+        return self.sets.config if self.is_open or not init_state.is_vacant(self._store) else None
 
     def needed(self) -> Config:
-        config = self.config
-        if config is None:
-            raise errors.InvalidArgument("there are no secrets yet: run `aspen secrets init`")
-        return config
+        return self.sets.needed()
 
-    async def init(self, shares: int, threshold: int) -> Sequence[bytes]:
-        """Makes the keys. The shares are nowhere else: who loses them loses the secrets with the last node
-        that is open."""
-        if self.config is not None:
-            raise errors.InvalidArgument("Vault is already initialized")
-        parts, root, keyring = await self.keys.ask("found", shares, threshold)
-        await self._found(shares, threshold, root, keyring)
-        return list(parts)
+    def refusal(self) -> errors.Sealed:
+        """The error of a node that is not open, with the next step."""
+        return errors.Sealed() if self.config is not None else errors.Sealed(NO_SECRETS)
+
+    # --- making the secrets ---
+
+    async def init(
+        self, shares: int, threshold: int, furnish: Callable[[], Awaitable[str]], *, again: bool = False
+    ) -> Initialized:
+        """Makes the keys; `furnish` writes the first rows and returns the root token. The shares are nowhere
+        else. If it raises, this node is sealed and init can be repeated.
+
+        `again`: also in place of secrets that nobody has changed since their init."""
+        store = self._store
+        if self._is_founding or (self.config is not None and not again):
+            raise init_state.already_initialized()
+        is_vacant = init_state.is_vacant(store)
+        conditions = init_state.still_vacant(store) if is_vacant else init_state.still_unused(store)
+        check_shares(shares, threshold)
+        realm, is_made = self._entropy.random_bytes(REALM_BYTES), False
+        self._is_founding = True
+        try:
+            if self.keys.term:
+                await self.seal()
+            parts, root, keyring = await self.keys.ask("found", shares, threshold)
+            await self._found(conditions, realm, ShareSet(shares, threshold, root), keyring, init_state.BEGUN)
+            token = await furnish()
+            try:
+                await self._finish_init()
+                is_confirmed = True
+            except (errors.ClusterError, errors.NoSpace):  # whoever uses the secrets first repeats it
+                is_confirmed = False
+            is_made = True
+            return Initialized(list(parts), token, is_confirmed)
+        except errors.Sealed:
+            if (config := self.sets.config) is not None and config.realm != realm:
+                raise init_state.already_initialized() from None  # by another node, meanwhile
+            raise
+        finally:
+            self._is_founding = False
+            if not is_made:
+                await self.seal()
 
     async def init_by_file(self, path: str) -> Mapping[str, Any]:
-        """The same with the key of a SOPS file; what else stands in that."""
-        (_, root, keyring), others = await self.keys.ask("found_by_file", path)
-        await self._found(1, 1, root, keyring)
+        """Makes the keys with the key of a SOPS file, which its owner has; what else stands in the file."""
+        conditions, realm = init_state.still_vacant(self._store), self._entropy.random_bytes(REALM_BYTES)
+        is_made, self._is_founding = False, True
+        try:
+            (_, root, keyring), others = await self.keys.ask("found_by_file", path)
+            await self._found(conditions, realm, ShareSet(1, 1, root), keyring, init_state.DONE)
+            is_made = True
+        finally:
+            self._is_founding = False
+            if not is_made:
+                await self.seal()
         found: Mapping[str, Any] = others
         return found
 
-    async def _found(self, shares: int, threshold: int, root: bytes, keyring: bytes) -> None:
-        config = Config(self._entropy.random_bytes(REALM_BYTES), shares, threshold, root,
-                        self._clock.time_ns(), {})  # fmt: skip
-        result = await self._store.txn(
-            [absent(SEAL)], [put(SEAL, msgpack.packb(config._asdict())), put(KEYRING, keyring)]
-        )
+    async def _found(
+        self, conditions: Sequence[Compare], realm: bytes, first: ShareSet, keyring: bytes, state: bytes
+    ) -> None:
+        config = Config(realm, first.shares, first.threshold, first.root, self._clock.time_ns(), {})
+        rows = put_config(config), put(KEYRING, keyring), put(init_state.INIT, state)
+        result = await self._store.txn(conditions, [delete_range(ENTRIES, ENTRIES_END), delete(SPARE), *rows])
         if not result.succeeded:
-            await self.keys.ask("seal")
-            raise errors.InvalidArgument("Vault is already initialized")
-        self._keyring_at = result.revision
+            raise init_state.already_initialized()
         await self._store.committed(result.revision)
+        await self._load_keyring()
+
+    async def _finish_init(self) -> None:
+        """Sealed: another init has replaced these secrets."""
+        store = self._store
+        await self.refresh()
+        while init_state.is_begun(store):
+            conditions = unchanged(store, init_state.INIT), *self.guards
+            result = await store.txn(conditions, [put(init_state.INIT, init_state.DONE)])
+            await (store.committed(result.revision) if result.succeeded else store.barrier())
+            await self.refresh()
+
+    # --- opening and closing ---
+
+    async def prepare(self) -> None:
+        """Before each request: this node has the newest keyring, and no init can replace what the request
+        stores. Sealed."""
+        if not self.is_open:
+            raise self.refusal()
+        await self._finish_init()
 
     async def unseal(self, share: bytes) -> None:
         """Takes a share; with `threshold` of them this node is open."""
-        config = self.needed()
-        ring = self._store.get(KEYRING)
+        chosen, ring = self.sets.set_of(share), self._store.get(KEYRING)
         assert ring is not None
-        if await self.keys.ask("offer_share", share, config.threshold, config.root, ring.value) == 0:
+        if self.keys.term:
+            return
+        self._offered_root = chosen.root
+        if await self.keys.ask("offer_share", share, chosen.threshold, chosen.root, ring.value) == 0:
             await self._load_keyring()
+            self.sets.note_shown(chosen.root)
 
     async def unseal_by_file(self, path: str) -> None:
         """Opens with a file of this host: age identities, or a SOPS file. AccessDenied if the identities are
@@ -133,27 +196,19 @@ class Seal:
         """Whoever has the identity of that age recipient can open any node alone."""
         await self.refresh()
         wrapped = await self.keys.ask("wrap_root", recipient)
-        await self._change_config(lambda config: config._replace(wraps={**config.wraps, name: wrapped}))
+        await self.sets.change(lambda config: config._replace(wraps={**config.wraps, name: wrapped}))
 
     async def remove_opener(self, name: str) -> None:
         """Who has it and an old backup can still open that."""
-        await self._change_config(
+        await self.sets.change(
             lambda config: config._replace(
                 wraps={key: config.wraps[key] for key in config.wraps if key != name}
             )
         )
 
-    async def _change_config(self, change: Callable[[Config], Config]) -> None:
-        config, row = self.needed(), self._store.get(SEAL)
-        assert row is not None
-        same = compare_mod_revision(SEAL, EQUAL, row.mod_revision)
-        result = await self._store.txn([same], [put(SEAL, msgpack.packb(change(config)._asdict()))])
-        if not result.succeeded:
-            raise errors.Conflict("another node changes how the secrets are opened: try again")
-        await self._store.committed(result.revision)
-
     async def seal(self) -> None:
         self._row_keys.clear()
+        self._keyring_at = 0
         await self.keys.end()
 
     # --- `RowKeys` ---
@@ -167,19 +222,23 @@ class Seal:
         return (compare_mod_revision(KEYRING, EQUAL, self._keyring_at),)
 
     async def refresh(self) -> bool:
-        if not self.is_open:
-            raise errors.Sealed
+        if not self.keys.term:
+            raise self.refusal()
         ring = self._store.get(KEYRING)
         if ring is None or ring.mod_revision == self._keyring_at:
             return False
-        await self.keys.ask("load", ring.value)
+        try:
+            await self.keys.ask("load", ring.value)
+        except errors.AccessDenied:  # an init has replaced the secrets whose root key this node has
+            await self.seal()
+            raise self.refusal() from None
         self._keyring_at = ring.mod_revision
         self._row_keys.clear()  # they would hide that a term is gone
         return True
 
     async def derive(self, wanted: Sequence[Derivation]) -> Sequence[bytes]:
         """Keys that were asked for lately are kept: each opens one row alone, whose value is here anyway."""
-        if not self.is_open:
+        if not self.keys.term:
             self._row_keys.clear()
             raise errors.Sealed
         kept = self._row_keys
@@ -194,11 +253,19 @@ class Seal:
 
     # --- changing keys ---
 
-    async def prove(self, purpose: str, share: bytes) -> int:
-        """As `KeyHolder.prove`."""
-        config = self.needed()
-        waiting: int = await self.keys.ask("prove", purpose, share, config.threshold, config.root)
-        return waiting
+    async def prove(self, purpose: str, share: bytes) -> tuple[int, bytes]:
+        """As `KeyHolder.prove`; how many shares are waiting, and the root of their set."""
+        chosen = self.sets.set_of(share)
+        waiting: int = await self.keys.ask("prove", purpose, share, chosen.threshold, chosen.root)
+        if not waiting:
+            await self.sets.settle(chosen.root, is_shown=True)
+        return waiting, chosen.root
+
+    @property
+    def is_resealing(self) -> bool:
+        """Whether rows may still be sealed by a former term: a pass is due or under way."""
+        ring = self._store.get(KEYRING)
+        return ring is not None and has_former_terms(ring.value)
 
     async def terms(self) -> Sequence[int]:
         """Those by which rows may be sealed; the last one seals."""
@@ -224,24 +291,21 @@ class Seal:
         await self.refresh()
         return self.keys.term
 
-    async def share_anew(self, shares: int, threshold: int) -> Sequence[bytes]:
-        """New shares; the former ones open nothing any more, but old backups."""
-        await self.refresh()
+    async def share_anew(self, shares: int, threshold: int) -> tuple[Sequence[bytes], ShareSet]:
+        """New shares, and their set. They open nothing before `ShareSets.replace`."""
         parts, root, _ = await self.keys.ask("share_anew", shares, threshold)
-        await self._change_config(
-            lambda config: config._replace(shares=shares, threshold=threshold, root=root)
-        )
-        return list(parts)
+        return list(parts), ShareSet(shares, threshold, root, [digest(part) for part in parts])
 
     def status(self) -> Mapping[str, Any]:
         """As Vault's sys/seal-status."""
-        config = self.config
+        config, spare = self.config, self.sets.next
+        shown = spare if spare is not None and spare.root == self._offered_root else config
         return {
             "type": "shamir",
             "initialized": config is not None,
             "sealed": not self.is_open,
-            "t": config.threshold if config else 0,
-            "n": config.shares if config else 0,
+            "t": shown.threshold if shown else 0,
+            "n": shown.shares if shown else 0,
             "progress": self.keys.progress,
             "nonce": "",
             "migration": False,

@@ -102,7 +102,7 @@ class SealedStorage:
         self._check_open()
         while True:
             guards, records = self._keys.guards, [self._store.get(self._key(path)) for path in paths]
-            wanted = [_derivation_of(record.value) for record in records if record is not None]
+            wanted = [derivation_of(record.value) for record in records if record is not None]
             try:
                 keys = iter(await self._keys.derive(wanted))
                 break
@@ -118,6 +118,14 @@ class SealedStorage:
         self._check_open()
         record = self._store.get(self._key(path))
         return Stat(record.mod_revision, len(record.value) - OVERHEAD_BYTES) if record is not None else None
+
+    def opens(self, path: str, record: Record, key: bytes) -> bool:
+        """Whether `key` opens a row of this mount."""
+        try:
+            self._open(path, record, key)
+        except errors.Corrupt:
+            return False
+        return True
 
     def _open(self, path: str, record: Record, key: bytes) -> bytes:
         try:
@@ -187,10 +195,10 @@ def place_of(key: bytes) -> tuple[bytes, str]:
 
 def term_of(value: bytes) -> int:
     """By which term a row is sealed."""
-    return _derivation_of(value)[0]
+    return derivation_of(value)[0]
 
 
-def _derivation_of(value: bytes) -> Derivation:
+def derivation_of(value: bytes) -> Derivation:
     if len(value) < OVERHEAD_BYTES or value[0] != _FORMAT:
         raise _damaged(b"s/", "not a format that this release knows")
     return int.from_bytes(value[1:5], "big"), value[5:HEADER_BYTES]

@@ -1,6 +1,5 @@
 """sys/: making, opening and closing the secrets; mounts; keys. Vault's paths and words."""
 
-import base64
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
@@ -8,7 +7,7 @@ from aspenfs import errors
 from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets import fields
 from aspenfs.secrets.audit import Audit
-from aspenfs.secrets.ceremonies import Ceremonies, read_share
+from aspenfs.secrets.ceremonies import Ceremonies, hand_out, read_share
 from aspenfs.secrets.members import Members
 from aspenfs.secrets.mounts import Mount
 from aspenfs.secrets.opened import ENGINES, Opened
@@ -20,9 +19,17 @@ SHARES: Final = 5
 THRESHOLD: Final = 3
 LEASE_S: Final = 2_764_800  # 768 h, as Vault has it by default
 _WRITES: Final = (Operation.CREATE, Operation.UPDATE)
-_SEALED: Final = frozenset(("sys/init", "sys/seal-status", "sys/unseal", "sys/health", "sys/leader"))
+_SEALED: Final = frozenset(
+    ("sys/init", "sys/seal-status", "sys/unseal", "sys/health", "sys/leader", "sys/rekey/undo")
+)
 _SUDO: Final = ("seal", "rotate", "audit", "rekey", "raw", "leases", "openers", "remount")
-_CEREMONIES: Final = ("rekey/init", "rekey/update", "generate-root/attempt", "generate-root/update")
+_CEREMONIES: Final = (
+    "rekey/init", "rekey/update", "rekey/verify", "generate-root/attempt", "generate-root/update",
+)  # fmt: skip
+_UNCONFIRMED: Final = (
+    "the cluster has not confirmed the last step: keep the shares, and run `aspen secrets init` again if "
+    "`aspen secrets status` reports that there are no secrets"
+)
 
 
 class System:
@@ -39,13 +46,18 @@ class System:
     def answers_sealed(path: str) -> bool:
         return path in _SEALED
 
-    async def handle_sealed(self, request: Request) -> Response:
+    async def handle_sealed(self, request: Request, *, is_host_root: bool = False) -> Response:
+        """`is_host_root`: the caller is root on this host, or runs the daemon, and has shown no token."""
         seal, writes = self._seal, request.operation in _WRITES
         match request.path, writes:
             case "init", False:
                 return Response(data={"initialized": seal.config is not None})
             case "init", True:
-                return await self._init(request.data)
+                return await self._init(request.data, is_host_root)
+            case "rekey/undo", _ if writes or request.operation is Operation.READ:
+                if writes:
+                    _require_host_root(is_host_root, "undo a rekey")
+                return await self._ceremonies.undo_rekey(request)
             case "seal-status", False:
                 return Response(data=seal.status())
             case "unseal", True:
@@ -79,16 +91,15 @@ class System:
                   "server_time_utc": self._clock.time_ns() // 1_000_000_000},
         )  # fmt: skip
 
-    async def _init(self, data: JSON) -> Response:
+    async def _init(self, data: JSON, is_host_root: bool) -> Response:
+        """`again`: for an init whose answer was lost. Vault has no such field."""
         shares = fields.integer(data, "secret_shares", SHARES)
         threshold = fields.integer(data, "secret_threshold", min(THRESHOLD, shares))
-        parts = await self._seal.init(shares, threshold)
-        token = await self._opened().found()
-        return Response(data={
-            "keys": [part.hex() for part in parts],
-            "keys_base64": [base64.b64encode(part).decode() for part in parts],
-            "root_token": token,
-        })  # fmt: skip
+        if again := fields.boolean(data, "again"):
+            _require_host_root(is_host_root, "make the secrets again")
+        made = await self._seal.init(shares, threshold, lambda: self._opened().found(), again=again)
+        warnings = () if made.is_confirmed else (_UNCONFIRMED,)
+        return hand_out(made.shares, {"root_token": made.root_token}, warnings)
 
     # --- what policies guard ---
 
@@ -244,6 +255,11 @@ class System:
         if kind == "kv" and options.get("version", "2") != "2":
             raise errors.InvalidArgument("options.version: KV version 2 is the only one here")
         return Mount(path, kind, "", fields.text(data, "description", ""), options)
+
+
+def _require_host_root(is_host_root: bool, action: str) -> None:
+    if not is_host_root:
+        raise errors.AccessDenied(f"only root on a host of the cluster may {action}, without a token")
 
 
 def show(mount: Mount) -> dict[str, Any]:

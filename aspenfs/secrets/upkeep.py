@@ -29,6 +29,7 @@ class Upkeep:
         core = self._core
         if not core.seal.is_open:
             return False
+        await core.seal.sets.catch_up()
         row, now_ns = core.store.get(TURN), core.clock.time_ns()
         began_ns = int.from_bytes(row.value, "big") if row is not None else 0
         if abs(now_ns - began_ns) < PERIOD_S * 1_000_000_000:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
@@ -14,7 +16,7 @@ if TYPE_CHECKING:
 
     from aspenfs.events.stream.decoder import Decoder
     from aspenfs.runtime.audit.trail import AuditTrail
-    from aspenfs.runtime.control.command import Command
+    from aspenfs.runtime.control.command import Call, Command
     from aspenfs.runtime.membership.cluster_view import Problem
     from aspenfs.views import Resources
     from aspenfs.views.secrets.tree import SecretsTree
@@ -64,9 +66,31 @@ def _make(resources: Resources) -> SecretsTree:
 
 
 def _control(resources: Resources, tree: SecretsTree) -> Mapping[str, Command]:
+    from aspenfs.runtime.control.command import Command
     from aspenfs.runtime.methods.secrets import audit_commands, secrets_commands
 
-    return {**secrets_commands(tree.core), **audit_commands(_trail(tree))}
+    check = Command(partial(_check, tree))
+    return {**secrets_commands(tree.core), **audit_commands(_trail(tree)), "secrets.check": check}
+
+
+async def _check(tree: SecretsTree, call: Call) -> Mapping[str, int]:
+    """Sends findings as `check` does, and returns the totals: none where there are no secrets. Sealed."""
+    from aspenfs.secrets.check import check_rows
+
+    try:
+        if tree.core.seal.config is None:
+            return {}
+        count = await check_rows(tree.core, lambda *found: call.item(["secrets", *found, False, False]))
+    except (errors.Corrupt, errors.Diverged) as error:  # the state itself is not served
+        await call.item(["secrets", "", f"not checked: {error}", False, False])
+        return {}
+    return {"sealed_rows": count}
+
+
+def _figures(tree: SecretsTree) -> Mapping[str, int]:
+    with suppress(errors.Corrupt, errors.Diverged):
+        return {"resealing": int(tree.core.seal.is_resealing)}
+    return {}
 
 
 def _trail(tree: SecretsTree) -> AuditTrail:
@@ -130,5 +154,6 @@ TREE: Final = TreeRecord(
     control=_control,
     run=_run,
     problems=_problems,
+    figures=_figures,
     routes=_routes,
 )

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.cli.client import Client
 from tests.cli.calling import REFUSED, USAGE, Aspen
-from tests.mount.mounting import Mount, wait_for
+from tests.mount.mounting import BIN, Mount, wait_for
 
 
 @pytest.fixture(scope="module")
@@ -201,3 +202,34 @@ def test_a_method_names_its_wrong_parameter(
 ) -> None:
     with Client(str(aspen.state / "ctl.sock")) as client, pytest.raises(errors.InvalidArgument, match=named):
         client.call(method, **params)
+
+
+def test_a_rekey_whose_shares_do_not_arrive_loses_nothing(
+    alone: Mount, aspen: Aspen, shares: list[str]
+) -> None:
+    former = "".join(shares)
+    with Path("/dev/full").open("w") as full:
+        command = [str(BIN / "aspen"), "--state-dir", str(alone.state), "secrets", "rekey"]
+        ended = subprocess.run(command, input=former.encode(), stdout=full, stderr=subprocess.PIPE)
+    assert b"keep the former shares" in ended.stderr
+    aspen("secrets delete sys/rekey/init")
+    nonce = aspen("secrets write sys/rekey/init --field nonce").strip()
+    for share in shares[:2]:
+        aspen(f"secrets write sys/rekey/update nonce={nonce} key={share.split()[-1]}")
+    aspen("secrets seal")
+    assert "2 of the former shares" in aspen("secrets rekey --undo", REFUSED, shares[0])
+    aspen("secrets rekey --undo", stdin=former)
+    assert aspen("secrets unseal", stdin=former) == "the secrets are open on this host\n"
+    assert "init --again" in aspen("secrets init", REFUSED)
+    assert "in use" in aspen("secrets init --again", REFUSED)
+
+
+def test_check_opens_the_sealed_rows_and_status_shows_a_pass(alone: Mount, aspen: Aspen) -> None:
+    assert json.loads(aspen("check --json"))["totals"]["sealed_rows"] >= 3
+    assert "secrets:" not in aspen("status")
+    deadline_s = time.monotonic() + 30
+    while "secrets: a pass seals the rows anew" not in aspen("status"):  # a pass may end before the look
+        assert time.monotonic() < deadline_s
+        aspen("secrets write sys/rotate")
+    aspen("secrets seal")
+    assert b"sealed rows" not in alone.aspen("check")

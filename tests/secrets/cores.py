@@ -38,10 +38,10 @@ class KeysHere:
 class Secrets:
     """`await secrets("update", "secret/data/a", {...}, token=...)`"""
 
-    def __init__(self, store: MemoryStore | None = None) -> None:
+    def __init__(self, store: MemoryStore | None = None, entropy: Any = None) -> None:
         self.clock = FakeClock()
         self.store = store or MemoryStore(self.clock, FakeEntropy(), trio.Event)
-        self.core = Core(self.store, KeysHere(), self.clock, FakeEntropy(), lambda: "n1")
+        self.core = Core(self.store, KeysHere(), self.clock, entropy or FakeEntropy(), lambda: "n1")
         self.shares: list[str] = []
         self.root_token = ""
 

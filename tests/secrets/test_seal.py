@@ -15,6 +15,10 @@ from tests.secrets.cores import KeysHere, Secrets
 from tests.secrets.engines import run
 
 
+async def no_rows() -> str:
+    return ""
+
+
 async def pair() -> tuple[Secrets, Secrets]:
     """Two nodes, open both."""
     first = await Secrets().init()
@@ -39,7 +43,7 @@ def test_of_two_nodes_that_make_the_keys_at_once_one_does() -> None:
         keys = Slow()
         late = Seal(second.store, keys, second.clock, SystemEntropy())
         with pytest.raises(errors.InvalidArgument, match="already initialized"):
-            await late.init(1, 1)
+            await late.init(1, 1, no_rows)
         assert not late.is_open
         with pytest.raises(errors.InvalidArgument, match="already initialized"):
             await first.init()
@@ -122,7 +126,9 @@ def test_new_shares_replace_the_former_ones_on_every_node() -> None:
     async def main() -> None:
         first, second = await pair()
         old = first.shares[0]
-        shares = await first.core.seal.share_anew(3, 2)
+        seal = first.core.seal
+        shares, new = await seal.share_anew(3, 2)
+        await seal.sets.replace(seal.needed().root, new, is_shown=False)
         await second("update", "sys/seal")
         assert second.core.seal.status()["t"] == 2
         for text in (old, "x" * 44):
@@ -166,7 +172,7 @@ def test_keys_are_derived_while_another_request_empties_the_cache() -> None:
 
         secrets = Secrets()
         seal = Seal(secrets.store, Overtaken(), secrets.clock, SystemEntropy())
-        await seal.init(1, 1)
+        await seal.init(1, 1, no_rows)
         (key,) = await seal.derive([first])
         assert (await seal.derive([first, second]))[0] == key
 

@@ -85,11 +85,12 @@ class KeyProcess:
         self.term = self.progress = 0
         stream, self._stream = self._stream, None
         process, self._process = self._process, None
-        if stream is not None:
-            await stream.aclose()
-        if process is not None:
-            process.kill()
-            await trio.to_thread.run_sync(process.wait)
+        with trio.CancelScope(shield=True):  # a cancelled init ends it too
+            if stream is not None:
+                await stream.aclose()
+            if process is not None:
+                process.kill()
+                await trio.to_thread.run_sync(process.wait)
 
 
 _ENVIRONMENT: Final = ("PATH", "PYTHONPATH", "VIRTUAL_ENV", "LANG", "LC_ALL", "HOME", "SOPS_AGE_KEY_FILE",

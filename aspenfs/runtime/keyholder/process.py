@@ -33,6 +33,8 @@ METHODS: Final = frozenset(
         "without",
         "terms",
         "derive",
+        "derive_by",
+        "check_set",
         "wrap_root",
         "prove",
         "give_up",
