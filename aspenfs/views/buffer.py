@@ -1,7 +1,8 @@
 """Buffer: the bytes of a file that is written in memory and stored as a whole, at close(2) or rename(2).
 
 A refused write leaves a gap, so a buffer is never stored after one. It refuses further writes too, until it
-is emptied. Not here: when and where the bytes are stored, which each tree decides.
+is emptied. One refusal leaves it whole: that of a change which begins beyond the largest size, while former
+bytes are edited in place. Not here: when and where the bytes are stored, which each tree decides.
 """
 
 from collections.abc import Callable
@@ -24,6 +25,7 @@ class Buffer:
         self._content, self._bytes_max, self._reserve = bytearray(content), bytes_max, reserve
         self._too_large = too_large or f"this file has {bytes_max} bytes at most"
         self._refusal: errors.AspenError | None = None
+        self._is_edited_in_place = bool(content)
 
     def __len__(self) -> int:
         return len(self._content)
@@ -54,7 +56,7 @@ class Buffer:
 
     def write(self, offset: int, data: bytes) -> None:
         self.check()
-        self._set_size(max(len(self), offset + len(data)))
+        self._set_size(max(len(self), offset + len(data)), offset)
         self._content[offset : offset + len(data)] = data
 
     def append(self, data: bytes) -> None:
@@ -64,14 +66,16 @@ class Buffer:
         """Cuts the bytes off, or fills them up with zeros. The size 0 begins anew."""
         if size:
             self.check()
-        self._refusal = None
-        self._set_size(size)
+        else:
+            self._refusal, self._is_edited_in_place = None, False
+        self._set_size(size, size)
 
     def refuse(self, error: errors.AspenError) -> None:
         """Records that the caller has refused a write for a reason of its own."""
         self._refusal = error
 
-    def _set_size(self, size: int) -> None:
+    def _set_size(self, size: int, start: int) -> None:
+        """`start`: the offset at which the change begins."""
         growth = size - len(self)
         try:
             if size > self._bytes_max:
@@ -79,7 +83,8 @@ class Buffer:
             if self._reserve is not None:
                 self._reserve(growth)
         except errors.AspenError as error:
-            self._refusal = error
+            if start <= self._bytes_max or not self._is_edited_in_place:
+                self._refusal = error
             raise
         self._content[size:] = bytes(max(0, growth))
 

@@ -111,6 +111,19 @@ def test_nothing_is_stored_after_a_refused_change(path: str, refused: str) -> No
     as_root(main)
 
 
+def test_an_append_that_is_refused_halfway_stores_nothing() -> None:
+    async def main(root: User) -> None:
+        await root.write("secret/a", b"good")
+        file = await root.open("secret/a", os.O_WRONLY)
+        await file.write(4, b"beginning")
+        with pytest.raises(errors.TooLarge):
+            await file.write(13, TOO_MUCH)
+        await file.release()
+        assert await root.read("secret/a") == b"good"
+
+    as_root(main)
+
+
 def test_a_file_that_is_emptied_after_a_refused_write_begins_anew() -> None:
     async def main(root: User) -> None:
         file = await root.open("secret/a", REPLACE)
