@@ -28,6 +28,7 @@ from aspenfs.secrets.storage import ENTRIES, ENTRIES_END
 KEYRING: Final = b"s/c/keyring"
 REALM_BYTES: Final = 16
 ROW_KEYS_KEPT: Final = 4_096
+SAFE_PASSES: Final = 4  # the feature level from which no member loses rows by a rotation during its pass
 
 
 class Keys(Protocol):
@@ -274,7 +275,12 @@ class Seal:
         return terms
 
     async def rotate(self) -> int:
-        """A new term, by which rows are sealed from now on; it."""
+        """A new term, by which rows are sealed from now on; it. Conflict."""
+        if self.is_resealing and not self._store.alone and self._store.level < SAFE_PASSES:
+            raise errors.Conflict(
+                "the rows are being sealed anew, and a member with release 0.2.0 or older could lose them by "
+                "a second rotation: wait until `aspen status` shows no pass, or upgrade all members"
+            )
         return await self._change_keyring("rotated")
 
     async def drop_term(self, term: int) -> int:

@@ -7,6 +7,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.kv.types import put
+from aspenfs.secrets.seal import SAFE_PASSES
 from aspenfs.secrets.storage import ENTRIES
 from aspenfs.secrets.upkeep import Upkeep
 from tests.forge.hosted import in_trio
@@ -118,3 +119,15 @@ async def test_a_row_that_does_not_open_keeps_its_term_and_does_not_stop_the_pas
     await secrets.store.txn([], [put(ENTRIES + MOUNT + b"a", row.value)])
     assert await Upkeep(secrets.core).seal_anew() == 1
     assert await values(secrets, "ab") == [b"x", b"y"]
+
+
+@in_trio
+async def test_no_rotation_comes_during_a_pass_that_an_older_release_may_make() -> None:
+    secrets = await Secrets().init()
+    secrets.store.alone = False
+    await secrets("update", "sys/rotate")
+    with pytest.raises(errors.Conflict, match="upgrade all members"):
+        await secrets("update", "sys/rotate")
+    await secrets.store.require_level(SAFE_PASSES)
+    await secrets("update", "sys/rotate")
+    assert await secrets.core.seal.terms() == [1, 2, 3]
