@@ -81,6 +81,8 @@ class Removals:
         )
         # What a process deleted of its own files while it was still making others was part of its work.
         run = [each for each in run if not each.item.remover.is_writer or each.item.removed_ns >= made_ns]
+        if not last.remover.id:
+            run = _without_lone_locks(run, existing)
         return run + await self._of_other_removers(run, last, existing)
 
     async def _of_other_removers(
@@ -139,6 +141,18 @@ def _is_journal_or_lock(item: Item) -> bool:
 def _unless_only_locks(candidates: list[Candidate]) -> list[Candidate]:
     """A script releases a lock with an `rm` of its own."""
     return [] if all(_is_journal_or_lock(each.item) for each in candidates) else candidates
+
+
+def _without_lone_locks(candidates: list[Candidate], existing: Collection[int]) -> list[Candidate]:
+    """For unknown removers: a directory that is in use gets a journal back only with its database."""
+    names = {(each.parent, each.item.name) for each in candidates}
+    return [
+        each
+        for each in candidates
+        if each.parent not in existing
+        or not _is_journal_or_lock(each.item)
+        or (each.parent, each.item.name.rpartition(b"-")[0]) in names
+    ]
 
 
 def _without_pause(candidates: list[Candidate], item: Item, pause_s: int = 0) -> list[Candidate]:
