@@ -36,6 +36,7 @@ class CacheExpiry:
 
     async def _tick(self) -> None:
         self.filesystem.coherence.tick()
+        self.filesystem.paths.tick()
 
     async def _expire(self) -> None:
         self._must_expire = self.filesystem.refresh_membership() or self._must_expire
@@ -47,6 +48,9 @@ class CacheExpiry:
             # This kernel can only invalidate. For names that exist that would detach all mounts inside, and
             # take the working directory from processes. So they stay for their hour, and are invalidated if
             # they change.
+            self.filesystem.paths.keep_inherited()
+            async for _ in names:  # the search records them
+                pass
             names, expire = self.filesystem.directories.names_held_absent(), self.notifier.invalidate_entry
         count = 0
         async for parent, name in names:

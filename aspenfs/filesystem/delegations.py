@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from aspenfs.filesystem import grants, layout, marks, references
+from aspenfs.filesystem import grants, layout, marks, references, scopes
 from aspenfs.filesystem.grants import Grant, OwnGrants
 from aspenfs.filesystem.holder import Holder
 from aspenfs.filesystem.marks import Footprint
@@ -100,6 +100,18 @@ class Delegations:
         elif inodes and not self._unasked.issuperset(inodes) and self.has_nowsync_peers():
             await self.ask(inodes)
         return self._store.revision
+
+    async def path_barrier(self, steps: Sequence[tuple[int, bytes, int]], reads: Collection[int]) -> None:
+        """As `barrier`, for the inodes `reads` and for names, each with its directory and its inode."""
+        scope = [*reads]
+        for parent, name, child in steps:
+            scope += (*scopes.of_name(layout.dirent_key(parent, name)), -child)
+        await self._store.barrier(scope)
+        if self.has_nowsync_peers():
+            self._observe()
+            # A holder changes a name ahead of the log only if it holds both the directory and the inode.
+            held = [parent for parent, _, child in steps if self._nowsync_holders((child,))]
+            await self.ask({*reads, *held})
 
     def has_nowsync_peers(self) -> bool:
         """Whether another node may have changes that have returned and are not committed."""

@@ -167,7 +167,7 @@ class Operations(pyfuse3.Operations):
         )
         if fh is not None and fields.update_size:
             self.fs.file(fh).check_locks()
-        tree, after = await self.fs.setattr(inode, wanted, ctx)
+        tree, after = await self.fs.setattr(inode, wanted, ctx, by_path=fh is None)
         await self._done(inode)
         return self.attributes(inode, tree, after)
 
@@ -208,7 +208,7 @@ class Operations(pyfuse3.Operations):
 
     @errors_to_errno
     async def readlink(self, inode: int, ctx: Any) -> bytes:
-        return await self.fs.readlink(inode)
+        return await self.fs.readlink(inode, ctx)
 
     def masked(self, parent_inode: int, mode: int, umask: int) -> int:
         """The mode of a new inode. With ACLs the kernel leaves the umask to the daemon: a default ACL of the
@@ -353,7 +353,7 @@ class Operations(pyfuse3.Operations):
         request = tap.unique()
         tree, ino = self.fs.inodes.locate(inode)
         same = await tree.compare_listing(ino)
-        fh = await self.fs.directories.opendir(inode)
+        fh = await self.fs.directories.opendir(inode, ctx)
         if coherence.keeps_listings():
             fresh = self.listed.is_fresh(inode) if same is None else same
             fresh = fresh and coherence.listing_is_kept(inode)

@@ -170,6 +170,8 @@ class Coherence:
             return CacheTimeouts(*own)
         most = 0.0 if self.mode == STRICT else SHARED_TIMEOUT_S
         entry, attr, negative = (min(timeout, most) for timeout in own)
+        if not self.alone and self.mode == OPEN and tree.checks_paths:
+            negative = 0.0  # the kernel would report ENOENT without any request that could be refused
         if not self.alone or self.mode == STRICT:
             return CacheTimeouts(entry, attr, negative)
         return CacheTimeouts(*own[:2], negative if self._absent_full else own[2])

@@ -4,13 +4,15 @@ Not here: positions in a listing (`listings.py`), operations on single names (`f
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.vfs.coherence import CacheTimeouts, Coherence
 from aspenfs.vfs.inodes import ROOT_INODE, Inodes
 from aspenfs.vfs.listings import Listings
-from aspenfs.vfs.tree import Attr, OpenFile, Tree
+from aspenfs.vfs.paths import Paths
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, Tree
 
 HELD_NAMES_A_STEP: Final = 128
 
@@ -18,15 +20,18 @@ HELD_NAMES_A_STEP: Final = 128
 class Directories:
     """The directories of all trees, by the kernel's inode numbers."""
 
-    def __init__(self, inodes: Inodes, coherence: Coherence,
+    def __init__(self, inodes: Inodes, coherence: Coherence, paths: Paths,
                  yield_to_loop: Callable[[], Awaitable[None]] | None, page_bytes: int) -> None:  # fmt: skip
-        self.inodes, self.coherence = inodes, coherence
+        self.inodes, self.coherence, self._paths = inodes, coherence, paths
         self.listings, self._yield_to_loop = Listings(yield_to_loop, page_bytes=page_bytes), yield_to_loop
         self._handles: dict[int, OpenFile | None] = {}
         self._last_handle = 0
 
-    async def opendir(self, inode: int) -> int:
+    async def opendir(self, inode: int, caller: Caller | None = None) -> int:
         """Waits for a barrier, so that the listing shows every finished change. Returns a handle, never 0."""
+        return await self._paths.call(caller, partial(self._opendir, inode), inode=inode)
+
+    async def _opendir(self, inode: int) -> int:
         tree, ino = self.inodes.locate(inode)
         if tree.shows_store:
             await self.coherence.before_listing(tree, ino)
@@ -75,6 +80,12 @@ class Directories:
                 attr and (base | attr[0], self.inodes.timeouts(tree, attr[0]), attr) for attr in attributes
             ]
         kept = self.coherence.timeouts(tree)
+        if self._paths.covers(tree):
+            given = self._paths.given
+            return [
+                attr and (base | attr[0], given((inode, name), base | attr[0], kept), attr)
+                for name, attr in zip(names, attributes, strict=True)
+            ]
         return [None if attr is None else (base | attr[0], kept, attr) for attr in attributes]
 
     async def dots(self, inode: int) -> list[tuple[int, CacheTimeouts, bytes, Attr]]:

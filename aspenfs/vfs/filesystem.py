@@ -2,7 +2,7 @@
 
 Belongs here: the barrier that each request waits for, the table of open handles, and the cache timeouts of
 each reply. Not here: inode numbers and lookup counts (`inodes.py`), listings (`directories.py`), the rules of
-caching (`coherence.py`).
+caching (`coherence.py`), names that the kernel uses after another node has changed them (`paths.py`).
 """
 
 import os
@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 from aspenfs import errors
 from aspenfs.filesystem.lock_table import Lock
+from aspenfs.filesystem.renaming import RENAME_EXCHANGE
 from aspenfs.kv.types import Event
 from aspenfs.kv.watch import Signal
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
@@ -20,6 +21,7 @@ from aspenfs.vfs.directories import Directories
 from aspenfs.vfs.dirents import PAGE_BYTES
 from aspenfs.vfs.inodes import Inodes
 from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.paths import Name, Paths
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
 
 # Errors that may come from a state that lags behind the leader; see `_retrying`.
@@ -67,7 +69,8 @@ class FileSystem:
         the size of the kernel's pages."""
         self.coherence = coherence or Coherence()
         self.inodes = Inodes(makers, now_ns, self.coherence, owners_shown=owners_shown)
-        self.directories = Directories(self.inodes, self.coherence, yield_to_loop, page_bytes)
+        self.paths = Paths(self.inodes, self.coherence)
+        self.directories = Directories(self.inodes, self.coherence, self.paths, yield_to_loop, page_bytes)
         self.handles: dict[int, Handle] = {}
         self.next_handle = 1
         trees = self.inodes.trees
@@ -105,6 +108,8 @@ class FileSystem:
         except errors.NotFound:
             if self.coherence.timeouts(tree).negative_timeout_s:
                 self.coherence.absent(parent, name)
+            if caller is not None and self.paths.covers(tree):
+                await self.paths.check_absent((parent, name), caller)
             raise
         except errors.Diverged:
             if tree is not self.inodes.root_tree:
@@ -114,7 +119,10 @@ class FileSystem:
             below = self.inodes.root_tree.trees[name]
             inode, _, attr = self._entry(below, self.inodes.root_tree.attr._replace(ino=below.root))
             return inode, UNCACHED, attr
-        return self._entry(tree, attr)
+        inode, timeouts, attr = self._entry(tree, attr)
+        if self.paths.covers(tree) and attr.ino != tree.root:
+            timeouts = self.paths.given((parent, name), inode, timeouts, caller.pid if caller else None)
+        return inode, timeouts, attr
 
     async def _lookup_local(
         self, tree: Tree, ino: int, name: bytes
@@ -159,7 +167,17 @@ class FileSystem:
             self.coherence.made(self.inodes.inode_of(tree, parent), name)
         elif not tree.entry_is(parent, name, attr.ino):
             timeouts = UNCACHED
+        if self.paths.covers(tree):
+            timeouts = self.paths.given((self.inodes.inode_of(tree, parent), name), inode, timeouts)
         return inode, timeouts, attr
+
+    def _changing(self, caller: Caller | None, operation: Callable[[], Awaitable[Result]], *names: Name,
+                  inode: int | None = None, moves: bool = False) -> Awaitable[Result]:  # fmt: skip
+        """Runs a change that a call by path has requested; the arguments are those of `Paths.call`."""
+        if self.coherence.alone:
+            return self._retrying(operation)
+        retrying = partial(self._retrying, operation)
+        return self.paths.call(caller, retrying, inode=inode, names=names, moves=moves)
 
     async def _retrying(self, operation: Callable[[], Awaitable[Result]]) -> Result:
         """Runs `operation`, and once more if it was refused and a barrier brings a newer state. A success
@@ -191,38 +209,49 @@ class FileSystem:
         coherence = self.coherence
         return coherence.opendir_omitted and not coherence.keeps_listings() and stat.S_ISDIR(mode)
 
-    async def setattr(self, inode: int, wanted: SetAttr, caller: Caller) -> tuple[CacheTimeouts, Attr]:
+    async def setattr(
+        self, inode: int, wanted: SetAttr, caller: Caller, *, by_path: bool = False
+    ) -> tuple[CacheTimeouts, Attr]:
+        """`by_path`: the request has no handle. Only for a size does that show a call by path."""
         tree, ino = self.inodes.locate(inode)
+        change = partial(tree.setattr, ino, wanted, caller)
         try:
-            attr = await self._retrying(partial(tree.setattr, ino, wanted, caller))
+            if by_path and wanted.size is not None:
+                attr = await self._changing(caller, change, inode=inode)
+            else:
+                attr = await self._retrying(change)
             return self.inodes.timeouts(tree, ino), attr
         except errors.AspenError:
             self.coherence.inode_changed(inode, True)  # some of it may have happened
             raise
 
-    async def readlink(self, inode: int) -> bytes:
+    async def readlink(self, inode: int, caller: Caller | None = None) -> bytes:
         tree, ino = self.inodes.locate(inode)
-        return await tree.readlink(ino)
+        if caller is None or not self.paths.covers(tree):
+            return await tree.readlink(ino)
+        return await self.paths.follow(inode, caller, partial(tree.readlink, ino))
 
     async def mknod(
         self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller
     ) -> tuple[int, CacheTimeouts, Attr]:
         tree, ino = self.inodes.locate(parent)
-        attr = await self._retrying(partial(tree.mknod, ino, name, mode, rdev, caller))
+        make = partial(tree.mknod, ino, name, mode, rdev, caller)
+        # The kernel does not repeat bind(2).
+        attr = await self._changing(None if stat.S_ISSOCK(mode) else caller, make, (parent, name))
         return self._made(tree, ino, name, attr)
 
     async def mkdir(
         self, parent: int, name: bytes, mode: int, caller: Caller
     ) -> tuple[int, CacheTimeouts, Attr]:
         tree, ino = self.inodes.locate(parent)
-        attr = await self._retrying(partial(tree.mkdir, ino, name, mode, caller))
+        attr = await self._changing(caller, partial(tree.mkdir, ino, name, mode, caller), (parent, name))
         return self._made(tree, ino, name, attr)
 
     async def symlink(
         self, parent: int, name: bytes, target: bytes, caller: Caller
     ) -> tuple[int, CacheTimeouts, Attr]:
         tree, ino = self.inodes.locate(parent)
-        attr = await self._retrying(partial(tree.symlink, ino, name, target, caller))
+        attr = await self._changing(caller, partial(tree.symlink, ino, name, target, caller), (parent, name))
         return self._made(tree, ino, name, attr)
 
     async def link(
@@ -232,16 +261,19 @@ class FileSystem:
         new_tree, new_parent = self.inodes.locate(parent)
         if tree is not new_tree:
             raise errors.CrossTree("a link cannot point into another tree")
-        attr = await self._retrying(partial(tree.link_by, ino, new_parent, name, caller))
+        link = partial(tree.link_by, ino, new_parent, name, caller)
+        attr = await self._changing(caller, link, (parent, name), inode=inode)
         return self._made(tree, new_parent, name, attr)
 
     async def unlink(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(parent)
-        await self._retrying(partial(tree.unlink_by, ino, name, caller))
+        await self._changing(caller, partial(tree.unlink_by, ino, name, caller), (parent, name))
+        self.paths.removed((parent, name))
 
     async def rmdir(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
         tree, ino = self.inodes.locate(parent)
-        await self._retrying(partial(tree.rmdir_by, ino, name, caller))
+        await self._changing(caller, partial(tree.rmdir_by, ino, name, caller), (parent, name))
+        self.paths.removed((parent, name))
 
     async def rename(
         self,
@@ -256,9 +288,15 @@ class FileSystem:
         new_tree, new_ino = self.inodes.locate(new_parent)
         if tree is not new_tree:
             raise errors.CrossTree("a rename cannot cross trees")
-        await self._retrying(partial(tree.rename, ino, name, new_ino, new_name, flags, caller))
+        source, target = (parent, name), (new_parent, new_name)
+        moved, replaced = self.paths.entry_of(source), self.paths.entry_of(target)
+        rename = partial(tree.rename, ino, name, new_ino, new_name, flags, caller)
+        await self._changing(caller, rename, source, target, moves=True)
         if self.coherence.alone:
             self.coherence.made(new_parent, new_name)
+        elif self.paths.covers(tree):
+            self.paths.moved(target, moved)
+            self.paths.moved(source, replaced if flags & RENAME_EXCHANGE else None)
 
     # --- extended attributes ---
 
@@ -292,8 +330,15 @@ class FileSystem:
     async def open(self, inode: int, flags: int, caller: Caller) -> tuple[int, OpenFile, bool]:
         """The last item: whether the kernel's pages of the file are right."""
         tree, ino = self.inodes.locate(inode)
+        if self.paths.covers(tree):
+            return await self.paths.call(caller, partial(self._open, inode, flags, caller), inode=inode)
         if tree.shows_store:
             await self.coherence.before_read(tree, ino)
+        return await self._open(inode, flags, caller)
+
+    async def _open(self, inode: int, flags: int, caller: Caller) -> tuple[int, OpenFile, bool]:
+        tree, ino = self.inodes.locate(inode)
+        if tree.shows_store:
             self.inodes.doubtful.discard(inode)
             if self.coherence.kernel.is_pending(inode):
                 await self.coherence.wait_invalidated(inode)
@@ -314,7 +359,8 @@ class FileSystem:
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
     ) -> tuple[int, OpenFile, bool, int, CacheTimeouts, Attr]:
         tree, ino = self.inodes.locate(parent)
-        attr, target = await self._retrying(partial(tree.create, ino, name, mode, flags, caller))
+        create = partial(tree.create, ino, name, mode, flags, caller)
+        attr, target = await self._changing(caller, create, (parent, name))
         inode, timeouts, attr = self._made(tree, ino, name, attr)
         return *self._opened(tree, inode, target), inode, timeouts, attr
 
@@ -322,7 +368,8 @@ class FileSystem:
         self, parent: int, mode: int, flags: int, caller: Caller
     ) -> tuple[int, OpenFile, bool, int, CacheTimeouts, Attr]:
         tree, ino = self.inodes.locate(parent)
-        attr, target = await self._retrying(partial(tree.make_unnamed, ino, mode, flags, caller))
+        make = partial(tree.make_unnamed, ino, mode, flags, caller)
+        attr, target = await self._changing(caller, make, inode=parent)
         inode, timeouts, attr = self._entry(tree, attr)
         return *self._opened(tree, inode, target), inode, timeouts, attr
 
@@ -456,6 +503,7 @@ class FileSystem:
                     else bool(child) and self.inodes.knows(self.inodes.inode_of(tree, child))
                 )
                 coherence.entry_changed(above, name, known)
+                self.paths.changed((above, name))
 
     def refresh_membership(self) -> bool:
         """Checks whether this node is still alone; call it often. True if other nodes have joined: the kernel
@@ -469,4 +517,5 @@ class FileSystem:
         """The state was replaced as a whole, so everything in the kernel's cache may be stale."""
         for tree in self.inodes.trees:
             tree.replaced()
+        self.paths.all_changed()
         self.coherence.invalidate_all(self.inodes.known)

@@ -47,6 +47,9 @@ class SetAttr(NamedTuple):
     ctime_ns: int | None = None
 
 
+Step = tuple[int, bytes, int]  # of a path: a directory, a name in it, and the inode that this led to
+
+
 class Caller(Protocol):
     """The process that makes a system call, as the kernel reports it."""
 
@@ -204,6 +207,7 @@ class Tree:
     keyspaces: Collection[bytes] = ()  # of two bytes, whose changes concern the tree
     shows_store = True  # it shows what is in the store, so requests may have to wait for a barrier
     read_gate: ReadGate | None = None  # None: a barrier waits for the whole store
+    checks_paths = False  # calls by path never use a name that another node has changed (`paths.py`)
     writable = False
     # For how long the kernel may keep answers on a node alone, in seconds. With other nodes it is a second at
     # most.
@@ -226,6 +230,10 @@ class Tree:
 
     async def prepare_listing(self, ino: int) -> None:
         """Before `list_names`, which cannot wait: returns when the names can be listed."""
+
+    def before_path(self, steps: Sequence[Step], reads: Collection[int]) -> Awaitable[object] | None:
+        """A barrier for these names, and for the inodes `reads`. None: it takes one for the whole store."""
+        return None
 
     def entry_is(self, parent: int, name: bytes, ino: int) -> bool:
         """Whether a name leads to this inode now. Called after the tree has made the entry, when other nodes

@@ -9,7 +9,7 @@ in a reply are read when the reply is made, with no await after it.
 
 import os
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -30,7 +30,7 @@ from aspenfs.kv.types import Event, Record
 from aspenfs.kv.watch import Signal
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.permissions import check_change, check_found, check_owner, in_group
-from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
+from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Step, Tree, Usage
 from aspenfs.views.files_gate import Descriptor, Gate
 from aspenfs.views.files_listing import Listing
 from aspenfs.views.files_open import OpenFiles, closes_later
@@ -47,7 +47,7 @@ class FilesTree(Tree):
     name = "files"
     root = layout.ROOT
     keyspaces = (layout.INODE_PREFIX[:2],)
-    writable = True
+    writable = checks_paths = True
     entry_timeout_s = attr_timeout_s = negative_timeout_s = 3600.0  # all changes pass through this daemon
 
     def __init__(
@@ -95,6 +95,9 @@ class FilesTree(Tree):
     async def getattr(self, ino: int) -> Attr:
         await self.gate.enter(ino)
         return self.stats.current(ino)
+
+    def before_path(self, steps: Sequence[Step], reads: Collection[int]) -> Awaitable[object]:
+        return self.volume.delegations.path_barrier(steps, reads)
 
     def entry_is(self, parent: int, name: bytes, ino: int) -> bool:
         row = self.store.get(layout.dirent_key(parent, name))

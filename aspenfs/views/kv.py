@@ -50,7 +50,7 @@ class KVTree(Tree):
     name = "kv"
     root = ROOT
     keyspaces = (KEYS, MARKERS)
-    writable = True
+    writable = checks_paths = True
 
     def __init__(
         self,

@@ -1,0 +1,268 @@
+"""A call by path never acts on what its path had ceased to name when the call began.
+
+The kernel resolves a path from its cache, and a request names only the inode at which it has arrived. So this
+module records the names that the kernel was given. When another node changes a cached one, that name is
+*outdated* for a few seconds. A request that may have come through an outdated name is refused with ESTALE,
+once: the kernel then looks up the whole path again and repeats the call (`retry_estale` in fs/namei.c).
+
+The rule, its races and its limits: docs/design/coherence.md, "Calls by path". Not here: invalidations, which
+only shorten the time in which the kernel uses such a name (`coherence.py`).
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
+
+from aspenfs import errors
+from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, STALE, CacheTimeouts, Coherence
+from aspenfs.vfs.inodes import Inodes
+from aspenfs.vfs.tree import Caller, Step, Tree
+
+Name = tuple[int, bytes]  # a directory, and a name in it
+Result = TypeVar("Result")
+
+NAME_TICKS: Final = 6  # a name is recorded for longer than a walk can wait for a majority
+_INHERITED_TICKS: Final = int(LONGEST_TIMEOUT_S / SHARED_TIMEOUT_S)
+_SYMLINKS_MAX: Final = 40  # in one path (MAXSYMLINKS in linux/namei.h)
+
+
+@dataclass(slots=True)
+class _Names:
+    """The names that the kernel was given in one period."""
+
+    of_inode: dict[int, set[Name]] = field(default_factory=dict)
+    inodes: dict[Name, int] = field(default_factory=dict)
+    cached: set[Name] = field(default_factory=set)  # given with a timeout, and not changed since
+    contended: set[Name] = field(default_factory=set)  # changed by other nodes, and so given without one
+
+
+@dataclass(slots=True)
+class _Thread:
+    """What is known of the system call that a thread is in. The kernel does not report where one ends."""
+
+    tick: int
+    symlinks: tuple[int, ...] = ()  # that it has read
+    refused_at: int | None = None  # if it is repeating a call: the number of the last change before that
+    renewed: set[Name] = field(default_factory=set)  # the names that it has looked up since
+    absent: Name | None = None  # the last of these, if it did not exist: only making it can follow
+
+
+class Paths:
+    """The cached names of one mount, by the kernel's inode numbers. Idle on a node alone."""
+
+    def __init__(self, inodes: Inodes, coherence: Coherence) -> None:
+        self._inodes, self._coherence = inodes, coherence
+        self._periods = [_Names(), _Names()]  # this one, the last, and perhaps that of `keep_inherited`
+        self._outdated: dict[Step, tuple[int, int]] = {}  # -> the number of the change, and its tick
+        self._threads: dict[int, _Thread] = {}
+        self._changes = self._ticks = self._period_began = self._inherited_until = 0
+
+    def covers(self, tree: Tree) -> bool:
+        """Whether the rule applies to the names of this tree now."""
+        return tree.checks_paths and not self._coherence.alone
+
+    # --- what the kernel caches ---
+
+    def given(
+        self, name: Name, inode: int, timeouts: CacheTimeouts, thread: int | None = None
+    ) -> CacheTimeouts:
+        """Records an entry of a reply, and returns its timeouts. `thread`: it answers that one's LOOKUP.
+
+        A name gets no timeout if other nodes keep changing it, or if it renews a refused walk. So it cannot
+        become outdated between a refusal and the repeated call."""
+        now = self._record(name, inode)
+        is_cached = name not in now.contended and name not in self._periods[1].contended
+        state = None if thread is None else self._threads.get(thread)
+        if state is not None and state.refused_at is not None:
+            if state.absent not in (None, name):  # that walk has ended, so this is another call
+                state.refused_at = None
+            elif name not in state.renewed:
+                state.renewed.add(name)
+                is_cached = False
+            elif is_cached:
+                state.renewed.remove(name)
+            state.absent = None
+        if not is_cached:
+            return timeouts._replace(entry_timeout_s=0.0)
+        if timeouts.entry_timeout_s:
+            now.cached.add(name)
+        return timeouts
+
+    def entry_of(self, name: Name) -> int | None:
+        """The inode that the kernel was given last for a name."""
+        for period in self._periods:
+            if name in period.inodes:
+                return period.inodes[name]
+        return None
+
+    def _is_cached(self, name: Name) -> bool:
+        return any(name in period.cached for period in self._periods)
+
+    def moved(self, name: Name, inode: int | None) -> None:
+        """The kernel is about to move its entry of `inode`, with the timeout, to this name; None: no entry.
+        Another node may have changed the name already."""
+        self.removed(name)
+        if inode is not None:
+            self._record(name, inode).cached.add(name)
+            tree, parent = self._inodes.locate(name[0])
+            if not tree.entry_is(parent, name[1], self._inodes.locate(inode)[1]):
+                self._coherence.entry_changed(*name, None)
+                self.changed(name)
+
+    def _record(self, name: Name, inode: int) -> _Names:
+        now = self._periods[0]
+        now.inodes[name] = inode
+        if inode in now.of_inode:
+            now.of_inode[inode].add(name)
+        else:
+            now.of_inode[inode] = {name}
+        return now
+
+    def removed(self, name: Name) -> None:
+        """The kernel has removed a name itself."""
+        for period in self._periods:
+            period.cached.discard(name)
+
+    def changed(self, name: Name) -> None:
+        """Another node has changed what a name leads to."""
+        inode = self.entry_of(name)
+        if inode is None:
+            return
+        self._periods[0].contended.add(name)
+        if self._is_cached(name):
+            self.removed(name)
+            self._changes += 1
+            self._outdated[(*name, inode)] = self._changes, self._ticks
+
+    def all_changed(self) -> None:
+        """Any name may have changed."""
+        for name in [name for period in self._periods for name in period.cached]:
+            self.changed(name)
+
+    def keep_inherited(self) -> None:
+        """Keeps the names of the period that begins now for the timeout of a node alone. For kernels that
+        cannot expire the names which they got before other nodes joined."""
+        self._periods[2:] = self._periods[:1]
+        self._period_began, self._inherited_until = self._ticks, self._ticks + _INHERITED_TICKS
+
+    def tick(self) -> None:
+        """To be called at intervals longer than SHARED_TIMEOUT_S."""
+        self._ticks = now = self._ticks + 1
+        self._outdated = {step: change for step, change in self._outdated.items() if change[1] >= now - 1}
+        self._threads = {pid: state for pid, state in self._threads.items() if state.tick >= now - NAME_TICKS}
+        if now - self._period_began >= NAME_TICKS:
+            self._periods[:2] = _Names(), self._periods[0]
+            self._period_began = now
+        if now >= self._inherited_until:
+            del self._periods[2:]
+
+    # --- calls ---
+
+    async def call(self, caller: Caller | None, operation: Callable[[], Awaitable[Result]], *,
+                   inode: int | None = None, names: Sequence[Name] = (),
+                   moves: bool = False) -> Result:  # fmt: skip
+        """Runs the last request of a call by path, which acts on `inode` and on `names`. It follows a barrier
+        that covers `inode`. Stale: the kernel must repeat the call.
+
+        `moves`: the kernel will move its entries of `names`, so these must be current too."""
+        reached = [parent for parent, _ in names] if inode is None else [inode, *(each[0] for each in names)]
+        if not self.covers(self._inodes.locate(reached[0])[0]) or caller is None:
+            return await operation()
+        # Threads of a pid namespace that the daemon cannot see all have the number 0, and share one state.
+        state = self._threads.pop(caller.pid, None) if caller.pid else self._threads.get(0)
+        if moves:
+            reached += [child for child in map(self.entry_of, names) if child is not None]
+        outdated = await self._outdated_steps(reached, state, inode)
+        try:
+            if outdated and not self._is_renewed(state, outdated, names):
+                raise errors.Stale(f"another host has changed {outdated[0][1]!r}")
+            return await operation()
+        except errors.Stale:  # also that of the tree, because the kernel repeats a call only once
+            self._refuse(caller)
+            raise
+
+    async def follow(self, symlink: int, caller: Caller, read: Callable[[], Awaitable[bytes]]) -> bytes:
+        """Reads a symbolic link. The thread's next request may have come through the name of that link."""
+        state = self._threads.setdefault(caller.pid, _Thread(self._ticks))
+        state.tick = self._ticks
+        if symlink not in state.symlinks:
+            state.symlinks = (*state.symlinks[1 - _SYMLINKS_MAX :], symlink)
+        try:
+            return await read()
+        except errors.Stale:
+            self._refuse(caller)
+            raise
+
+    async def check_absent(self, name: Name, caller: Caller) -> None:
+        """Before a LOOKUP reports that a name does not exist. Stale if a name on the way to its directory
+        leads to another inode by now: the name may exist below that one."""
+        state = self._threads.get(caller.pid)
+        outdated = await self._outdated_steps([name[0]], state, None)
+        replaced = [step for step in outdated if await self._leads_elsewhere(step)]
+        if replaced and not self._is_renewed(state, replaced, [name]):
+            self._refuse(caller)
+            raise errors.Stale(f"another host has replaced {replaced[0][1]!r}")
+        if state is not None and state.refused_at is not None and caller.pid:
+            if state.absent in (None, name):
+                state.absent = name
+            else:
+                state.refused_at = None
+
+    def _refuse(self, caller: Caller) -> None:
+        self._threads[caller.pid] = _Thread(self._ticks, refused_at=self._changes)
+
+    def _is_renewed(self, state: _Thread | None, outdated: Sequence[Step], names: Sequence[Name]) -> bool:
+        """Whether a request repeats a refused call, and its walk has not used these outdated names."""
+        if state is None or state.refused_at is None or not (state.absent is None or state.absent in names):
+            return False
+        return all(
+            self._outdated.get(step, (0,))[0] <= state.refused_at or step[:2] in state.renewed
+            for step in outdated
+        )
+
+    async def _outdated_steps(
+        self, reached: list[int], state: _Thread | None, read: int | None
+    ) -> list[Step]:
+        """The outdated names through which a walk may have come to these inodes, after a barrier for all of
+        its cached names and for the inode `read`."""
+        tree, locate = self._inodes.locate(reached[0])[0], self._inodes.locate
+        steps = self._steps(reached if state is None else [*reached, *state.symlinks])
+        outdated = [step for step in steps if step in self._outdated] if self._outdated else []
+        if self._coherence.mode != STALE:
+            by_tree: dict[Tree, list[Step]] = {} if read is None else {tree: []}
+            for parent, name, child in steps:
+                if self._is_cached((parent, name)):
+                    owner, ino = locate(parent)
+                    by_tree.setdefault(owner, []).append((ino, name, locate(child)[1]))
+            for owner, cached in by_tree.items():
+                reads = () if read is None or owner is not tree else (locate(read)[1],)
+                await (owner.before_path(cached, reads) or self._coherence.barrier())
+        if self._outdated:
+            outdated += [step for step in steps if step in self._outdated]
+        return outdated
+
+    def _steps(self, inodes: Sequence[int]) -> list[Step]:
+        """The recorded names of these inodes, and of all directories above them."""
+        steps: list[Step] = []
+        seen = set(inodes)
+        queue = list(seen)
+        for inode in queue:
+            names: set[Name] | None = None
+            for period in self._periods:
+                if (some := period.of_inode.get(inode)) is not None:
+                    names = some if names is None else names | some
+            for parent, name in names or ():
+                steps.append((parent, name, inode))
+                if parent not in seen:
+                    seen.add(parent)
+                    queue.append(parent)
+        return steps
+
+    async def _leads_elsewhere(self, step: Step) -> bool:
+        tree, parent = self._inodes.locate(step[0])
+        try:
+            await self._coherence.before_lookup(tree, parent, step[1])
+            attr = await tree.lookup(parent, step[1])
+        except (errors.NotFound, errors.NotADirectory, errors.Stale):
+            return False
+        return self._inodes.inode_of(tree, attr.ino) != step[2]
