@@ -35,6 +35,7 @@ from aspenfs.views.files_gate import Descriptor, Gate
 from aspenfs.views.files_listing import Listing
 from aspenfs.views.files_open import OpenFiles, closes_later
 from aspenfs.views.files_quota import within_quota
+from aspenfs.views.files_removers import Removers
 from aspenfs.views.files_stat import InodeStats
 
 INODES_MAX: Final = (1 << 48) - 1
@@ -75,6 +76,7 @@ class FilesTree(Tree):
                                     writer=self.writer, gate=self.gate, attributes=self.attributes,
                                     orphans=self.orphans, locks=self.locks, stats=self.stats)  # fmt: skip
         self.quotas, self.trash = Quotas(self.names), Trash(self.names, self.orphans)
+        self.removers = Removers(volume)
         self.listing = Listing(self.store, self.names, self.stats)
 
     @property
@@ -115,6 +117,8 @@ class FilesTree(Tree):
         return record.value[layout.TARGET :]
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        if flags & os.O_ACCMODE != os.O_RDONLY:
+            self.removers.note_writer(ino, caller)
         return await self.open_files.open(ino, flags, caller)
 
     def open_directory(self, ino: int) -> OpenFile:
@@ -199,6 +203,7 @@ class FilesTree(Tree):
         await self.gate.enter()
         ino = await self.volume.new_id()
         handle = self.open_files.new_handle(ino, flags, caller)  # first: another node may unlink it at once
+        self.removers.note_writer(ino, caller)
         try:
             _, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid, ino=ino)
             await self.gate.leave(ino, close_follows=closes_later(flags))
@@ -236,6 +241,7 @@ class FilesTree(Tree):
     ) -> Attr:
         await self.gate.enter()
         ino, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid, rdev, target)
+        self.removers.note_writer(ino, caller)
         await self.gate.leave(parent)
         return self.stats.after_change(ino, inode)
 
@@ -249,14 +255,20 @@ class FilesTree(Tree):
         await self.gate.leave(parent)
         return self.stats.after_change(ino, inode)
 
-    async def unlink(self, parent: int, name: bytes) -> None:
+    def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> Awaitable[None]:
+        return self.unlink(parent, name, caller)
+
+    def rmdir_by(self, parent: int, name: bytes, caller: Caller | None) -> Awaitable[None]:
+        return self.rmdir(parent, name, caller)
+
+    async def unlink(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
         await self.gate.enter()
-        self._removed(await self.names.unlink(parent, name))
+        self._removed(await self.names.unlink(parent, name, partial(self.removers.identify, caller)))
         await self.gate.leave(parent)
 
-    async def rmdir(self, parent: int, name: bytes) -> None:
+    async def rmdir(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
         await self.gate.enter()
-        self._removed(await self.names.rmdir(parent, name))
+        self._removed(await self.names.rmdir(parent, name, partial(self.removers.identify, caller)))
         await self.gate.leave(parent)
 
     async def rename(
