@@ -23,6 +23,7 @@ from aspenfs.fuse.listed import Listed
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, CacheTimeouts
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
+from aspenfs.vfs.permissions import in_group
 from aspenfs.vfs.tree import Attr, NeverThere, SetAttr
 
 log = logging.getLogger(__name__)
@@ -317,6 +318,8 @@ class Operations(pyfuse3.Operations):
         if not mapped:
             file.appends = bool(open_flags & os.O_APPEND)  # fcntl(2) may have changed it
             syncs = syncs or (file.direct_io and bool(open_flags & os.O_DSYNC))  # else the kernel sends FSYNC
+        if unprivileged:
+            file.note_writer(functools.partial(in_group, tap.header()))
         written = await file.write(off, buf, mapped, unprivileged)
         if syncs:
             await file.sync(True)

@@ -23,6 +23,7 @@ from aspenfs.fuse.operations import Operations, errors_to_errno
 from aspenfs.fuse.raw import Handler, Request
 from aspenfs.limits import NAME_BYTES_MAX
 from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.permissions import in_group
 
 LSEEK, COPY_FILE_RANGE, FALLOCATE, TMPFILE, STATX, COPY_FILE_RANGE_64 = 46, 47, 43, 51, 52, 53
 STATFS: Final = 17
@@ -85,6 +86,7 @@ class Ranges:
 
     async def fallocate(self, request: Request) -> bytes:
         fh, offset, length, mode = _FALLOCATE_IN.unpack_from(request.arguments)
+        self.fs.file(fh).note_writer(partial(in_group, request))
         await self.fs.file(fh).allocate(mode, offset, length, request.uid != 0)
         await self._done(fh)
         return b""
@@ -100,6 +102,7 @@ class Ranges:
 
     async def _copy(self, request: Request) -> int:
         source, offset, _, target, at, length, _ = _COPY_FILE_RANGE_IN.unpack_from(request.arguments)
+        self.fs.file(target).note_writer(partial(in_group, request))
         copied = await self.fs.copy(source, offset, target, at, length, request.uid != 0)
         await self._done(target)
         return copied

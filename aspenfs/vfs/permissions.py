@@ -8,7 +8,7 @@ import os
 import re
 import stat
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 from aspenfs import errors
 from aspenfs.vfs.tree import Attr, Caller, SetAttr
@@ -16,6 +16,15 @@ from aspenfs.vfs.tree import Attr, Caller, SetAttr
 SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
 _NOW_NS: Final = 2_000_000_000  # between the kernel's request for "now" and our clock
 _ACCESS: Final = (stat.S_IRUSR, stat.S_IWUSR, stat.S_IRUSR | stat.S_IWUSR, stat.S_IRUSR | stat.S_IWUSR)
+
+
+class Process(Protocol):
+    """The part of a caller that leads to its groups."""
+
+    @property
+    def gid(self) -> int: ...
+    @property
+    def pid(self) -> int: ...
 
 
 def check_found(attr: Attr, flags: int, caller: Caller, *, owners_shown: bool) -> None:
@@ -60,7 +69,7 @@ def check_owner(attr: Attr, caller: Caller) -> None:
         raise errors.NotPermitted(f"inode {attr.ino} is not that user's any more")
 
 
-def in_group(caller: Caller, gid: int) -> bool:
+def in_group(caller: Process, gid: int) -> bool:
     """Whether a process belongs to a group. False if the process cannot be seen from here."""
     if caller.gid == gid:
         return True

@@ -10,7 +10,7 @@ network must not suspend: the fast path of the daemon depends on it.
 """
 
 import os
-from collections.abc import Awaitable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
@@ -164,6 +164,10 @@ class OpenFile:
         """copy_file_range(2) to a file of the same tree, perhaps this one; the number of bytes copied, which
         may be less than `length`. NotSupported: the kernel reads and writes instead."""
         raise errors.NotSupported("this tree copies nothing by itself")
+
+    def note_writer(self, is_member: Callable[[int], bool]) -> None:
+        """Directly before an `unprivileged` write, `allocate` or `copy` to this file: `is_member(gid)` tests
+        the groups of the calling process, which need not be the one that opened the file."""
 
     def lock_granted(self) -> None:
         """A process got a lock through this descriptor."""

@@ -146,6 +146,7 @@ class FilesTree(Tree):
     # --- changing ---
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
+        fence = self.volume.fence(ino)
         await self.gate.enter()
         deleted = self.stats.deleted.get(ino)
         owner = None  # the uid that must still own the inode when the change is applied
@@ -165,8 +166,7 @@ class FilesTree(Tree):
             owners: dict[str, int] = {name: change.pop(name) for name in _OWNER if name in change}
             if owners:
                 await self.attributes.change(ino, owners, owner)
-            inode = await self.content.truncate(ino, size)
-            await self.attributes.drop_privileges(ino, set_ids=caller.uid != 0)
+            inode = await self.open_files.truncate(ino, size, caller, fence)
         if change or size is None:  # chown(path, -1, -1) changes ctime alone
             inode = await self.attributes.change(ino, change, owner)
         self.stats.on_setattr(ino, wanted)

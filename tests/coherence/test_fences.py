@@ -22,7 +22,7 @@ CALLS: dict[str, Call] = {
     "punch": lambda tree, ino, file: file.allocate(FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, 0, 3, False),
     "copy": lambda tree, ino, file: file.copy(0, file, 20, 3, False),
 }
-CASES = [("files", call) for call in CALLS if call != "ftruncate"]
+CASES = [("files", call) for call in CALLS]
 CASES += [("kv", call) for call in ("write", "ftruncate", "O_TRUNC")]
 
 

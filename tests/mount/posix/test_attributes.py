@@ -145,6 +145,24 @@ def test_truncation_by_another_user_clears_the_set_id_bits(here: Path) -> None:
     assert mode_of(path) == 0o777
 
 
+@pytest.mark.parametrize("groups", [[], [500]])
+@pytest.mark.parametrize("call", ["write", "append", "fallocate", "ftruncate", "copy"])
+def test_set_group_id_without_x_stays_for_members_only(here: Path, call: str, groups: list[int]) -> None:
+    """The process that changes the file counts, not the one that opened it."""
+    path = owned(here / "file", USER, 500, 0o2666)
+    descriptor = os.open(path, os.O_WRONLY | os.O_APPEND if call == "append" else os.O_RDWR)
+    changes = {
+        "fallocate": lambda: os.posix_fallocate(descriptor, 0, 9999),
+        "ftruncate": lambda: os.ftruncate(descriptor, 1),
+        "copy": lambda: os.copy_file_range(descriptor, descriptor, 2, 0, 100),
+    }
+    try:
+        as_user(OTHER, changes.get(call, lambda: os.write(descriptor, b"x")), groups=groups)
+    finally:
+        os.close(descriptor)
+    assert mode_of(path) == (0o2666 if groups else 0o666)
+
+
 def test_root_writes_and_the_set_id_bits_stay(here: Path) -> None:
     path = owned(here / "file", USER, 500, 0o6777)
     with path.open("r+b") as file:
