@@ -40,7 +40,11 @@ def needs_disks(row: Record | None) -> bool:
 
 
 def has_chunks_of(is_on_disk: Callable[[bytes], bool], command: Command, get: GetRow) -> bool:
-    """Whether each chunk that a logged transaction names is on this disk or in an object store."""
+    """Whether each chunk that a logged transaction brings in is on this disk or in an object store.
+
+    A chunk that was named before may be lost for good, and a write that splits its extent names it again.
+    """
+    absent = (digest for digest in named_digests(command) if not is_on_disk(digest))
     return all(
-        is_on_disk(digest) or location_in(get(BLOB_PREFIX + digest)) for digest in named_digests(command)
+        count_in(get(BLOB_PREFIX + digest)) > 0 or location_in(get(BLOB_PREFIX + digest)) for digest in absent
     )

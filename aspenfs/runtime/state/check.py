@@ -7,19 +7,20 @@ changed, a link, a page (`pages.py`), a meta value. Such a database must not be 
 Belongs here: telling these apart. Not here: ordinary reads (`database.py`, `longkeys.py`).
 """
 
+import errno
 import os
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from aspenfs.errors import Corrupt
+from aspenfs.errors import Corrupt, StorageError
 from aspenfs.kv import records
 from aspenfs.runtime.state import format as stateformat
 from aspenfs.runtime.state.checksums import HEAD, RESIDUE, TAIL, Seals, has_its_key, is_sealed
 from aspenfs.runtime.state.format import Format
 from aspenfs.runtime.state.longkeys import CHUNK, LAST_NODE, NODE_ID_BYTES
-from aspenfs.runtime.state.pages import DamagedPage, Pages
+from aspenfs.runtime.state.pages import DamagedPage, Pages, page_bytes_of
 
 APPLIED_KEY: Final = b"applied"  # index of the last log entry that is in the state
 ADVICE: Final = (
@@ -27,6 +28,8 @@ ADVICE: Final = (
     "again (aspen member remove, aspen join); of a node alone: restore a backup, or keep what is left with "
     "aspen check --offline --repair"
 )
+# These say nothing about the file. It has no name for a moment while another state takes its place.
+_PASSING: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOENT)
 
 
 class Summary(NamedTuple):
@@ -43,7 +46,7 @@ class Summary(NamedTuple):
 def verify_file(path: str, transaction: int | None = None,
               pause: Callable[[], object] = lambda: None) -> Summary:  # fmt: skip
     """Walks over the database in the file `path`; `transaction` and `pause` as for `Pages`. Corrupt: damage
-    of the whole, or another format. LookupError."""
+    of the whole, or another format. StorageError: it can not be opened just now. LookupError."""
     try:
         with open(path, "rb") as file:
             pages = Pages(file.fileno(), transaction, pause)
@@ -58,6 +61,8 @@ def verify_file(path: str, transaction: int | None = None,
     except DamagedPage as error:
         raise Corrupt(path, error.offset, str(error), ADVICE) from error
     except OSError as error:
+        if error.errno in _PASSING:
+            raise StorageError(f"{path} can not be checked now: {error.strerror}; try again") from error
         raise Corrupt(path, 0, f"it can not be read: {os.strerror(error.errno or 0)}", ADVICE) from error
     return found.summary()
 
@@ -69,6 +74,17 @@ def may_be_cut_off(path: str) -> bool:
             return Pages(file.fileno()).may_be_cut_off()
     except (DamagedPage, OSError):
         return True
+
+
+def is_unfinished(path: str) -> bool:
+    """Whether the file is what a process leaves that is killed while it creates the database."""
+    with open(path, "rb") as file:
+        if os.fstat(file.fileno()).st_size < 2 * page_bytes_of(file.fileno()):
+            return True
+        try:
+            return Pages(file.fileno()).is_empty()
+        except DamagedPage:
+            return False
 
 
 class _Verifier:

@@ -13,8 +13,10 @@ takes from the end and frees again. A large value may have more pages than it ne
 place with a shorter one in the same transaction, as it does with its lists of free pages.
 
 Belongs here: the format of the file, as in LMDB's mdb.c (data version 1, 64 bits, little-endian). Not here:
-what an entry means (`check.py`). """
+what an entry means (`check.py`), which entries of a damaged file count (`remains.py`). """
 
+import errno
+import mmap
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -53,6 +55,14 @@ class DamagedPage(Exception):
         self.offset = offset
 
 
+class Gap(NamedTuple):
+    """A page that a tree names and that is damaged or missing. Its keys lay in [low, high)."""
+
+    page: int  # 0: not even the root is known
+    low: bytes
+    high: bytes | None
+
+
 class _Tree(NamedTuple):
     """As LMDB's MDB_db. In the first one of the file `pad` is the size of a page."""
 
@@ -86,18 +96,30 @@ class _Walk:
 class Pages:
     """The file as of one transaction. Raises DamagedPage at the first thing that is wrong, OSError."""
 
-    def __init__(self, file: int, transaction: int | None = None,
-                 pause: Callable[[], object] = lambda: None) -> None:  # fmt: skip
+    def __init__(self, file: int, transaction: int | None = None, pause: Callable[[], object] = lambda: None,
+                 *, head: int | None = None, gaps: list[Gap] | None = None) -> None:  # fmt: skip
         """`file` is a descriptor. `transaction`: one that a reader pins, LookupError if it is too old by now;
-        by default the newest, and then nobody may write. `pause` is called for each page."""
-        self._file, self._pause = file, pause
-        self._page_bytes = 4096
-        self._head = self._head_of(transaction)
+        by default the newest, and then nobody may write. `pause` is called for each page.
+
+        For a damaged file: `head`, 0 or 1, is used whatever the other one holds, and with `gaps` a walk
+        adds each damaged page to that list and continues beside it.
+        """
+        self._file, self._pause, self._gaps = file, pause, gaps
+        self._page_bytes = 4096 if head is None else page_bytes_of(file)
+        self._head = self._head_of(transaction) if head is None else self._unpack_head(head, self._read(head))
         self._page_bytes = self._head.free.pad
         self._used = bytearray(self._head.last_page + 1)
         self._used[:2] = b"\1\1"
         self._parent = 0  # page that names the next one
         self._trees: dict[bytes, _Tree] = {}
+
+    @property
+    def transaction(self) -> int:
+        return self._head.transaction
+
+    def named(self) -> set[int]:
+        """The pages that the walks so far have met, in trees or in the list of free pages."""
+        return {number for number, is_used in enumerate(self._used) if is_used} - {0, 1}
 
     def check_free(self) -> None:
         """Verifies the list of free pages. Call it once."""
@@ -110,6 +132,11 @@ class Pages:
             return False
         self.check_free()
         return 0 in self._used[present:]
+
+    def is_empty(self) -> bool:
+        """Whether no tree has an entry. Call it first."""
+        self._walk(_Walk(self._head.main, self._note_tree, numbers=False))
+        return not any(tree.entries for tree in self._trees.values())
 
     def entries(self, tree: str, look: Look) -> None:
         """Every entry of the tree of that name goes to `look`, page by page, in order; each tree once."""
@@ -207,7 +234,8 @@ class Pages:
 
     def _read(self, number: int, count: int = 1) -> bytes:
         size = count * self._page_bytes
-        pages = os.pread(self._file, size, number * self._page_bytes)
+        read = os.pread if self._gaps is None else _read_what_is_left
+        pages = read(self._file, size, number * self._page_bytes)
         if len(pages) < size:
             raise DamagedPage(number * self._page_bytes, "the file ends before this page does")
         return pages
@@ -223,13 +251,25 @@ class Pages:
 
     def _walk(self, walk: _Walk) -> None:
         tree = walk.tree
+        gaps = len(self._gaps or ())
         if tree.root != _NO_ROOT:
-            self._parent = 0
-            self._use(tree.root)
-            self._page(walk, tree.root, 1, b"", None)
+            self._descend(walk, 0, tree.root, 1, b"", None)
+        if len(self._gaps or ()) > gaps:
+            return
         counted = (walk.branch_pages, walk.leaf_pages, walk.overflow_pages, walk.entries)
         if counted != tree[3:7] or (tree.root == _NO_ROOT) != (tree.depth == 0):
             raise DamagedPage(0, f"a tree of {counted} pages and entries, it should have {tree[3:7]}")
+
+    def _descend(self, walk: _Walk, parent: int, number: int, level: int, low: bytes,
+                 high: bytes | None) -> None:  # fmt: skip
+        try:
+            self._parent = parent
+            self._use(number)
+            self._page(walk, number, level, low, high)
+        except DamagedPage:
+            if self._gaps is None:
+                raise
+            self._gaps.append(Gap(number, low, high))
 
     def _page(self, walk: _Walk, number: int, level: int, low: bytes, high: bytes | None) -> None:
         """A page of a tree, and all below it; its keys must lie in [low, high)."""
@@ -263,10 +303,7 @@ class Pages:
             return
         walk.branch_pages += 1
         for (_, child), start, end in zip(entries, keys, [*keys[1:], high], strict=True):
-            below = int.from_bytes(child, "little")
-            self._parent = number
-            self._use(below)
-            self._page(walk, below, level + 1, start, end)
+            self._descend(walk, number, int.from_bytes(child, "little"), level + 1, start, end)
 
     def _branch(self, walk: _Walk, page: bytes, places: tuple[int, ...]) -> tuple[list[_Entry], int]:
         """(key, number of the page below) of each node, and the bytes that they take."""
@@ -309,3 +346,83 @@ class Pages:
         self._use(first + needed, count - needed)
         walk.overflow_pages += count
         return pages[_PAGE.size : _PAGE.size + length]
+
+
+class LoosePages:
+    """The pages of a damaged file one by one, whichever tree they belong to. Nothing is verified here.
+
+    An entry whose value lies in pages that are missing has an empty value.
+    """
+
+    def __init__(self, file: int) -> None:
+        self._file, self.page_bytes = file, page_bytes_of(file)
+        self.count = os.fstat(file).st_size // self.page_bytes
+
+    def leaf(self, number: int) -> list[_Entry] | None:
+        """The entries that the page lists; None if its head is not that of this leaf."""
+        page = self._read(number)
+        found, _, flags, lower, _ = _PAGE.unpack_from(page)
+        if (found, flags) != (number, _LEAF):
+            return None
+        entries, at, end = [], _PAGE.size, min(lower, self.page_bytes)
+        while at + 2 <= end:
+            if node := self._node(page, int.from_bytes(page[at : at + 2], "little")):
+                entries.append(node[0])
+            at += 2
+        return entries
+
+    def search(self, number: int, is_sound: Callable[[bytes, bytes], bool]) -> Iterator[_Entry]:
+        """The sound entries anywhere on a page, without its list of them. Deleted ones may be among them."""
+        page = self._read(number)
+        _, _, _, lower, upper = _PAGE.unpack_from(page)
+        place = upper if _PAGE.size < lower <= upper < self.page_bytes and not upper & 1 else _PAGE.size
+        while place < self.page_bytes:
+            node = self._node(page, place)
+            if node is not None and is_sound(*node[0]):
+                yield node[0]
+                place = node[1] + 1 & ~1
+            else:
+                place += 2
+
+    def _node(self, page: bytes, place: int) -> tuple[_Entry, int] | None:
+        """The entry at `place`, and where its node ends."""
+        if not _PAGE.size < place <= self.page_bytes - _NODE.size:
+            return None
+        length, more, flags, key_bytes = _NODE.unpack_from(page, place)
+        middle = place + _NODE.size + key_bytes
+        end = middle + (_NUMBER.size if flags == _BIG else length)
+        if not key_bytes or end > self.page_bytes:
+            return None
+        value = page[middle:end]
+        if flags == _BIG:
+            first, length = _NUMBER.unpack(value)[0], length | more << 16
+            start = first * self.page_bytes + _PAGE.size
+            is_there = start + length <= self.count * self.page_bytes
+            value = _read_what_is_left(self._file, length, start) if is_there else b""
+        return (page[place + _NODE.size : middle], value), end
+
+    def _read(self, number: int) -> bytes:
+        at = number * self.page_bytes
+        page = _read_what_is_left(self._file, self.page_bytes, at) if number <= self.count else b""
+        return page.ljust(self.page_bytes, b"\0")
+
+
+def page_bytes_of(file: int) -> int:
+    """The size of a page according to the second head, else the first; without both, that of this host."""
+    sizes = [1 << bits for bits in range(_PAGE_BYTES_MIN.bit_length() - 1, _PAGE_BYTES_MAX.bit_length())]
+    for at in (*sizes, 0):
+        head = _read_what_is_left(file, _PAGE_BYTES_MIN, at).ljust(_PAGE_BYTES_MIN, b"\0")
+        size: int = _TREE.unpack_from(head, _TREES_AT)[0]
+        if _META.unpack_from(head, _PAGE.size) == (_MAGIC, _VERSION) and size in sizes and at in (0, size):
+            return size
+    return min(mmap.PAGESIZE, _PAGE_BYTES_MAX // 2)
+
+
+def _read_what_is_left(file: int, size: int, offset: int) -> bytes:
+    """As pread, but a bad sector reads as the end of the file."""
+    try:
+        return os.pread(file, size, offset)
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return b""

@@ -15,7 +15,7 @@ from typing import Final
 
 import trio
 
-from aspenfs.errors import Closed, Corrupt
+from aspenfs.errors import Closed, Corrupt, StorageError
 from aspenfs.limits import DIGEST_GROWTH_BYTES_MAX, DIGEST_PERCENT, SCRUB_PERIOD_S, START_CHECK_S
 from aspenfs.runtime.state.check import Summary, may_be_cut_off, verify_file
 from aspenfs.runtime.state.damage import Damage
@@ -70,7 +70,7 @@ class Scrubber:
             found = await trio.to_thread.run_sync(self._walk)
         except Corrupt as error:
             self._damage.note(error)
-        except (_GivenUp, Closed) as error:
+        except (_GivenUp, Closed, StorageError) as error:
             logger.info("the state was not looked over to its end: %s", error)
         else:
             logger.info("index=%d state looked over rows=%d damaged=%d", found.applied_index, found.keys,

@@ -1,15 +1,24 @@
-"""Files that LMDB wrote pass the check of their pages, whatever shape growth and deletion gave them."""
+"""Files that LMDB wrote pass the check of their pages, whatever shape growth and deletion gave them.
 
+So many lives as ASPEN_LIVES says, 6 by default.
+"""
+
+import os
 import random
-from contextlib import closing
+import resource
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
-from aspenfs.errors import Corrupt
+from aspenfs.errors import Corrupt, StorageError
+from aspenfs.kv.types import Record
 from aspenfs.runtime.state import scrubbing
+from aspenfs.runtime.state.check import verify_file
 from aspenfs.runtime.state.database import StateDb
 from tests.runtime.snapshots.snapshot_wire import META, record
+
+LIVES = int(os.environ.get("ASPEN_LIVES", "6"))
 
 
 def ends_early(state: StateDb, file: Path) -> bool:
@@ -40,7 +49,7 @@ def write_file_that_ends_early(path: Path) -> int:
 def test_a_file_that_ends_before_its_last_free_pages_opens_unchanged(tmp_path: Path) -> None:
     rows = write_file_that_ends_early(tmp_path)
     before = (tmp_path / "data.mdb").read_bytes()
-    assert scrubbing.before_start(tmp_path, 600).keys == rows
+    assert verify_file(str(tmp_path / "data.mdb")).keys == rows
     assert (tmp_path / "data.mdb").read_bytes() == before
     assert scrubbing.before_start(tmp_path, -1) is None  # a large one need not be walked first
 
@@ -57,3 +66,48 @@ def test_a_large_value_may_keep_the_pages_of_a_longer_one(tmp_path: Path) -> Non
     with closing(StateDb(tmp_path, syncing=False)) as state:
         state.apply([(b"k/a", record(bytes(200_000))), (b"k/a", record(bytes(50_000)))], 1, META)
         assert state.verify().keys == 1
+
+
+@pytest.mark.parametrize("seed", range(LIVES))
+def test_no_file_is_called_damaged_while_it_grows_and_shrinks(tmp_path: Path, seed: int) -> None:
+    """With long keys, large values, readers that pin pages, and, in every third life, late checksums."""
+    draw, live = random.Random(seed), dict[bytes, None]()
+    sizes = draw.choice(((600,), (0, 88, 2000, 2040, 4060), (10, 9000, 70_000)))
+
+    def key() -> bytes:
+        long = b"x" * draw.choice((0, 0, 0, 490, 498, 998, 1300))
+        return b"k/" + long + draw.choice((b"", b"%06d" % len(live), draw.randbytes(4)))
+
+    with closing(StateDb(tmp_path, syncing=False, seals=seed % 3 > 0)) as state, ExitStack() as readers:
+        for index in range(1, 121):
+            items: list[tuple[bytes, Record | None]]
+            if index % 30 < 24:
+                count = draw.choice((1, 1, 5, 40))
+                items = [(key(), record(bytes(draw.choice(sizes)))) for _ in range(count)]
+                live.update(dict.fromkeys(dict(items)))
+            else:
+                gone = draw.sample(list(live), int(len(live) * draw.choice((0.1, 0.9, 1))))
+                items = [(key, live.pop(key)) for key in gone]
+            state.apply(items, index, META)
+            if index > 60 and not state.sealed:
+                state.seal_some()
+            state.refresh()
+            if index % 20 == 0:
+                readers.close()
+            elif draw.random() < 0.05 * (seed % 2):
+                readers.enter_context(state.snapshot())
+            seen = verify_file(str(tmp_path / "data.mdb"))
+            assert (seen.keys, seen.damaged, seen.applied_index) == (len(live), (), index)
+        assert state.verify() == seen
+
+
+def test_a_lack_of_descriptors_is_no_damage(tmp_path: Path) -> None:
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with closing(StateDb(tmp_path, syncing=False)) as state:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+        try:
+            with pytest.raises(StorageError) as caught:
+                state.verify()
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert not isinstance(caught.value, Corrupt)

@@ -13,6 +13,7 @@ from aspenfs.filesystem.collecting import Collector
 from aspenfs.filesystem.locations import has_chunks_of
 from aspenfs.filesystem.volume import Volume
 from aspenfs.kv.types import add, merge
+from aspenfs.limits import WAL_SEGMENT_BYTES
 from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.objects.rows import Manifest, registration
 from aspenfs.runtime.store.node_store import NodeStore
@@ -25,7 +26,7 @@ from tests.kv.subject import FakeClock, FakeEntropy
 class Node:
     """The state of one node with files/ on it, as the daemon puts it together, in a real directory."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, segment_bytes: int = WAL_SEGMENT_BYTES) -> None:
         disk, clock = RealDisk(directory), FakeClock()
         self.blobs = BlobStore.open(disk)
         self.store = NodeStore.open(
@@ -36,6 +37,7 @@ class Node:
             pre_sync=[self.blobs.sync],
             verify_entry=partial(has_chunks_of, self.blobs.has),
             background=False,
+            segment_bytes=segment_bytes,
         )
         self.volume = Volume(self.store, self.blobs, clock)
         self.tree = FilesTree(self.volume, lambda: Usage(4096, 100, 50, 0, 0))
@@ -87,6 +89,26 @@ def test_an_entry_that_names_an_evicted_chunk_is_replayed(tmp_path: Path) -> Non
         with opened(tmp_path) as again:
             assert again.store.revision >= revision
             assert next(again.store.scan(layout.BLOB_PREFIX, b"f/c"))[1].value[:8] == layout.I64(1)
+
+    trio.run(test)
+
+
+def test_a_node_killed_after_a_write_into_a_lost_chunk_starts_again(tmp_path: Path) -> None:
+    async def test() -> None:
+        with opened(tmp_path) as node:
+            await node.volume.format()
+            attr, handle = await node.tree.create(1, b"f", 0o644, 2, CALLER)
+            await handle.write(0, bytes(200_000))
+            await handle.release()
+        node = Node(tmp_path)
+        node.blobs.delete(list(node.blobs.digests()))
+        handle = await node.tree.open(attr.ino, 2, CALLER)
+        await handle.write(100_000, b"new")
+        await handle.release()
+        await node.store.committed()
+        node.die()
+        with opened(tmp_path) as again:
+            assert bytes(again.tree.content.read(attr.ino, 100_000, 3, 200_000)) == b"new"
 
     trio.run(test)
 
