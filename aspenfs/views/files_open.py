@@ -35,9 +35,6 @@ from aspenfs.views.files_gate import Descriptor, Gate
 from aspenfs.views.files_quota import check_quota
 from aspenfs.views.files_stat import InodeStats
 
-REFUSED_NS: Final = 10**9  # the kernel tries again at once, but its LOOKUP may have to wait
-REFUSED_MAX: Final = 1000
-
 _NO_NAME: Final = layout.I64(0)  # how the value of an inode begins when its nlink is 0
 
 
@@ -59,7 +56,6 @@ class OpenFiles:
         self.ranges = Ranges(volume, content, writer)
         self.counts: dict[int, int] = {}  # inode -> handles
         self.writers: dict[tuple[int, int], int] = {}  # (inode, thread) -> unclosed handles for writing
-        self.refused_once: dict[int, int] = {}  # thread -> when its open was refused: see `_admit_orphan`
         self.mappable: dict[int, int] = {}  # inode -> handles through which it may be mapped for writing
         self.unnamed: set[int] = set()  # made with O_TMPFILE, and `link` may still give them a name
 
@@ -69,12 +65,9 @@ class OpenFiles:
         handle, fence = self.new_handle(ino, flags, caller), self.volume.fence(ino)
         try:
             record = self.store.get(layout.INODE_PREFIX + ino.to_bytes(8, "big"))
-            if record is None:
+            # An inode without a name that nothing holds may be about to end.
+            if record is None or (record[0].startswith(_NO_NAME) and not self.orphans.may_open(ino)):
                 raise errors.Stale(f"inode {ino} is gone")
-            if record[0].startswith(_NO_NAME):
-                self._admit_orphan(ino, flags, caller)
-            elif self.refused_once:
-                self.refused_once.pop(caller.pid, None)
             if ino in self.names.deleting:
                 await self.names.keep(ino)
             if flags & os.O_TRUNC:
@@ -92,25 +85,6 @@ class OpenFiles:
         is_member = partial(in_group, caller)
         await self.attributes.drop_privileges(ino, set_ids=caller.uid != 0, is_member=is_member)
         return inode
-
-    def _admit_orphan(self, ino: int, flags: int, caller: Caller) -> None:
-        """Before an inode without a name is opened. Stale: nothing holds it, so it may be about to end.
-
-        The first open for writing is refused with Stale too, if nobody else has the file open: the name may
-        lead to a new file by now, and writes to this one would be lost. The kernel then looks the
-        name up again. If the same thread comes back within a second, it may open the file."""
-        if not self.orphans.may_open(ino):
-            raise errors.Stale(f"inode {ino} is gone")
-        if not flags & os.O_ACCMODE or self.counts[ino] > 1:
-            return
-        now = self.volume.monotonic_ns()
-        refused = self.refused_once.pop(caller.pid, None)
-        if refused is not None and now - refused < REFUSED_NS:
-            return
-        if len(self.refused_once) >= REFUSED_MAX:
-            del self.refused_once[next(iter(self.refused_once))]  # the oldest; newer ones await their retry
-        self.refused_once[caller.pid] = now
-        raise errors.Stale(f"inode {ino} has lost its name")
 
     def new_handle(self, ino: int, flags: int, caller: Caller) -> "OpenInode":
         """Counts the inode as open until `released`. The inode need not exist yet."""

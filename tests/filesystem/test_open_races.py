@@ -1,6 +1,5 @@
 """A file that is opened while its last name goes: its bytes stay for who holds it, or the open fails."""
 
-import os
 from collections.abc import Awaitable, Callable
 from typing import Any
 from unittest.mock import patch
@@ -9,9 +8,8 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.views.files_open import REFUSED_MAX
 from tests.filesystem.volumes import CALLER, Setup, run
-from tests.views.subject import Mounted, User
+from tests.views.subject import Mounted
 
 O_TRUNC = 0o1000
 
@@ -108,23 +106,6 @@ def test_an_orphan_that_nobody_holds_cannot_be_opened_again() -> None:
             with pytest.raises(errors.Stale):
                 await tree.open(attr.ino, flags, CALLER)
         assert not tree.open_files.counts
-
-    run(test)
-
-
-def test_the_retry_of_a_refused_open_succeeds_although_the_table_of_refusals_is_full() -> None:
-    async def test(setup: Setup) -> None:
-        ino, thread = (await Mounted(setup.tree).create(b"f", b"data")).ino, User()
-        setup.mount.known.add(ino)
-        file = await setup.tree.open(ino, os.O_RDONLY, thread)
-        await setup.tree.unlink(1, b"f")
-        await file.release()
-        for thread.pid in range(1, REFUSED_MAX + 2):
-            with pytest.raises(errors.Stale):
-                await setup.tree.open(ino, os.O_RDWR, thread)
-        assert len(setup.tree.open_files.refused_once) <= REFUSED_MAX
-        thread.pid -= 1
-        assert await (await setup.tree.open(ino, os.O_RDWR, thread)).read(0, 9) == b"data"
 
     run(test)
 
