@@ -4,6 +4,10 @@ import errno
 import json
 import os
 import shutil
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -87,4 +91,54 @@ def test_restored_tree_shows_at_once_although_the_kernel_saw_it_go(own_mount: Mo
     _aspen(mount, "trash", "empty", exit_code=2)
     assert _json(mount, "trash", "empty", "--older-than", "1h") == {"deleted": 0}
     assert _aspen(mount, "trash", "empty", "--all") == "deleted 1 item\n"
+    mount.assert_healthy()
+
+
+_THREADS = """import os, sys, threading
+for path in sys.argv[1:]:
+    thread = threading.Thread(target=os.unlink, args=[path])
+    thread.start()
+    thread.join()"""
+
+
+def test_restore_undoes_one_command_and_no_cleanup_of_sqlite_or_git(own_mount: Mount) -> None:
+    mount, app = own_mount, own_mount.mountpoint / "files/app"
+    _aspen(mount, "trash", "keep", "1h")
+    app.mkdir()
+
+    def run(script: str) -> None:
+        environment = {**os.environ, "PYTHON": sys.executable, "THREADS": _THREADS}
+        subprocess.run(["sh", "-ec", script], cwd=app, env=environment, check=True, timeout=120)
+
+    def restored() -> list[str]:
+        items = _json(mount, "trash", "restore", app)["items"]
+        return sorted(item["path"].removeprefix("files/app/") for item in items)
+
+    with closing(sqlite3.connect(app / "db", isolation_level=None)) as database:
+        database.execute("create table t (x)")
+        (app / "notes").write_text("text")
+        database.execute("insert into t values (0)")
+        (app / "notes").unlink()
+        assert restored() == ["notes"]
+        commands = (
+            "rm a.txt b.txt",
+            "find . -name '*.txt' -delete",
+            "find . -name '*.txt' -exec rm {} ';'",
+            "find . -name '*.txt' -exec sh -c 'rm $0; true' {} ';'",
+            "echo *.txt | xargs -n 1 -P 2 rm",
+            '"$PYTHON" -c "$THREADS" *.txt',
+        )
+        for command in commands:
+            run(f"touch a.txt b.txt old; rm old; {command}")
+            database.execute("insert into t values (0)")
+            assert restored() == ["a.txt", "b.txt"], command
+        assert database.execute("select count(*) from t").fetchone() == (1 + len(commands),)
+
+    commit = "git -c user.name=a -c user.email=a@example.net commit -q --allow-empty -m text"
+    run(f"git init -q --template=; {commit}")
+    before = sorted(app.rglob("*"))
+    run("rm -r ../app")
+    restored()
+    assert sorted(app.rglob("*")) == before
+    run(commit)
     mount.assert_healthy()
