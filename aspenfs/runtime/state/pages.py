@@ -358,18 +358,16 @@ class LoosePages:
         self._file, self.page_bytes = file, page_bytes_of(file)
         self.count = os.fstat(file).st_size // self.page_bytes
 
-    def leaf(self, number: int) -> list[_Entry] | None:
-        """The entries that the page lists; None if its head is not that of this leaf."""
+    def leaf(self, number: int) -> tuple[list[_Entry], bool]:
+        """The entries that the page lists, and whether these are all; none if its head is not this leaf's."""
         page = self._read(number)
         found, _, flags, lower, _ = _PAGE.unpack_from(page)
         if (found, flags) != (number, _LEAF):
-            return None
-        entries, at, end = [], _PAGE.size, min(lower, self.page_bytes)
-        while at + 2 <= end:
-            if node := self._node(page, int.from_bytes(page[at : at + 2], "little")):
-                entries.append(node[0])
-            at += 2
-        return entries
+            return [], False
+        slots = range(_PAGE.size, min(lower, self.page_bytes) - 1, 2)
+        nodes = [self._node(page, int.from_bytes(page[at : at + 2], "little")) for at in slots]
+        entries = {node[0] for node in nodes if node is not None}
+        return sorted(entries), len(entries) == len(slots)
 
     def search(self, number: int, is_sound: Callable[[bytes, bytes], bool]) -> Iterator[_Entry]:
         """The sound entries anywhere on a page, without its list of them. Deleted ones may be among them."""

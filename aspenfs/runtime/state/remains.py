@@ -163,17 +163,17 @@ class _Collector:
         named = {gap.page for gaps in self._gaps.values() for gap in gaps} - free - {0, 1}
         doubtful: list[list[_Entry]] = []
         for number in sorted({*range(2, self._loose.count + 1)} - free - self._read):
-            entries = self._loose.leaf(number)
-            if entries is not None and not _is_of_lmdb(entries):
+            entries, is_complete = self._loose.leaf(number)
+            if entries and not _is_of_lmdb(entries):
                 if is_all or number in named:
                     self._take(entries)
-                    self._mended.add(number)
+                    self._mended.update([number] if is_complete else [])
                 else:
                     self._note_format(entries)
                     doubtful.append(entries)
             if number in named:
                 found = sorted(self._loose.search(number, is_sound))
-                if not {*found} <= {*(entries or ())} or not entries:
+                if not {*found} <= {*entries}:
                     self._mended.discard(number)
                     doubtful.append(found)
         self._take_newest(doubtful)
