@@ -18,7 +18,9 @@ Opener = Callable[[Place], Bucket]
 
 def s3_opener(directory: Path) -> Opener:
     """Opens places with the logins that are saved in a state directory."""
-    return lambda place: S3Bucket(place.address, lambda: logins.find(directory, place.address))
+    return lambda place: S3Bucket(
+        place.address, lambda: logins.find(directory, place.address), awaits_role=True
+    )
 
 
 class Buckets:

@@ -60,10 +60,14 @@ class Bucket(Protocol):
     @property
     def url(self) -> str: ...
 
+    @property
+    def is_sending(self) -> bool:
+        """Whether an upload is under way that has neither stalled nor failed, however slow it is."""
+
     async def put(self, name: str, data: bytes | bytearray, *, exclusive: bool = False) -> None:
         """Stores the whole object or nothing. The caller must not change `data` again, unless this returns.
 
-        With `exclusive`, stores that support conditional writes raise AlreadyExists for a name in use."""
+        With `exclusive`, AlreadyExists for a name in use; only conditional writes make that atomic."""
 
     async def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
         """Exactly `length` (> 0) bytes, or the rest of the object. NotFound; OutOfRange if it is shorter."""

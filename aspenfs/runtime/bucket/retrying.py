@@ -17,11 +17,11 @@ import trio
 
 from aspenfs import errors
 from aspenfs.limits import (
-    BUCKET_BYTES_PER_S_MIN,
     BUCKET_PATIENCE_S,
     BUCKET_PUTS_MAX,
     BUCKET_REQUESTS_MAX,
     BUCKET_RETRY_AFTER_S_MAX,
+    KIB,
 )
 from aspenfs.runtime.bucket.logins import Login
 from aspenfs.runtime.bucket.port import Address, Listed, Read
@@ -33,6 +33,31 @@ T = TypeVar("T")
 
 _FIRST_PAUSE_S: Final = 0.1
 _PAUSE_S_MAX: Final = 4.0
+_BYTES_PER_S_MIN: Final = KIB  # ends a transfer that only trickles; the connection ends one that stalls
+
+
+class _Transfer:
+    """The deadline of a request, which moves when an attempt begins to send or receive its `size` bytes."""
+
+    def __init__(self, size: int, patience_s: float) -> None:
+        self.scope = trio.move_on_after(patience_s)
+        self.has_begun = False  # in the latest attempt
+        self.failures = 0
+        self._allowed_s, self._token = (
+            patience_s + size / _BYTES_PER_S_MIN,
+            trio.lowlevel.current_trio_token(),
+        )
+
+    def advance(self) -> None:
+        """Runs in the attempt's thread, and ends it if the caller has given up."""
+        trio.from_thread.check_cancelled()
+        if not self.has_begun:
+            self.has_begun = True
+            self._token.run_sync_soon(self._extend)
+
+    def _extend(self) -> None:
+        if self.has_begun:
+            self.scope.deadline = trio.current_time() + self._allowed_s
 
 
 class S3Bucket:
@@ -41,12 +66,13 @@ class S3Bucket:
     Times are those of the system and not trio's, because a command may use a bucket in several runs of trio.
     """
 
-    def __init__(
-        self, address: Address, login: Callable[[], Login], *, patience_s: float = BUCKET_PATIENCE_S
-    ) -> None:
-        """`login` is called in a thread whenever a client is made."""
+    def __init__(self, address: Address, login: Callable[[], Login], *, patience_s: float = BUCKET_PATIENCE_S,
+                 awaits_role: bool = False) -> None:  # fmt: skip
+        """`login` is called in a thread whenever a client is made. `S3` describes `awaits_role`."""
         self.url = address.url
         self._address, self._login, self._patience_s = address, login, patience_s
+        self._awaits_role = awaits_role
+        self._uploads: set[_Transfer] = set()
         self._client: S3 | None = None
         self._client_made_at = 0.0
         self._making = threading.Lock()
@@ -55,20 +81,34 @@ class S3Bucket:
         self._others = trio.CapacityLimiter(BUCKET_REQUESTS_MAX)
         self._quiet_until = -math.inf  # Retry-After applies to all requests
 
+    @property
+    def is_sending(self) -> bool:
+        return any(upload.has_begun and not upload.failures for upload in self._uploads)
+
     async def put(self, name: str, data: bytes | bytearray, *, exclusive: bool = False) -> None:
-        check = trio.from_thread.check_cancelled
+        upload = _Transfer(len(data), self._patience_s)
         held = [data]  # the frames of a failed attempt keep the closure, even when they are cleared
         del data
+        self._uploads.add(upload)
         try:
-            await self._request(lambda s3: s3.put(name, held[0], exclusive, check), self._puts, len(held[0]))
+            await self._request(
+                lambda s3: s3.put(name, held[0], exclusive, upload.advance), self._puts, upload
+            )
         finally:
+            self._uploads.remove(upload)
             held.clear()
 
     async def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
-        return await self._request(lambda s3: s3.get(name, offset, length), self._others, length or 0)
+        download = _Transfer(length or 0, self._patience_s)
+        return await self._request(
+            lambda s3: s3.get(name, offset, length, download.advance), self._others, download
+        )
 
     async def stream(self, name: str, offset: int, length: int, consume: Callable[[Read], T]) -> T:
-        return await self._request(lambda s3: s3.stream(name, offset, length, consume), self._others, length)
+        download = _Transfer(length, self._patience_s)
+        return await self._request(
+            lambda s3: s3.stream(name, offset, length, consume, download.advance), self._others, download
+        )
 
     async def delete(self, name: str) -> None:
         with suppress(errors.NotFound):
@@ -84,13 +124,16 @@ class S3Bucket:
         if client is not None:
             client.close()
 
-    async def _request(self, send: Callable[["S3"], T], limiter: trio.CapacityLimiter, size: int = 0) -> T:
-        """No attempt starts after the patience has ended, but one under way gets time for `size` bytes."""
+    async def _request(
+        self, send: Callable[["S3"], T], limiter: trio.CapacityLimiter, transfer: _Transfer | None = None
+    ) -> T:
+        """No attempt starts after the patience has ended, but one that transfers bytes goes on."""
+        transfer = transfer or _Transfer(0, self._patience_s)
         end, pause_s = time.monotonic() + self._patience_s, _FIRST_PAUSE_S
         cause = "asks for a pause (Retry-After)" if self._quiet_until >= end else "does not answer in time"
         failure = errors.BucketUnavailable(f"{self._address} {cause}; check the store's load and the network")
         start = self._quiet_until
-        with trio.move_on_after(self._patience_s + size / BUCKET_BYTES_PER_S_MIN):
+        with transfer.scope:
             while start < end:
                 if (wait_s := start - time.monotonic()) > 0:
                     await trio.sleep(wait_s)
@@ -100,11 +143,10 @@ class S3Bucket:
                     )
                 except errors.BucketUnavailable as error:
                     failure = error
-                except errors.BucketRefused:
-                    # The credentials may have been replaced. A client costs too much CPU for every refusal.
-                    if time.monotonic() - self._client_made_at > self._patience_s / 3:
-                        self.close()
-                    raise
+                if transfer.has_begun and not transfer.failures:  # it may have taken longer than the patience
+                    end = time.monotonic() + self._patience_s
+                transfer.has_begun, transfer.failures = False, transfer.failures + 1
+                transfer.scope.deadline = trio.current_time() + end - time.monotonic()
                 asked_s = min(failure.retry_after_s, BUCKET_RETRY_AFTER_S_MAX)
                 self._quiet_until = max(self._quiet_until, time.monotonic() + asked_s)
                 start = self._quiet_until + random.uniform(pause_s / 2, pause_s)
@@ -114,20 +156,36 @@ class S3Bucket:
     def _attempt(self, send: Callable[["S3"], T]) -> T:
         """Runs in a thread."""
         try:
-            return send(self._connected())
+            return self._send(send)
         except BaseException as error:
             _clear_frames(error)
             raise
+
+    def _send(self, send: Callable[["S3"], T]) -> T:
+        """After a refusal, sends once more if the credentials have been replaced."""
+        client = self._connected()
+        used = client.credentials()
+        try:
+            return send(client)
+        except errors.BucketRefused:
+            if time.monotonic() - self._client_made_at > self._patience_s / 3:  # a client costs much CPU
+                client.is_spent = True
+            client = self._connected()
+            if client.credentials() == used:
+                raise
+        return send(client)
 
     def _connected(self) -> "S3":
         """Runs in a thread."""
         with self._making:
             client = self._client
-            if client is None:
+            if client is None or client.is_spent:
                 from aspenfs.runtime.bucket.s3 import S3
 
-                client = self._client = S3(self._address, self._login(), self._patience_s / 2)
-                self._client_made_at = time.monotonic()
+                trio.from_thread.check_cancelled()  # threads queue here behind a slow supplier of credentials
+                self.close()
+                client = S3(self._address, self._login(), self._patience_s / 2, awaits_role=self._awaits_role)
+                self._client, self._client_made_at = client, time.monotonic()
         trio.from_thread.check_cancelled()  # the caller may have given up while the client was made
         return client
 

@@ -7,7 +7,10 @@ its text, because stores repeat access keys and signatures in it.
 import base64
 import hashlib
 import io
+import json
+import os
 import re
+import subprocess
 import time
 import zlib
 from collections.abc import Callable, Iterator, Mapping
@@ -17,11 +20,13 @@ from typing import Any, Final, TypeVar
 
 import urllib3.exceptions
 from botocore import exceptions as boto
+from botocore.credentials import RefreshableCredentials
 from botocore.parsers import ResponseParserError
 from botocore.utils import parse_timestamp
 
 from aspenfs import errors
 from aspenfs.limits import BUCKET_ANSWER_BYTES_MAX, BUCKET_PAGE_NAMES, KIB
+from aspenfs.runtime.bucket import logins
 from aspenfs.runtime.bucket.logins import Login
 from aspenfs.runtime.bucket.port import Address, Listed, Read
 from aspenfs.runtime.bucket.session import make_client
@@ -29,12 +34,27 @@ from aspenfs.runtime.bucket.session import make_client
 T = TypeVar("T")
 
 _PIECE_BYTES: Final = 512 * KIB
+_TAIL_BYTES: Final = 4 * KIB  # of an object that is read back
 _LOG_IN: Final = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
 _LOG_IN_AGAIN: Final = f"{_LOG_IN}; `aspen chunks login` passes them to a running node"
 _LOOK: Final = "check that the store is running and that this host can reach it"
+_LOOK_AT_PROXIES: Final = "check that the store is running, AWS_ENDPOINT_URL, and any proxy on the way"
+_LOOK_AT_PROXY_VARIABLES: Final = "check the proxy, or run `aspen chunks login` with other proxy variables"
 _FULL: Final = re.compile("Quota|StorageFull|Insufficient(Storage|Capacity)")
 _PASSING: Final = {"SlowDown", "RequestTimeout", "OperationAborted", "ConditionalRequestConflict",
-                   "BadDigest", "IncompleteBody"}  # fmt: skip
+                   "BadDigest", "IncompleteBody", "Throttling", "ThrottlingException", "RequestLimitExceeded",
+                   "TooManyRequests", "InternalError", "ServiceUnavailable"}  # fmt: skip
+_EXPIRED: Final = {"ExpiredToken", "TokenRefreshRequired"}
+_PASSING_IN_STS: Final = {"IDPCommunicationError", "ExpiredTokenException"}  # a token's file is renewed
+_SUPPLIER_FAILURES: Final = (
+    boto.CredentialRetrievalError, boto.TokenRetrievalError, boto.ConnectionError, boto.HTTPClientError,
+    ResponseParserError, json.JSONDecodeError, KeyError, OSError, subprocess.TimeoutExpired,
+    RuntimeError,  # it has supplied credentials that have expired
+)  # fmt: skip
+_OTHER_CHECKSUM: Final = (
+    "if the store rejects CRC32 checksums, set AWS_REQUEST_CHECKSUM_CALCULATION=when_required; "
+    "otherwise check AWS_ENDPOINT_URL and AWS_REGION"
+)
 _ADVICE: Final = {
     "NoSuchBucket": "create the bucket, or correct its name",
     "AccessDenied": f"allow these credentials to get, put, delete and list there, or {_LOG_IN_AGAIN}",
@@ -71,32 +91,83 @@ class _Body(io.RawIOBase):
 class S3:
     """The methods of `Bucket` as single attempts. After BucketUnavailable another attempt may succeed."""
 
-    def __init__(self, address: Address, login: Login, stall_s: float) -> None:
+    def __init__(self, address: Address, login: Login, stall_s: float, *, awaits_role: bool = False) -> None:
+        """`awaits_role`: missing credentials are a passing failure, if the machine's role can supply some."""
         self._address = address
-        with self._translated(""):
-            self._client = make_client(address, login, stall_s)
+        disabled = logins.environment(login, os.environ).get("AWS_EC2_METADATA_DISABLED", "")
+        self._awaits_role = awaits_role and disabled.lower() != "true"
+        self.is_spent = False  # only a new client asks the supplier of credentials again at once
+        with self._supplied():
+            self._made = make_client(address, login, stall_s)
+        self._client = self._made.s3
+        self._client.meta.events.register("before-parse.s3.ListObjectsV2", _require_listing)
 
     def close(self) -> None:
-        self._client.close()
+        self._made.close()
+
+    def credentials(self) -> object:
+        """Renews them if they are due. The result is only for comparisons."""
+        with self._supplied():
+            return self._made.credentials.get_frozen_credentials()
 
     def put(self, name: str, data: bytes | bytearray, exclusive: bool, check: Callable[[], None]) -> None:
+        """Returns only with proof that the store has the object: the caller may then drop its own copy."""
         # With a checksum in a header, botocore does not use trailers, which many stores do not support.
+        crc32 = _base64(zlib.crc32(data).to_bytes(4, "big"))
         if self._client.meta.config.request_checksum_calculation == "when_required":
-            more = {"ContentMD5": _base64(hashlib.md5(data, usedforsecurity=False).digest())}
+            more = {"ContentMD5": _base64(_md5(data))}
         else:
-            more = {"ChecksumCRC32": _base64(zlib.crc32(data).to_bytes(4, "big"))}
+            more = {"ChecksumCRC32": crc32}
         if exclusive:
             more["IfNoneMatch"] = "*"
-        with self._translated(name, (412,) if exclusive else ()), _Body(data, check) as body:
-            self._client.put_object(**self._object(name), Body=body, **more)
+        expected = (400, 412, 501) if exclusive else (400, 501)
+        try:
+            with self._translated(name, expected), _Body(data, check) as body:
+                answer = self._client.put_object(**self._object(name), Body=body, **more)
+        except errors.NotSupported as error:
+            if exclusive:
+                return self._put_if_absent(name, data, check)
+            advice = _OTHER_CHECKSUM if "ChecksumCRC32" in more else "check AWS_ENDPOINT_URL and AWS_REGION"
+            raise errors.BucketRefused(f"{error}; {advice}") from None
+        if not self._is_stored(name, data, crc32, answer):
+            raise self._unavailable("acknowledges an upload that it has not stored", _LOOK_AT_PROXIES)
 
-    def get(self, name: str, offset: int, length: int | None) -> bytes:
+    def _put_if_absent(self, name: str, data: bytes | bytearray, check: Callable[[], None]) -> None:
+        """For a store without conditional writes. A rival can come between the two requests."""
+        try:
+            self.get(name, 0, None)
+        except errors.NotFound:
+            return self.put(name, data, False, check)
+        raise errors.AlreadyExists(f"{self._address.url}/{name} exists already")
+
+    def _is_stored(self, name: str, data: bytes | bytearray, crc32: str, answer: Mapping[str, Any]) -> bool:
+        """A status of 200 proves nothing: the default route of a proxy sends it too, even with an ETag."""
+        if answer.get("ChecksumCRC32"):
+            return bool(answer["ChecksumCRC32"] == crc32)
+        etag = answer.get("ETag", "").removeprefix("W/").strip('"').lower()
+        is_md5 = re.fullmatch("[0-9a-f]{32}", etag) and "kms" not in answer.get("ServerSideEncryption", "")
+        if is_md5 and etag == _md5(data).hex():
+            return True
+        # An ETag need not be an MD5. If it looks like that of other bytes, all of them are compared.
+        offset = 0 if is_md5 else max(0, len(data) - _TAIL_BYTES)
+        try:
+            return self.get(name, offset, len(data) - offset or None) == data[offset:]
+        except (errors.NotFound, errors.OutOfRange):
+            return False
+
+    def get(
+        self, name: str, offset: int, length: int | None, begun: Callable[[], None] = lambda: None
+    ) -> bytes:
         if length is not None:
-            return self.stream(name, offset, length, lambda read: read(length))
+            return self.stream(name, offset, length, lambda read: read(length), begun)
         with self._download(name, offset, None) as (body, size):
             return bytes(body.read(BUCKET_ANSWER_BYTES_MAX if size is None else None))
 
-    def stream(self, name: str, offset: int, length: int, consume: Callable[[Read], T]) -> T:
+    def stream(
+        self, name: str, offset: int, length: int, consume: Callable[[Read], T], begun: Callable[[], None]
+    ) -> T:
+        """`begun` is called when the store has begun to send the range."""
+
         def read(count: int) -> bytes:
             piece: bytes = body.read(count)
             if len(piece) < count:
@@ -106,6 +177,7 @@ class S3:
         with self._download(name, offset, length) as (body, size):
             if size is not None and size < length:
                 raise errors.OutOfRange(f"{self._address.url}/{name} is too short")
+            begun()
             return consume(read)
 
     @contextmanager
@@ -117,11 +189,16 @@ class S3:
             answer = self._client.get_object(**self._object(name), **more)
             with answer["Body"]:
                 most, size = length or BUCKET_ANSWER_BYTES_MAX, answer.get("ContentLength")
-                is_placed = not offset or answer.get("ContentRange", "").startswith(f"bytes {offset}-")
+                if "ContentRange" in answer:
+                    is_placed = answer["ContentRange"].startswith(f"bytes {offset}-")
+                elif _is_page(answer):
+                    raise self._unavailable("sends answers that are not S3", _LOOK_AT_PROXIES)
+                else:
+                    is_placed = not offset and length in (None, size)
                 if not is_placed or (size or 0) > most:
-                    raise errors.BucketRefused(
-                        f"{self._address} sends other bytes than were requested; "
-                        "check that the store and its proxies support range requests"
+                    raise self._unavailable(
+                        "sends other bytes than were requested",
+                        "check that the store and its proxies support range requests",
                     )
                 yield answer["Body"], size
 
@@ -153,6 +230,7 @@ class S3:
     @contextmanager
     def _translated(self, name: str, expected: tuple[int, ...] = ()) -> Iterator[None]:
         """Every failure becomes a BucketError, except the HTTP statuses that this request can expect."""
+        self.credentials()  # first, so that a failure of their supplier is not taken for the store's
         try:
             yield
         except boto.ClientError as error:
@@ -165,9 +243,7 @@ class S3:
     def _answered(
         self, name: str, response: Mapping[str, Any], expected: tuple[int, ...]
     ) -> errors.AspenError:
-        metadata = response.get("ResponseMetadata", {})
-        status = metadata.get("HTTPStatusCode", 0)
-        code = re.sub("[^A-Za-z]", "", str(response.get("Error", {}).get("Code") or ""))[:64]
+        status, code = _status_and_code(response)
         answer, path = f"{status} {code}".strip(), f"{self._address.url}/{name}"
         if status in expected and code == "NoSuchKey":  # another 404 may be a proxy's, whose store is down
             return errors.NotFound(f"{path} does not exist")
@@ -177,18 +253,48 @@ class S3:
             return errors.OutOfRange(f"{path} is too short")
         if status == 507 or _FULL.search(code):
             return errors.BucketFull(f"{self._address} is full ({answer}); make room or raise its quota")
-        if status in (408, 429) or (status >= 500 and status != 501) or code in _PASSING:
+        headers = response.get("ResponseMetadata", {}).get("HTTPHeaders", {})
+        if code in _EXPIRED and isinstance(self._made.credentials, RefreshableCredentials):
+            self.is_spent = True
+            return self._unavailable(f"answers {answer}", "check the supplier of the credentials")
+        if _can_pass(status, code):
+            is_busy = code or status in (408, 429) or status >= 500
+            advice = "check the store's load, free space and log" if is_busy else _LOOK_AT_PROXIES
             return errors.BucketUnavailable(
-                f"{self._address} answers {answer}; check the store's load, free space and log",
-                _seconds(metadata.get("HTTPHeaders", {}).get("retry-after", "0")),
+                f"{self._address} answers {answer}; {advice}", _seconds(headers.get("retry-after", "0"))
             )
+        if status in expected and status in (400, 501) and code not in _ADVICE:  # perhaps for a header
+            return errors.NotSupported(f"{self._address} refuses ({answer})")
         otherwise = _LOG_IN_AGAIN if status in (401, 403) else "check AWS_ENDPOINT_URL and AWS_REGION"
         return errors.BucketRefused(f"{self._address} refuses ({answer}); {_ADVICE.get(code, otherwise)}")
 
+    @contextmanager
+    def _supplied(self) -> Iterator[None]:
+        """Every failure to get credentials becomes a BucketError. Its text may contain them, and is lost."""
+        try:
+            yield
+        except (boto.NoCredentialsError, boto.PartialCredentialsError) as error:
+            can_pass = self._awaits_role and isinstance(error, boto.NoCredentialsError)
+            kind = errors.BucketUnavailable if can_pass else errors.BucketRefused
+            raise kind(f"there are no credentials for {self._address}; {_LOG_IN_AGAIN}") from None
+        except Exception as error:  # credential providers raise anything on unexpected input
+            cause, can_pass = type(error).__name__, isinstance(error, _SUPPLIER_FAILURES)
+            if isinstance(error, boto.ClientError):
+                status, code = _status_and_code(error.response)
+                cause = f"{status} {code}".strip()
+                can_pass = _can_pass(status, code) or code in _PASSING_IN_STS
+            self.is_spent = can_pass
+            if can_pass:
+                raise errors.BucketUnavailable(
+                    f"the supplier of credentials for {self._address} fails with {cause}; "
+                    "check the credential_process, token file or service that the AWS configuration names"
+                ) from None
+            raise errors.BucketRefused(
+                f"the AWS configuration for {self._address} fails with {cause}; {_LOG_IN_AGAIN}"
+            ) from None
+
     def _unanswered(self, error: Exception) -> errors.BucketError:
         match error:
-            case boto.NoCredentialsError() | boto.PartialCredentialsError():
-                return errors.BucketRefused(f"there are no credentials for {self._address}; {_LOG_IN_AGAIN}")
             case boto.SSLError() if "CERTIFICATE_VERIFY_FAILED" in str(error):
                 return errors.BucketRefused(
                     f"the certificate of {self._address} is not trusted; name its CA in AWS_CA_BUNDLE"
@@ -197,19 +303,51 @@ class S3:
                 return self._unavailable("fails in TLS")
             case boto.ReadTimeoutError() | boto.ConnectTimeoutError():
                 return self._unavailable("does not answer in time")
+            case boto.ProxyConnectionError():
+                return self._unavailable("cannot be reached through the proxy", _LOOK_AT_PROXY_VARIABLES)
             case boto.ConnectionError():
                 return self._unavailable("cannot be reached")
             case boto.HTTPClientError() | boto.IncompleteReadError() | urllib3.exceptions.HTTPError():
                 return self._unavailable("breaks off its answers")
-            case ResponseParserError() | KeyError():
-                return self._unavailable("sends answers that are not S3")
+            case ResponseParserError() | KeyError() | ValueError() | RecursionError():
+                return self._unavailable("sends answers that are not S3", _LOOK_AT_PROXIES)
+            case boto.CredentialRetrievalError():
+                return self._unavailable("has no valid credentials", "check the supplier of the credentials")
         # Only the type is shown: the text may be the output of a credential_process.
         return errors.BucketRefused(
             f"the AWS configuration for {self._address} fails with {type(error).__name__}; {_LOG_IN_AGAIN}"
         )
 
-    def _unavailable(self, cause: str) -> errors.BucketUnavailable:
-        return errors.BucketUnavailable(f"{self._address} {cause}; {_LOOK}")
+    def _unavailable(self, cause: str, advice: str = _LOOK) -> errors.BucketUnavailable:
+        return errors.BucketUnavailable(f"{self._address} {cause}; {advice}")
+
+
+def _status_and_code(response: Mapping[str, Any]) -> tuple[int, str]:
+    """The code is empty if the body is no error document of AWS."""
+    code = re.sub("[^A-Za-z]", "", str(response.get("Error", {}).get("Code") or ""))[:64]
+    return response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0), code
+
+
+def _can_pass(status: int, code: str) -> bool:
+    """An answer without a code is a proxy's, which may send any status while its server is down."""
+    return status != 501 and (not code or status in (408, 429) or status >= 500 or code in _PASSING)
+
+
+def _is_page(answer: Mapping[str, Any]) -> bool:
+    """Whether the answer to a GET is that of a web server. No object of a cluster is empty or HTML."""
+    kind = answer.get("ContentType", "")
+    is_bare = answer.get("ContentLength") == 0 or kind.startswith(("text/", "application/xml"))
+    return kind.startswith("text/html") or (is_bare and "ETag" not in answer)
+
+
+def _require_listing(response_dict: Mapping[str, Any], **_: object) -> None:
+    """botocore takes an empty body, and any XML, for a listing without names."""
+    if response_dict["status_code"] < 300 and b"ListBucketResult" not in response_dict["body"]:
+        raise ResponseParserError
+
+
+def _md5(data: bytes | bytearray) -> bytes:
+    return hashlib.md5(data, usedforsecurity=False).digest()
 
 
 def _base64(data: bytes) -> str:

@@ -5,32 +5,34 @@ Every function blocks: it reads files, and a credential provider may run a progr
 
 import logging
 import os
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 import botocore.session
 from botocore.config import Config
-from botocore.configprovider import ConfiguredEndpointProvider
-from botocore.exceptions import BotoCoreError
+from botocore.configprovider import BOTOCORE_DEFAUT_SESSION_VARIABLES, ConfiguredEndpointProvider
+from botocore.exceptions import BotoCoreError, NoCredentialsError
 from botocore.utils import determine_content_length
 
 from aspenfs import errors
-from aspenfs.limits import BUCKET_PUTS_MAX, BUCKET_REQUESTS_MAX, KIB
-from aspenfs.runtime.bucket.logins import ENDPOINT, Login
+from aspenfs.runtime.bucket import credentials, logins
+from aspenfs.runtime.bucket.logins import ENDPOINT, SETTINGS, Login
 from aspenfs.runtime.bucket.port import Address
+from aspenfs.runtime.bucket.transport import SMALL_BODY_BYTES, Transport
 
 _REGION: Final = "us-east-1"  # what stores without regions expect in a signature
-_SMALL_BODY_BYTES: Final = 64 * KIB
-_SETTINGS: Final = {
-    "AWS_PROFILE": "profile",
-    "AWS_CONFIG_FILE": "config_file",
-    "AWS_SHARED_CREDENTIALS_FILE": "credentials_file",
-    "AWS_CA_BUNDLE": "ca_bundle",
-    "AWS_REQUEST_CHECKSUM_CALCULATION": "request_checksum_calculation",
-}
 
 # With log_level=debug, botocore would log signed headers and session tokens.
 logging.getLogger("botocore").setLevel(logging.CRITICAL)
+
+
+class Client(NamedTuple):
+    s3: Any  # for any number of threads; it does not retry
+    credentials: Any
+    transport: Transport
+
+    def close(self) -> None:
+        self.transport.close()
 
 
 def locate(address: Address) -> Address:
@@ -50,19 +52,22 @@ def locate(address: Address) -> Address:
     return address._replace(endpoint=endpoint, region=region)
 
 
-def make_client(address: Address, login: Login, stall_s: float) -> Any:
-    """An S3 client for any number of threads, which does not retry. Raises botocore's errors."""
-    session = botocore.session.Session()
-    for variable in _SETTINGS.keys() & login.keys():
-        session.set_config_variable(_SETTINGS[variable], login[variable])
-    if "AWS_SHARED_CREDENTIALS_FILE" in login:
-        # The daemon may have inherited the very keys that this login replaces.
-        session.get_component("credential_provider").remove("env")
+def make_client(address: Address, login: Login, stall_s: float) -> Client:
+    """Raises botocore's errors, and whatever a supplier of credentials raises."""
+    session, region = botocore.session.Session(), address.region or _REGION
+    environ = logins.environment(login, os.environ)
+    for variable in SETTINGS.keys() & login.keys():
+        convert = BOTOCORE_DEFAUT_SESSION_VARIABLES[SETTINGS[variable]][3] or str
+        session.set_config_variable(SETTINGS[variable], convert(login[variable]))
+    ca_bundle = session.get_config_variable("ca_bundle") or environ.get("REQUESTS_CA_BUNDLE")
+    transport = Transport(environ, ca_bundle, stall_s)
+    session.register("before-send", transport.send)
+    session.set_default_client_config(Config(retries={"mode": "standard", "total_max_attempts": 1}))
+    supplier = credentials.resolver(session, environ, region, 2 * stall_s)
+    session.register_component("credential_provider", supplier)
+    if session.get_credentials() is None:
+        raise NoCredentialsError
     config = Config(
-        connect_timeout=stall_s,
-        read_timeout=stall_s,
-        retries={"mode": "standard", "total_max_attempts": 1},
-        max_pool_connections=BUCKET_PUTS_MAX + BUCKET_REQUESTS_MAX,
         ignore_configured_endpoint_urls=True,
         parameter_validation=False,
         # An upload has a signed checksum, and readers authenticate each chunk: more hashes only cost CPU.
@@ -73,18 +78,12 @@ def make_client(address: Address, login: Login, stall_s: float) -> Any:
     # Every download would spend a tenth of its CPU time on parsing a date that only listings need.
     session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=str)
     session.register("before-sign.s3.PutObject", _send_small_body_at_once)
-    return session.create_client(
-        "s3",
-        region_name=address.region or _REGION,
-        endpoint_url=login.get(ENDPOINT) or address.endpoint or None,
-        aws_access_key_id=login.get("AWS_ACCESS_KEY_ID"),
-        aws_secret_access_key=login.get("AWS_SECRET_ACCESS_KEY"),
-        aws_session_token=login.get("AWS_SESSION_TOKEN"),
-        config=config,
-    )
+    endpoint = login.get(ENDPOINT) or address.endpoint or None
+    s3 = session.create_client("s3", region, endpoint_url=endpoint, config=config)
+    return Client(s3, session.get_credentials(), transport)
 
 
 def _send_small_body_at_once(request: Any, **_: object) -> None:
     """`Expect: 100-continue` costs a round trip, which is worth it only before a large body."""
-    if determine_content_length(request.data) <= _SMALL_BODY_BYTES:
+    if determine_content_length(request.data) <= SMALL_BODY_BYTES:
         del request.headers["Expect"]

@@ -164,7 +164,8 @@ class Tier:
                 if cache.is_stuck:
                     uploader.hurry()
                 await cache.wait_for_round()
-        if self._must_wait() and progress == (cache.evicted_bytes, self.catalog.uploads):
+        has_advanced = uploader.is_advancing or progress != (cache.evicted_bytes, self.catalog.uploads)
+        if self._must_wait() and not has_advanced:
             cause = uploader.failure or "`aspen status` says why"
             raise errors.NoSpace(f"the cache is full of chunks that the object store has not taken: {cause}")
 

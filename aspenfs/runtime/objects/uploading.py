@@ -62,6 +62,14 @@ class Uploader:
     def is_congested(self) -> bool:
         return len(self._queue) >= OBJECT_QUEUE_MAX
 
+    @property
+    def is_advancing(self) -> bool:
+        """Whether an object is on its way. Over a slow link that takes longer than OBJECT_WAIT_S."""
+        catalog = self._catalog
+        return (
+            self.failure is None and catalog.can_upload and catalog.buckets.bucket(catalog.target).is_sending
+        )
+
     def add(self, digest: bytes, data: bytes | None = None, *, again: bool = False) -> None:
         """Queues a chunk of this disk, unless the queue is full. `again`: even if it is at the target."""
         if digest in self or self.is_congested:
@@ -91,14 +99,14 @@ class Uploader:
         """Uploads or renews chunks until none of them `is_lacking`. False if the target takes no uploads.
 
         BucketFull and BucketRefused are raised after the next attempt, any other failure after OBJECT_WAIT_S
-        without a successful upload.
+        in which no upload has succeeded or advanced.
         """
         began, earlier = trio.current_time(), self.failure
         while lacking := list(filter(is_lacking, digests)):
             if not self._catalog.can_upload:
                 return False
             if any(digest in self for digest in lacking):
-                began = max(began, self._succeeded_at)
+                began = trio.current_time() if self.is_advancing else max(began, self._succeeded_at)
             if self.was_refused_since(earlier) or trio.current_time() > began + OBJECT_WAIT_S:
                 late = errors.BucketUnavailable(
                     f"{len(lacking)} chunks are not uploaded after {OBJECT_WAIT_S} s"

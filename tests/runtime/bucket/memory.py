@@ -19,6 +19,7 @@ class MemoryBucket:
         self.requests: Counter[str] = Counter()  # by method
         self.failure: errors.BucketError | None = None  # raised by every request
         self.delay_s = 0.0
+        self.is_sending = False
         self.unlisted: set[str] = set()
 
     async def _request(self, method: str) -> None:

@@ -1,17 +1,21 @@
 """An HTTP proxy in front of a real object store, which makes it slow, full, refusing or untruthful."""
 
 import http.client
+import io
 import re
+import socket
 import ssl
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple, Self
 
 from tests.runtime.bucket.servers import ACCESS_KEY, Server
+
+_PIECE_BYTES = 16 * 1024
 
 
 class Answer(NamedTuple):
@@ -43,6 +47,12 @@ def error(status: int, code: str, retry_after: str = "") -> Fault:
     """As real stores do, the text repeats the access key."""
     body = f"<Error><Code>{code}</Code><Message>not for {ACCESS_KEY}</Message></Error>".encode()
     return lambda _: Answer(status, {"Retry-After": retry_after} if retry_after else {}, b"").with_body(body)
+
+
+def page(status: int, body: bytes = b"", **headers: str) -> Fault:
+    """The answer of a server that is not the store."""
+    named = {name.replace("_", "-"): value for name, value in headers.items()}
+    return lambda _: Answer(status, named, b"").with_body(body)
 
 
 def full(request: Request) -> Answer | None:
@@ -86,6 +96,12 @@ class Proxy(ThreadingHTTPServer):
         self.always: Fault = healthy
         self.requests: list[Request] = []
         self.released = threading.Event()
+        self.pause_s = 0.0
+
+    def slow_down(self, pause_s: float) -> None:
+        """Bodies then pass in pieces of 16 KiB, with a pause after each."""
+        self.pause_s = pause_s
+        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _PIECE_BYTES)
 
     def __enter__(self) -> Self:
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
@@ -104,7 +120,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _serve(self) -> None:
         proxy, self.close_connection = self.server, True
-        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        body = b"".join(map(self.rfile.read, self._paced(int(self.headers.get("Content-Length", 0)))))
 
         def forward() -> Answer:
             with closing(http.client.HTTPConnection("127.0.0.1", proxy.store.port, timeout=60)) as connection:
@@ -127,9 +143,18 @@ class _Handler(BaseHTTPRequestHandler):
                 for name, value in {**answer.headers, "Connection": "close"}.items():
                     self.send_header(name, value)
                 self.end_headers()
-                self.wfile.write(answer.body)
+                read = io.BytesIO(answer.body).read
+                for count in self._paced(len(answer.body)):
+                    self.wfile.write(read(count))
 
-    do_GET = do_PUT = do_DELETE = do_HEAD = _serve
+    def _paced(self, size: int) -> Iterator[int]:
+        while size:
+            count = min(size, _PIECE_BYTES) if self.server.pause_s else size
+            yield count
+            size -= count
+            self.server.released.wait(self.server.pause_s)
+
+    do_GET = do_PUT = do_POST = do_DELETE = do_HEAD = _serve
 
     def log_message(self, format: str, *args: Any) -> None:
         pass

@@ -97,8 +97,8 @@ class Server(ABC):
             assert process.poll() is None, log.read_text()
             with suppress(BotoCoreError, ClientError):
                 with suppress(ClientError):  # it exists already
-                    client.create_bucket(Bucket=BUCKET)
-                client.put_object(Bucket=BUCKET, Key="ready", Body=bytes(4096))
+                    client.s3.create_bucket(Bucket=BUCKET)
+                client.s3.put_object(Bucket=BUCKET, Key="ready", Body=bytes(4096))
                 return True
             return False
 

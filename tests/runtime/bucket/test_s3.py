@@ -6,8 +6,8 @@ import ssl
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing, suppress
 from email.utils import formatdate
 from pathlib import Path
 
@@ -15,14 +15,27 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.runtime.bucket import logins
+from aspenfs.runtime.bucket import logins, ownership
 from aspenfs.runtime.bucket.logins import Login
 from aspenfs.runtime.bucket.port import Address
 from aspenfs.runtime.bucket.retrying import S3Bucket
 from aspenfs.runtime.bucket.s3 import S3
 from aspenfs.runtime.bucket.session import locate
+from aspenfs.runtime.machine.identity import Identity
+from aspenfs.runtime.machine.system import SystemEntropy
 from tests.mount.mounting import wait_for
-from tests.runtime.bucket.proxy import Answer, Fault, Proxy, Request, error, half_body, lost_answer, silent
+from tests.runtime.bucket.proxy import (
+    Answer,
+    Fault,
+    Proxy,
+    Request,
+    error,
+    half_body,
+    healthy,
+    lost_answer,
+    page,
+    silent,
+)
 from tests.runtime.bucket.servers import ACCESS_KEY, BUCKET, LOGIN, SECRET_KEY, Rclone
 
 DATA = bytes(range(256)) * 100
@@ -69,6 +82,111 @@ def test_passing_faults_are_retried(proxy: Proxy) -> None:
     assert not proxy.once
 
 
+PAGES = [
+    page(200),
+    page(200, b"ok\n", Content_Type="text/plain"),
+    page(200, b"<html>It works</html>", Content_Type="text/html", ETag='"5f3a-264"'),
+    page(404, b"no route\n"),
+    page(403, b"<html>Forbidden</html>"),
+]
+
+
+def test_the_pages_of_a_proxy_are_not_taken_for_answers(proxy: Proxy) -> None:
+    with opened(proxy) as bucket:
+        for fault in PAGES:
+            for offset, length in ((0, None), (0, 50), (5, 5)):
+                proxy.once.append(fault)
+                assert trio.run(bucket.get, "x", offset, length) == DATA[offset:][:length]
+            proxy.once.append(fault)
+            assert [one.name for one in trio.run(bucket.list, "x")] == ["x"]
+
+
+def test_a_range_that_is_ignored_is_named(proxy: Proxy) -> None:
+    with closing(S3(Address(BUCKET, "p", proxy.endpoint), LOGIN, 50)) as single:
+        for proxy.always in (page(200, b"12345"), lambda request: request.forward().with_body(DATA)):
+            with pytest.raises(errors.BucketUnavailable, match="range requests"):
+                single.get("x", 5, 5)
+
+
+def test_an_upload_is_repeated_until_it_is_proven(proxy: Proxy) -> None:
+    untrue = [page(200, ETag=f'"{32 * "0"}"'), page(200, ETag='"7"', x_amz_checksum_crc32="AAAAAA==")]
+    with opened(proxy) as bucket:
+        for number, fault in enumerate([*PAGES, page(200, ETag='"7"'), *untrue]):
+            proxy.once.append(fault)
+            trio.run(bucket.put, "proven", DATA[: 9_000 + number][::-1])
+            assert trio.run(bucket.get, "proven") == DATA[: 9_000 + number][::-1]
+
+
+def test_only_an_upload_without_a_digest_in_its_answer_is_read_back(proxy: Proxy) -> None:
+    def encrypted(request: Request) -> Answer:
+        headers = {"ETag": f'"{32 * "0"}"', "x-amz-server-side-encryption": "aws:kms", "Content-Length": "0"}
+        return request.forward()._replace(headers=headers)
+
+    with opened(proxy) as bucket:
+        proxy.once.extend([healthy, encrypted])
+        for _ in range(2):
+            trio.run(bucket.put, "z", DATA)
+    assert [request.method for request in proxy.requests] == ["PUT", "PUT", "GET"]
+    assert proxy.requests[-1].headers["Range"] == f"bytes={len(DATA) - 4096}-{len(DATA) - 1}"
+
+
+@pytest.mark.parametrize("refusal", [(501, "NotImplemented"), (400, "InvalidArgument")])
+def test_a_store_without_conditional_writes_is_claimed(proxy: Proxy, refusal: tuple[int, str]) -> None:
+    proxy.always = lambda one: (error(*refusal) if "If-None-Match" in one.headers else healthy)(one)
+    with closing(S3Bucket(Address(BUCKET, refusal[1], proxy.endpoint), lambda: LOGIN)) as bucket:
+        assert trio.run(ownership.claim, bucket, Identity(b"1" * 16, "demo", 1), SystemEntropy())
+        with pytest.raises(errors.AlreadyExists):
+            trio.run(lambda: bucket.put(ownership.MARKER, b"rival", exclusive=True))
+        proxy.always = error(*refusal)
+        with pytest.raises(errors.BucketRefused, match="AWS_REQUEST_CHECKSUM_CALCULATION=when_required"):
+            trio.run(bucket.put, "z", DATA)
+
+
+def succeeds(call: Callable[..., Awaitable[object]], *arguments: object) -> bool:
+    """With a short patience, a busy machine may fail a call. So tests ask whether it ever succeeds."""
+    with suppress(errors.BucketUnavailable):
+        trio.run(call, *arguments)
+        return True
+    return False
+
+
+def test_a_slow_transfer_outlasts_the_patience_in_one_attempt(proxy: Proxy) -> None:
+    data = DATA * 20
+    proxy.slow_down(0.05)
+
+    async def put_and_watch(bucket: S3Bucket) -> None:
+        async def watch() -> None:
+            await trio.sleep(1)
+            seen.append(bucket.is_sending)
+
+        seen: list[bool] = []
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            with suppress(errors.BucketUnavailable):
+                await bucket.put("slow", data)
+                seen.append(not bucket.is_sending)
+        if seen != [True, True]:
+            raise errors.BucketUnavailable("not in one attempt")
+
+    with opened(proxy, patience_s=0.6) as bucket:
+        assert wait_for(lambda: succeeds(put_and_watch, bucket), 60)
+        assert wait_for(lambda: succeeds(bucket.get, "slow", 0, len(data)), 60)
+
+
+def test_an_upload_that_stalls_is_given_up(proxy: Proxy) -> None:
+    proxy.slow_down(3600)
+    with closing(S3(Address(BUCKET, "p", proxy.endpoint), LOGIN, 0.2)) as single:
+        for size in (200_000, 16_000_000):  # within the kernel's buffer, and beyond it
+            with pytest.raises(errors.BucketUnavailable):
+                single.put("stalled", bytes(size), False, lambda: None)
+
+
+def test_a_proxy_that_takes_a_body_at_once_gets_time_to_pass_it_on(proxy: Proxy) -> None:
+    proxy.always = lambda request: None if request.released.wait(0.5) else request.forward()
+    with opened(proxy, patience_s=0.4) as bucket:
+        assert wait_for(lambda: succeeds(bucket.put, "buffered", DATA * 4), 60)
+
+
 def test_a_stream_that_breaks_off_is_consumed_again_from_its_start(proxy: Proxy) -> None:
     proxy.once.extend([half_body, unmeasured_half])
     with opened(proxy) as bucket:
@@ -106,10 +224,8 @@ def test_lasting_faults_are_not_retried_and_name_the_next_step(proxy: Proxy) -> 
         (error(403, "InvalidAccessKeyId"), errors.BucketRefused, "aspen chunks login"),
         (error(403, "RequestTimeTooSkewed"), errors.BucketRefused, "clock"),
         (error(404, "NoSuchBucket"), errors.BucketRefused, "create the bucket"),
-        (error(404, ""), errors.BucketRefused, "AWS_ENDPOINT_URL"),
+        (error(400, "AuthorizationHeaderMalformed"), errors.BucketRefused, "AWS_REGION"),
         (error(412, "PreconditionFailed"), errors.BucketRefused, "412"),
-        (lambda _: Answer(200, {}, b"").with_body(b"12345"), errors.BucketRefused, "range requests"),
-        (lambda request: request.forward().with_body(DATA), errors.BucketRefused, "range requests"),
     ]
     with opened(proxy) as bucket:
         for fault, kind, words in cases:
@@ -121,7 +237,7 @@ def test_lasting_faults_are_not_retried_and_name_the_next_step(proxy: Proxy) -> 
 
 def test_an_upload_fails_only_with_the_errors_of_the_port(proxy: Proxy, tmp_path: Path) -> None:
     with opened(proxy) as bucket:
-        for fault in (error(404, "NoSuchKey"), error(416, ""), error(412, "")):
+        for fault in (error(404, "NoSuchKey"), error(416, "InvalidRange"), error(412, "PreconditionFailed")):
             proxy.always = fault
             with pytest.raises(errors.BucketRefused):
                 trio.run(bucket.put, "z", DATA)
@@ -143,15 +259,15 @@ def test_a_silent_store_ends_the_attempt_and_the_call(proxy: Proxy) -> None:
 
 
 def test_a_listing_goes_on_after_an_empty_page(proxy: Proxy) -> None:
-    page = b"<ListBucketResult><NextContinuationToken>YQ==</NextContinuationToken></ListBucketResult>"
-    proxy.once.append(lambda _: Answer(200, {}, b"").with_body(page))
+    body = b"<ListBucketResult><NextContinuationToken>YQ==</NextContinuationToken></ListBucketResult>"
+    proxy.once.append(page(200, body))
     with opened(proxy) as bucket:
         assert [one.name for one in trio.run(bucket.list, "x")] == ["x"]
 
 
 def test_a_listing_without_names_is_not_taken_for_an_answer(proxy: Proxy) -> None:
-    page = b"<ListBucketResult><Contents><Size>1</Size></Contents></ListBucketResult>"
-    proxy.once.append(lambda _: Answer(200, {}, b"").with_body(page))
+    body = b"<ListBucketResult><Contents><Size>1</Size></Contents></ListBucketResult>"
+    proxy.once.append(page(200, body))
     single = S3(Address(BUCKET, "p", proxy.endpoint), LOGIN, 50)
     with closing(single), pytest.raises(errors.BucketUnavailable, match="not S3"):
         single.list("", "", lambda: None)

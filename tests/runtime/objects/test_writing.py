@@ -100,6 +100,18 @@ async def test_a_full_cache_refuses_writes_and_loses_nothing(failure):
         assert await s[1].read(b"f") + await s[1].read(b"g") == b"".join(LARGE)
 
 
+@pytest.mark.parametrize("upload", ["behind", "through"])
+@virtual
+async def test_writers_wait_for_an_upload_that_is_slow_but_advances(upload):
+    async with site(upload=upload) as s:
+        s.bucket.delay_s, s.bucket.is_sending = 1.5 * OBJECT_WAIT_S, True
+        handle = await s.open(b"f")
+        for number, piece in enumerate(LARGE[: 20 if upload == "behind" else 1]):
+            await handle.write(number * len(piece), piece)
+        await handle.sync(False)
+        assert s.location(LARGE[0])
+
+
 @virtual
 async def test_through_waits_at_close_and_fsync_for_the_chunks_of_that_file():
     async with site(upload="through") as s:
