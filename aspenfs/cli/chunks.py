@@ -27,12 +27,14 @@ from aspenfs.daemon.options import given_options
 
 _LOOK_S: Final = 0.25
 _STALLED_S: Final = 120.0
+_SLOW_STALLS: Final = 10  # without a problem it waits so many times longer: the link may only be slow
 _GOES_ON: Final = "the cluster goes on with the move; `aspen chunks status` shows how far it is"
 _JSON: Final = """\b
 With --json: {"target", "upload", "chunks", "moved", "left", "cached_bytes", "cache_bytes", "keep_until_ns",
 "stores": [{"url", "endpoint", "region", "is_target", "read_only", "objects", "bytes"}],
 "problems": [{"cause", "advice"}]}. Of all "chunks", "moved" are at the target, and "left" are not and
-are older than the move."""
+are older than the move. When none is left for the target local, "incomplete": [{"name", "missing"}] lists
+the hosts that still lack chunks; "missing" is null for a host that does not say."""
 
 
 @click.group(
@@ -109,8 +111,8 @@ def follow_move(
         causes = "".join(f"; {one['cause']}" for one in found["problems"])
         if found["left"] != left:
             left, since = found["left"], time.monotonic()
-        elif begun - since > stalled_s:
-            raise Failure(f"no chunk has moved for {stalled_s:g} s{causes}", advice=_GOES_ON)
+        elif begun - since > stalled_s * (1 if causes else _SLOW_STALLS):
+            raise Failure(f"no chunk has moved for {begun - since:.0f} s{causes}", advice=_GOES_ON)
         moved, total = found["moved"], found["chunks"]
         reporter.say(
             f"moved {100 * moved // total} %{causes}", moved, total, f"({moved:,} of {total:,} chunks)"
@@ -228,10 +230,18 @@ def _show(found: Mapping[str, Any], as_json: bool) -> None:
         print_json(found)
         return
     is_local, left = found["target"] == "local", found["chunks"] - found["moved"]
-    where = "on the disks of all hosts" if is_local else f"in {found['target']}"
+    hosts = "all hosts" if found.get("incomplete") == [] else "a majority of the hosts"
+    where = f"on the disks of {hosts}" if is_local else f"in {found['target']}"
     click.echo(
         f"{found['moved']:,} of {found['chunks']:,} chunks are {where}" if left else f"all chunks are {where}"
     )
+    for host in found.get("incomplete", ()):
+        if host["missing"] is None:
+            click.echo(
+                f"  {host['name']} has not confirmed its copy; once connected, it fetches what it lacks"
+            )
+        else:
+            click.echo(f"  {host['name']} has yet to fetch {host['missing']:,} chunks from the other hosts")
     for store in found["stores"]:
         at = store["endpoint"] or store["region"]
         click.echo(f"  {store['url']} at {at}: {store['objects']:,} objects, {size(store['bytes'])}")

@@ -28,6 +28,7 @@ from aspenfs.runtime.control.command import Call, Handler
 from aspenfs.runtime.control.patience import patient
 from aspenfs.runtime.machine import identity
 from aspenfs.runtime.machine.repeating import repeat
+from aspenfs.runtime.membership import members
 from aspenfs.runtime.membership.cluster_view import Problem
 from aspenfs.runtime.objects import rows
 from aspenfs.runtime.objects.service import Objects
@@ -37,7 +38,8 @@ from aspenfs.seams import Entropy, PeerRequests
 log = logging.getLogger(__name__)
 
 ROOM: Final = "chunks.room"  # between nodes: nil; the answer: the bytes of chunks that the disk could hold
-_ROOM_S: Final = 5.0
+MISSING: Final = "chunks.missing"  # between nodes: nil; the answer: see `Objects.missing`
+_ANSWER_S: Final = 5.0
 _REMOVAL_POLL_S: Final = 1.0
 
 
@@ -49,6 +51,7 @@ class ChunksControl:
         self._directory, self._entropy, self._name_of = directory, entropy, name_of
         self._peers, self._was_removed = peers, was_removed
         peers.handle(ROOM, self._room)
+        peers.handle(MISSING, self._missing)
         self._saving = trio.CapacityLimiter(1)
         self.probes = Probes(store, buckets, peers, self.used)
         methods = {
@@ -110,14 +113,38 @@ class ChunksControl:
 
     async def _status(self, call: Call) -> dict[str, Any]:
         progress, figures = await self._objects.progress(), self._objects.figures()
+        is_home = self._buckets.settings.target == LOCAL and not progress.left
         return {
             **self._described(),
+            **({"incomplete": await self._incomplete()} if is_home else {}),
             "chunks": progress.chunks,
             "moved": progress.moved,
             "left": progress.left,
             "cached_bytes": figures.get("objects_cache_bytes"),
             "cache_bytes": figures.get("objects_cache_limit_bytes"),
         }
+
+    async def _incomplete(self) -> list[dict[str, Any]]:
+        """The members that lack chunks or do not say. A move to the disks only waits for a majority."""
+        nodes = [members.unpack(row.value).node for _, row in self._store.range(members.PREFIX, members.END)]
+        missing: dict[int, int | None] = dict.fromkeys(nodes)
+
+        async def ask(node: int) -> None:
+            with suppress(errors.AspenError):
+                if node == self._store.node_id:
+                    missing[node] = await self._objects.missing()
+                else:
+                    missing[node] = await self._peers.request(node, MISSING, None, timeout_s=_ANSWER_S)
+
+        async with trio.open_nursery() as nursery:
+            for node in missing.keys() & {self._store.node_id, *self._peers.connected()}:
+                nursery.start_soon(ask, node)
+        return [
+            {"name": self._name_of(node), "missing": count} for node, count in missing.items() if count != 0
+        ]
+
+    async def _missing(self, sender: int, body: object) -> int | None:
+        return await self._objects.missing()
 
     async def failing_members(self, place: int) -> list[tuple[str, str]]:
         """The name of each connected member that cannot use a place, with the cause."""
@@ -148,7 +175,7 @@ class ChunksControl:
         rooms = {self._store.node_id: await self._room(self._store.node_id, None)}
         for node in sorted(self._peers.connected()):
             with suppress(errors.AspenError):
-                rooms[node] = await self._peers.request(node, ROOM, None, timeout_s=_ROOM_S)
+                rooms[node] = await self._peers.request(node, ROOM, None, timeout_s=_ANSWER_S)
         small = [
             f"{self._name_of(node)} has {room // MIB:,} MiB" for node, room in rooms.items() if room < needed
         ]
@@ -167,7 +194,9 @@ class ChunksControl:
         known = self._named(address)
         if known is not None and not address.endpoint:  # a move is taken up from a shell without variables
             address, login = known.address, {}
-        with closing(S3Bucket(address, lambda: login or logins.find(self._directory, address))) as bucket:
+        if not logins.has_credentials(login):
+            login = {**await trio.to_thread.run_sync(logins.find, self._directory, address), **login}
+        with closing(S3Bucket(address, lambda: login)) as bucket:
             mark = await ownership.claim(bucket, cluster, self._entropy)
         await self._store.require_level(levels.OBJECTS)
 

@@ -156,6 +156,15 @@ class Objects:
         former = self._totals()[0] - rows.totals(self._store, target)[0]
         return Progress(chunks, moved, former, str(self.failure or ""), left)
 
+    async def missing(self) -> int | None:
+        """The named chunks that belong on this disk and are not there; None while they are being counted.
+
+        It waits a moment for those that are on their way. NoQuorum."""
+        await self._store.barrier()
+        repair = self._replicator.repair
+        count = 0 if await repair.catch_up() else repair.missing
+        return count if repair.walked == 1.0 else None
+
     # --- checks and backups ---
 
     async def verify(self, report: "Report", *, read: bool) -> int:

@@ -6,7 +6,7 @@ from aspenfs.limits import MIB
 from tests.mount.clusters import Cluster
 from tests.mount.networks import ProxyNetwork
 from tests.mount.storing import ask, aspen, assert_reads, refused, wait_moved, write
-from tests.runtime.bucket.servers import SeaweedFS
+from tests.runtime.bucket.servers import Rclone, SeaweedFS
 
 URL = "s3://chunks/demo"
 SIZE = 40 * MIB
@@ -64,3 +64,23 @@ def test_a_cluster_outgrows_its_hosts() -> None:
             )
         )
         assert ask(second, "chunks", "move", "local", "--no-wait")["target"] == "local"
+
+
+def test_a_move_to_the_disks_names_the_host_that_is_down() -> None:
+    with Rclone() as store, Cluster(3, network=ProxyNetwork(3)) as cluster:
+        first, second, third = cluster
+        for node in cluster:
+            node.extra.update(store.environment)
+        first.init("--chunks", URL)
+        write(first, "data", MIB)
+        wait_moved(first)
+        for node in (second, third):
+            node.join(cluster.ticket())
+        third.stop()
+        said = aspen(first, "chunks", "move", "local")
+        assert said.startswith(b"all chunks are on the disks of a majority")
+        assert b"n3 has not confirmed its copy" in said
+        third.start()
+        cluster.wait_for(lambda: first.call("chunks.status")["incomplete"] == [])
+        assert third.call("chunks.status")["cached_bytes"] >= MIB
+        assert b"on the disks of all hosts" in aspen(first, "chunks", "status", exit_code=None)
