@@ -4,7 +4,9 @@ An import runs git as the caller, who can answer its prompts. A mirror is run by
 """
 
 import os
+import re
 import subprocess
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import unquote
@@ -31,6 +33,9 @@ _OF_A_REPOSITORY: Final = (
     "GIT_DIR", "GIT_WORK_TREE", "GIT_COMMON_DIR", "GIT_OBJECT_DIRECTORY", "GIT_ALTERNATE_OBJECT_DIRECTORIES",
     "GIT_QUARANTINE_PATH", "GIT_NAMESPACE",
 )  # fmt: skip
+# In the output of `git cat-file --batch`. A pointer has three lines, and one more for each extension.
+_LFS_POINTER: Final = re.compile(rb" blob \d+\nversion https://(?:git-lfs|hawser)\.github\.com/spec/v1\r?\n")
+_LFS_POINTER_BYTES: Final = range(120, 512)
 
 
 @click.command("import")
@@ -41,7 +46,8 @@ _OF_A_REPOSITORY: Final = (
 def import_(settings: Settings, /, source: str, name: str | None, **given: Any) -> None:
     """Bring the branches, tags and notes of a repository or bundle in, as NAME or under its own name.
 
-    git fetches them as you, with your keys. If that fails, no repository is left.
+    git fetches them as you, with your keys. If that fails, no repository is left. Other refs and the content
+    of Git LFS files are not copied; the command names them.
     """
     if os.path.exists(source):
         source = os.path.abspath(source)
@@ -66,7 +72,29 @@ def import_(settings: Settings, /, source: str, name: str | None, **given: Any) 
         with suppress(Failure):  # the first failure is the one to report
             ask_patiently(settings, "delete", name=name)
         raise
+    for note in _left_behind(path, listed):
+        click.echo(f"not imported: {note}", err=True)
     click.echo(path)
+
+
+def _left_behind(path: str, listed: bytes) -> Iterator[str]:
+    """Yields what the source has and the imported repository lacks, each with the way to keep it."""
+    if others := remotes.count_other_refs(listed):
+        counts = ", ".join(f"{shown(pattern)} ({count})" for pattern, count in sorted(others.items()))
+        yield f"the refs {counts}; `git push` can bring those that you need"
+    if pointers := _count_lfs_pointers(path):
+        yield (
+            f"the content of Git LFS files ({pointers} in all of the history), only their pointers; "
+            "keep the source, or run `git lfs fetch --all` in a clone of it"
+        )
+
+
+def _count_lfs_pointers(path: str) -> int:
+    form = "--batch-check=%(objecttype) %(objectsize) %(objectname)"
+    objects = _git(path, "--git-dir=.", "cat-file", "--batch-all-objects", "--unordered", form) or b""
+    blobs = re.finditer(rb"^blob (\d+) (\w+\n)", objects, re.MULTILINE)
+    small = b"".join(blob[2] for blob in blobs if int(blob[1]) in _LFS_POINTER_BYTES)
+    return len(_LFS_POINTER.findall(_git(path, "--git-dir=.", "cat-file", "--batch", stdin=small) or b""))
 
 
 def _fetch(path: str, source: str, public: str, theirs: remotes.Listing) -> None:
@@ -84,12 +112,16 @@ def _fetch(path: str, source: str, public: str, theirs: remotes.Listing) -> None
         )
 
 
-def _git(directory: str, *arguments: str) -> bytes | None:
+def _git(directory: str, *arguments: str, stdin: bytes | None = None) -> bytes | None:
     """Its output; None if it fails. Its messages go to the terminal."""
     environment = {name: value for name, value in os.environ.items() if name not in _OF_A_REPOSITORY}
     try:
         done = subprocess.run(
-            ["git", "-C", directory, *arguments], env=environment, stdout=subprocess.PIPE, check=False
+            ["git", "-C", directory, *arguments],
+            env=environment,
+            input=stdin,
+            stdout=subprocess.PIPE,
+            check=False,
         )
     except FileNotFoundError:
         raise Failure("this host has no git", advice="install it, or import on another host") from None

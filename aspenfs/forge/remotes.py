@@ -1,6 +1,7 @@
 """Other repositories that are imported or mirrored: their addresses, and their lists of refs."""
 
 import re
+from collections import Counter
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -35,6 +36,16 @@ def read_listing(output: bytes) -> Listing:
         elif name.startswith(NAMESPACES) and not name.endswith(b"^{}"):
             refs[name] = value
     return Listing(refs, head)
+
+
+def count_other_refs(output: bytes) -> Counter[bytes]:
+    """Counts the refs of `git ls-remote` that are outside `NAMESPACES`, by patterns such as refs/pull/*."""
+    lines = (line.partition(b"\t") for line in output.splitlines() if not line.startswith(b"ref: "))
+    return Counter(
+        re.sub(rb"^(refs/[^/]+/).*", rb"\1*", name)
+        for _, _, name in lines
+        if name.startswith(b"refs/") and not name.startswith(NAMESPACES) and not name.endswith(b"^{}")
+    )
 
 
 def without_credentials(text: str) -> str:

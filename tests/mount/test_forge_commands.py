@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.calling import REFUSED, Aspen
-from tests.forge.gits import commit, git, make, refused
+from tests.forge.gits import commit, git, make, refused, run
 from tests.mount.mounting import BIN, Mount
 
 _numbers = itertools.count(1)
@@ -68,6 +68,25 @@ def test_import_brings_branches_tags_and_ids(mount: Mount) -> None:
     assert git(path, "symbolic-ref", "HEAD") == "refs/heads/side/way"
     assert "could not fetch" in says_no(mount, "forge", "import", "/nonexistent", "nothing")
     assert "there is no repository" in says_no(mount, "forge", "show", "nothing")
+
+
+def test_an_import_names_what_it_leaves_behind(mount: Mount, tmp_path: Path) -> None:
+    source = make(tmp_path / "source")
+    assert "not imported" not in import_notes(mount, source, "complete")
+    commit(source, "large", f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 5\n")
+    commit(source, "large", "The pointer is only in the history.\n" * 5)
+    for ref in ("refs/pull/1/head", "refs/pull/2/head", "refs/stash"):
+        git(source, "update-ref", ref, "main")
+    notes = import_notes(mount, source, "incomplete")
+    assert "Git LFS files (1 in" in notes
+    assert "refs/pull/* (2), refs/stash (1)" in notes
+
+
+def import_notes(mount: Mount, source: Path, name: str) -> str:
+    command = ("aspen", "--state-dir", str(mount.state), "forge", "import", str(source), name)
+    done = run(source, *command, **mount.environment)
+    assert done.returncode == 0, done.stdout
+    return done.stdout.decode()
 
 
 def test_rules_hold_where_the_ref_changes(mount: Mount) -> None:
