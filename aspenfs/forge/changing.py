@@ -10,22 +10,22 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.forge import reflog, rows
+from aspenfs.forge import default_branch, reflog, rows
 from aspenfs.forge.ancestry import check_commit, commits_between, is_ancestor
 from aspenfs.forge.items import MERGED, OPEN, Event, Item, Pushed
 from aspenfs.forge.ledger import Ledger, head_mark
 from aspenfs.forge.names import FOR, HEADS, OBJECT_ID, PATCHES, TAGS, check_ref, shown
 from aspenfs.forge.packed import SYMBOLIC
 from aspenfs.forge.plan import Plan, attempts, unchanged
-from aspenfs.forge.policy import Rule
+from aspenfs.forge.policy import Rule, pack_settings
 from aspenfs.forge.ports import RefChange, Who
-from aspenfs.forge.proposing import SEARCHED_COMMITS_MAX, Proposal
+from aspenfs.forge.proposing import SEARCHED_COMMITS_MAX, Pending, Proposal
 from aspenfs.forge.repository import Repository
 from aspenfs.forge.requirements import checks_key, followed, lacking, read_checks, rules_of
 from aspenfs.kv.types import EQUAL, Compare, absent, compare_value, delete, prefix_end, put, range_empty
 from aspenfs.limits import TXN_OPS_MAX
 
-__all__ = ["CHANGES_MAX", "Changed", "RefChange", "change_refs"]
+__all__ = ["CHANGES_MAX", "Changed", "RefChange", "change_refs", "check_refs"]
 
 CHANGES_MAX: Final = 100  # refs that change as one: each is an operation of the transaction
 SYMBOLIC_REFS_MAX: Final = 200  # each change under a policy with rules follows all of them
@@ -49,24 +49,13 @@ async def change_refs(
 
     Stale: a ref has another value than `old`. NotPermitted: by the policy. InvalidArgument: a wrong name, or
     a missing object. AlreadyExists: another ref is in the way. TxnTooLarge."""
-    if len(changes) > CHANGES_MAX:
-        raise errors.TxnTooLarge(f"{len(changes)} refs cannot change as one; the limit is {CHANGES_MAX}")
-    after = {check_ref(change.name): change.new for change in changes}
-    if len(after) < len(changes):
-        raise errors.InvalidArgument("a ref is named twice in one change")
+    after = _values_after(changes)
     proposals = {
         one.name: Proposal(repository, one, who, options) for one in changes if one.name.startswith(FOR)
     }
     for _ in attempts("a ref"):
         attempt = _Attempt(repository, who, now_ns, after)
-        for count, change in enumerate(changes, 1):
-            if not count % 16:
-                await repository.chunks.yield_to_loop()
-            if change.name in proposals:
-                await attempt.propose(change, proposals[change.name])
-            else:
-                await attempt.change(change, merging)
-        plan = attempt.finish()
+        plan = await attempt.plan(changes, proposals, merging)
         result = await repository.chunks.txn(plan.compares, plan.operations, {})
         if result.succeeded:
             break
@@ -75,6 +64,28 @@ async def change_refs(
         for change in attempt.with_patches:
             attempt.patches += await _settle_contained(repository, change, who, now_ns)
     return Changed(result.revision, tuple(attempt.patches))
+
+
+async def check_refs(
+    repository: Repository, changes: Sequence[RefChange], who: Who, now_ns: int, pending: Pending
+) -> None:
+    """Raises what `change_refs` would raise for these changes after the pending ones, and changes nothing."""
+    attempt = _Attempt(repository, who, now_ns, _values_after(changes))
+    proposals = {
+        one.name: Proposal(repository, one, who, (), trial=pending)
+        for one in changes
+        if one.name.startswith(FOR)
+    }
+    await attempt.plan(changes, proposals, None)
+
+
+def _values_after(changes: Sequence[RefChange]) -> dict[bytes, bytes | None]:
+    if len(changes) > CHANGES_MAX:
+        raise errors.TxnTooLarge(f"{len(changes)} refs cannot change as one; the limit is {CHANGES_MAX}")
+    after = {check_ref(change.name): change.new for change in changes}
+    if len(after) < len(changes):
+        raise errors.InvalidArgument("a ref is named twice in one change")
+    return after
 
 
 class _Attempt:
@@ -93,7 +104,20 @@ class _Attempt:
         self.patches: list[Pushed] = []
         self.with_patches: list[RefChange] = []  # of branches that have open patches
 
-    async def propose(self, change: RefChange, proposal: Proposal) -> None:
+    async def plan(
+        self, changes: Sequence[RefChange], proposals: Mapping[bytes, Proposal], merging: Item | None
+    ) -> Plan:
+        for count, change in enumerate(changes, 1):
+            if not count % 16:
+                await self._repository.chunks.yield_to_loop()
+            if change.name in proposals:
+                await self._propose(change, proposals[change.name])
+            else:
+                await self._change(change, merging)
+        self._settle_default_branch()
+        return self._finish()
+
+    async def _propose(self, change: RefChange, proposal: Proposal) -> None:
         if not self._settings.may_push(self._who):
             raise self._refusal(change, f"{self._who.name} is neither a writer nor a contributor")
         if not self._who.is_named:
@@ -103,7 +127,7 @@ class _Attempt:
         self._written += changes  # they change only with the patch's row, which is compared
         self.patches.append(pushed)
 
-    async def change(self, change: RefChange, merging: Item | None) -> None:
+    async def _change(self, change: RefChange, merging: Item | None) -> None:
         repository, settings, (name, old, new) = self._repository, self._settings, change
         rules = rules_of(repository, settings, name)
         settings.check_change(name, self._who, rules)
@@ -199,7 +223,18 @@ class _Attempt:
         if patches:
             self.patches.append(_merged(ledger, self._plan, patches[0], commit, self._who, self._now_ns))
 
-    def finish(self) -> Plan:
+    def _settle_default_branch(self) -> None:
+        repository, settings = self._repository, None
+        if b"HEAD" in self._after:
+            settings = default_branch.choose(repository)
+        elif adopted := default_branch.adopt(repository, self._written, self._who, self._now_ns):
+            head, settings = adopted
+            self._written.append(head)
+            self._plan.compares.append(self._all_refs_same)
+        if settings is not None:
+            self._plan.operations.append(put(rows.SETTINGS + repository.id, pack_settings(settings)))
+
+    def _finish(self) -> Plan:
         start, operations = rows.REF + self._repository.id, self._plan.operations
         if len({pushed.number for pushed in self.patches}) < len(self.patches):
             raise errors.InvalidArgument("two refs of one change mean the same patch: push them one by one")

@@ -8,6 +8,7 @@ from weakref import WeakValueDictionary
 from aspenfs import errors
 from aspenfs.forge import policy_file, rows
 from aspenfs.forge.changing import RefChange, change_refs
+from aspenfs.forge.default_branch import DEFAULT_BRANCH
 from aspenfs.forge.names import HEADS, check_ref, check_repository
 from aspenfs.forge.packed import SYMBOLIC
 from aspenfs.forge.plan import attempts
@@ -30,7 +31,6 @@ from aspenfs.kv.types import (
 )
 from aspenfs.seams import Clock, Entropy
 
-DEFAULT_BRANCH: Final = "main"
 # Release 0.1.0 finds no row that names the chunks of packs, so its `aspen check --repair` would free them.
 LEVEL: Final = levels.FIRST + 1
 SWEPT_ROWS: Final = 200  # by one transaction
@@ -101,9 +101,9 @@ class Forge:
     async def create(self, name: str, who: Who, **settings: Any) -> Repository:
         """`settings` as in `change`, and `branch`, the default one. AlreadyExists, UpgradeNeeded."""
         name = check_repository(name)
-        head = _head(settings.pop("branch", DEFAULT_BRANCH))
+        is_chosen, head = "branch" in settings, _head(settings.pop("branch", DEFAULT_BRANCH))
         first = Settings(name, writers=(who.name,), admins=(who.name,), created_ns=self.clock.time_ns())
-        wanted = changed(first, settings)
+        wanted = changed(replace(first, is_branch_chosen=is_chosen), settings)
         await self.store.require_level(LEVEL)
         identity = self._entropy.random_bytes(rows.ID_BYTES)
         result = await self.store.txn(

@@ -1,7 +1,7 @@
 """Refs as the file packed-refs, both ways (gitrepository-layout(5), refs/packed-backend.c in git)."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from aspenfs import errors
@@ -9,17 +9,21 @@ from aspenfs.forge.names import check_ref
 
 # Without `peeled`: git looks at tags itself. `sorted` lets it search in place.
 HEADER: Final = b"# pack-refs with: sorted \n"
+_PEELED_HEADER: Final = b"# pack-refs with: peeled fully-peeled sorted \n"
 SYMBOLIC: Final = b"ref: "
 _LINE: Final = re.compile(rb"([0-9a-f]{40}) ([^\n]+)")
 _PEELED: Final = re.compile(rb"\^[0-9a-f]{40}")
 _CONTENT: Final = re.compile(rb"([0-9a-f]{40}|ref: ?(?P<target>[^\n]+))\n?")
 
 
-def render(refs: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """`refs`: names with what their files say, sorted. Symbolic refs have no place there."""
-    return HEADER + b"".join(
+def render(refs: Iterable[tuple[bytes, bytes]], peeled: Mapping[bytes, bytes] | None = None) -> bytes:
+    """Returns the file for `refs`: names with what their files say, sorted. Symbolic refs are left out.
+
+    `peeled` has the object behind every annotated tag, by the tag's id; None if these are not known."""
+    lines = {tag: b"^%b\n" % target for tag, target in (peeled or {}).items()}
+    return (HEADER if peeled is None else _PEELED_HEADER) + b"".join(
         [
-            b"%b %b\n" % (value, name)
+            b"%b %b\n%b" % (value, name, lines.get(value, b""))
             for name, value in refs
             if not value.startswith(SYMBOLIC) and name != b"HEAD"
         ]

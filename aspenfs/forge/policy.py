@@ -72,6 +72,8 @@ class Settings:
     fsck: str = "hashes"  # how strictly new objects are checked
     keep_unreachable_s: int = 14 * 24 * 3600
     deleted: bool = False  # its objects are being removed
+    is_branch_chosen: bool = False  # a user has named the default branch, so no push replaces it
+    branch_adopted_ns: int = 0  # when a pushed branch became the default one
 
     def may_administer(self, who: Who) -> bool:
         return allows(self.admins, who)

@@ -4,7 +4,7 @@ No such ref is ever stored. `changing.py` commits what is planned here, with the
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from hashlib import sha256
 from typing import Final
 from urllib.parse import unquote_plus
@@ -13,7 +13,7 @@ from aspenfs import errors
 from aspenfs.forge.ancestry import commits_between, is_ancestor, read_commit
 from aspenfs.forge.history import parse_commit
 from aspenfs.forge.items import OPEN, PATCH, Event, Item, Pushed, Revision
-from aspenfs.forge.ledger import Ledger, head_mark
+from aspenfs.forge.ledger import NUMBER_MAX, Ledger, head_mark
 from aspenfs.forge.names import FOR, HEADS, PATCHES
 from aspenfs.forge.packed import SYMBOLIC
 from aspenfs.forge.plan import Plan
@@ -35,22 +35,35 @@ OPTIONS: Final = ("patch", "topic", "title", "description")
 _CHANGE_ID: Final = re.compile(r"^Change-Id: *(\S{1,100}) *$", re.MULTILINE | re.IGNORECASE)
 _AUTHOR: Final = re.compile(rb"^author .*", re.MULTILINE)
 
+Pending = Callable[[bytes], RefChange | None]  # finds the change of a ref that the same push will make first
+
+
+def is_known(option: str) -> bool:
+    """Whether a push option is one of ours. `git push -o` also carries options that are for other servers."""
+    return option.partition("=")[0] in OPTIONS
+
 
 class Proposal:
     """One pushed ref. It outlives the attempts of its transaction, and so takes one number at most."""
 
-    def __init__(self, repository: Repository, change: RefChange, who: Who, options: Sequence[str]) -> None:
-        """InvalidArgument: no commit, no such branch, or a wrong option."""
+    def __init__(
+        self, repository: Repository, change: RefChange, who: Who, options: Sequence[str],
+        *, trial: Pending | None = None,
+    ) -> None:  # fmt: skip
+        """With `trial` the plan is never committed: it takes no number, and builds on the pending changes.
+
+        InvalidArgument: no commit, no such branch, or a wrong option."""
         if change.new is None or change.new.startswith(SYMBOLIC):
             raise errors.InvalidArgument("refs/for/ takes commits only; `aspen patch close` ends a patch")
         self._repository, self._ledger, self._who = repository, Ledger(repository), who
-        self._name, self._commit, self._number = change.name, change.new, 0
+        self._name, self._commit, self._number = change.name, change.new, NUMBER_MAX if trial else 0
+        self._trial = trial
         path = check_text("refs/for/", change.name.removeprefix(FOR).decode(errors="surrogateescape"))
         self._ref, rest = _branch(repository, path)
         self._branch = check_text("branch", self._ref.removeprefix(HEADS).decode(errors="surrogateescape"))
         topic, _, suffix = rest.removeprefix("/").partition("%")
         self._options = {"topic": topic}
-        for option in [*map(unquote_plus, filter(None, suffix.split(","))), *options]:
+        for option in [*map(unquote_plus, filter(None, suffix.split(","))), *filter(is_known, options)]:
             name, _, value = option.partition("=")
             check = check_text if check_choice("push option", name, OPTIONS) == "description" else check_line
             self._options[name] = check(name, value)
@@ -59,6 +72,8 @@ class Proposal:
         """Adds the patch's rows to `plan`. Returns the changes of its refs, and the result for the pusher."""
         repository, author, commit = self._repository, self._who.name, self._commit.decode()
         base = repository.refs.get(self._ref)
+        if self._trial and (pending := self._trial(self._ref)) and pending.old == base:
+            base = pending.new or base
         if base is None or base.startswith(SYMBOLIC):
             raise errors.Stale(f"the branch {self._branch} was deleted")
         content = await read_commit(repository, self._commit)

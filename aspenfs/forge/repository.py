@@ -65,7 +65,7 @@ class Refs:
 
     @property
     def packed(self) -> bytes:
-        """The file packed-refs. The same bytes object as long as no ref changes."""
+        """The file packed-refs without peeled lines. The same bytes object as long as no ref changes."""
         if self._packed is None:
             self._packed = packed.render(self.known.items())
         return self._packed

@@ -155,7 +155,7 @@ def test_a_quarantine_ends_with_its_process(bare: Path, disk: Path) -> None:
 def test_a_branch_is_renamed_but_config_stays(bare: Path, disk: Path) -> None:
     git(make(disk / "work"), "push", str(bare), "main:old")
     git(bare, "branch", "-m", "old", "new")
-    assert git(bare, "branch") == "new"
+    assert git(bare, "branch") == "* new"
     refused(bare, "config", "core.hooksPath", "/tmp")
     assert git(bare, "config", "core.hooksPath") == "/dev/null"
 

@@ -250,3 +250,55 @@ def test_what_git_does_not_make_cannot_be_made(bare: Path) -> None:
             (bare / name).write_text("x")
     assert refused(bare, "config", "core.bare", "false")
     assert refused(bare, "worktree", "add", str(bare.parent.parent / "files/tree"), "main")
+
+
+# --- pushes of several refs ---
+
+REFUSED_REFS = ["+main~2:refs/heads/kept", ":kept", "main:refs/for/none", "main:refs/for/a"]
+
+
+@pytest.fixture
+def guarded(mount: Mount, bare: Path, work: Path) -> Path:
+    """The repository with four more branches at main~1, of which `kept` is protected."""
+    git(work, "push", "-q", str(bare), *(f"main~1:refs/heads/{name}" for name in ("a", "kept", "old", "z")))
+    mount.aspen("forge", "set", bare.stem, "--protect", "kept")
+    return bare
+
+
+def test_a_refused_transaction_changes_no_ref(guarded: Path, work: Path) -> None:
+    before = git(guarded, "for-each-ref")
+    for bad in REFUSED_REFS:
+        refused(work, "push", "--atomic", str(guarded), "main:a", bad, ":old", "main:z")
+        assert git(guarded, "for-each-ref") == before, bad
+    git(work, "push", "--atomic", str(guarded), "main:a", "main:refs/for/kept", ":old", "main:z")
+    assert git(guarded, "rev-parse", "a", "z", "refs/patches/1/head") == git(work, "rev-parse", *["main"] * 3)
+
+
+def test_a_refused_deletion_of_many_refs_deletes_none(guarded: Path) -> None:
+    names = [f"refs/heads/b{number}" for number in range(101)]
+    git(guarded, "update-ref", "--stdin", stdin="".join(f"create {name} main\n" for name in names).encode())
+    before, lines = git(guarded, "for-each-ref"), [f"delete {name}\n" for name in (*names, "refs/heads/kept")]
+    refused(guarded, "update-ref", "--stdin", stdin="".join(lines).encode())
+    assert git(guarded, "for-each-ref") == before
+
+
+def test_the_hook_refuses_single_refs_with_their_reasons(guarded: Path, work: Path, tmp_path: Path) -> None:
+    """Older gits run no hooks from the configuration, so this one is put into a file."""
+    hook = tmp_path / "update"
+    hook.write_text(f'#!/bin/sh\n{git(guarded, "config", "hook.forge.command")} "$@"\n')
+    hook.chmod(0o755)
+    push = ("push", f"--receive-pack=git -c core.hooksPath={tmp_path} receive-pack", str(guarded))
+    before = git(guarded, "for-each-ref")
+    reasons = ["only be fast-forwarded", "not deleted", "no such branch", "no new commits"]
+    for bad, reason in zip(REFUSED_REFS, reasons, strict=True):
+        assert reason in refused(work, *push, "--atomic", "main:a", bad, ":old")
+    assert git(guarded, "for-each-ref") == before
+    printed = refused(work, *push, "main:a", ":kept", ":old", "main:refs/for/z")
+    assert (printed.count("(hook declined)"), printed.count("rejected")) == (1, 1)
+    assert git(guarded, "rev-parse", "a", "refs/patches/1/head") == git(work, "rev-parse", "main", "main")
+    assert git(guarded, "branch", "--list", "old", "kept") == "kept"
+    with (
+        (guarded / "hooks/verdict").open("r+b", buffering=0) as file,
+        pytest.raises(OSError, match="Errno 22"),
+    ):
+        file.write(b"nonsense")

@@ -125,15 +125,16 @@ class _Update:
                     await _git(path, "push", *self._transfer, *remotes.REFSPECS)
             return len(changes)
         changes = self._differences(ours, await self._fetch()) if self._differences(ours, theirs.refs) else []
-        head = repository.refs.get(b"HEAD")
-        if theirs.head is not None and head != SYMBOLIC + theirs.head:
-            changes.append(RefChange(b"HEAD", head, SYMBOLIC + theirs.head))
-        refusals = []
+        refusals, former_head = [], repository.refs.get(b"HEAD")
         for start in range(0, len(changes), _BATCH):
             refusals += await self._change(changes[start : start + _BATCH])
+        head = repository.refs.get(b"HEAD")  # only now: the first branch may have moved it
+        if theirs.head is not None and head != SYMBOLIC + theirs.head:
+            refusals += await self._change([RefChange(b"HEAD", head, SYMBOLIC + theirs.head)])
+        count = len(changes) + (theirs.head is not None and former_head != SYMBOLIC + theirs.head)
         if refusals:
-            raise errors.NotPermitted(f"{len(refusals)} of {len(changes)} refs did not change: {refusals[0]}")
-        return len(changes)
+            raise errors.NotPermitted(f"{len(refusals)} of {count} refs did not change: {refusals[0]}")
+        return count
 
     def _differences(self, target: dict[bytes, bytes], source: dict[bytes, bytes]) -> list[RefChange]:
         """Deletions come first: a branch `a` may make room for `a/b`."""

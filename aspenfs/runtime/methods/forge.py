@@ -143,6 +143,7 @@ def _settings(call: Call) -> dict[str, Any]:
 def shown(service: Service, repository: Repository) -> Mapping[str, Any]:
     """What people see of a repository."""
     settings, refs = asdict(repository.settings), repository.refs
+    del settings["is_branch_chosen"], settings["branch_adopted_ns"]
     head = refs.get(b"HEAD") or b""
     packs = [pack for pack in repository.packs.values() if not pack.retired_ns]
     mirror = mirroring.find(repository)

@@ -5,12 +5,15 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.forge.forge import Forge
-from aspenfs.forge.ports import Who
+from aspenfs.forge.ports import RefChange, Who
+from aspenfs.forge.recent import Recent
 from aspenfs.forge.repository import Repository
 from aspenfs.views.forge.local import Host, Locals
 from aspenfs.views.forge.people import People
 
 LATELY_NS: Final = 60_000_000_000
+ACCEPTED_BYTES_MAX: Final = 500_000  # some 1,000 branches of the latest pushes
+PACK_NAMES_BYTES_MAX: Final = 100_000  # some 200 names; a library needs one only right after its push
 
 
 class User(NamedTuple):
@@ -58,6 +61,8 @@ class Area:
         self.forge, self.id, self.host, self.people = forge, identity, host, people
         self.fresh, self.owner = fresh, owner
         self.local = Locals()
+        self.accepted = Recent[RefChange](ACCEPTED_BYTES_MAX)  # by `verdict.py`; by uid, push and ref
+        self.pack_names = Recent[bytes](PACK_NAMES_BYTES_MAX)  # of stored packs, by a library's name for them
         self.time_ns = forge.clock.time_ns()  # of the last change of a ref, as far as this mount has seen
         self._refs_version = -1
         self._any_loose = -1, False  # as of that version of the objects

@@ -6,19 +6,25 @@ stored. Everything before it belongs to this host.
 """
 
 import errno
+import hashlib
 import logging
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.forge.changing import CHANGES_MAX, RefChange, change_refs
+from aspenfs.forge.changing import CHANGES_MAX, RefChange, change_refs, check_refs
 from aspenfs.forge.names import check_ref
 from aspenfs.forge.packed import SYMBOLIC, parse, read_ref
+from aspenfs.forge.reading import Index
+from aspenfs.forge.repository import pack_name
+from aspenfs.forge.tags import packed_refs
 from aspenfs.vfs.tree import Caller
 from aspenfs.views.forge.area import Area, User
-from aspenfs.views.forge.layout import CONFIG, FAN_OUT, LASTING_DIRECTORIES, LOOSE_FILE
+from aspenfs.views.forge.layout import CONFIG, FAN_OUT, LASTING_DIRECTORIES, LOOSE_FILE, PACK_FILE
 from aspenfs.views.forge.local import FILE_BYTES_MAX, REF_FILE_BYTES_MAX, Local, LocalDirectory, LocalFile
 
 log = logging.getLogger(__name__)
@@ -32,6 +38,8 @@ _OWN: Final = re.compile(
     rb"|packed-refs\.new|shallow_[^/]+|gc\.(pid|log)"
     rb"|FETCH_HEAD|objects/(pack|info|[0-9a-f]{2})/(\.?tmp[_-][^/]+|pack-[0-9a-f]{40}\.(keep|promisor|pack))"
     rb"|objects/tmp_obj[^/]+|info/refs_[^/]+|objects/info/(packs|commit-graphs?)_[^/]+"
+    rb"|objects/pack/(pack_git2_[^/]+|tmp[^/]+\.pack)|objects/tmp_pack_[^/]+"  # libgit2, dulwich
+    rb"|objects/(incoming_[^/]+\.(pack|idx)|noz[^/]+\.tmp)"  # JGit
 )
 # What each reader can make for himself from the objects; a wrong one would mislead others.
 _DERIVED: Final = re.compile(
@@ -88,11 +96,31 @@ class Arrivals:
         """What is locked, as it is now. Git reads it after this, so it never sees anything older."""
         if path == b"packed-refs.lock":
             await self.area.fresh()
-            refs = self.area.repository.refs
-            lock.refs, lock.packed = dict(refs.known), refs.packed
+            found = await packed_refs(self.area.repository)
+            lock.refs, lock.packed = dict(found.refs), found.content
         elif path.startswith((b"refs/", b"HEAD")):
             await self.area.fresh()
             lock.base = self.area.repository.refs.get(path.removesuffix(b".lock"))
+
+    def check_of(self, path: bytes, file: LocalFile) -> Callable[[], Awaitable[None]] | None:
+        """Returns the check for the close(2) of a new file, if the file joins a transaction of several refs.
+
+        Git writes and closes all files of a transaction before it renames the first one, and reports all refs
+        as rejected if any step fails. So a refusal has to come at close(2). The first ref that git writes is
+        also the first that it renames, and needs no check."""
+        if path != b"packed-refs.new" and not _is_ref_lock(path):
+            return None
+        has_others = any(_is_ref_lock(other) and one.size for other, one in self.local.files_of(self._pid))
+        return partial(self._check_closed, path, file) if has_others else None
+
+    async def _check_closed(self, path: bytes, file: LocalFile) -> None:
+        if not file.size or self.local.get(path) is not file:
+            return
+        with self._logging_refusal(path):
+            if _is_ref_lock(path):
+                await self._check([_change_of(path.removesuffix(b".lock"), file)])
+            else:
+                await self._check(self._changes_of_packed(file))
 
     def make_directory(self, path: bytes) -> None:
         area = self.area
@@ -141,43 +169,46 @@ class Arrivals:
         file = self.local.file(path)
         if file is None:
             raise errors.NotPermitted(f"{path.decode(errors='replace')} is not a file of this host")
-        if await self._arrives(file, path, new_path):
+        if await self._arrives(file, new_path):
             if self.local.get(path) is file:
                 self.local.drop(path)
         else:
             self.local.move(path, new_path)
 
     async def link(self, file: LocalFile, new_path: bytes) -> None:
-        if not await self._arrives(file, b"", new_path):
+        if not await self._arrives(file, new_path):
             if self.local.get(new_path) is not None:
                 raise errors.AlreadyExists(new_path)
             self.local.check_room(self._user.uid)
             self.local.add(new_path, file)
 
-    async def _arrives(self, file: LocalFile, path: bytes, new_path: bytes) -> bool:
-        """Whether the file is stored now, or not needed. False: it gets that name on this host.
-
-        Git prints no more than that it failed: the log has the reason."""
-        try:
-            is_stored = await self._store(file, path, new_path)
-        except errors.AspenError as error:
-            if error.errno != errno.EIO:  # those are logged for all trees
-                log.info("refused uid=%d path=%r: %s", self._user.uid, os.fsdecode(new_path), error)
-            raise
+    async def _arrives(self, file: LocalFile, new_path: bytes) -> bool:
+        """Whether the file is stored now, or not needed. False: it gets that name on this host."""
+        with self._logging_refusal(new_path):
+            is_stored = await self._store(file, new_path)
         if is_stored and file.is_synced:
             await self.area.forge.store.committed(self.area.forge.store.revision)
         return is_stored
 
-    async def _store(self, file: LocalFile, path: bytes, new_path: bytes) -> bool:
+    @contextmanager
+    def _logging_refusal(self, path: bytes) -> Iterator[None]:
+        """Git prints no more than that it failed: the log has the reason."""
+        try:
+            yield
+        except errors.AspenError as error:
+            if error.errno != errno.EIO:  # those are logged for all trees
+                log.info("refused uid=%d path=%r: %s", self._user.uid, os.fsdecode(path), error)
+            raise
+
+    async def _store(self, file: LocalFile, new_path: bytes) -> bool:
         area = self.area
         self._check_own(file)
         if new_path.endswith(b".lock"):
             raise errors.NotPermitted("a lock is made by open(2)")
         if new_path == b"HEAD" or new_path.startswith(b"refs/"):
-            if path != new_path + b".lock":
+            if self.local.get(new_path + b".lock") is not file:
                 raise errors.InvalidArgument("a ref is changed by the file that locks it")
-            value = read_ref(file.content(REF_FILE_BYTES_MAX))
-            await self._change([RefChange(new_path, file.base, value)])
+            await self._change([_change_of(new_path, file)])
             return True
         if new_path == b"packed-refs":
             await self._replace_packed(file)
@@ -193,6 +224,12 @@ class Arrivals:
             if pack is not None and pack[3] == b"pack" and file.intake is None:
                 file.is_sealed = True
                 file.intake = area.host.begin_index(file.spool)  # while git looks whether all is connected
+                index_path = new_path.removesuffix(b"pack") + b"idx"
+                if PACK_FILE.fullmatch(new_path) and (index := self.local.file(index_path)) is not None:
+                    try:
+                        return await self._take_pack(file, index, pack[2])
+                    finally:
+                        self.local.drop(index_path)
             return False
         matched = LOOSE_FILE.fullmatch(new_path)
         if matched is not None:
@@ -201,15 +238,30 @@ class Arrivals:
         pack = _PACK.fullmatch(new_path)
         if pack is None or pack[1] != b"objects/pack/":
             raise errors.NotPermitted(f"{new_path.decode(errors='replace')}: git has no such file")
-        await self._take_pack(file, new_path, pack[2])
-        return True
+        return await self._take_index(file, new_path, pack[2])
 
     # --- refs ---
 
     async def _change(self, changes: Sequence[RefChange]) -> None:
         await change_refs(self.area.repository, changes, self._who, self.area.forge.clock.time_ns())
 
+    async def _check(self, changes: Sequence[RefChange]) -> None:
+        for start in range(0, len(changes), CHANGES_MAX):
+            some = changes[start : start + CHANGES_MAX]
+            now_ns = self.area.forge.clock.time_ns()
+            await check_refs(self.area.repository, some, self._who, now_ns, self._pending)
+
+    def _pending(self, name: bytes) -> RefChange | None:
+        lock = self.local.file(name + b".lock")
+        return _change_of(name, lock) if lock is not None and lock.pid == self._pid and lock.size else None
+
     async def _replace_packed(self, file: LocalFile) -> None:
+        changes = self._changes_of_packed(file)
+        await self._check(changes[CHANGES_MAX:])  # a later transaction must not be the first to refuse
+        for start in range(0, len(changes), CHANGES_MAX):
+            await self._change(changes[start : start + CHANGES_MAX])
+
+    def _changes_of_packed(self, file: LocalFile) -> list[RefChange]:
         """What differs from the file that was there when packed-refs was locked is changed, and nothing
         else."""
         lock = self.local.file(b"packed-refs.lock")
@@ -225,8 +277,7 @@ class Arrivals:
             if own is not None and own.pid == file.pid:
                 old = own.base  # what git has compared
             changes.append(RefChange(name, old, new))
-        for start in range(0, len(changes), CHANGES_MAX):
-            await self._change(changes[start : start + CHANGES_MAX])
+        return changes
 
     # --- objects ---
 
@@ -237,14 +288,24 @@ class Arrivals:
             area.repository, bytes.fromhex(name.decode()), file.spool, area.forge.clock.time_ns()
         )
 
-    async def _take_pack(self, file: LocalFile, new_path: bytes, name: bytes) -> None:
-        """The index comes last: a pack counts from here on."""
-        area, pack_path = self.area, new_path.removesuffix(b"idx") + b"pack"
+    async def _take_index(self, file: LocalFile, new_path: bytes, name: bytes) -> bool:
+        """Stores a pack when its index gets its name. False: the index waits on this host for its pack."""
+        pack_path = new_path.removesuffix(b"idx") + b"pack"
         pack = self.local.file(pack_path)
         if pack is None:
-            if area.repository.packs.get(bytes.fromhex(name.decode())) is not None:
-                return
+            if self.area.repository.packs.get(bytes.fromhex(name.decode())) is not None:
+                return True
+            if any(other.startswith(b"pack_git2_") for other in self.local.names(b"objects/pack")):
+                return False  # libgit2 names the index first
             raise errors.InvalidArgument(f"pack {name.decode()}: its index came without it")
+        is_stored = await self._take_pack(pack, file, name)
+        if is_stored and self.local.get(pack_path) is pack:
+            self.local.drop(pack_path)
+        return is_stored
+
+    async def _take_pack(self, pack: LocalFile, file: LocalFile, name: bytes) -> bool:
+        """Verifies and stores a pack whose index is `file`. False: this host still needs both files."""
+        area, given = self.area, bytes.fromhex(name.decode())
         if pack.intake is None:
             pack.is_sealed = True
             pack.intake = area.host.begin_index(pack.spool)
@@ -253,8 +314,24 @@ class Arrivals:
             raise errors.Corrupt(
                 f"pack {name.decode()}", 0, "its index is not that of its objects", "push again"
             )
-        await area.host.store_pack(
-            area.repository, bytes.fromhex(name.decode()), pack.spool, index, area.forge.clock.time_ns()
-        )
-        if self.local.get(pack_path) is pack:
-            self.local.drop(pack_path)
+        # dulwich and JGit name a pack after its objects, and open it by that name afterwards.
+        is_alias = given != pack_name(index) and given == _name_by_objects(index)
+        stored = pack_name(index) if is_alias else given
+        await area.host.store_pack(area.repository, stored, pack.spool, index, area.forge.clock.time_ns())
+        if is_alias and stored in area.repository.packs:
+            area.pack_names.keep(given, stored, len(stored))
+        return not is_alias or stored in area.repository.packs
+
+
+def _is_ref_lock(path: bytes) -> bool:
+    return path.startswith((b"refs/", b"HEAD")) and path.endswith(b".lock")
+
+
+def _change_of(name: bytes, lock: LocalFile) -> RefChange:
+    return RefChange(name, lock.base, read_ref(lock.content(REF_FILE_BYTES_MAX)))
+
+
+def _name_by_objects(index: bytes) -> bytes:
+    """Returns the name that git gave a pack before version 1.8.5: the hash of its sorted object ids."""
+    parsed = Index(index)
+    return hashlib.sha1(b"".join(map(parsed.name, range(parsed.total))), usedforsecurity=False).digest()

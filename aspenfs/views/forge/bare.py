@@ -16,12 +16,23 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.forge import rows
 from aspenfs.forge.stored import Content
+from aspenfs.forge.tags import packed_refs
 from aspenfs.vfs.tree import Attr, Caller, NeverThere, OpenFile, SetAttr
 from aspenfs.views.forge.area import Area, User
 from aspenfs.views.forge.arrivals import Arrivals
-from aspenfs.views.forge.layout import CONFIG, FAN_OUT, LASTING_DIRECTORIES, LOOSE_FILE, NEVER, PACK_FILE, TOP
+from aspenfs.views.forge.layout import (
+    CONFIG,
+    FAN_OUT,
+    LASTING_DIRECTORIES,
+    LOOSE_FILE,
+    NEVER,
+    PACK_FILE,
+    TOP,
+    VERDICT,
+)
 from aspenfs.views.forge.local import LocalDirectory, LocalFile, LocalOpen
 from aspenfs.views.forge.nodes import LASTING, Bytes, Kept, Node, Part, directory_attr, file_attr
+from aspenfs.views.forge.verdict import Verdict
 
 _RENAME_NOREPLACE: Final = 1
 _BY_GIT_ALONE: Final = "what is stored changes by git alone"
@@ -73,6 +84,21 @@ class StoredFile(Bare):
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         _check_reads(flags)
         return Part(self._content.read, self._start, self._size)
+
+
+class VerdictFile(Bare):
+    """Answers the hook of a push. No listing shows it."""
+
+    kept = LASTING
+
+    def __init__(self, area: Area) -> None:
+        self.area, self.key = area, (area.id, VERDICT)
+
+    def attr(self, ino: int) -> Attr:
+        return file_attr(ino, 0, self.area.time_ns, 0o666)
+
+    async def open(self, flags: int, caller: Caller) -> OpenFile:
+        return Verdict(self.area, self.area.who(User(caller.uid, caller.gid)))
 
 
 class OwnFile(Bare):
@@ -133,9 +159,11 @@ class Directory(Bare):
         ):
             await area.fresh()
             area.note_refs()
-            return self._packed(caller) if path == b"packed-refs" else self._ref(path)
+            return await self._packed(caller) if path == b"packed-refs" else self._ref(path)
         if path in LASTING_DIRECTORIES:
             return Directory(area, path)
+        if path == VERDICT:
+            return VerdictFile(area)
         if NEVER.fullmatch(path) or path.startswith(b"objects/tmp_objdir-"):  # only this kernel makes one
             raise NeverThere(path)
         if path == b"config":
@@ -145,13 +173,13 @@ class Directory(Bare):
             return Fixed(area, (path, text), text)
         return self._object(path, caller)
 
-    def _packed(self, caller: Caller | None) -> Node:
+    async def _packed(self, caller: Caller | None) -> Node:
         """The process that has locked it has it as it was then: what it writes is compared with that."""
         lock = self.area.local.file(b"packed-refs.lock")
         if lock is not None and caller is not None and caller.pid and lock.pid == caller.pid:
             return Fixed(self.area, lock, lock.packed)
-        refs = self.area.repository.refs
-        return Fixed(self.area, (b"packed-refs", refs.version), refs.packed)
+        found = await packed_refs(self.area.repository)
+        return Fixed(self.area, (b"packed-refs", found.version, len(found.content)), found.content)
 
     def _ref(self, path: bytes) -> Node:
         area = self.area
@@ -173,12 +201,13 @@ class Directory(Bare):
             content = repository.content(rows.LOOSE, bytes.fromhex((matched[1] + matched[2]).decode()))
             return StoredFile(area, path, content, Node.kept)
         elif matched := PACK_FILE.fullmatch(path):
-            name = bytes.fromhex(matched[1].decode())
+            given = bytes.fromhex(matched[1].decode())
+            name = area.pack_names.get(given) or given
             stored = repository.packs.get(name)
             # A retired pack stays for readers. A push that found it would discard its own copy.
             is_pushing = caller is not None and area.local.unfinished[caller.uid]
             if stored is not None and not (stored.retired_ns and is_pushing):
-                kept = Node.kept if stored.retired_ns else LASTING
+                kept = Node.kept if stored.retired_ns or name != given else LASTING
                 return StoredFile(area, path, repository.shelf.content(name, stored), kept)
         raise errors.NotFound(path)
 
@@ -220,9 +249,12 @@ class Directory(Bare):
     # --- changing ---
 
     async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[Node, OpenFile]:
-        file = await Arrivals(self.area, caller).create(self.below + name, mode, flags)
+        arrivals, path = Arrivals(self.area, caller), self.below + name
+        file = await arrivals.create(path, mode, flags)
         # Past the page cache, a write takes one request instead of three. Git opens a pack again to read it.
-        return OwnFile(self.area, file), LocalOpen(file, direct_io=True)
+        return OwnFile(self.area, file), LocalOpen(
+            file, direct_io=True, at_close=arrivals.check_of(path, file)
+        )
 
     async def mkdir(self, name: bytes, caller: Caller) -> Node:
         Arrivals(self.area, caller).make_directory(self.below + name)

@@ -7,6 +7,7 @@ from typing import Final
 # alternateRefsCommand: the only alternate is the repository itself, seen from the quarantine of a push.
 # Git has read those refs already, and would start `git for-each-ref` to read them again.
 # multiPackIndex: there is none, and each process would look for it.
+# The hook: see `verdict.py`. Gits without hooks in the configuration pass over it.
 # The timeouts, in ms: a lock is held during a commit, and all patches for a branch take the same one.
 CONFIG: Final = b"""\
 # Made by aspenfs. `aspen forge set` changes what can be changed.
@@ -40,7 +41,14 @@ CONFIG: Final = b"""\
 \tallowAnySHA1InWant = true
 [pack]
 \twriteReverseIndex = false
+[hook "forge"]
+\tevent = update
+\tcommand = "ask() { test -e hooks/verdict || return 0; \
+{ printf '%s %s %s' $PPID $1 $3 >&3; read -r reason <&3; } 3<>hooks/verdict; \
+test -z \\"$reason\\" && return; \
+printf 'error: failed to update ref: %s\\\\n' \\"$reason\\"; return 1; }; ask"
 """
+VERDICT: Final = b"hooks/verdict"
 PACK_FILE: Final = re.compile(rb"objects/pack/pack-([0-9a-f]{40})\.(pack|idx)")
 LOOSE_FILE: Final = re.compile(rb"objects/([0-9a-f]{2})/([0-9a-f]{38})")
 FAN_OUT: Final = re.compile(rb"objects/[0-9a-f]{2}")

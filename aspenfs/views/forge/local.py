@@ -7,7 +7,7 @@ opened, never to its name: another process may have a new lock by then.
 
 import posixpath
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final, Protocol
 
 from aspenfs import errors
@@ -111,12 +111,18 @@ Local = LocalFile | LocalDirectory
 
 
 class LocalOpen(OpenFile):
-    """A descriptor."""
+    """A descriptor. An error of `at_close` is that of close(2)."""
 
-    is_local = True
-
-    def __init__(self, file: LocalFile, *, direct_io: bool = False) -> None:
-        self.file, self.direct_io = file, direct_io
+    def __init__(
+        self,
+        file: LocalFile,
+        *,
+        direct_io: bool = False,
+        at_close: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self.file, self.direct_io, self._at_close = file, direct_io, at_close
+        self.needs_flush = at_close is not None
+        self.is_local = not self.needs_flush
         self.keep_cache = False  # a writer has bypassed the pages
         file.open += 1
 
@@ -129,6 +135,10 @@ class LocalOpen(OpenFile):
         self.file.check_change(offset + len(data))
         self.file.spool.write(self.file.size if self.appends else offset, data)
         return len(data)
+
+    async def flush(self, thread: int = 0) -> None:
+        if self._at_close is not None:
+            await self._at_close()
 
     async def sync(self, data_only: bool) -> None:
         self.file.is_synced = True
@@ -158,6 +168,12 @@ class Locals:
     def file(self, path: bytes) -> LocalFile | None:
         found = self._known.get(path)
         return found if isinstance(found, LocalFile) else None
+
+    def files_of(self, pid: int) -> Iterator[tuple[bytes, LocalFile]]:
+        """Yields the files that a process has made, with their paths."""
+        for path, local in self._known.items():
+            if local.pid == pid and isinstance(local, LocalFile):
+                yield path, local
 
     def names(self, path: bytes) -> set[bytes]:
         return self._below.get(path, set())

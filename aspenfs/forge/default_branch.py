@@ -1,0 +1,50 @@
+"""The default branch of a repository for which nobody has chosen one: the first branch that is pushed.
+
+A push may bring its branches one by one, in any order. So for a short time after the first one, `main` or
+`master` still takes its place. Not here: the transaction that changes HEAD (`changing.py`).
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from aspenfs.forge.names import HEADS
+from aspenfs.forge.packed import SYMBOLIC
+from aspenfs.forge.policy import Settings
+from aspenfs.forge.ports import RefChange, Who
+from aspenfs.forge.repository import Repository
+from aspenfs.forge.requirements import rules_of
+
+DEFAULT_BRANCH: Final = "main"
+PROVISIONAL_NS: Final = 3600 * 1_000_000_000  # a first push of thousands of branches by path ends in time
+_USUAL: Final = (HEADS + DEFAULT_BRANCH.encode(), HEADS + b"master")  # the preferred one first
+
+
+def adopt(
+    repository: Repository, changes: Sequence[RefChange], who: Who, now_ns: int
+) -> tuple[RefChange, Settings] | None:
+    """Returns the change of HEAD and the settings that go with these changes of refs, if HEAD has to move."""
+    settings, head = repository.settings, repository.refs.get(b"HEAD") or b""
+    current = head.removeprefix(SYMBOLIC)
+    is_first = current == _USUAL[0] and not any(repository.refs.below(HEADS))
+    is_provisional = current not in _USUAL and settings.branch_adopted_ns > max(0, now_ns - PROVISIONAL_NS)
+    if settings.is_branch_chosen or not (is_first or is_provisional):
+        return None
+    created = [
+        name
+        for name, old, new in changes
+        if name.startswith(HEADS) and old is None and new is not None and not new.startswith(SYMBOLIC)
+    ]
+    if settings.rules and not settings.may_administer(who):  # a writer leads no clone past the rules
+        created = [name for name in created if name == _USUAL[0] or rules_of(repository, settings, name)]
+    candidates = [name for name in _USUAL if name in created] + (created if is_first else [])
+    if not candidates or candidates[0] == current:
+        return None
+    return RefChange(b"HEAD", head, SYMBOLIC + candidates[0]), replace(settings, branch_adopted_ns=now_ns)
+
+
+def choose(repository: Repository) -> Settings | None:
+    """Returns the settings that go with a user's own change of HEAD, if `adopt` could otherwise undo it."""
+    settings = repository.settings
+    is_open = settings.branch_adopted_ns or not any(repository.refs.below(HEADS))
+    return replace(settings, is_branch_chosen=True) if is_open and not settings.is_branch_chosen else None
