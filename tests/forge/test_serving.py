@@ -19,8 +19,10 @@ from aspenfs.runtime.forge.copies import Copies
 from aspenfs.runtime.forge.host import GitHost
 from aspenfs.runtime.forge.pages.section import site
 from aspenfs.runtime.forge.service import Service
+from aspenfs.runtime.forge.smart.exchange import Exchange
 from aspenfs.runtime.forge.smart.routing import routes
-from aspenfs.runtime.http.client import Peer
+from aspenfs.runtime.http.client import Client, Peer
+from aspenfs.runtime.http.worker import Worker
 from aspenfs.runtime.methods.forge import forge_commands
 from aspenfs.runtime.pages.renderers import Renderers
 from aspenfs.views.forge.people import People
@@ -269,6 +271,35 @@ async def test_a_slow_push_keeps_its_connection_alive(
         answer = await served("/forge/r.git/git-receive-pack", push_of(team, pack_of()))
     assert answer.startswith("200 0005\1")
     assert "ok refs/heads/new" in answer
+
+
+@pytest.mark.parametrize(("service", "cause"), [("receive", "ok refs/heads/new"), ("upload", "paused")])
+@in_team
+async def test_only_a_push_may_be_silent_for_long(team: Team, tmp_path, monkeypatch, service, cause):
+    served, (near, far) = Served(team, tmp_path, monkeypatch), trio.socket.socketpair()
+    client, answer = trio.SocketStream(near), b""
+    body = push_of(team, pack_of())
+    head = f"POST /forge/r.git/git-{service}-pack HTTP/1.1\r\nHost: h\r\nContent-Length: {len(body)}\r\n"
+    is_reading, read = trio.Event(), Exchange.read
+
+    async def note_read(exchange, size):
+        is_reading.set()
+        return await read(exchange, size)
+
+    monkeypatch.setattr(Exchange, "read", note_read)
+    monkeypatch.setattr("aspenfs.runtime.http.worker.HTTP_PAUSE_S", 0.01)
+    async with client, trio.open_nursery() as nursery:
+        worker = Worker(routes(served.service))
+        nursery.start_soon(worker.serve, Client(trio.SocketStream(far), Peer(uid=0, gid=0)))
+        await client.send_all(f"{head}Connection: close\r\n\r\n".encode() + body[:-10])
+        await is_reading.wait()
+        if service == "receive":
+            await trio.sleep(0.3)  # thirty times the pause of other requests
+            await client.send_all(body[-10:])
+        async for piece in client:
+            answer += piece
+        await client.send_eof()
+    assert cause.encode() in answer
 
 
 @in_team

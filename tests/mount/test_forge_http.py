@@ -135,6 +135,70 @@ def test_a_contributor_is_told_the_number_of_the_patch(server: Server, ann: str,
     assert refs(server, url)["refs/patches/1/head"] == tip
 
 
+def test_a_mirror_is_pushed_back_and_options_for_other_servers_are_ignored(
+    server: Server, ann: str, work: Path
+) -> None:
+    url = server.url(server.create(), ann)
+    server.git(work, "push", url, "main~:refs/heads/main")
+    printed = server.git(work, "push", "-o", "ci.skip", url, "main:refs/for/main")
+    assert all(text in printed for text in ("patch 1 opened", "ignored push options: ci.skip"))
+    before = refs(server, url)
+    server.git(work, "clone", "--mirror", url, "mirror")
+    server.git(work / "mirror", "push", "--mirror", "--atomic")
+    assert "belongs to a patch" in server.git(work, "push", url, "main~:refs/patches/1/head", fails=True)
+    assert refs(server, url) == before
+
+
+def test_every_kind_of_ref_arrives_as_by_path(server: Server, ann: str, work: Path) -> None:
+    git(work, "tag", "-m", "of a tree", "tree", "main^{tree}")
+    git(work, "tag", "-m", "of a tag", "nested", "tree")
+    blob = git(work, "hash-object", "-w", "--stdin", stdin=b"a key")
+    others = ("notes/commits", "pull/1/head", f"replace/{'1' * 40}", "heads/alias", "heads/dangling")
+    pushed = ["tree", "nested", f"{blob}:refs/tags/key", *(f"main:refs/{name}" for name in others)]
+    found = []
+    for is_http in (False, True):
+        name = server.create()
+        bare, url = server.mount.mountpoint / f"forge/{name}.git", server.url(name, ann)
+        git(work, "push", str(bare), "main~:refs/heads/main")
+        git(bare, "symbolic-ref", "refs/heads/alias", "refs/heads/main")
+        git(bare, "symbolic-ref", "refs/heads/dangling", "refs/heads/new")
+        server.git(work, "push", url if is_http else str(bare), *pushed)
+        found.append(server.git(work, "ls-remote", "--symref", url))
+    assert found[0] == found[1]
+    tip = commit(work, "f", "more")
+    assert "another value" in server.git(work, "push", url, "main", "+main~2:alias", fails=True)
+    server.git(work, "push", url, "+main~:main", "+main~:alias")
+    server.git(work, "push", url, "main", ":alias")
+    assert (refs(server, url).get("refs/heads/alias"), refs(server, url)["refs/heads/main"]) == (None, tip)
+
+
+def test_a_first_push_says_what_became_of_the_default_branch(server: Server, ann: str, work: Path) -> None:
+    url = server.url(server.create(), ann)
+    assert "default branch is now master" in server.git(work, "push", url, "main:dev", "main:master")
+    server.git(work, "clone", url, "clone")
+    assert (work / "clone/f").exists()
+    chosen = server.url(server.create(branch="trunk"), ann)
+    assert "default branch trunk does not exist" in server.git(work, "push", chosen, "main")
+
+
+def test_git_lfs_is_told_that_it_is_not_supported(server: Server, ann: str) -> None:
+    for path, body in (("objects/batch", b"{}"), ("locks/verify", b"{}"), ("locks", None)):
+        status, text = server.ask(f"{server.create()}.git/info/lfs/{path}", ann, body)
+        assert status == 501
+        assert "LFS is not supported" in json.loads(text)["message"]
+
+
+def test_pages_show_the_newest_tag_and_name_a_guessed_encoding(server: Server, ann: str, work: Path) -> None:
+    name = server.create()
+    (work / "README").write_bytes("\u041f\u0440\u0438\u0432\u0435\u0442\n".encode("cp1251"))
+    commit(work, "f", "caf\u00e9\n")
+    server.git(work, "push", server.url(name, ann), "main", *(f"main:refs/tags/v{n}" for n in range(60)))
+    for page in ("", "/-/tags"):
+        assert "/tree/v59" in server.ask(name + page, ann)[1]
+    for page, count in (("", 1), ("/-/tree/main/README", 1), ("/-/commit/main", 1), ("/-/tree/main/f", 0)):
+        assert server.ask(name + page, ann)[1].count("not UTF-8") == count, page
+
+
 def test_over_100_mb_go_both_ways_and_a_client_that_leaves_frees_its_copy(
     server: Server, ann: str, work: Path
 ) -> None:

@@ -4,13 +4,14 @@ Belongs here: deadlines, and the end of a connection. Not here: HTTP (`worker.py
 """
 
 import os
+import socket
 import ssl
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 import trio
 
-from aspenfs.limits import HTTP_HANDSHAKE_S, HTTP_LINGER_S, HTTP_SEND_BYTES, HTTP_SEND_S
+from aspenfs.limits import HTTP_HANDSHAKE_S, HTTP_LINGER_S, HTTP_PAUSE_S, HTTP_SEND_BYTES, HTTP_SEND_S
 
 _RECEIVE_BYTES: Final = 1 << 16
 
@@ -32,6 +33,7 @@ class Client:
         self.answering = 0
         self.used_s = trio.current_time()  # when it was last sent something
         self.is_secured = False
+        self._is_kept_alive = False
         self._stream: trio.SocketStream | trio.SSLStream[trio.SocketStream] = stream
         self._plain = stream
         self._turn = trio.Lock()
@@ -44,6 +46,15 @@ class Client:
             self._stream, self.is_secured = stream, True
             return
         raise trio.BrokenResourceError("no handshake")
+
+    def keep_alive(self) -> None:
+        """Has TCP probe the client while it is silent, so that a read fails once its host has gone away."""
+        if self.peer.remote and not self._is_kept_alive:
+            self._is_kept_alive = True
+            with suppress(OSError):  # the connection has ended, which the next read reports
+                self._plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                self._plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, HTTP_PAUSE_S)
+                self._plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, HTTP_PAUSE_S)
 
     async def read(self) -> bytes:
         """The next bytes, none at the end. BrokenResourceError, ClosedResourceError."""

@@ -37,12 +37,19 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 _REQUESTS_MAX: Final = 1_000_000  # on one connection; hypercorn wants a number
+_LONG_PAUSE: Final = "aspenfs.pause_s"  # a key of the scope
 
 
 def client_of(scope: Scope) -> Client:
     """Whose request it is."""
     client: Client = scope["state"]["client"]
     return client
+
+
+def allow_pauses(scope: Scope, pause_s: float) -> None:
+    """Lets the body of a request pause for so long. Its connection gives way to no other one meanwhile, so
+    the caller has authenticated the client and bounds the number of such requests."""
+    scope[_LONG_PAUSE] = pause_s
 
 
 class Worker:
@@ -74,15 +81,18 @@ class Worker:
             nonlocal is_complete
             if is_complete:
                 return await receive()  # that it has gone away
-            client.answering -= 1
+            gives_way = _LONG_PAUSE not in scope
+            if not gives_way:
+                client.keep_alive()
+            client.answering -= gives_way
             try:
-                with trio.move_on_after(HTTP_PAUSE_S):
+                with trio.move_on_after(scope.get(_LONG_PAUSE, HTTP_PAUSE_S)):
                     message = await receive()
                     is_complete = not message.get("more_body", False)
                     return message
                 return {"type": "http.disconnect"}
             finally:
-                client.answering += 1
+                client.answering += gives_way
 
         client.answering += 1
         try:

@@ -8,6 +8,7 @@ from starlette.responses import PlainTextResponse, Response
 
 from aspenfs import errors
 from aspenfs.forge.names import HEADS
+from aspenfs.forge.tags import newest_tags
 from aspenfs.forge.texts import TEXT_BYTES_MAX
 from aspenfs.limits import MIB
 from aspenfs.runtime.forge.pages.files import INERT, located
@@ -25,7 +26,7 @@ async def log(place: Place) -> Page:
     found = await place.history.log(at.commit, ROWS + 1, skip=(page - 1) * ROWS, path=at.path)
     shown = [summary(one) for one in found[:ROWS]]
     return place.page(
-        "log.html", "log", commits=shown, page=page, has_more=len(found) > ROWS, **located(place, at)
+        "log.html", "log", commits=shown, page=page, has_more=len(found) > ROWS, **await located(place, at)
     )
 
 
@@ -98,9 +99,10 @@ async def raw_diff(place: Place, old: bytes | None, new: bytes) -> Response:
 
 
 async def refs(prefix: bytes, place: Place) -> Page:
-    """Branches or tags by name, the default branch first."""
+    """Branches by name, the default branch first; or tags, the newest first."""
     wanted, page = place.visit.query.get("q", "").strip().encode().lower(), place.visit.page_number
-    names, default = list(place.repository.refs.below(prefix)), place.default_ref
+    repository, default = place.repository, place.default_ref
+    names = list(repository.refs.below(prefix) if prefix == HEADS else await newest_tags(repository))
     if wanted:
         names = [name for name in names if wanted in name[len(prefix) :].lower()]
     if default in names:

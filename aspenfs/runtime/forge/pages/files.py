@@ -12,8 +12,9 @@ from starlette.types import Receive, Scope, Send
 
 from aspenfs import errors
 from aspenfs.forge.history import Entry
-from aspenfs.forge.names import HEADS, TAGS
+from aspenfs.forge.names import HEADS
 from aspenfs.forge.objects import Reader
+from aspenfs.forge.tags import newest_tags
 from aspenfs.limits import KIB, MIB
 from aspenfs.runtime.forge.pages.place import Place, Position, summary
 from aspenfs.runtime.pages.visit import Page
@@ -38,12 +39,12 @@ _IMAGES: Final = {
 INERT: Final = {"content-security-policy": "default-src 'none'; style-src 'unsafe-inline'; sandbox"}
 
 
-def located(place: Place, at: Position) -> dict[str, Any]:
+async def located(place: Place, at: Position) -> dict[str, Any]:
     """The values for the path and the menu of refs above a page."""
-    refs = place.repository.refs
+    tags = await newest_tags(place.repository)
     menu = {
-        title: [place.revision_of(name) for name in islice(refs.below(prefix), _MENU_REFS)]
-        for title, prefix in (("branches", HEADS), ("tags", TAGS))
+        title: [place.revision_of(name) for name in islice(names, _MENU_REFS)]
+        for title, names in (("branches", place.repository.refs.below(HEADS)), ("tags", tags))
     }
     return {"revision": at.revision, "path": at.path, "commit": summary(at.commit), "refs": menu}
 
@@ -56,7 +57,7 @@ async def tree(place: Place) -> Page:
     entry = await place.history.entry(at.commit, at.path)
     if not entry.is_directory:
         return place.page(
-            "file.html", "code", file=await _file(place, entry), blame=None, **located(place, at)
+            "file.html", "code", file=await _file(place, entry), blame=None, **await located(place, at)
         )
     entries, page = await place.history.entries(entry.id), place.visit.page_number
     shown = sorted(
@@ -65,7 +66,7 @@ async def tree(place: Place) -> Page:
     return place.page(
         "directory.html", "code", entries=[(one.name, _kind(one)) for one in shown], page=page,
         has_more=len(entries) > page * ENTRIES, readme=await _readme(place, entries),
-        **located(place, at),
+        **await located(place, at),
     )  # fmt: skip
 
 
@@ -122,7 +123,7 @@ async def blame(place: Place) -> Page:
         commits[identity] = summary(await place.history.commit(identity))
         await trio.lowlevel.checkpoint()
     origins = [commits[line.commit] for line in lines]
-    return place.page("file.html", "code", file=file, blame=origins, **located(place, at))
+    return place.page("file.html", "code", file=file, blame=origins, **await located(place, at))
 
 
 async def raw(place: Place) -> Response:

@@ -13,24 +13,35 @@ from aspenfs.runtime.pages.filters import text
 from aspenfs.runtime.pages.markup import Budget, highlight
 
 DIFF_LINES_MAX: Final = 20_000
+_UTF16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _HUNK: Final = re.compile(rb"@@ -(\d+)(?:,\d+)? \+(\d+)")
 _MODES: Final = {b"100644": "file", b"100755": "executable", b"120000": "link", b"160000": "submodule"}
 
 
 def decoded(content: bytes | None) -> str | None:
     """None for what is no text. Unlike a configuration file, a file in another encoding is still shown."""
-    if content is not None and content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+    if content is not None and content.startswith(_UTF16_MARKS):
         content = content.decode("utf-16", "replace").encode()
     if content is None or b"\0" in content[:8000]:  # as git decides
         return None
     return _lenient(content.removeprefix(codecs.BOM_UTF8))
 
 
-def _lenient(data: bytes) -> str:
+def is_guessed(content: bytes) -> bool:
+    """Whether `decoded` has to guess the encoding of a text."""
+    return not content.startswith(_UTF16_MARKS) and not _is_utf8(content)
+
+
+def _is_utf8(data: bytes) -> bool:
     try:
-        return data.decode()
+        data.decode()
     except UnicodeDecodeError:
-        return data.decode("cp1252", "replace")
+        return False
+    return True
+
+
+def _lenient(data: bytes) -> str:
+    return data.decode("utf-8" if _is_utf8(data) else "cp1252", "replace")
 
 
 class Row(NamedTuple):
@@ -62,6 +73,9 @@ def diff_files(diff: bytes, budget: Budget) -> tuple[list[FileDiff], bool]:
         file = _header(*header.split(b"\n"))
         for hunk in hunks:
             file.rows += _rows(hunk.split(b"\n"), text(file.path), budget)
+        # Git may cut the heading of a hunk within a character.
+        if not all(_is_utf8(hunk.partition(b"\n")[2]) for hunk in hunks):
+            file.notes.append("not UTF-8, shown as Windows-1252")
         found.append(file)
     return found, bool(rest)
 
@@ -121,4 +135,9 @@ def _rows(lines: Sequence[bytes], name: str, budget: Budget) -> Iterator[Row]:
             yield Row("hunk", 0, 0, line)
 
 
-FILTERS: Final = {"decoded": decoded, "diff_files": diff_files, "shell": shlex.quote}
+FILTERS: Final = {
+    "decoded": decoded,
+    "diff_files": diff_files,
+    "is_guessed": is_guessed,
+    "shell": shlex.quote,
+}

@@ -45,9 +45,9 @@ class Exchange:
             return data
         raise errors.InvalidArgument("the body of the request did not come in time")
 
-    async def drop_rest(self, bytes_max: int = HTTP_DROPPED_BYTES_MAX) -> None:
+    async def drop_rest(self, bytes_max: int = HTTP_DROPPED_BYTES_MAX, timeout_s: int = HTTP_JSON_S) -> None:
         """A client that is still sending reads no refusal."""
-        with trio.move_on_after(HTTP_JSON_S), suppress(errors.InvalidArgument):
+        with trio.move_on_after(timeout_s), suppress(errors.InvalidArgument):
             while bytes_max > 0 and (piece := await self._raw()):
                 bytes_max -= len(piece)
 

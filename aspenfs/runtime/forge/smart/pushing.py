@@ -1,7 +1,7 @@
 """A push, from its commands to its report. This stands in for `git receive-pack`, whose refs are files."""
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import trio
@@ -10,22 +10,25 @@ from aspenfs import errors
 from aspenfs.forge import pkt_line
 from aspenfs.forge.changing import CHANGES_MAX, change_refs
 from aspenfs.forge.items import Pushed
-from aspenfs.forge.names import FOR, PATCHES, check_ref, shown
+from aspenfs.forge.names import FOR, HEADS, PATCHES, check_ref, shown
 from aspenfs.forge.packed import SYMBOLIC
 from aspenfs.forge.ports import RefChange, Who
+from aspenfs.forge.proposing import OPTIONS, is_known
 from aspenfs.forge.repository import Repository
-from aspenfs.forge.requirements import rules_of
-from aspenfs.runtime.forge.processes import Turns
+from aspenfs.forge.requirements import followed, rules_of
+from aspenfs.runtime.forge.processes import LONG_S, Turns
 from aspenfs.runtime.forge.service import Service
 from aspenfs.runtime.forge.smart.commands import Commands
 from aspenfs.runtime.forge.smart.exchange import Exchange, reason
 from aspenfs.runtime.forge.smart.quarantine import PACK_BYTES_MAX, Quarantine
 from aspenfs.runtime.forge.tokens import Visitor
+from aspenfs.runtime.http.worker import allow_pauses
 
 log = logging.getLogger(__name__)
 
 SERVICE: Final = "git-receive-pack"
 PUSHES_MAX: Final = 8
+PUSH_PAUSE_S: Final = 3600  # git sends nothing while it counts objects, finds deltas or compresses one file
 KEEPALIVE_S: Final = 5  # proxies close a silent connection
 _LINES_AT_ONCE: Final = 1_000
 _CAPABILITIES: Final = (
@@ -44,8 +47,8 @@ class Pushing:
         # Refs of patches appear without names, so that `git push --mirror` does not try to delete them.
         refs = [
             b"%b %b" % (value, b".have" if name.startswith(PATCHES) else name)
-            for name, value in repository.refs.known.items()
-            if name != b"HEAD" and not value.startswith(SYMBOLIC)
+            for name in repository.refs.known
+            if name != b"HEAD" and (value := _resolve(repository, name))
         ] or [pkt_line.NO_OBJECT + b" capabilities^{}"]
         refs[0] += b"\0" + _CAPABILITIES
         await exchange.begin(f"application/x-{SERVICE}-advertisement")
@@ -58,7 +61,14 @@ class Pushing:
     async def answer(self, exchange: Exchange, visitor: Visitor, repository: Repository) -> None:
         push = _Push(self._service, exchange, visitor, repository)
         async with self._turns.take():
+            allow_pauses(exchange.request.scope, PUSH_PAUSE_S)
             await push.run()
+
+
+def _resolve(repository: Repository, name: bytes) -> bytes | None:
+    """Returns the id that a ref leads to, through symbolic refs."""
+    value = repository.refs.get(followed(repository, name)[-1])
+    return None if value is None or value.startswith(SYMBOLIC) else value
 
 
 def _pusher(visitor: Visitor, repository: Repository) -> Who:
@@ -80,7 +90,10 @@ class _Push:
         self._commands = Commands()
         self._results: dict[bytes, str] = {}  # by ref: the reason of its refusal; "" once it is committed
         self._patches: list[Pushed] = []
+        self._aliases: dict[bytes, bytes] = {}  # pushed symbolic refs, and the refs that change for them
+        self._followed: set[bytes] = set()  # those of the latter that the client has not named
         self._is_received = False
+        self._head = repository.refs.get(b"HEAD")
 
     async def run(self) -> None:
         done = trio.Event()
@@ -95,13 +108,14 @@ class _Push:
         if refused := [(name, cause) for name, cause in self._results.items() if cause]:
             log.info("push refused repository=%s who=%s refs=%d first=%s: %s", self._name, self._who.name,
                      len(refused), reason(shown(refused[0][0])), refused[0][1])  # fmt: skip
-        await self._exchange.drop_rest(PACK_BYTES_MAX)
+        await self._exchange.drop_rest(PACK_BYTES_MAX, LONG_S)
         await self._report()
 
     async def _attempt(self) -> errors.AspenError | None:
         """The error that refuses all refs without a result."""
         try:
             await self._commands.read(self._exchange)
+            self._follow_symbolic_refs()
             await self._screen()
             changes = self._undecided()
             if tips := {change.new for change in changes if change.new is not None}:
@@ -114,19 +128,42 @@ class _Push:
             return error
         return None
 
+    def _follow_symbolic_refs(self) -> None:
+        """As in git, a push to a symbolic ref changes the ref behind it. A deletion removes the alias."""
+        repository, changes = self._repository, self._commands.changes
+        for name in sorted(repository.refs.symbolic & changes.keys() - {b"HEAD"}):
+            change, target = changes[name], followed(repository, name)[-1]
+            if change.new is None:
+                if change.old == _resolve(repository, name):
+                    changes[name] = change._replace(old=repository.refs.get(name))
+            elif target not in changes:
+                changes[target], self._aliases[name] = change._replace(name=target), target
+                self._followed.add(target)
+            elif changes[target] == change._replace(name=target):
+                self._aliases[name] = target
+            else:
+                self._refuse([change], f"it stands for {shown(target)}, which this push gives another value")
+
     async def _screen(self) -> None:
         """Refuses what can be refused before any object is stored. `change_refs` has the last word."""
         changes = self._undecided()
-        if self._has(b"atomic") and len(changes) > CHANGES_MAX:
+        if self._has(b"atomic") and sum(not self._is_kept_patch_ref(one) for one in changes) > CHANGES_MAX:
             raise errors.TxnTooLarge(f"--atomic takes {CHANGES_MAX} refs at most: push fewer, or without it")
         for change in changes:
             try:
                 self._check(change)
+                if self._is_kept_patch_ref(change):
+                    self._results[change.name] = ""
             except errors.AspenError as error:
                 self._refuse([change], error)
             await self._repository.chunks.yield_to_loop()
-        if self._results and self._has(b"atomic"):
+        if any(self._results.values()) and self._has(b"atomic"):
             raise errors.NotPermitted("another ref of this atomic push was refused")
+
+    def _is_kept_patch_ref(self, change: RefChange) -> bool:
+        """Whether it repeats a patch's ref. These are not advertised, so a mirror pushes them all back."""
+        name, _, new = change
+        return name.startswith(PATCHES) and new is not None and new == self._repository.refs.get(name)
 
     def _check(self, change: RefChange) -> None:
         repository, name = self._repository, check_ref(change.name)
@@ -136,7 +173,7 @@ class _Push:
             )
         if name.startswith(FOR):
             self._visitor.author(repository)
-        else:
+        elif not self._is_kept_patch_ref(change):
             settings = repository.settings
             settings.check_change(name, self._who, rules_of(repository, settings, name))
 
@@ -175,7 +212,8 @@ class _Push:
         return capability in self._commands.capabilities
 
     def _undecided(self) -> list[RefChange]:
-        return [change for name, change in self._commands.changes.items() if name not in self._results]
+        changes = self._commands.changes
+        return [changes[name] for name in changes if name not in self._results and name not in self._aliases]
 
     def _refuse(self, changes: Iterable[RefChange], cause: object) -> None:
         self._results.update(dict.fromkeys((change.name for change in changes), reason(cause)))
@@ -198,22 +236,37 @@ class _Push:
             await self._write(pkt_line.band(pkt_line.DATA, data) if has_bands else data)
             await trio.lowlevel.checkpoint()
 
-        notes = "".join(map(self._note, self._patches)) if has_bands else ""
+        notes = "".join(f"{reason(note)}\n" for note in self._notes()) if has_bands else ""
         await self._write(pkt_line.band(pkt_line.PROGRESS, notes.encode()))
         if self._has(b"report-status"):
             await status(_lines([b"unpack ok"]))  # a bad pack is each ref's reason
-            results = list(self._results.items())
+            names = [name for name in self._commands.changes if name not in self._followed]
+            results = [(name, self._results[self._aliases.get(name, name)]) for name in names]
             for at in range(0, len(results), _LINES_AT_ONCE):
                 await status(_lines(_status(*result) for result in results[at : at + _LINES_AT_ONCE]))
             await status(pkt_line.FLUSH)
         await self._exchange.end(pkt_line.FLUSH if has_bands else b"")
+
+    def _notes(self) -> Iterator[str]:
+        """Yields the lines that git prints after `remote:`."""
+        yield from map(self._note, self._patches)
+        unknown = [option.partition("=")[0] for option in self._commands.options if not is_known(option)]
+        if unknown and self._patches:
+            yield f"ignored push options: {', '.join(unknown)}; those of a patch are {', '.join(OPTIONS)}"
+        head = self._repository.refs.get(b"HEAD") or b""
+        branch = shown(head.removeprefix(SYMBOLIC + HEADS))
+        advice = f"`aspen forge set {self._name} --branch NAME` chooses another"
+        if head != self._head:
+            yield f"the default branch is now {branch}: {advice}"
+        elif any(self._repository.refs.below(HEADS)) and not _resolve(self._repository, b"HEAD"):
+            yield f"the default branch {branch} does not exist, so clones check nothing out: {advice}"
 
     def _note(self, pushed: Pushed) -> str:
         request = self._exchange.request
         note = f"patch {pushed.number} {pushed.action} (revision {pushed.revision})"
         if request.client and request.client.host and (host := request.headers.get("host")):
             note += f": {request.scope['scheme']}://{host}/forge/{self._name}/-/patches/{pushed.number}"
-        return reason(note) + "\n"
+        return note
 
     async def _write(self, data: bytes) -> None:
         if not self._exchange.is_begun:

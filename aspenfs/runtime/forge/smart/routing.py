@@ -1,5 +1,6 @@
 """The routes below /forge/<repo>.git/: who asks, which repository, and errors as statuses."""
 
+import json
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -19,6 +20,7 @@ Handler = Callable[[Exchange, tokens.Visitor, Repository], Awaitable[None]]
 
 _BASE: Final = "/forge/{name:path}"  # with ".git" or without
 _CHALLENGE: Final = (b"www-authenticate", b'Basic realm="aspenfs: a token is the password"')
+_NO_LFS: Final = "Git LFS is not supported by this server: set lfs.url to another store of large files"
 # Where it differs from Vault's API. Git forgets a stored password after a 401, so only a bad token gets one.
 _STATUS: Final = (
     (errors.AccessDenied, 401),
@@ -48,6 +50,7 @@ def routes(service: Service) -> list[BaseRoute]:
             _Route(f"{_BASE}/{name}", _Endpoint(service, server.answer), methods=["POST"])
             for name, server in servers.items()
         ),
+        _Route(_BASE + ".git/info/lfs/{rest:path}", _NoLfs()),
         _Route(_BASE + ".git/checks/{commit}", _Endpoint(service, checks.answer), methods=["GET", "POST"]),
     ]
 
@@ -57,6 +60,16 @@ class _Route(Route):
 
     def matches(self, scope: Scope) -> tuple[Match, Scope]:
         return (Match.NONE, {}) if "/-/" in scope["path"] else super().matches(scope)
+
+
+class _NoLfs:
+    """Answers every request of git-lfs in the form that it prints. The answer names no repository."""
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        exchange = Exchange(scope, receive, send)
+        await exchange.drop_rest()
+        await exchange.begin("application/vnd.git-lfs+json", 501)
+        await exchange.end(json.dumps({"message": _NO_LFS}).encode())
 
 
 class _Endpoint:
