@@ -5,10 +5,11 @@ is `secrets/core.py`.
 """
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Protocol
 from urllib.parse import parse_qsl, unquote_to_bytes
 
+import trio
 from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.responses import Response as HTTPResponse
@@ -36,6 +37,7 @@ _OPERATIONS: Final = {
     "DELETE": Operation.DELETE,
 }
 _WRITES: Final = (Operation.UPDATE, Operation.PATCH)
+_WITH_SHARES: Final = ("sys/init", "sys/rekey/update")  # their answers have the only copy
 _MERGE_PATCH: Final = "application/merge-patch+json"
 _OCSP: Final = "application/ocsp-request"
 _OCSP_CHARS_MIN: Final = 64  # of a request in base64; what is shorter is a path
@@ -77,10 +79,33 @@ class Vault:
         body = await self._bodies.receive(receive)  # also where none belongs: else the connection has to end
         headers = Headers(scope=scope)
         operation, path, data = _question(scope, headers, body)
-        response = await self._core.request(
-            _credentials(scope, headers), operation, path, data, wrap_ttl_s=_wrap_ttl_s(headers)
-        )
-        return envelope.of_response(operation, path, response)
+
+        async def answer() -> HTTPResponse:
+            response = await self._core.request(
+                _credentials(scope, headers), operation, path, data, wrap_ttl_s=_wrap_ttl_s(headers)
+            )
+            return envelope.of_response(operation, path, response)
+
+        hands_out_shares = operation in _WRITES and path in _WITH_SHARES
+        return await (_unless_gone(receive, answer) if hands_out_shares else answer())
+
+
+async def _unless_gone(receive: Receive, answer: Callable[[], Awaitable[HTTPResponse]]) -> HTTPResponse:
+    """Cancels the request when its client leaves: shares that nobody receives must not come into force."""
+    found = envelope.of_refusal(400, "the request was given up because the client closed its connection")
+    async with trio.open_nursery() as nursery:
+
+        async def watch() -> None:
+            await receive()  # after the body, only the end of the connection comes
+            nursery.cancel_scope.cancel()
+
+        nursery.start_soon(watch)
+        try:
+            found = await answer()
+        except AspenError as error:
+            found = envelope.of_error(error)
+        nursery.cancel_scope.cancel()
+    return found
 
 
 def _question(scope: Scope, headers: Headers, body: bytes) -> tuple[Operation, str, JSON]:

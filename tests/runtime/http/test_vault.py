@@ -1,10 +1,12 @@
 """Vault's API in front of a core that remembers what it was asked: requests in, answers out."""
 
 import os
+import threading
 import time
 from typing import Any
 
 import pytest
+import trio
 
 from aspenfs import errors
 from aspenfs.limits import HTTP_JSON_BYTES_MAX
@@ -324,3 +326,25 @@ def test_no_answer_is_kept_by_caches() -> None:
 
 def test_an_empty_path_is_not_found() -> None:
     assert refused("GET", "/v1//") == (404, "")
+
+
+@pytest.mark.parametrize("path", ["sys/init", "sys/rekey/update"])
+def test_a_request_for_shares_ends_when_its_client_leaves(path: str) -> None:
+    begun, ended = threading.Event(), threading.Event()
+
+    class Slow(Echo):
+        async def request(self, *arguments: Any, **named: Any) -> Any:
+            begun.set()
+            try:
+                await trio.sleep_forever()
+            finally:
+                ended.set()
+
+    with vault(Slow()) as server:
+        with server.connect() as connection:
+            connection.sendall(f"PUT /v1/{path} HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n".encode())
+            assert begun.wait(20)
+        assert ended.wait(20)
+    assert asked("PUT", f"/v1/{path}", {}) == (Operation.UPDATE, path, {})
+    with vault(Echo(errors.Sealed())) as server:
+        assert server.ask("PUT", f"/v1/{path}", {})[0] == 503
