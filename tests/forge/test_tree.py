@@ -235,6 +235,23 @@ async def test_a_draft_can_be_cut_and_renamed_until_it_is_saved(team: Team, tmp_
 
 
 @in_team
+async def test_no_text_is_committed_after_a_refused_write(team: Team, tmp_path: Path) -> None:
+    paths = Paths(team, tmp_path)
+    await team.tracker.open_issue(ANN, "title")
+    await paths.create(DRAFT, b"good")
+    await paths.rename(DRAFT, BODY)
+    await paths.create(DRAFT)
+    for path in (BODY, DRAFT):
+        file = await paths.open(path, os.O_WRONLY | os.O_TRUNC)
+        with pytest.raises(errors.TooLarge):
+            await file.write(await file.write(0, b"beginning"), b"x" * (2 << 20))
+        await file.release()
+    with pytest.raises(errors.NotPermitted, match="write it again"):
+        await paths.rename(DRAFT, BODY)
+    assert team.tracker.body(1) == "good"
+
+
+@in_team
 async def test_drafts_and_open_files_of_a_user_are_bounded(team: Team, tmp_path: Path) -> None:
     paths = Paths(team, tmp_path)
     for number in range(DRAFTS_MAX + 1):

@@ -13,11 +13,11 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.secrets.age.keys import text_of
 from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
-from aspenfs.views.forge.editing import Buffer, FieldFile, resize
+from aspenfs.views.forge.editing import CountedFile, FieldFile
 from aspenfs.views.forge.fields import Field
 from aspenfs.views.forge.nodes import Node
 from aspenfs.views.forge.shown import UNCACHED, Shown, View
-from aspenfs.views.forge.workspace import DRAFT_BYTES_MAX, Draft
+from aspenfs.views.forge.workspace import Draft
 
 _TEMPORARY: Final = re.compile(rb"[.#].*|.*(~|\.bak|\.tmp(\.\w+)*|___jb_\w+)", re.DOTALL)
 _MKSTEMP: Final = os.O_RDWR | os.O_EXCL
@@ -92,7 +92,7 @@ class Desk(Shown):
         is_temporary = _TEMPORARY.fullmatch(new_name)
         if isinstance(source, FieldFile) and target.key == self.key and is_temporary:
             # An editor moves the file aside before it writes it anew. The field stays.
-            self._new_draft(new_name, caller).content.extend(source.field.read().encode())
+            self._new_draft(new_name, caller).buffer.append(source.field.read().encode())
         elif not isinstance(source, DraftFile) or not isinstance(target, Desk):
             raise errors.NotPermitted("only temporary files can be renamed here")
         elif is_temporary:
@@ -114,7 +114,7 @@ class Desk(Shown):
                 raise errors.ReadOnly(f"{os.fsdecode(name)!r} cannot be written")
             who, base = self.view.who(caller), draft.bases.get(file.key, file.base_for(caller))
             file.field.check(who)
-            await file.field.store(who, text_of(bytes(draft.content)), base)
+            await file.field.store(who, text_of(draft.buffer.whole_for_rename()), base)
             draft.is_saved = True
 
 
@@ -128,21 +128,21 @@ class DraftFile(Shown):
 
     @property
     def size(self) -> int:
-        return len(self.draft.content)
+        return len(self.draft.buffer)
 
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         if flags & os.O_TRUNC:
-            self.draft.content.clear()
+            self.draft.buffer.resize(0)
         return OpenDraft(self.view, self.draft)
 
     async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
         if wanted.size is not None:
-            resize(self.draft.content, wanted.size, DRAFT_BYTES_MAX)
+            self.draft.buffer.resize(wanted.size)
 
 
-class OpenDraft(Buffer):
+class OpenDraft(CountedFile):
     def __init__(self, view: View, draft: Draft) -> None:
-        super().__init__(view, draft.uid, draft.content, DRAFT_BYTES_MAX)
+        super().__init__(view, draft.uid, draft.buffer)
         self._draft = draft
 
     async def write(
@@ -150,5 +150,4 @@ class OpenDraft(Buffer):
     ) -> int:
         if self._draft.is_saved:
             raise errors.Stale("the file was committed when it was renamed: open it again")
-        self.put(offset, data)
-        return len(data)
+        return await super().write(offset, data)

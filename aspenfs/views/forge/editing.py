@@ -12,7 +12,8 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.forge.plan import attempts
 from aspenfs.secrets.age.keys import text_of
-from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
+from aspenfs.vfs.tree import Attr, Caller, SetAttr
+from aspenfs.views.buffer import Buffer, BufferedFile
 from aspenfs.views.forge.fields import Field
 from aspenfs.views.forge.shown import UNCACHED, Shown, View
 from aspenfs.views.secrets.places import same_process
@@ -20,30 +21,13 @@ from aspenfs.views.secrets.places import same_process
 _OWN: Final = "own"  # the key of an open file's base
 
 
-def resize(content: bytearray, size: int, bytes_max: int) -> None:
-    if size > bytes_max:
-        raise errors.TooLarge(f"this file has {bytes_max} bytes at most")
-    content[size:] = bytes(max(0, size - len(content)))
+class CountedFile(BufferedFile):
+    """An open file that counts for its user's limit."""
 
-
-class Buffer(OpenFile):
-    """An open file whose bytes are in memory."""
-
-    direct_io = True
-    keep_cache = False
-    needs_flush = True
-
-    def __init__(self, view: View, uid: int, content: bytearray, bytes_max: int) -> None:
-        self.view, self.uid, self.content, self.bytes_max = view, uid, content, bytes_max
+    def __init__(self, view: View, uid: int, buffer: Buffer, *, is_changed: bool = False) -> None:
+        super().__init__(buffer, is_changed=is_changed)
+        self.view, self.uid = view, uid
         view.workspace.opened(uid)
-
-    async def read(self, offset: int, size: int) -> bytes:
-        return bytes(self.content[offset : offset + size])
-
-    def put(self, offset: int, data: bytes) -> None:
-        start = len(self.content) if self.appends else offset
-        resize(self.content, max(len(self.content), start + len(data)), self.bytes_max)
-        self.content[start : start + len(data)] = data
 
     async def release(self) -> None:
         self.view.workspace.closed(self.uid)
@@ -99,18 +83,18 @@ class FieldFile(Shown):
         if wanted.size is None:
             return
         if own := [edit for edit in self.edits if edit.writes and edit.is_of(caller)]:
-            own[-1].truncate(wanted.size)
+            own[-1].resize(wanted.size)
             return
         await self.enter(caller)
         edit = await self.open(os.O_WRONLY, caller)
         try:
-            edit.truncate(wanted.size)
+            edit.resize(wanted.size)
             await edit.commit()
         finally:
             await edit.release()
 
 
-class Edit(Buffer):
+class Edit(CountedFile):
     """An open `FieldFile`."""
 
     def __init__(self, file: FieldFile, flags: int, caller: Caller, bases: dict[Hashable, str]) -> None:
@@ -118,14 +102,13 @@ class Edit(Buffer):
         self.writes = self.needs_flush = flags & os.O_ACCMODE != os.O_RDONLY
         self._file, self._who, self._pid, self._bases = file, file.view.who(caller), caller.pid, bases
         bases.setdefault(_OWN, field.base())
-        self._is_changed = self.writes and bool(flags & os.O_TRUNC)
+        truncates = self.writes and bool(flags & os.O_TRUNC)
         self._is_released = False
-        self._refusal: errors.AspenError | None = None  # of a write: the text has a gap
         self._line: str | None = None  # the one that was stored last
-        content = b"" if self._is_changed else field.read().encode()
-        self._only_appends = bool(flags & os.O_APPEND) and not (self._is_changed or field.is_line)
+        content = b"" if truncates else field.read().encode()
+        self._only_appends = bool(flags & os.O_APPEND) and not (truncates or field.is_line)
         self._stored_bytes = len(content)
-        super().__init__(file.view, caller.uid, bytearray(content), field.bytes_max)
+        super().__init__(file.view, caller.uid, Buffer(content, field.bytes_max), is_changed=truncates)
         file.edits.append(self)
 
     @property
@@ -140,63 +123,61 @@ class Edit(Buffer):
     ) -> int:
         is_line = self._file.field.is_line
         if is_line and not offset and not self.appends:
-            self.content.clear()
-            self._refusal = self._line = None
+            self.buffer.resize(0)
+            self._line = None
         with self.view.explaining(self.uid):
-            if self._refusal is not None:
-                raise self._refusal
             try:
-                self.put(offset, data)
-                _check_start_of_text(bytes(self.content))
-                self._is_changed = True
+                await super().write(offset, data)
+                _check_start_of_text(self.buffer.whole())
                 if is_line:
                     await self.commit()
             except errors.AspenError as error:
-                self._refusal = error
+                self.buffer.refuse(error)
                 raise
         return len(data)
 
-    def truncate(self, size: int) -> None:
-        resize(self.content, size, self.bytes_max)
-        self._is_changed, self._only_appends = True, False
+    def resize(self, size: int) -> None:
+        super().resize(size)
+        self._only_appends = False
 
     async def commit(self) -> None:
+        if self.buffer or self._file.field.may_be_empty:
+            await super().commit()
+
+    async def store(self, content: bytes) -> None:
         field = self._file.field
-        if not self._is_changed or self._refusal or not (self.content or field.may_be_empty):
-            return
-        self._is_changed = False
         with self.view.changing(self.uid):
             for _ in attempts("the text"):
                 try:
-                    return await self._store()
+                    return await self._store_once(content)
                 except errors.Stale:
-                    if not self.content and not field.read():
+                    if not content and not field.read():
                         return  # see `settle`
                     if not self._only_appends:
                         raise
                     # `>>` relies on no former text, and a shell would drop the refusal.
-                    self._bases[_OWN], theirs = field.base(), field.read().encode()
-                    self.content[: self._stored_bytes] = theirs
-                    self._stored_bytes = len(theirs)
+                    theirs = field.read().encode()
+                    content = theirs + self.buffer.whole()[self._stored_bytes :]
+                    self.buffer.resize(0)
+                    self.buffer.append(content)
+                    self._bases[_OWN], self._stored_bytes = field.base(), len(theirs)
 
-    async def _store(self) -> None:
-        field, text, size = self._file.field, text_of(bytes(self.content)), len(self.content)
+    async def _store_once(self, content: bytes) -> None:
+        field, text = self._file.field, text_of(content)
         if text.strip() != self._line:  # a newline that comes by itself repeats no command
             self._bases[_OWN] = await field.store(self._who, text, self.base)
-            self._line, self._stored_bytes = text.strip() if field.is_line else None, size
+            self._line, self._stored_bytes = text.strip() if field.is_line else None, len(content)
 
     async def flush(self, thread: int = 0) -> None:
         """A shell closes a copy of the descriptor before it writes, and each child closes its own."""
-        if self.content and same_process(thread, self._pid):
+        if self.buffer and same_process(thread, self._pid):
             await self.commit()
-
-    async def sync(self, data_only: bool) -> None:
-        await self.commit()
 
     async def settle(self) -> None:
         """Before another open: close(2) does not wait for `release`, which commits an emptied text."""
         field = self._file.field
-        if self._is_released and self.writes and field.may_be_empty and not self.content:
+        is_emptied = self.writes and self.buffer.is_whole and not self.buffer
+        if self._is_released and is_emptied and field.may_be_empty:
             with suppress(errors.AspenError):  # Stale: `release` was faster
                 await field.store(self._who, "", self.base)
 

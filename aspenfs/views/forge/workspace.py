@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from aspenfs import errors
 from aspenfs.forge.forge import Forge
 from aspenfs.limits import MIB
+from aspenfs.views.buffer import Buffer
 from aspenfs.views.forge.nodes import Node
 
 DRAFTS_MAX: Final = 32  # of one user; then the oldest one goes
@@ -28,7 +29,7 @@ class Draft:
     pid: int
     time_ns: int
     bases: dict[Hashable, str]
-    content: bytearray = field(default_factory=bytearray)
+    buffer: Buffer = field(default_factory=lambda: Buffer(b"", DRAFT_BYTES_MAX))
     is_saved: bool = False  # it was renamed onto a field
 
 
