@@ -66,18 +66,21 @@ def burst(world: World, rng: random.Random) -> None:
 
 
 def trickle(world: World, rng: random.Random) -> None:
-    """Small files arrive slowly, are removed all at once, and the nightly check runs; three times."""
-    node, size = rng.choice(world.nodes), rng.randint(400, 900)
-    for count in (rng.randint(200, 300), rng.randint(400, 500), rng.randint(700, 900)):
+    """Small files arrive slowly, are removed all at once, and the nightly check runs; more each time."""
+    # With `nowsync` a removal comes in large commits, even on a slow machine.
+    node = rng.choice([node for node in world.nodes if node.is_nowsync] or world.nodes)
+    size, count = rng.randint(500, 1500), rng.randint(60, 80)
+    for _ in range(8):
+        count += count // 3  # the state outgrows the pages that the last removal has freed
         spool = node.mountpoint / "files" / "spool"
         spool.mkdir()
         for number in range(count):
             (spool / f"{number:06}").write_bytes(rng.randbytes(size))
             if number % 10 == 0:
                 time.sleep(0.08)
-        time.sleep(2)
+        time.sleep(1)
         node.sh("rm -r files/spool", timeout_s=PATIENCE_S)
-        time.sleep(2)
+        time.sleep(1)
         world.check()
 
 
