@@ -83,7 +83,7 @@ class Directories:
         if self._paths.covers(tree):
             given = self._paths.given
             return [
-                attr and (base | attr[0], given((inode, name), base | attr[0], kept), attr)
+                attr and (base | attr[0], given((inode, name), base | attr[0], attr.mode, kept), attr)
                 for name, attr in zip(names, attributes, strict=True)
             ]
         return [None if attr is None else (base | attr[0], kept, attr) for attr in attributes]

@@ -121,7 +121,8 @@ class FileSystem:
             return inode, UNCACHED, attr
         inode, timeouts, attr = self._entry(tree, attr)
         if self.paths.covers(tree) and attr.ino != tree.root:
-            timeouts = self.paths.given((parent, name), inode, timeouts, caller.pid if caller else None)
+            thread = caller.pid if caller else None
+            timeouts = self.paths.given((parent, name), inode, attr.mode, timeouts, thread)
         return inode, timeouts, attr
 
     async def _lookup_local(
@@ -168,7 +169,8 @@ class FileSystem:
         elif not tree.entry_is(parent, name, attr.ino):
             timeouts = UNCACHED
         if self.paths.covers(tree):
-            timeouts = self.paths.given((self.inodes.inode_of(tree, parent), name), inode, timeouts)
+            above = self.inodes.inode_of(tree, parent)
+            timeouts = self.paths.given((above, name), inode, attr.mode, timeouts)
         return inode, timeouts, attr
 
     def _changing(self, caller: Caller | None, operation: Callable[[], Awaitable[Result]], *names: Name,
@@ -227,9 +229,12 @@ class FileSystem:
 
     async def readlink(self, inode: int, caller: Caller | None = None) -> bytes:
         tree, ino = self.inodes.locate(inode)
-        if caller is None or not self.paths.covers(tree):
+        try:
             return await tree.readlink(ino)
-        return await self.paths.follow(inode, caller, partial(tree.readlink, ino))
+        except errors.Stale:
+            if caller is not None and self.paths.covers(tree):
+                self.paths.note_refused(caller)
+            raise
 
     async def mknod(
         self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller

@@ -9,6 +9,7 @@ The rule, its races and its limits: docs/design/coherence.md, "Calls by path". N
 only shorten the time in which the kernel uses such a name (`coherence.py`).
 """
 
+import stat
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
@@ -16,7 +17,7 @@ from typing import Final, TypeVar
 from aspenfs import errors
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, STALE, CacheTimeouts, Coherence
 from aspenfs.vfs.inodes import Inodes
-from aspenfs.vfs.tree import Caller, Step, Tree
+from aspenfs.vfs.tree import Attr, Caller, Step, Tree
 
 Name = tuple[int, bytes]  # a directory, and a name in it
 Result = TypeVar("Result")
@@ -41,7 +42,7 @@ class _Thread:
     """What is known of the system call that a thread is in. The kernel does not report where one ends."""
 
     tick: int
-    symlinks: tuple[int, ...] = ()  # that it has read
+    symlinks: tuple[int, ...] = ()  # that it has looked up
     refused_at: int | None = None  # if it is repeating a call: the number of the last change before that
     renewed: set[Name] = field(default_factory=set)  # the names that it has looked up since
     absent: Name | None = None  # the last of these, if it did not exist: only making it can follow
@@ -64,14 +65,19 @@ class Paths:
     # --- what the kernel caches ---
 
     def given(
-        self, name: Name, inode: int, timeouts: CacheTimeouts, thread: int | None = None
+        self, name: Name, inode: int, mode: int, timeouts: CacheTimeouts, thread: int | None = None
     ) -> CacheTimeouts:
         """Records an entry of a reply, and returns its timeouts. `thread`: it answers that one's LOOKUP.
 
         A name gets no timeout if other nodes keep changing it, or if it renews a refused walk. So it cannot
-        become outdated between a refusal and the repeated call."""
+        become outdated between a refusal and the repeated call. Nor does a symbolic link get one: the kernel
+        caches its target, so no request would show that a walk has used it."""
         now = self._record(name, inode)
         is_cached = name not in now.contended and name not in self._periods[1].contended
+        if stat.S_ISLNK(mode):
+            is_cached = False
+            if thread is not None:
+                self._note_symlink(inode, thread)
         state = None if thread is None else self._threads.get(thread)
         if state is not None and state.refused_at is not None:
             if state.absent not in (None, name):  # that walk has ended, so this is another call
@@ -87,6 +93,13 @@ class Paths:
         if timeouts.entry_timeout_s:
             now.cached.add(name)
         return timeouts
+
+    def _note_symlink(self, inode: int, thread: int) -> None:
+        """The thread's next request may have come through the directory of this link."""
+        state = self._threads.setdefault(thread, _Thread(self._ticks))
+        state.tick = self._ticks
+        if inode not in state.symlinks:
+            state.symlinks = (*state.symlinks[1 - _SYMLINKS_MAX :], inode)
 
     def entry_of(self, name: Name) -> int | None:
         """The inode that the kernel was given last for a name."""
@@ -178,37 +191,26 @@ class Paths:
                 raise errors.Stale(f"another host has changed {outdated[0][1]!r}")
             return await operation()
         except errors.Stale:  # also that of the tree, because the kernel repeats a call only once
-            self._refuse(caller)
-            raise
-
-    async def follow(self, symlink: int, caller: Caller, read: Callable[[], Awaitable[bytes]]) -> bytes:
-        """Reads a symbolic link. The thread's next request may have come through the name of that link."""
-        state = self._threads.setdefault(caller.pid, _Thread(self._ticks))
-        state.tick = self._ticks
-        if symlink not in state.symlinks:
-            state.symlinks = (*state.symlinks[1 - _SYMLINKS_MAX :], symlink)
-        try:
-            return await read()
-        except errors.Stale:
-            self._refuse(caller)
+            self.note_refused(caller)
             raise
 
     async def check_absent(self, name: Name, caller: Caller) -> None:
-        """Before a LOOKUP reports that a name does not exist. Stale if a name on the way to its directory
-        leads to another inode by now: the name may exist below that one."""
+        """Before a LOOKUP reports that a name does not exist. Stale if the walk may have come through an
+        outdated name, and the name exists where the path leads now. That condition is narrow because mkdir(2)
+        and its like do not repeat their last lookup."""
         state = self._threads.get(caller.pid)
-        outdated = await self._outdated_steps([name[0]], state, None)
-        replaced = [step for step in outdated if await self._leads_elsewhere(step)]
-        if replaced and not self._is_renewed(state, replaced, [name]):
-            self._refuse(caller)
-            raise errors.Stale(f"another host has replaced {replaced[0][1]!r}")
+        outdated = await self._outdated_steps([name[0]], None, None)
+        if outdated and not self._is_renewed(state, outdated, [name]) and await self._exists_elsewhere(name):
+            self.note_refused(caller)
+            raise errors.Stale(f"another host has replaced {outdated[0][1]!r}")
         if state is not None and state.refused_at is not None and caller.pid:
             if state.absent in (None, name):
                 state.absent = name
             else:
                 state.refused_at = None
 
-    def _refuse(self, caller: Caller) -> None:
+    def note_refused(self, caller: Caller) -> None:
+        """The caller's request gets ESTALE, so its next ones repeat the call."""
         self._threads[caller.pid] = _Thread(self._ticks, refused_at=self._changes)
 
     def _is_renewed(self, state: _Thread | None, outdated: Sequence[Step], names: Sequence[Name]) -> bool:
@@ -258,11 +260,25 @@ class Paths:
                     queue.append(parent)
         return steps
 
-    async def _leads_elsewhere(self, step: Step) -> bool:
-        tree, parent = self._inodes.locate(step[0])
+    async def _exists_elsewhere(self, name: Name) -> bool:
+        """Whether a recorded path to the name's directory now leads to another one that has the name."""
+        steps = self._steps([name[0]])
+        leads_to = {inode: {inode} for step in steps for inode in (step[0], step[2])}
+        for parent, part, child in reversed(steps):  # from the top down
+            for directory in list(leads_to[parent]):
+                if (attr := await self._look_up(directory, part)) is not None:
+                    if stat.S_ISLNK(attr.mode):
+                        return True  # only the kernel can follow it
+                    leads_to[child].add(self._inodes.inode_of(self._inodes.locate(parent)[0], attr.ino))
+        for directory in leads_to.get(name[0], set()) - {name[0]}:
+            if await self._look_up(directory, name[1]) is not None:
+                return True
+        return False
+
+    async def _look_up(self, directory: int, name: bytes) -> Attr | None:
+        tree, ino = self._inodes.locate(directory)
         try:
-            await self._coherence.before_lookup(tree, parent, step[1])
-            attr = await tree.lookup(parent, step[1])
+            await self._coherence.before_lookup(tree, ino, name)
+            return await tree.lookup(ino, name)
         except (errors.NotFound, errors.NotADirectory, errors.Stale):
-            return False
-        return self._inodes.inode_of(tree, attr.ino) != step[2]
+            return None

@@ -221,7 +221,7 @@ def test_timeouts_fall_when_others_come_and_rise_when_they_have_gone() -> None:
         assert not fs.refresh_membership()
         hosts.alone = False
         assert fs.refresh_membership()
-        assert set(a.coherence.timeouts(a.tree)) == {SHARED_TIMEOUT_S}
+        assert a.coherence.timeouts(a.tree) == (SHARED_TIMEOUT_S, SHARED_TIMEOUT_S, 0)
         assert a.noted.all == 1
         assert not fs.refresh_membership()
         hosts.alone = True
@@ -355,7 +355,7 @@ def test_of_names_the_kernel_is_told_what_it_may_know() -> None:
         await b.caught_up()
         assert b.noted.names == []
 
-    with_mounts(test)
+    with_mounts(test, STALE)  # the only mode in which the kernel caches that a name is absent
 
 
 def test_a_directory_that_the_kernel_does_not_know_holds_no_names_there() -> None:
