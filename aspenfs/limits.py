@@ -46,7 +46,6 @@ BLOB_OPEN_FILES_MAX = 64  # handles of sealed segments kept open
 
 # --- requests to an object store ---
 BUCKET_PATIENCE_S = 30.0  # a request is retried for so long, which outlasts a restart of the store
-BUCKET_BYTES_PER_S_MIN = 128 * KIB  # a transfer that makes progress gets extra time at this rate
 BUCKET_RETRY_AFTER_S_MAX = 60.0  # one wrong header must not stop all requests for hours
 BUCKET_PUTS_MAX = 8  # uploads at once, each with a thread and a connection
 BUCKET_REQUESTS_MAX = 16  # other requests at once

@@ -22,16 +22,15 @@ DELEGATIONS: Final = 3  # a node may hold inodes, and change them ahead of the l
 OBJECTS: Final = 3  # chunks may be in an object store, and on no node
 QUOTAS: Final = 3  # inodes carry the tag of a quota, and changes count in its usage
 TRASH: Final = 3  # removed files are kept without a name
-CURRENT_NAMES: Final = 4  # calls by path never act on a name that another host has changed before
-BOUNDED_HISTORY: Final = 4  # history is bounded in bytes, and compacted when space is short
+SAFE_PASSES: Final = 4  # no member loses sealed rows by a rotation during its pass
 
-KNOWN: Final = CURRENT_NAMES  # the highest one that this release knows
+KNOWN: Final = SAFE_PASSES  # the highest one that this release knows
 
 # What holds as long as a cluster is below a level, for people: behind "until then".
 MISSING: Final[Mapping[int, str]] = {
     SHARED_LOCKS: "flock and fcntl locks hold between the processes of one mount only",
     DELEGATIONS: "files are slower: followers ask the leader before reads, and changes wait for a commit",
-    CURRENT_NAMES: "a name that another host has just changed may lead to its former file",
+    SAFE_PASSES: "sys/rotate is refused while the secrets are being sealed with the previous key",
 }
 
 
