@@ -181,6 +181,9 @@ def test_a_chunk_that_is_not_here_comes_from_another_node(tmp_path: Path) -> Non
             def poll_room(self) -> bool:
                 return True
 
+            def room_bytes(self) -> int:
+                return 0
+
             def is_pinned(self, digest: bytes) -> bool:
                 return False
 
