@@ -162,7 +162,12 @@ class SealedStorage:
         compares = [compare_mod_revision(self._key(path), EQUAL, at) for path, at in (expected or {}).items()]
         while True:
             guards = self._keys.guards  # of the keyring whose term seals: no await before that is read
-            operations = await self._sealed(changes)
+            try:
+                operations = await self._sealed(changes)
+            except errors.Corrupt:  # a keyring without that term may have been loaded meanwhile
+                if await self._has_new_keyring(guards):
+                    continue
+                raise
             result = await self._store.txn([*compares, *guards], operations)
             if result.succeeded:
                 await self._store.committed(result.revision)  # which returns a later one if there is one

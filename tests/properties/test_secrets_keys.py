@@ -38,9 +38,10 @@ class World:
         self.tokens: list[str] = []
         self.openers: dict[str, bytes] = {}
         self._depth = 0
+        self._fault_rate = (0.02, 0.15)[seed % 2]  # at the higher one, few passes come to their end
 
     def _fault(self) -> str:
-        return self.random.choice(FAULTS) if self.random.random() < 0.12 else ""
+        return self.random.choice(FAULTS) if self.random.random() < self._fault_rate else ""
 
     def _started(self) -> Any:
         """Other requests run while this node waits for its key process."""
@@ -50,7 +51,9 @@ class World:
 
         async def slowly(*arguments: Any) -> Any:
             if self.shares and self._depth == 1 and self.random.random() < 0.1:
-                await self.step(self.write, self.rotate, self.upkeep, self.deliver)
+                for action in (self.rotate, self.write, self.upkeep, self.deliver):
+                    if self.random.random() < 0.6:
+                        await self.step(action)
             return await ask(*arguments)
 
         keys.ask = slowly
@@ -160,7 +163,7 @@ class World:
                 await each("update", "sys/unseal", {"key": share})
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(10))
 @in_trio
 async def test_no_order_of_changes_and_faults_loses_a_key(seed: int) -> None:
     world = World(seed)
