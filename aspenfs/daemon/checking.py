@@ -7,8 +7,7 @@ Offline the log is verified by recovering from it, as the next mount would. Onli
 that appends to it has verified it when it started.
 """
 
-import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,21 +18,17 @@ from aspenfs import errors
 from aspenfs.blobs.store import BlobStore
 from aspenfs.daemon.lock import ENDING_S, StateLock
 from aspenfs.daemon.paths import StateDirectory
+from aspenfs.daemon.repair import repair_state
 from aspenfs.filesystem.check import Check, ChunksOf, Scannable, unnamed_blobs
-from aspenfs.filesystem.damaged import Place, places, replacements
+from aspenfs.filesystem.damaged import places
 from aspenfs.filesystem.layout import BLOB_PREFIX
 from aspenfs.filesystem.locations import has_chunks_of, location_in, needs_disks
 from aspenfs.filesystem.volume import NoReplicas, Replicas
-from aspenfs.kv.types import Record
 from aspenfs.runtime.control.command import Call
 from aspenfs.runtime.machine import identity, swap
 from aspenfs.runtime.machine.disk import RealDisk
-from aspenfs.runtime.machine.swap import STATE_DIRECTORY
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
-from aspenfs.runtime.objects.salvaging import rebuilt_rows
-from aspenfs.runtime.state import scrubbing
-from aspenfs.runtime.state.check import APPLIED_KEY, Summary
-from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.check import Summary
 from aspenfs.runtime.state.readers import Snapshot
 from aspenfs.runtime.store import salvage
 from aspenfs.runtime.store.node_store import NodeStore
@@ -76,12 +71,10 @@ def check_offline(
         except errors.IdentityLost as error:
             yield Finding("log", "", str(error))
             return
-        salvaged = False
         try:
             if repair:
-                for finding in _salvaged(directory.path, blobs):
-                    salvaged = True
-                    yield finding
+                for where, text in repair_state(directory.path, lambda: _opened(directory.path, blobs)):
+                    yield Finding("state", where, text, True, True)
             store = _opened(directory.path, blobs)
         except errors.StorageError as error:
             blobs.close()
@@ -93,9 +86,9 @@ def check_offline(
         finally:
             try:
                 store.close()
-                # Only now no start evaluates an entry again that may have named them. After a salvage they
-                # may be what is left of somebody's file.
-                blobs.delete(unnamed if not salvaged else [])
+                # Only now no start evaluates an entry again that may have named them. While a damaged state
+                # is kept, they may be what is left of somebody's file.
+                blobs.delete([] if salvage.kept_files(directory.path) else unnamed)
             finally:
                 blobs.close()
 
@@ -108,37 +101,6 @@ def _opened(path: Path, blobs: BlobStore) -> NodeStore:
         background=False,
         verify_entry=partial(has_chunks_of, blobs.has),
     )
-
-
-def _salvaged(path: Path, blobs: BlobStore) -> Iterator[Finding]:
-    """Gives damaged rows of the state up, if no other node has them; Corrupt if that can not be done."""
-    file = path / STATE_DIRECTORY / "data.mdb"
-    unreadable = ""
-    try:
-        seen = scrubbing.before_start(file.parent, math.inf)
-        if seen is None or not seen.damaged:
-            return
-        _opened(path, blobs).close()  # what the log has goes into the state as long as it can
-    except errors.Corrupt as error:
-        unreadable = str(error)
-    found = salvage.collect(file)
-    node = identity.read(path)
-    if node is None or not salvage.is_alone(found, node.node_id):
-        advice = "mount it: the state is fetched from another node; or remove this node and join again"
-        raise errors.Corrupt(str(file), 0, "other nodes have what is damaged here", advice)
-    named: dict[bytes, Place] = {}
-
-    def replaced(state: StateDb, lost: Sequence[bytes]) -> Sequence[tuple[bytes, Record]]:
-        with state.snapshot() as snapshot:
-            named.update(places(snapshot, lost))
-            revision = int.from_bytes(found.meta[APPLIED_KEY], "big")
-            return [*replacements(snapshot, lost, revision), *rebuilt_rows(snapshot, revision)]
-
-    salvage.rebuild(path, found, replaced)
-    if unreadable:
-        yield Finding("state", str(file), unreadable, True, True)
-    for place in named.values():
-        yield Finding("state", place.where or place.what, f"{place.what}: lost, and given up", True, True)
 
 
 def _verify_opened(

@@ -5,7 +5,8 @@ Belongs here: words and paths. Not here: how damage is found, and what is done a
 """
 
 import stat
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
+from itertools import chain
 from typing import Final, NamedTuple
 
 from aspenfs.errors import Corrupt
@@ -17,6 +18,7 @@ from aspenfs.kv.types import NO_ATTRIBUTES, Record, prefix_end
 
 _DEPTH_MAX: Final = 4096
 _NO_CHUNK: Final = bytes(32)
+_LOST_BYTES_MAX: Final = 1 << 31  # in one extent, whose length has 32 bits
 _MADE_ANEW: Final = frozenset(
     kind >> 12 for kind in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO, stat.S_IFSOCK)
 )
@@ -73,6 +75,21 @@ def places(state: Scannable, damaged: Collection[bytes]) -> dict[bytes, Place]:
     inodes = {_inode(key) for key in damaged if key[:3] in _OF_INODES or key[:3] == layout.DIRENT_PREFIX}
     paths = _paths(rows, inodes) if inodes else {}
     return {key: _place(key, paths) for key in damaged}
+
+
+def key_range(low: bytes, high: bytes | None) -> str:
+    """The keys of the store in [low, high), for people; `high` None is no end."""
+    if not low and high is None:
+        return "anywhere"
+    return f"from {_bound(low) if low else 'the first row'} to {_bound(high) if high else 'the last row'}"
+
+
+def _bound(key: bytes) -> str:
+    if key[:3] == layout.DIRENT_PREFIX:
+        return f"the name {_text(key[11:])!r} in inode {_inode(key)} of files/"
+    if key[:3] in _OF_INODES:
+        return f"{_OF_INODES[key[:3]]} of inode {_inode(key)} of files/"
+    return f"kv/{_text(key[2:80])}" if key.startswith(KEYS) else f"the row {key[:40]!r}"
 
 
 def _inode(key: bytes) -> int:
@@ -155,19 +172,38 @@ def replacements(state: Scannable, lost: Collection[bytes], revision: int) -> li
     root = layout.inode_key(layout.ROOT)
     if (has_names or root in lost) and state.get(root) is None:
         found[root] = _new_inode(state, layout.ROOT, DIRECTORY, layout.ROOT)
-    for key in lost:
-        if key.startswith(layout.EXTENT_PREFIX):
-            offset = int.from_bytes(key[11:19], "big")
-            record = state.get(layout.inode_key(_inode(key)))
-            value = record.value if record is not None else found.get(layout.inode_key(_inode(key)))
-            end = layout.unpack_inode(value).size if value is not None else 0
-            behind = next(state.scan(key, prefix_end(key[:11])), None)
-            if behind is not None:
-                end = int.from_bytes(behind[0][11:19], "big")
-            if end > offset:
-                gone = layout.Extent(offset, end - offset, None, 0, _NO_CHUNK)
-                found[key] = layout.pack_extent(gone)
+    starts: dict[int, list[int]] = {}  # of the lost extents whose keys are known
+    for key in sorted(lost):
+        if key.startswith(layout.EXTENT_PREFIX) and state.get(key) is None:
+            starts.setdefault(_inode(key), []).append(int.from_bytes(key[11:19], "big"))
+    stored = state.scan(layout.INODE_PREFIX, prefix_end(layout.INODE_PREFIX))
+    for key, value in chain(list(found.items()), ((key, record.value) for key, record in stored)):
+        if len(value) >= layout.INODE.size and stat.S_ISREG((inode := layout.unpack_inode(value)).mode):
+            for start, end in _losses(state, _inode(key), inode, starts.get(_inode(key), ())):
+                found.update(_lost_bytes(_inode(key), start, end))
     return [(key, Record(value, revision, revision, 1, 0, 0, NO_ATTRIBUTES)) for key, value in found.items()]
+
+
+def _losses(state: Scannable, ino: int, inode: layout.Inode, starts: Sequence[int]) -> list[tuple[int, int]]:
+    """The ranges of a file that are lost: from each of `starts` to the next extent. If the inode counts more
+    bytes than that explains, any hole may be a lost extent."""
+    prefix = layout.EXTENT_PREFIX + pack_u64(ino)
+    holes, end, missing = [], 0, inode.allocated
+    for key, record in state.scan(prefix, prefix_end(prefix)):
+        extent = layout.unpack_extent(key, record.value)
+        if end < extent.offset:
+            holes.append((end, extent.offset))
+        end, missing = max(end, extent.offset + extent.length), missing - extent.length
+    holes.append((end, inode.size))
+    named = [(min(at for at in starts if start <= at), stop) for start, stop in holes
+             if any(start <= at < stop for at in starts)]  # fmt: skip
+    return named if sum(stop - start for start, stop in named) >= missing else holes
+
+
+def _lost_bytes(ino: int, start: int, end: int) -> Iterator[tuple[bytes, bytes]]:
+    for offset in range(start, end, _LOST_BYTES_MAX):
+        gone = layout.Extent(offset, min(end - offset, _LOST_BYTES_MAX), None, 0, _NO_CHUNK)
+        yield layout.extent_key(ino, offset), layout.pack_extent(gone)
 
 
 def _new_inode(state: Scannable, inode: int, kind: int, parent: int) -> bytes:

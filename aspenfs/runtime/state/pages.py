@@ -20,7 +20,6 @@ import mmap
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -159,24 +158,6 @@ class Pages:
         found: list[int] = []
         self._walk(_Walk(self._head.free, note, numbers=True))
         return sorted(found)
-
-    def salvage(self) -> Iterator[_Entry]:
-        """Entries of every page that is not free and still looks like a leaf, whichever tree it belongs to,
-        and whether or not one leads to it. After `check_free`."""
-        free, nobody = bytes(self._used), _Walk(self._head.main, lambda _: None, numbers=False)
-        for number, is_free in enumerate(free):
-            if is_free:
-                continue
-            page = self._read(number)
-            found, _, flags, lower, _ = _PAGE.unpack_from(page)
-            if (found, flags) != (number, _LEAF):
-                continue
-            self._parent = number
-            for at in range(_PAGE.size, min(lower, self._page_bytes) - 1, 2):
-                place = int.from_bytes(page[at : at + 2], "little")
-                if place + _NODE.size <= self._page_bytes:
-                    with suppress(DamagedPage):
-                        yield from self._leaf(nobody, page, (place,))[0]
 
     # --- the head of the file ---
 

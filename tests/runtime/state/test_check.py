@@ -14,8 +14,8 @@ from aspenfs.kv import records
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.runtime.state.check import verify_file
 from aspenfs.runtime.state.database import StateDb
+from aspenfs.runtime.state.remains import collect
 from aspenfs.runtime.state.scrubbing import before_start
-from aspenfs.runtime.store import salvage
 from tests.runtime.state.old_state import compact
 
 FLIPS = int(os.environ.get("ASPEN_FLIPS", "150"))
@@ -49,10 +49,7 @@ def sound(tmp_path_factory: pytest.TempPathFactory) -> tuple[bytes, Items]:
 
 def check_salvage(file: Path, items: Items) -> bool:
     """Whether all but a page of it can be kept. Nothing that is kept may be wrong."""
-    try:
-        found = salvage.collect(file)
-    except Corrupt:
-        return False
+    found = collect(file)
     assert {key: records.unpack(value) for key, value in found.rows.items()}.items() <= items.items()
     return len(items) - len(found.rows) < 60
 

@@ -16,7 +16,7 @@ from aspenfs.runtime.state.damage import Damage
 from aspenfs.runtime.state.database import StateDb
 from aspenfs.runtime.state.longkeys import CHUNK
 from aspenfs.runtime.state.pages import Pages
-from aspenfs.runtime.store import salvage
+from aspenfs.runtime.state.remains import collect
 from tests.runtime.snapshots.snapshot_wire import META, record
 from tests.runtime.store.driver import until
 
@@ -61,32 +61,28 @@ def overwrite(file: Path, structure: str, offset: int, new: bytes) -> None:
         opened.write(new)
 
 
-@pytest.mark.parametrize(("structure", "offset", "new", "cause", "kept"), [
-    ("file", FREE_TREE, b"\x01", r"pages of \d+ bytes", None),
-    ("head", 16, b"\x00", "no head of a file", None),
-    ("head", MAIN_TREE + 4, b"\x01", "its first trees", None),
-    ("configuration", 0, b"?", "keeps about itself", None),
-    ("free list", 0, b"\xff", "list of free pages", 2),
-    ("root tree", -1, b"z", "'root' is missing", 2),
-    ("root tree", 4, b"\x01", "no tree of ours", 2),
-    ("root tree", ENTRIES, b"\x09", "it should have", 2),
-    ("root tree", ROOT, b"\xff", "beyond the end", 2),
-    ("root tree", ROOT, b"\x01", "which is in use", 2),
-    ("leaf", 0, b"\xff", "another page", 0),
-    ("leaf", 14, b"\xff\xff", "its head makes no sense", 2),
-    ("overflow", 12, b"\xff", "not the pages of a large value", 1),
+@pytest.mark.parametrize(("structure", "offset", "new", "cause"), [
+    ("file", FREE_TREE, b"\x01", r"pages of \d+ bytes"),
+    ("head", 16, b"\x00", "no head of a file"),
+    ("head", MAIN_TREE + 4, b"\x01", "its first trees"),
+    ("configuration", 0, b"?", "keeps about itself"),
+    ("free list", 0, b"\xff", "list of free pages"),
+    ("root tree", -1, b"z", "'root' is missing"),
+    ("root tree", 4, b"\x01", "no tree of ours"),
+    ("root tree", ENTRIES, b"\x09", "it should have"),
+    ("root tree", ROOT, b"\xff", "beyond the end"),
+    ("root tree", ROOT, b"\x01", "which is in use"),
+    ("leaf", 0, b"\xff", "another page"),
+    ("leaf", 14, b"\xff\xff", "its head makes no sense"),
+    ("overflow", 12, b"\xff", "not the pages of a large value"),
 ])  # fmt: skip
 def test_damage_is_named_and_salvage_keeps_the_intact_rows(
-    tmp_path: Path, file: Path, structure: str, offset: int, new: bytes, cause: str, kept: int | None
+    file: Path, structure: str, offset: int, new: bytes, cause: str
 ) -> None:
     overwrite(file, structure, offset, new)
-    with pytest.raises(Corrupt, match=cause) as caught:
+    with pytest.raises(Corrupt, match=cause):
         verify_file(str(file))
-    if kept is None:
-        with pytest.raises(Corrupt, match=cause):
-            salvage.quarantined(tmp_path, 1, caught.value)
-    else:
-        assert len(salvage.collect(file).rows) == kept
+    assert collect(file, uses_heads=structure != "head").rows.keys() == dict(ROWS).keys()
 
 
 def test_a_file_that_is_empty_or_unreadable_is_damage(tmp_path: Path) -> None:
@@ -139,7 +135,7 @@ def test_a_head_that_is_read_while_it_is_written_is_read_again(
         return [bytes(len(head)) for head in pages._heads()]
 
     monkeypatch.setattr(Pages, "_heads", torn_once)
-    assert len(salvage.collect(file).rows) == len(ROWS)
+    assert len(collect(file).rows) == len(ROWS)
 
 
 def test_salvage_invents_no_key_for_a_row_whose_beginning_is_lost(state: StateDb, file: Path) -> None:
@@ -147,7 +143,7 @@ def test_salvage_invents_no_key_for_a_row_whose_beginning_is_lost(state: StateDb
     state.apply([(key, record(b"long"))], 2)
     with state._env.begin(write=True, db=state._root) as txn:
         assert txn.delete(key[:CHUNK])
-    assert salvage.collect(file).rows.keys() == dict(ROWS).keys()
+    assert collect(file).rows.keys() == dict(ROWS).keys()
 
 
 def test_on_a_machine_with_another_page_layout_lmdb_reads_the_rows(
