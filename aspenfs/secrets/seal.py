@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
+from aspenfs.kv.levels import SAFE_PASSES
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import EQUAL, Compare, compare_mod_revision, delete, delete_range, put
 from aspenfs.seams import Clock, Entropy
@@ -28,7 +29,6 @@ from aspenfs.secrets.storage import ENTRIES, ENTRIES_END
 KEYRING: Final = b"s/c/keyring"
 REALM_BYTES: Final = 16
 ROW_KEYS_KEPT: Final = 4_096
-SAFE_PASSES: Final = 4  # the feature level from which no member loses rows by a rotation during its pass
 
 
 class Keys(Protocol):

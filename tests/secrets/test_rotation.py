@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
+from aspenfs.kv.levels import SAFE_PASSES
 from aspenfs.kv.types import put
-from aspenfs.secrets.seal import SAFE_PASSES
 from aspenfs.secrets.storage import ENTRIES
 from aspenfs.secrets.upkeep import Upkeep
 from tests.forge.hosted import in_trio
