@@ -47,6 +47,9 @@ class Locks:
         # that was opened before then may not write to the file.
         self.lost: dict[int, int] = {}
         self.times_lost = 0
+        # This node's exclusive locks: those that it holds, and lost ones that their owners have not released.
+        self._held: dict[int, Table] = {}
+        self._forfeited: dict[int, Table] = {}
 
     @property
     def _alone(self) -> bool:
@@ -69,8 +72,10 @@ class Locks:
                 if request.error is None:
                     if not request.wanted.ticket or await self._granted(ino, request, session):
                         await readable()
-                        return
-                    continue  # the session ended meanwhile, and the waiting request with it
+                        if self.session.created == session:
+                            self._note_granted(ino, wanted)
+                            return
+                    continue  # the session ended meanwhile, and the request with it
             except BaseException:
                 if not request.error:
                     self._enter(ino, request.undo())
@@ -109,6 +114,7 @@ class Locks:
         repeated in the background."""
         if self.may_have(ino):
             mine = partial(released, owner=self._own(owner), start=owner.start, end=owner.end)
+            self._update_forfeited(ino, mine)
             await self._do(ino, LockChange(mine))
 
     def closed(self, ino: int, owner: int) -> Signal | None:
@@ -129,6 +135,7 @@ class Locks:
         def without(table: Table) -> Table:
             return tuple(lock for lock in table if lock.ticket or not goes(lock))
 
+        self._update_forfeited(ino, without)
         if self._is_local(ino):
             self._keep(ino, without(self._table(ino)))
             return None
@@ -136,17 +143,21 @@ class Locks:
 
     def may_have(self, ino: int) -> bool:
         """Whether this node may have a lock on the file."""
-        return ino in self.volume.fences or ino in self._queues
+        return ino in self.volume.fences or ino in self._queues or ino in self._forfeited
 
     def blocking_lock(self, ino: int, wanted: Lock) -> Lock | None:
         """A lock that conflicts with `wanted` in this node's state. A lock of another node has pid 0, because
         its pid would name an unrelated local process. A lock whose release is queued counts as released."""
-        host, table = self.store.node_id, self._rows(ino).table
-        for change in self._queues.get(ino, ()):
-            table = change.foreseen(table)
+        host, table = self.store.node_id, self._foreseen(ino, self._rows(ino).table)
         for lock in holders(table, wanted._replace(host=host)):
             return lock if lock.host == host else lock._replace(pid=0)
         return None
+
+    def _foreseen(self, ino: int, table: Table) -> Table:
+        """A table without the locks whose release is queued."""
+        for change in self._queues.get(ino, ()):
+            table = change.foreseen(table)
+        return table
 
     # --- waiting ---
 
@@ -236,7 +247,43 @@ class Locks:
             self.times_lost += 1
             self.lost.update(dict.fromkeys(gone, self.times_lost))
             for ino in gone:
+                held = self._foreseen(ino, self._held.pop(ino, ()))
+                self._set_forfeited(ino, self._forfeited.get(ino, ()) + held)
                 self._enter(ino, LockChange())  # removes the fence; calls under way have their copy
+
+    def _note_granted(self, ino: int, wanted: Lock) -> None:
+        """A process has got a lock, so it no longer relies on those that it had lost."""
+        self._note_held(ino, self._rows(ino).table)  # another node may have granted it
+        owner = wanted.owner, wanted.is_flock
+        self._update_forfeited(
+            ino, lambda table: tuple(lock for lock in table if (lock.owner, lock.is_flock) != owner)
+        )
+
+    def _note_held(self, ino: int, table: Table) -> None:
+        own = self.store.node_id
+        if held := tuple(
+            lock for lock in table if lock.host == own and lock.is_exclusive and not lock.ticket
+        ):
+            self._held[ino] = held
+        else:
+            self._held.pop(ino, None)
+        self._update_forfeited(ino, tuple)
+
+    def _update_forfeited(self, ino: int, change: Callable[[Table], Table]) -> None:
+        if ino in self._forfeited:
+            self._set_forfeited(ino, change(self._forfeited[ino]))
+
+    def _set_forfeited(self, ino: int, table: Table) -> None:
+        """While a process relies on a lost lock, it or its children may write through any descriptor, as
+        under flock(1). So this node refuses all writes to the file, except under a new exclusive lock."""
+        if table:
+            self._forfeited[ino] = table
+        else:
+            self._forfeited.pop(ino, None)
+        if table and ino not in self._held:
+            self.volume.forfeited.add(ino)
+        else:
+            self.volume.forfeited.discard(ino)
 
     # --- the queue of a file ---
 
@@ -356,7 +403,7 @@ class Locks:
 
     def _is_local(self, ino: int) -> bool:
         """Whether a file's locks can change at once: all locks are in memory, and its queue is empty."""
-        return self._all_kept and self.store.alone and ino not in self._queues
+        return self._all_kept and self.store.alone and ino not in self._queues and ino not in self._forfeited
 
     def _table(self, ino: int) -> Table:
         return (self._kept or {}).get(ino, ())
@@ -377,6 +424,7 @@ class Locks:
             self.volume.fences[ino] = session
         else:
             self.volume.fences.pop(ino, None)
+        self._note_held(ino, table)
         self._wake_granted(ino)
 
     def _rows(self, ino: int) -> lock_rows.Rows:

@@ -98,6 +98,7 @@ class Volume:
         self._blocks: list[int] = []  # the last ids of blocks that are reserved and not begun
         # Files that this node has locks on -> the revision that made the session under which it has them.
         self.fences: dict[int, int] = {}
+        self.forfeited: set[int] = set()  # files that a process may still write under a lost lock
         # Chunks that were stored but that no accepted transaction names yet: they must not be collected.
         self.pinned: dict[bytes, int] = {}
         self.garbage = garbage or Garbage(store)
@@ -209,8 +210,8 @@ class Volume:
         return result
 
     def fence(self, ino: int) -> Fence:
-        """The fence of a call that begins now."""
-        return self.fences.get(ino)
+        """The fence of a call that begins now. That of a forfeited file never holds."""
+        return 0 if ino in self.forfeited else self.fences.get(ino)
 
     def fence_compares(self, ino: int, fence: Fence) -> list[Compare]:
         """Compares that hold as long as the session of `fence` lasts. A call that began without a lock gets

@@ -80,6 +80,80 @@ def test_a_write_that_follows_a_run_keeps_its_fence_while_it_waits() -> None:
     run(test)
 
 
+@pytest.mark.parametrize("end", ["unlock", "close", "release", "lock", "unlock while cut off"])
+@pytest.mark.parametrize("tree", ["files", "kv"])
+def test_a_lost_lock_stops_new_descriptors_until_its_owner_gives_it_up(tree: str, end: str) -> None:
+    """As under `flock file command`, where the command opens the file by itself."""
+
+    async def test(hosts: Hosts) -> None:
+        a, b = some = [await hosts.host(node) for node in (1, 2)]
+        here, there = (
+            Mounted(KVTree(host.store, hosts.clock, locks=host.tree.locks)) if tree == "kv" else host.mounted
+            for host in some
+        )
+        ino = (await here.create(b"f", b"first")).ino
+        await hosts.everywhere()
+        theirs = (await there.stat(b"f")).ino
+
+        async def release_theirs() -> None:
+            await trio.sleep(1)
+            await there.tree.unlock(theirs, lock())
+
+        async def assert_refused() -> None:
+            with pytest.raises(errors.LockLost):
+                await here.append(b"f", b" late")
+            with pytest.raises(errors.LockLost):
+                await here.open(b"f", os.O_WRONLY | os.O_TRUNC)
+            with pytest.raises(errors.LockLost):
+                await here.set(b"f", SetAttr(size=0))
+
+        await there.tree.lock(theirs, lock(), waits=False)
+        await together(
+            lambda: here.tree.lock(ino, lock(), waits=True), release_theirs
+        )  # the other node grants
+        a.store.cut = True
+        await there.tree.lock(theirs, lock(), waits=True)
+        if end == "unlock while cut off":
+            await here.tree.unlock(ino, lock())
+        a.store.leap()
+        await trio.sleep(15)
+        if end == "unlock while cut off":
+            await release_theirs()
+        else:
+            await assert_refused()
+            await together(lambda: here.tree.lock(ino, lock(2), waits=True), assert_refused, release_theirs)
+            await here.set(b"f", SetAttr(size=5))  # under another process's new lock
+            await here.tree.unlock(ino, lock(2))
+            await assert_refused()
+        if end in ("close", "release"):
+            here.tree.release_locks(ino, **{"owner" if end == "close" else "handle": 1})
+        elif end == "lock":
+            await here.tree.lock(ino, lock(write=False), waits=False)
+        elif end == "unlock":
+            await here.tree.unlock(ino, lock())
+        await here.append(b"f", b" again")
+        await b.store.barrier()
+        assert await there.read(b"f") == b"first again"
+
+    run(test)
+
+
+def test_a_lock_whose_session_ends_before_the_reply_is_requested_again() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b = [await hosts.host(node) for node in (1, 2)]
+        ino = (await a.mounted.create(b"f")).ino
+
+        async def stall() -> None:
+            a.store.paused = True
+            await b.tree.lock(ino, lock(), waits=True)
+            a.store.leap()
+
+        with pytest.raises(errors.WouldBlock):
+            await a.tree.locks.lock(ino, lock(), waits=False, readable=stall)
+
+    run(test)
+
+
 @pytest.mark.parametrize("by_handle", [False, True])
 def test_a_lock_is_not_reported_after_its_close_on_the_same_host(by_handle: bool) -> None:
     async def test(hosts: Hosts) -> None:

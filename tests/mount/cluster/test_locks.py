@@ -183,6 +183,8 @@ def test_a_host_that_was_cut_off_can_not_write_under_the_lock_that_it_had(cluste
             assert says(other, "3") == "written"
         assert says(holder, "later") == "EIO"
         assert says(holder, "0") == "EIO"  # ftruncate(2)
+        for command in ("echo late >> files/f", "echo late > files/f"):  # as a child of flock(1)
+            assert first.sh(f"({command}) 2>/dev/null || echo refused") == "refused\n"
     assert first.sh("cat files/f") == "3\n"
     assert first.sh("flock files/f -c 'echo 4 > files/f'; cat files/f") == "4\n"
 
