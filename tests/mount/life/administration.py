@@ -47,7 +47,8 @@ def kill(world: World, rng: random.Random) -> None:
 def check(world: World, rng: random.Random) -> None:
     """`aspen check` runs on every node, and the members compare their states."""
     world.check()
-    world.check_node(rng.choice(world.nodes), "--cluster")
+    if len(world.nodes) > 1:
+        world.check_node(rng.choice(world.nodes), "--cluster")
 
 
 def backup(world: World, rng: random.Random) -> None:
