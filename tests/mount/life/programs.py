@@ -56,8 +56,11 @@ def rotation(world: World, rng: random.Random) -> None:
         wrong: Counter[str] = Counter()
         with world.scratch(rng, tree) as directory:
             for number in range(8):
-                one, other = (node.mountpoint / directory / str(number) for node in world.pair(rng))
-                wrong.update(_rotate(one, other, rng.choice([0, 0, 0.03]), has_links=tree == "files"))
+                pair, pause_s = world.pair(rng), rng.choice([0, 0, 0.03])
+                one, other = (node.mountpoint / directory / str(number) for node in pair)
+                modes = ", then ".join("nowsync" if node.is_nowsync else "wsync" for node in pair)
+                faults = _rotate(one, other, pause_s, has_links=tree == "files")
+                wrong.update(f"{what} ({modes})" for what in faults)
         for what, count in wrong.items():
             world.report(f"in {tree}/, {count} of 8 times: {what}")
 
@@ -105,8 +108,8 @@ def _rotate(one: Path, other: Path, pause_s: float, *, has_links: bool) -> Itera
         (one / "next").symlink_to("v2")
         (one / "next").rename(one / "current")
         time.sleep(pause_s)
-        if read(other / "current/app") != "v2/app":
-            yield "after one host had switched a symbolic link, another did not open the new target"
+        if (found := read(other / "current/app")) != "v2/app":
+            yield f"after one host had switched a symbolic link from v1 to v2, another opened {found}"
 
 
 def sqlite(world: World, rng: random.Random) -> None:
