@@ -109,7 +109,8 @@ class Paths:
         return None
 
     def _is_cached(self, name: Name) -> bool:
-        return any(name in period.cached for period in self._periods)
+        periods = self._periods
+        return name in periods[0].cached or name in periods[1].cached or name in periods[-1].cached
 
     def moved(self, name: Name, inode: int | None) -> None:
         """The kernel is about to move its entry of `inode`, with the timeout, to this name; None: no entry.
