@@ -1,8 +1,9 @@
-"""The first step of `aspen check --offline --repair`: a damaged state database gives way to a new one.
+"""The first step of `aspen check --offline --repair`: a damaged log or state database gives way to a new one.
 
 A node alone always gets a state that opens. Where whole pages are lost, the log may make up for all of them:
 from the transaction before the last one, or from its first entry. Otherwise the new state has the rows that
-verify. A member of a cluster gives nothing up, because the other members have it.
+verify. A damaged log is replaced by the entries that still continue the state, and kept as `wal.damaged.N`.
+A member of a cluster gives nothing up, because the other members have it.
 
 Belongs here: choosing among these, and the words for what was left behind. Not here: finding rows
 (`runtime/state/remains.py`), putting the state in place (`runtime/store/salvage.py`), mending counts and
@@ -10,7 +11,11 @@ names afterwards (`checking.py`). Blocks; the caller holds the lock on the state
 """
 
 import math
+import os
+import shutil
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from itertools import count
 from pathlib import Path
 from typing import Final
 
@@ -18,11 +23,17 @@ from aspenfs.cluster.types import Configuration, EntryKind
 from aspenfs.errors import Corrupt
 from aspenfs.filesystem.damaged import Place, key_range, places, replacements
 from aspenfs.kv import records
-from aspenfs.runtime.backup.refounding import Entries
+from aspenfs.limits import WAL_SEGMENT_BYTES
+from aspenfs.runtime.backup.refounding import Entries, write_log
 from aspenfs.runtime.consensus.driver import decode_configuration
+from aspenfs.runtime.log.format import ADVICE as LOG_ADVICE
+from aspenfs.runtime.log.opening import open_directory
+from aspenfs.runtime.log.remains import LogRemains, collect_entries
+from aspenfs.runtime.log.segments import storage_error
 from aspenfs.runtime.log.wal import Wal
 from aspenfs.runtime.machine import identity, swap
 from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.runtime.machine.identity import Identity
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.runtime.membership import members
 from aspenfs.runtime.objects.salvaging import rebuilt_rows
@@ -40,12 +51,14 @@ _ELSEWHERE: Final = "other nodes have what is damaged here"
 Change = tuple[str, str]  # where, and what was done or given up
 
 
-def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> list[Change]:
-    """Replaces the state database if it is damaged. Corrupt: the log is damaged, or the node is a member of
-    a cluster; the error names the next step. NoSpace leaves everything as it was."""
+def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> Iterator[Change]:
+    """Replaces the log and the state database if they are damaged. Corrupt: they do not belong together, or
+    the node is a member of a cluster; the error names the next step. NoSpace gives nothing up."""
     file, node = salvage.file_of(directory), identity.read(directory)
     if node is None or not file.exists():
-        return []
+        return
+    if (broken := _damage_of_log(directory, node)) is not None:
+        yield from _replace_log(directory, node, broken)
     damage: Corrupt | None = None
     try:
         seen = scrubbing.before_start(file.parent, math.inf)
@@ -55,19 +68,95 @@ def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> list[C
         try:
             open_store().close()  # what the log has goes into the state as long as it can
             if seen is None or not seen.damaged:
-                return []
+                return
         except Corrupt as error:
             damage = error
-    wal = Wal.open(RealDisk(directory), swap.WAL_DIRECTORY, node.cluster_id, background=False)
-    try:
-        found = collect(file)
+    found = collect(file)
+    with closing(_open_log(directory, node)) as wal:
+        last = wal.last_index
+    if 0 < last < found.index:  # damage of the last frames looks like a torn end
+        cause = f"it ends with entry {last}, the state has entry {found.index}"
+        yield from _replace_log(directory, node, Corrupt(swap.WAL_DIRECTORY, 0, cause, LOG_ADVICE))
+        yield from repair_state(directory, open_store)
+        return
+    with closing(_open_log(directory, node)) as wal:
         if damage is not None and seen is not None and not _continues(wal, found):
             raise damage  # both are sound, but they do not belong together
         if not _is_alone(directory, node.node_id, found, wal):
             raise _left_to_the_cluster(directory, node.node_id, found, None if seen else damage)
-        return list(_replace(directory, node.node_id, _best(file, found, wal), wal, damage))
-    finally:
-        wal.close()
+        changes = list(_replace(directory, node.node_id, _best(file, found, wal), wal, damage))
+    yield from changes
+
+
+def _open_log(directory: Path, node: Identity) -> Wal:
+    return Wal.open(RealDisk(directory), swap.WAL_DIRECTORY, node.cluster_id, background=False)
+
+
+def _damage_of_log(directory: Path, node: Identity) -> Corrupt | None:
+    try:
+        open_directory(RealDisk(directory), swap.WAL_DIRECTORY, node.cluster_id).close()
+    except Corrupt as error:
+        if not str(error).endswith(LOG_ADVICE):  # another release wrote it
+            raise
+        return error
+    return None
+
+
+def _replace_log(directory: Path, node: Identity, damage: Corrupt) -> Iterator[Change]:
+    disk, found = RealDisk(directory), collect(salvage.file_of(directory))
+    left = collect_entries(disk, swap.WAL_DIRECTORY, node.cluster_id, found.index)
+    if found.is_whole and left.base > found.index:
+        raise damage  # a sound state that does not belong to this log
+    if (directory / identity.NODE_CERTIFICATE_FILE).exists() and (
+        not found.has_meta
+        or decode_configuration(found.meta[CONFIGURATION]) != Configuration((node.node_id,))
+        or any(frame.kind == EntryKind.CONFIGURATION for frame in left.entries)
+    ):  # a member that has forgotten entries or votes must not come back
+        raise Corrupt(damage.file, damage.offset, "the log of a member is damaged", _rejoin(directory))
+    try:
+        _write_log(directory, node, found, left)
+        kept = _keep_log(directory)
+    except OSError as error:
+        raise storage_error(error, f"making a new log in {directory}") from error
+    swap.commit(disk, swap.Swap((swap.WAL_DIRECTORY,)))
+    swap.carry_out(disk)
+    swap.finish(disk)
+    last = left.base + len(left.entries)
+    lost = f"entries {last + 1} to {left.last_index}" if left.last_index > last else "any later ones"
+    yield swap.WAL_DIRECTORY, str(damage).removesuffix(f"; {LOG_ADVICE}")
+    yield swap.WAL_DIRECTORY, (f"a new log was made. All entries up to {last} are kept, {lost} are given up. "
+                               f"The old log is kept as {kept}: delete it when you no longer need "
+                               "it")  # fmt: skip
+
+
+def _write_log(directory: Path, node: Identity, found: Remains, left: LogRemains) -> None:
+    """`wal.new`, durable. Empty entries stand for the lost ones, so that their revisions are not reused."""
+    disk, new = RealDisk(directory), swap.WAL_DIRECTORY + swap.NEW
+    term = max(left.last_term, int.from_bytes(found.meta.get(TERM, b""), "big"), 1)
+    write_log(directory, node.cluster_id, term, left.base, WAL_SEGMENT_BYTES)
+    with closing(Wal.open(disk, new, node.cluster_id, background=False)) as wal:
+        for frame in left.entries:
+            wal.append(frame.kind, frame.term, frame.index, bytes(frame.payload))
+        for index in range(wal.last_index + 1, left.last_index + 1):
+            wal.append(EntryKind.NORMAL, term, index, b"")
+    if (log_id := directory / identity.LOG_ID_FILE).exists():
+        identity.write_file(directory / new / log_id.name, log_id.read_bytes())
+    swap.sync_tree(disk, new)
+
+
+def _keep_log(directory: Path) -> Path:
+    """Gives the files of the log second names, which take no room."""
+    names = (directory / f"{swap.WAL_DIRECTORY}.damaged.{number}" for number in count(1))
+    kept = next(name for name in names if not name.exists())
+    shutil.copytree(directory / swap.WAL_DIRECTORY, kept, copy_function=os.link)
+    RealDisk(directory).sync_directory(kept.name)
+    return kept
+
+
+def _rejoin(directory: Path) -> str:
+    return ("remove this node on another one and join again. If no other member is left, remove "
+            f"{directory / identity.NODE_CERTIFICATE_FILE}, repeat this command, and run aspen "
+            "recover")  # fmt: skip
 
 
 def _continues(wal: Wal, found: Remains) -> bool:
@@ -101,10 +190,8 @@ def _left_to_the_cluster(directory: Path, node: int, found: Remains, damage: Cor
     try:
         salvage.quarantined(directory, node, damage)
     except Corrupt:
-        advice = ("remove this node on another one and join again. If no other member is left, remove "
-                  f"{directory / identity.NODE_CERTIFICATE_FILE}, repeat this command, and run aspen "
-                  "recover")  # fmt: skip
-        return Corrupt(str(file), 0, f"too little is left to find the members; {_ELSEWHERE}", advice)
+        cause = f"too little is left to find the members; {_ELSEWHERE}"
+        return Corrupt(str(file), 0, cause, _rejoin(directory))
     cause = (f"{_ELSEWHERE}; {len(found.rows)} rows were copied into a new state, and the old file is kept "
              f"in {directory}")  # fmt: skip
     return Corrupt(str(file), 0, cause, f"{advice}. If no other member is left, remove "
@@ -121,7 +208,7 @@ def _best(file: Path, found: Remains, wal: Wal) -> Remains:
     previous = collect(file, previous=True)
     if previous.is_whole and _continues(wal, previous):
         return previous
-    return Remains({}, has_meta=True) if wal.first_index == 1 and found.index <= wal.last_index else found
+    return Remains({}, has_meta=True) if wal.first_index == 1 and _continues(wal, found) else found
 
 
 def _replace(directory: Path, node: int, found: Remains, wal: Wal,

@@ -240,3 +240,67 @@ def test_a_state_that_is_older_than_its_log_is_left_alone(old: Path) -> None:
     [finding] = check(old, repair=True)
     assert "the state ends with entry 0" in finding.text
     assert not salvage.kept_files(old)
+
+
+def damage_log(directory: Path, data: bytes) -> None:
+    [file] = [file for file in (directory / "wal").glob("0*.wal") if data in file.read_bytes()]
+    file.write_bytes(file.read_bytes().replace(data, data.upper()))
+
+
+@pytest.mark.parametrize(("damaged", "kept"), [(b"applied", 4), (b"third", 2)])
+def test_a_damaged_log_gives_way_to_the_entries_that_continue_the_state(
+    old: Path, damaged: bytes, kept: int
+) -> None:
+    words = [b"applied", b"second", b"third", b"fourth"]
+
+    async def write() -> int:
+        node = Node(old, SEGMENT_BYTES)
+        for word in words:
+            await node.store.txn([], [put(b"z/" + word, b"")])
+            if word == b"applied":
+                await applied(node)
+        revision = await node.store.committed()
+        node.die()
+        return revision
+
+    revision = trio.run(write)
+    credentials.establish(old, FakeClock(), SystemEntropy())
+    log_id = identity.read_log_id(old)
+    damage_log(old, b"z/" + damaged)
+    before = {file.name: file.read_bytes() for file in (old / "wal").iterdir()}
+    assert not check(old, repair=False)[0].mended
+    found = check(old, repair=True)
+    assert all(finding.mended for finding in found)
+    assert f"All entries up to {revision - 4 + kept} are kept" in found[1].text
+    assert {file.name: file.read_bytes() for file in (old / "wal.damaged.1").iterdir()} == before
+    assert identity.read_log_id(old) == log_id
+    with closing(Node(old, SEGMENT_BYTES)) as node:
+        assert {key[2:] for key, _ in node.store.range(b"z/", b"z0")} == {*words[:kept]}
+        assert node.store.revision >= revision
+    assert intact(old) == {*FILES, *KEYS}
+
+
+def test_a_log_that_has_lost_its_end_is_made_to_continue_the_state(old: Path) -> None:
+    [file] = [file for file in (old / "wal").glob("0*.wal") if b"value 59" in file.read_bytes()]
+    data = file.read_bytes()
+    file.write_bytes(data[: data.index(b"value 59")].ljust(len(data), b"\0"))
+    assert "the state has entry" in check(old, repair=True)[0].text
+    assert intact(old) == {*FILES, *KEYS}
+
+
+def test_with_log_and_state_damaged_the_loss_is_not_hidden(old: Path) -> None:
+    damage_log(old, b"value 59")
+    cut(0)(old)
+    assert any("rows may be missing: anywhere" in finding.text for finding in repair(old))
+    intact(old)
+
+
+def test_a_member_with_a_damaged_log_does_not_go_on_unasked(tmp_path: Path) -> None:
+    a_survivor(tmp_path)
+    damage_log(tmp_path, b"the old CA")
+    [finding] = check(tmp_path, repair=True)
+    assert "remove this node on another one" in finding.text
+    (tmp_path / identity.NODE_CERTIFICATE_FILE).unlink()
+    assert check(tmp_path, repair=True)[0].mended
+    force_new_cluster(tmp_path, FakeClock(), SystemEntropy())
+    assert check(tmp_path, repair=False) == []

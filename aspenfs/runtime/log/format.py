@@ -34,7 +34,10 @@ MAGIC: Final = b"ASPENWAL"
 CLUSTER_ID_BYTES: Final = 16
 FIRST_FRAME: Final = 512  # frames start in a sector of their own, so the header is never rewritten
 FRAME_HEADER_BYTES: Final = 40
-ADVICE: Final = "restore this file from a backup or rejoin this node to its cluster; `aspen check` tells more"
+ADVICE: Final = (
+    "restore this file from a backup, rejoin this node to its cluster, or keep what is left with "
+    "`aspen check --offline --repair`"
+)
 
 _HEADER: Final = Struct("<8sII16sQQI")  # magic, version, first frame, cluster id, number, size, tag
 _CRC: Final = Struct("<I")

@@ -24,9 +24,9 @@ from aspenfs.runtime.state.pages import DamagedPage, Pages, page_bytes_of
 
 APPLIED_KEY: Final = b"applied"  # index of the last log entry that is in the state
 ADVICE: Final = (
-    "nothing was changed. Of a cluster: remove this node on another one, empty its state directory and join "
-    "again (aspen member remove, aspen join); of a node alone: restore a backup, or keep what is left with "
-    "aspen check --offline --repair"
+    "nothing was changed. aspen check --offline --repair saves what is left and keeps the old file; or "
+    "restore a backup. A member of a cluster can also be removed on another node and join again (aspen "
+    "member remove, aspen join)"
 )
 # These say nothing about the file. It has no name for a moment while another state takes its place.
 _PASSING: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOENT)
