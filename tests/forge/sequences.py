@@ -65,7 +65,8 @@ def _state(bare: Path) -> set[bytes]:
 
 
 def first_difference(seed: int, steps: int, forge: Path, directory: Path) -> str:
-    """Empty if there is none. `forge` is an empty repository, `directory` an empty one on a plain disk."""
+    """Empty if there is none. `forge` is an empty repository that was created with `--branch main`, and
+    `directory` an empty directory on a plain disk."""
     dice, source, plain, done = random.Random(seed), directory / "source", directory / "plain.git", []
     source.mkdir()
     parents = [dice.sample(range(count), min(count, dice.randint(1, 2))) for count in range(8)]

@@ -1,5 +1,7 @@
 """The first branch of a repository becomes its default one, unless somebody has chosen."""
 
+from typing import Any
+
 import pytest
 
 from aspenfs.forge.changing import RefChange, change_refs
@@ -7,7 +9,7 @@ from aspenfs.forge.default_branch import PROVISIONAL_NS
 from tests.forge.teams import ADMIN, ANN, Team, in_team
 
 
-async def begin(team: Team, **settings):
+async def begin(team: Team, **settings: Any) -> None:
     """Gives the team a new repository, with a commit and no branch."""
     team.repository = await team.forge.create("new", ADMIN, writers=["ann"], **settings)
     team.first = await team.commit()
@@ -29,7 +31,9 @@ async def begin(team: Team, **settings):
     ],
 )
 @in_team
-async def test_the_default_branch_after_the_first_pushes(team: Team, settings, pushed, default):
+async def test_the_default_branch_after_the_first_pushes(
+    team: Team, settings: dict[str, Any], pushed: str, default: str
+) -> None:
     await begin(team, **settings)
     await team.push("refs/tags/v1", team.first)
     for branch in pushed.split():
@@ -39,7 +43,9 @@ async def test_the_default_branch_after_the_first_pushes(team: Team, settings, p
 
 @pytest.mark.parametrize("is_chosen", [True, False])
 @in_team
-async def test_main_does_not_replace_a_branch_that_was_confirmed_or_is_in_use(team: Team, is_chosen):
+async def test_main_does_not_replace_a_branch_that_was_confirmed_or_is_in_use(
+    team: Team, is_chosen: bool
+) -> None:
     await begin(team)
     await team.push("refs/heads/trunk", team.first)
     if is_chosen:
@@ -50,7 +56,7 @@ async def test_main_does_not_replace_a_branch_that_was_confirmed_or_is_in_use(te
 
 
 @in_team
-async def test_of_two_first_pushes_at_once_the_earlier_one_gives_the_default(team: Team):
+async def test_of_two_first_pushes_at_once_the_earlier_one_gives_the_default(team: Team) -> None:
     await begin(team)
     team.store.overtaking = lambda: team.push("refs/heads/main", team.first)
     await team.push("refs/heads/dev", team.first)

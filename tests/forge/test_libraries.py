@@ -1,6 +1,7 @@
 """A bare repository under the calls of libgit2, dulwich and JGit, which differ from git's."""
 
 import hashlib
+from pathlib import Path
 
 import pytest
 
@@ -15,7 +16,7 @@ from tests.forge.teams import MAIN, Team, in_team
 
 OBJECTS = commit_of(b"x")
 PACK = pack_of(*OBJECTS)
-INDEX = index_small_pack(Bytes(PACK))
+INDEX = index_small_pack(Bytes(PACK)) or b""
 BY_OBJECTS = hashlib.sha1(b"".join(sorted(map(name_of, OBJECTS)))).hexdigest()
 
 
@@ -28,7 +29,9 @@ BY_OBJECTS = hashlib.sha1(b"".join(sorted(map(name_of, OBJECTS)))).hexdigest()
     ],
 )
 @in_team
-async def test_a_pack_that_is_named_after_its_objects_is_stored_and_found(team: Team, tmp_path, pack, index):
+async def test_a_pack_that_is_named_after_its_objects_is_stored_and_found(
+    team: Team, tmp_path: Path, pack: str, index: str
+) -> None:
     paths, stem = Paths(team, tmp_path), f"r.git/objects/pack/pack-{BY_OBJECTS}"
     for name, content, ending in ((pack, PACK, "pack"), (index, INDEX, "idx")):
         await paths.create(f"r.git/objects/{name}", content)
@@ -40,7 +43,7 @@ async def test_a_pack_that_is_named_after_its_objects_is_stored_and_found(team: 
 
 @pytest.mark.parametrize("is_whole", [True, False])
 @in_team
-async def test_libgit2_links_the_index_before_the_pack(team: Team, tmp_path, is_whole):
+async def test_libgit2_links_the_index_before_the_pack(team: Team, tmp_path: Path, is_whole: bool) -> None:
     paths, stem = Paths(team, tmp_path), f"r.git/objects/pack/pack-{PACK[-20:].hex()}"
     temporary = "r.git/objects/pack/pack_git2_ab"
     await paths.create(temporary, PACK)
@@ -65,7 +68,7 @@ async def tag(team: Team, name: str, target: str, kind: str, time_s: int) -> str
 
 
 @in_team
-async def test_packed_refs_name_the_object_behind_each_annotated_tag(team: Team, tmp_path):
+async def test_packed_refs_name_the_object_behind_each_annotated_tag(team: Team, tmp_path: Path) -> None:
     paths = Paths(team, tmp_path)
     inner = await tag(team, "a", team.first, "commit", 1)
     await paths.read("r.git/packed-refs")
@@ -83,7 +86,7 @@ async def test_packed_refs_name_the_object_behind_each_annotated_tag(team: Team,
 
 
 @in_team
-async def test_tags_are_ordered_by_date_and_then_by_version(team: Team):
+async def test_tags_are_ordered_by_date_and_then_by_version(team: Team) -> None:
     for name, time_s in (("v1.9", 5), ("v1.10", 5), ("v2", 4), ("a-late", 1_800_000_000)):
         await tag(team, name, team.first, "commit", time_s)
     await team.push("refs/tags/light", team.first)

@@ -275,14 +275,16 @@ async def test_a_slow_push_keeps_its_connection_alive(
 
 @pytest.mark.parametrize(("service", "cause"), [("receive", "ok refs/heads/new"), ("upload", "paused")])
 @in_team
-async def test_only_a_push_may_be_silent_for_long(team: Team, tmp_path, monkeypatch, service, cause):
+async def test_only_a_push_may_be_silent_for_long(
+    team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, service: str, cause: str
+) -> None:
     served, (near, far) = Served(team, tmp_path, monkeypatch), trio.socket.socketpair()
     client, answer = trio.SocketStream(near), b""
     body = push_of(team, pack_of())
     head = f"POST /forge/r.git/git-{service}-pack HTTP/1.1\r\nHost: h\r\nContent-Length: {len(body)}\r\n"
     is_reading, read = trio.Event(), Exchange.read
 
-    async def note_read(exchange, size):
+    async def note_read(exchange: Exchange, size: int) -> bytes:
         is_reading.set()
         return await read(exchange, size)
 

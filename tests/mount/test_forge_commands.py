@@ -84,7 +84,7 @@ def test_an_import_names_what_it_leaves_behind(mount: Mount, tmp_path: Path) -> 
 
 def import_notes(mount: Mount, source: Path, name: str) -> str:
     command = ("aspen", "--state-dir", str(mount.state), "forge", "import", str(source), name)
-    done = run(source, *command, **mount.environment)
+    done = run(source, *command, PATH=mount.environment["PATH"])
     assert done.returncode == 0, done.stdout
     return done.stdout.decode()
 

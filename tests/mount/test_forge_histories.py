@@ -89,6 +89,6 @@ def test_the_history_of_this_project_comes_and_goes_unchanged(mount: Mount, tmp_
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_random_commands_do_what_they_do_on_a_disk(mount: Mount, tmp_path: Path, seed: int) -> None:
-    bare = Path(mount.aspen("forge", "create", f"sequence{seed}").decode().strip())
+    bare = Path(mount.aspen("forge", "create", f"sequence{seed}", "--branch", "main").decode().strip())
     difference = first_difference(seed, 40, bare, tmp_path)
     assert not difference, difference
