@@ -20,6 +20,7 @@ VALUE_BYTES: Final = 500_000
 VALUES_MAX: Final = 700  # more than fit into FREE_BYTES
 ROOM_BACK: Final = 0.8  # of what fitted at first, within PATIENCE_S of the deletion
 SECRETS: Final = 600
+IDLE_COMMITS: Final = 5  # in three seconds; a pass over the rows makes more
 UPKEEP_S: Final = 90.0  # the secrets' upkeep, which seals rows with a new key, begins once a minute
 
 
@@ -91,8 +92,8 @@ def rotate(world: World, rng: random.Random) -> None:
         goal = _revision(node) + commits
         node.aspen("secrets", "write", "sys/rotate")
         wait_for(lambda goal=goal: _revision(node) > goal, UPKEEP_S)  # type: ignore[misc]
-    before, end = -1, time.monotonic() + PATIENCE_S
-    while before != (before := _revision(node)) and time.monotonic() < end:
+    before, end = 0, time.monotonic() + UPKEEP_S
+    while before + IDLE_COMMITS < (before := _revision(node)) and time.monotonic() < end:
         time.sleep(3)
     restart_all(world)
 
