@@ -9,7 +9,7 @@ from tests.mount.mounting import Mount
 
 
 def restart_all(world: World) -> None:
-    world.explain(*ABSENT, r"left to the next start: no majority")  # says the node that stops last
+    world.explain(*ABSENT)
     world.settle()
     for node in world.nodes:
         node.stop()
