@@ -1,0 +1,87 @@
+"""Requests that may have come through an outdated name are refused once, and only they."""
+
+import os
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.vfs.tree import SetAttr
+from tests.coherence.hosts import Hosts
+from tests.coherence.test_coherence import Mount, with_mounts
+from tests.filesystem.volumes import CALLER
+
+
+async def cached_file(a: Mount, b: Mount, directory: bytes = b"d") -> tuple[int, int]:
+    """`a` makes a directory with the file f, and the kernel of `b` caches both."""
+    made, _, _ = await a.fs.mkdir(a.files, directory, 0o755, CALLER)
+    await a.fs.release((await a.fs.create(made, b"f", 0o644, os.O_RDWR, CALLER))[0])
+    parent, _, _ = await b.fs.lookup(b.files, directory, CALLER)
+    return parent, (await b.fs.lookup(parent, b"f", CALLER))[0]
+
+
+def test_each_call_below_a_renamed_directory_is_refused_once_until_the_name_has_expired() -> None:
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        (_, file), (_, unrelated) = await cached_file(a, b), await cached_file(a, b, b"other")
+        await a.fs.rename(a.files, b"d", a.files, b"e", 0)
+        await b.fs.open(unrelated, os.O_RDONLY, CALLER)
+        await b.fs.setattr(file, SetAttr(size=1), CALLER)  # by a descriptor
+        for _ in range(2):
+            with pytest.raises(errors.Stale):
+                await b.fs.open(file, os.O_RDONLY, CALLER)
+            await b.fs.open(file, os.O_RDONLY, CALLER)
+            b.fs.paths.tick()
+        await b.fs.open(file, os.O_RDONLY, CALLER)
+
+    with_mounts(test)
+
+
+def test_a_repeated_call_that_ended_in_enoent_does_not_admit_the_next_call() -> None:
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        (_, first), (_, second) = await cached_file(a, b), await cached_file(a, b, b"other")
+        for name in (b"d", b"other"):
+            await a.fs.rename(a.files, name, a.files, name + b".old", 0)
+        with pytest.raises(errors.Stale):
+            await b.fs.open(first, os.O_RDONLY, CALLER)
+        with pytest.raises(errors.NotFound):
+            await b.fs.lookup(b.files, b"d", CALLER)
+        with pytest.raises(errors.Stale):
+            await b.fs.open(second, os.O_RDONLY, CALLER)
+
+    with_mounts(test)
+
+
+def test_a_name_that_keeps_changing_is_not_cached_and_so_causes_no_second_refusal() -> None:
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        async def replace() -> None:
+            await a.make(b"new")
+            await a.fs.rename(a.files, b"new", a.files, b"n", 0)
+
+        await replace()
+        _, timeouts, _ = await b.fs.lookup(b.files, b"n", CALLER)
+        assert timeouts.entry_timeout_s
+        await replace()
+        inode, timeouts, _ = await b.fs.lookup(b.files, b"n", CALLER)
+        assert not timeouts.entry_timeout_s
+        await a.fs.rename(a.files, b"n", a.files, b"m", 0)
+        await b.fs.open(inode, os.O_RDONLY, CALLER)
+
+    with_mounts(test)
+
+
+def test_names_from_the_time_alone_are_checked_on_a_kernel_that_cannot_expire_them() -> None:
+    async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
+        hosts.alone = True
+        b.fs.refresh_membership()
+        await b.make(b"f")
+        file, _, _ = await b.fs.lookup(b.files, b"f", CALLER)
+        hosts.alone = False
+        assert b.fs.refresh_membership()
+        b.fs.paths.keep_inherited()
+        assert (b.files, b"f") in [name async for name in b.fs.directories.names_held()]
+        for _ in range(100):
+            b.fs.paths.tick()
+        await a.fs.rename(a.files, b"f", a.files, b"g", 0)
+        with pytest.raises(errors.Stale):
+            await b.fs.open(file, os.O_WRONLY, CALLER)
+
+    with_mounts(test)
