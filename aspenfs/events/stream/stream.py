@@ -68,8 +68,9 @@ class Stream:
     async def read(self, position: Position, selection: Selection, *, gaps: bool = False) -> Page:
         """The next committed events; does not wait for any.
 
-        If the journal does not reach back to `position`, or a restore has left it out: Compacted, or with
-        `gaps` one event of type GAP."""
+        If the journal does not reach back to `position`: Compacted, or with `gaps` one event of type GAP.
+        Revisions that a restore has left out are Compacted too. With `gaps` they are passed over: that is for
+        registered followers, whose cursors were restored with the state, so they have missed nothing."""
         await self._yield_to_loop()
         self._read_ns = self.clock.monotonic_ns()
         if position.revision == entries.known_from(self.store, position.revision):
@@ -79,6 +80,8 @@ class Stream:
         oldest = entries.known_from(self.store, position.revision)
         if not gaps:
             raise errors.Compacted(oldest)
+        if position.revision >= entries.oldest(self.store):
+            return Page([], Position(oldest))
         lost = {"from_revision": position.revision, "to_revision": oldest - 1}
         gap = Event(GAP, "cluster/stream", lost, oldest - 1, 0, self.clock.time_ns(), self.source, True)
         return Page([gap], gap.following)

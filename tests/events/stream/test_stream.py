@@ -415,18 +415,19 @@ async def test_decoders_give_back_their_memory_after_an_hour_without_readers(wor
 
 
 @in_world
-async def test_a_follower_gets_what_the_backup_had_and_then_a_gap(world: World) -> None:
+async def test_a_leap_is_a_gap_for_a_guest_and_none_for_a_registered_follower(world: World) -> None:
     start = await world.register()
-    first = await world.do(put(b"k/before", b"")) + 1
+    await world.do(put(b"k/before", b""))
+    first = await world.do(put(b"x/without an event", b"")) + 1
     last = first + 5
     while world.store.revision < last:
         await world.do(put(b"x/other", b""))
     await world.do(entries.leap_row(first, last))
     assert world.stream.has_more(Position(first), world.store.revision)
     await world.do(put(b"k/after", b""))
-    before, gap, after = await world.events(start)
-    assert (before.subject, gap.type, after.subject) == ("kv/before", "gap", "kv/after")
-    assert gap.data == {"from_revision": first, "to_revision": last}
+    before, after = await world.events(start)
+    assert (before.subject, after.subject) == ("kv/before", "kv/after")
+    assert await world.stream.read(before.following, ALL) == ([], Position(first))
     for revision in (first, last):
         with pytest.raises(errors.Compacted):
             await world.stream.read(Position(revision), ALL)

@@ -3,16 +3,20 @@
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+import trio
 
 from aspenfs.events.stream import entries
+from aspenfs.events.stream.envelope import Event
 from aspenfs.events.topics import rows
 from aspenfs.events.topics.group import Group, Lane
 from aspenfs.events.topics.model import GroupSettings
 from aspenfs.kv import journal
 from aspenfs.kv.types import put
 from aspenfs.runtime.backup.refounding import Entries, refound
+from aspenfs.runtime.hooks.handlers import Handlers
 from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.runtime.state.database import StateDb
 from tests.kv.subject import FakeClock
@@ -28,6 +32,15 @@ def test_revisions_leap_whatever_the_clock_says(tmp_path: Path, index: int, now_
         state.apply([], index)
         state.refresh()
         assert Entries(state, clock, SystemEntropy()).leap() > index + FAR
+
+
+def test_a_hook_publishes_the_large_revisions_to_a_topic() -> None:
+    handlers = Mock(_topics=AsyncMock())
+    for revision in (7, (1 << 41) + 7, 2 * 10**15):
+        trio.run(Handlers.publish, handlers, "t", Event("kv.write", "kv/a", {}, revision), "", "hook", "h")
+    producers, sequences = zip(*(call.args[2:] for call in handlers._topics.publish.mock_calls), strict=True)
+    assert len(set(producers)) == 3
+    assert max(sequences) < 1 << 63
 
 
 def test_the_tokens_of_topics_leap_too_and_the_journal_records_the_gap(tmp_path: Path) -> None:
