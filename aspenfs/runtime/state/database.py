@@ -447,14 +447,17 @@ class StateDb:
                 raise Closed(f"{self._path}: the state is closed")
             environment = self._environment  # another one was adopted in between
         try:
-            with environment.lmdb.begin(db=environment.databases.root) as txn:
-                yield Snapshot(txn, environment.databases)
+            # Before the transaction: by the time it has begun, they may demand seals that its rows lack.
+            databases = environment.databases
+            with environment.lmdb.begin(db=databases.root) as txn:
+                yield Snapshot(txn, databases)
         finally:
             environment.drop()
 
     def verify(self, pause: Callable[[], object] = lambda: None) -> Summary:
         """Verifies the applied state, in any thread. Corrupt: damage that is not a single row's."""
         while True:
+            environment = self._environment
             with self.snapshot() as snapshot:
                 if not READABLE:
                     try:
@@ -462,9 +465,15 @@ class StateDb:
                     except lmdb.Error as error:
                         raise translated(error, self._path) from error
                 try:
-                    return verify_file(os.path.join(self._path, "data.mdb"), snapshot.txn.id(), pause)
+                    found = verify_file(os.path.join(self._path, "data.mdb"), snapshot.txn.id(), pause)
                 except LookupError:
                     continue  # two more transactions ended since the snapshot began
+                except Corrupt:
+                    if environment is self._environment:
+                        raise
+                    continue
+                if environment is self._environment:  # else the findings are those of a replaced state
+                    return found
 
     def adopt(self, newer: Self) -> None:
         """Goes on as `newer`, which is of no use afterwards: a snapshot from another node has taken this

@@ -55,6 +55,8 @@ def open_storage(directory: Path, entropy: Entropy, *, name: str, disk: Disk | N
     try:
         if reset_to is not None:
             reset_log(directory, wal, reset_to)
+        if not wal.last_index:
+            salvage.discard_if_unfinished(directory)
         try:
             summary = scrubbing.before_start(directory / STATE_DIRECTORY)
         except Corrupt as error:

@@ -8,7 +8,9 @@ import random
 import resource
 from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import Any
 
+import lmdb
 import pytest
 
 from aspenfs.errors import Corrupt, StorageError
@@ -17,6 +19,7 @@ from aspenfs.runtime.state import scrubbing
 from aspenfs.runtime.state.check import verify_file
 from aspenfs.runtime.state.database import StateDb
 from tests.runtime.snapshots.snapshot_wire import META, record
+from tests.runtime.store.driver import open_store
 
 LIVES = int(os.environ.get("ASPEN_LIVES", "6"))
 
@@ -99,6 +102,27 @@ def test_no_file_is_called_damaged_while_it_grows_and_shrinks(tmp_path: Path, se
             seen = verify_file(str(tmp_path / "data.mdb"))
             assert (seen.keys, seen.damaged, seen.applied_index) == (len(live), (), index)
         assert state.verify() == seen
+
+
+@pytest.mark.parametrize("trees", [None, (), (b"root",), (b"root", b"nodes", b"meta")])
+def test_a_node_killed_while_it_created_its_state_starts(tmp_path: Path, trees: Any) -> None:
+    (tmp_path / "state").mkdir()
+    (tmp_path / "state/data.mdb").touch()
+    if trees is not None:
+        with lmdb.open(str(tmp_path / "state"), max_dbs=3, lib_version=0) as environment:
+            for tree in trees:
+                environment.open_db(tree)
+    with closing(open_store(tmp_path)) as store:
+        assert store.state.verify().keys == 0
+
+
+def test_damage_of_a_state_that_was_replaced_during_the_walk_is_not_reported(tmp_path: Path) -> None:
+    with closing(StateDb(tmp_path / "old", syncing=False)) as state:
+        state.apply([(b"k/a", record(b"value"))], 1, META)
+        with state._env.begin(write=True, db=state._root) as txn:
+            txn.put(b"k/b", txn.pop(b"k/a") or b"")
+        newer = [StateDb(tmp_path / "new", syncing=False)]
+        assert state.verify(lambda: state.adopt(newer.pop()) if newer else None).keys == 0
 
 
 def test_a_lack_of_descriptors_is_no_damage(tmp_path: Path) -> None:
