@@ -40,7 +40,7 @@ _ADVICE: Mapping[type[errors.AspenError], str] = {
     errors.AccessDenied: "run it with sudo, or as the user who runs the daemon",
     errors.LeaseNotFound: "`aspen kv lease list` shows those there are; one that ended took its keys",
     errors.Compacted: "older history is not kept: ask for a newer revision, or for none",
-    errors.FutureRevision: "leave --revision away to read what is newest",
+    errors.FutureRevision: "name an earlier revision, or none for the newest",
     errors.NoQuorum: "`aspen status` shows which voters are missing",
     errors.NoSpace: "free some space where the state directory is; writes work again at once",
     errors.QuotaExceeded: "`aspen quota list` shows the limits; raise one, and repeat the command",

@@ -7,7 +7,7 @@ caching (`coherence.py`), names that the kernel uses after another node has chan
 
 import os
 import stat
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
@@ -477,11 +477,14 @@ class FileSystem:
         stale."""
         self.on_change(events, own=origin in self._origins)
 
-    def on_change(self, events: Iterable[Event], *, own: bool) -> None:
+    def on_change(self, events: Sequence[Event], *, own: bool) -> None:
         """Passes applied changes to their trees, and invalidates the kernel's cache for changes that are not
         this mount's `own`."""
         if own and self.coherence.store.alone:
             return
+        if not own:
+            for tree in self.inodes.trees:
+                tree.before_changes(events)
         for event in events:
             for tree in self.concerned.get(event[0][:2], ()):
                 tree.on_change(event, own)

@@ -430,6 +430,9 @@ class Tree:
     def forgotten(self, ino: int) -> None:
         """The kernel has forgotten the inode, and no handle is open: what the tree keeps for it may go."""
 
+    def before_changes(self, events: Sequence[Event]) -> None:
+        """All changes of one revision that did not come through this mount, before `on_change` gets each."""
+
     def on_change(self, event: Event, own: bool) -> None:
         """A change in `keyspaces` was applied; `own`: it came through this mount. Not called on a node alone
         for the mount's own changes. `invalidations` follows, if the change is not the mount's own."""

@@ -40,7 +40,7 @@ from aspenfs.views.kv_invalidations import invalidations
 from aspenfs.views.kv_listing import list_names
 from aspenfs.views.kv_locks import KeyLocks
 from aspenfs.views.kv_paths import levels
-from aspenfs.views.kv_rename import rename
+from aspenfs.views.kv_rename import follow_renames, rename
 from aspenfs.views.kv_space import CONFLICTS_MAX, MARKERS, KeySpace, TxnPart
 
 
@@ -296,6 +296,10 @@ class KVTree(Tree):
 
     def forgotten(self, ino: int) -> None:
         self.space.inodes.forget(ino)
+
+    def before_changes(self, events: Sequence[Event]) -> None:
+        if self.space.inodes.writers:
+            follow_renames(self.space, events)
 
     def on_change(self, event: Event, own: bool) -> None:
         if own:

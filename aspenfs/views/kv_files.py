@@ -71,6 +71,8 @@ class KVFile(OpenFile):
         self.direct_io = must_append_whole(flags, space.store.alone)
         self.times_lost = space.locks.times_lost if space.locks is not None else 0
         self.waits = bool(flags & os.O_DSYNC)  # O_SYNC contains it
+        if flags & os.O_ACCMODE:
+            space.inodes.writers[inode] += 1
 
     async def read(self, offset: int, size: int) -> bytes:
         return self.space.content(self.inode).value[offset:offset + size]
@@ -110,6 +112,13 @@ class KVFile(OpenFile):
     def lock_granted(self) -> None:
         if self.space.locks is not None:
             self.times_lost = self.space.locks.times_lost
+
+    async def release(self) -> None:
+        if self.flags & os.O_ACCMODE:
+            writers = self.space.inodes.writers
+            writers[self.inode] -= 1
+            if not writers[self.inode]:
+                del writers[self.inode]
 
     async def sync(self, data_only: bool) -> None:
         record = self.space.record(self.inode)

@@ -5,6 +5,8 @@ a renamed file keeps the id it had for as long as the kernel knows it. Directori
 have no creation: their ids are counted from here. Not here: the store.
 """
 
+from collections import Counter
+
 from aspenfs.kv.types import Record
 from aspenfs.views.kv_attributes import is_symlink
 
@@ -57,6 +59,7 @@ class Inodes:
         self.by_ino: dict[int, Inode] = {ROOT: self.root}
         self.files: dict[bytes, FileInode] = {}  # by key in the store
         self.directories: dict[bytes, DirectoryInode] = {b"": self.root}  # by prefix
+        self.writers = Counter[FileInode]()  # handles for writing
         self._counter = COUNTED
 
     def file(self, key: bytes, record: Record) -> FileInode:

@@ -15,6 +15,7 @@ from aspenfs.kv.keys import KEYS
 from aspenfs.kv.types import (
     EQUAL,
     Compare,
+    Event,
     Operation,
     Record,
     absent,
@@ -264,6 +265,27 @@ def _follow(space: KeySpace, sources: Sequence[Source], replaced: Resolved | Non
             inodes.move(file, key, record.create_revision)
     for directory, prefix in directories:
         inodes.move_directory(directory, prefix)
+
+
+def follow_renames(space: KeySpace, events: Sequence[Event]) -> None:
+    """Moves the files that are open for writing along with the renames of another mount. Otherwise their
+    writes would go to an unlinked file, and be lost.
+
+    The log has no rename. It shows as a revision that deletes keys and puts their content in the same order.
+    """
+    inodes = space.inodes
+    deleted = [(key, previous) for key, record, previous in events if record is None and previous is not None]
+    if not any(inodes.files.get(key) in inodes.writers for key, _ in deleted):
+        return
+    puts = [event for event in events if event.record is not None and event.key.startswith(KEYS)]
+    sources = [(key, previous) for key, previous in deleted if key.startswith(KEYS)]
+    if len(puts) != len(sources):
+        return
+    for (key, previous), (target, record, replaced) in zip(sources, puts, strict=True):
+        inode = inodes.files.get(key)
+        if inode is not None and inode in inodes.writers and record and record.value == previous.value:
+            inodes.orphan(target, replaced)
+            inodes.move(inode, target, record.create_revision)
 
 
 def _prefixes(source: Source) -> set[bytes]:

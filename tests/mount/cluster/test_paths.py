@@ -157,3 +157,15 @@ def test_descriptors_go_on_working_in_what_another_host_has_renamed(cluster: Clu
     finally:
         os.close(directory)
     assert listed(there / "old") == {"sub": "/", "sub/made": ""}
+
+
+@pytest.mark.parametrize("tree", ["files", "kv"])
+def test_writes_follow_an_open_file_that_another_host_renames(cluster: Cluster, tree: str) -> None:
+    there, here = cluster[1].mountpoint / tree, cluster[3].mountpoint / tree
+    prepare(there)
+    with (here / "v1/sub/conf").open("wb", buffering=0) as file:
+        (there / "v1/sub/conf").rename(there / "v2/sub/new")
+        file.write(b"one ")
+        (there / "v2").rename(there / "v3")
+        file.write(b"two")
+    assert listed(there / "v3/sub") == listed(here / "v3/sub") == {"conf": "v2", "new": "one two"}
