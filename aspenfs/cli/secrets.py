@@ -161,7 +161,7 @@ def _next_share(given: int, needed: int) -> str | None:
 @secrets.command("rekey")
 @click.option("--shares", default=5, show_default=True, help="How many new shares there are.")
 @click.option("--threshold", default=3, show_default=True, help="How many of them open the secrets.")
-@click.option("--undo", is_flag=True, help="Put the former shares back: the new ones never arrived.")
+@click.option("--undo", is_flag=True, help="After a rekey over HTTP whose answer was lost: go back.")
 @click.pass_obj
 def rekey(settings: Settings, shares: int, threshold: int, undo: bool) -> None:
     """Make new shares. It takes the former ones, which open nothing afterwards but old backups.

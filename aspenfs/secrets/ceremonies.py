@@ -137,7 +137,10 @@ class Ceremonies:
         sealed node too. Vault has no such path."""
         former = self._seal.sets.former
         if former is None:
-            raise errors.InvalidArgument("there is no rekey to undo: the current shares have been used")
+            raise errors.InvalidArgument(
+                "there is no rekey to undo: the new shares have been verified or used, so the former ones "
+                "are void"
+            )
         if request.operation in _WRITES:
             shares = [read_share(text) for text in fields.texts(request.data, "keys")]
             await self._seal.keys.ask("check_set", shares, former.root)
