@@ -1,0 +1,28 @@
+"""A minute of `tools/stress life`, and the proof that it reports a fault and goes on."""
+
+from contextlib import closing
+
+import pytest
+
+from tests.mount import releases
+from tests.mount.life.run import EPISODES, Life
+
+SEED = 4
+SLOW = {"trickle", "idle", "rotate", "fill"}  # each takes up to a minute by itself
+
+
+@pytest.mark.timeout(900)  # the episode that is under way after the minute is finished
+def test_a_minute_of_ordinary_use_on_three_nodes_finds_nothing() -> None:
+    """A slow machine has fewer episodes in that time."""
+    report = Life(SEED, mode="mixed", say=print).run(EPISODES.keys() - SLOW, seconds=60)
+    assert report.episodes
+    assert report.findings == []
+
+
+def test_it_finds_that_release_0_2_0_drops_accepted_writes_under_a_quota_and_goes_on() -> None:
+    with closing(releases.SECOND()) as release:
+        report = Life(SEED, nodes=2, mode="wsync", release=release).run({"quota", "check"}, rounds=1)
+    assert {finding.episode for finding in report.findings} == {"quota"}
+    assert all("write(2) accepted" in finding.text for finding in report.findings)
+    assert list(report.episodes) == ["quota", "check"]
+    assert report.clusters == 1
