@@ -295,13 +295,14 @@ class FileSystem:
             raise errors.CrossTree("a rename cannot cross trees")
         source, target = (parent, name), (new_parent, new_name)
         moved, replaced = self.paths.entry_of(source), self.paths.entry_of(target)
+        source_cached, target_cached = self.paths.is_cached(source), self.paths.is_cached(target)
         rename = partial(tree.rename, ino, name, new_ino, new_name, flags, caller)
         await self._changing(caller, rename, source, target, moves=True)
         if self.coherence.alone:
             self.coherence.made(new_parent, new_name)
         elif self.paths.covers(tree):
-            self.paths.moved(target, moved)
-            self.paths.moved(source, replaced if flags & RENAME_EXCHANGE else None)
+            self.paths.moved(target, moved, is_cached=source_cached)
+            self.paths.moved(source, replaced if flags & RENAME_EXCHANGE else None, is_cached=target_cached)
 
     # --- extended attributes ---
 

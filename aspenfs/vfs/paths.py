@@ -44,7 +44,7 @@ class _Thread:
     tick: int
     symlinks: tuple[int, ...] = ()  # that it has looked up
     refused_at: int | None = None  # if it is repeating a call: the number of the last change before that
-    renewed: set[Name] = field(default_factory=set)  # the names that it has looked up since
+    renewed: dict[Name, int] = field(default_factory=dict)  # what it has looked up since; 0: absent
     absent: Name | None = None  # the last of these, if it did not exist: only making it can follow
 
 
@@ -82,11 +82,11 @@ class Paths:
         if state is not None and state.refused_at is not None:
             if state.absent not in (None, name):  # that walk has ended, so this is another call
                 state.refused_at = None
-            elif name not in state.renewed:
-                state.renewed.add(name)
+            elif state.renewed.get(name) != inode:
+                state.renewed[name] = inode
                 is_cached = False
             elif is_cached:
-                state.renewed.remove(name)
+                del state.renewed[name]
             state.absent = None
         if not is_cached:
             return timeouts._replace(entry_timeout_s=0.0)
@@ -108,16 +108,20 @@ class Paths:
                 return period.inodes[name]
         return None
 
-    def _is_cached(self, name: Name) -> bool:
+    def is_cached(self, name: Name) -> bool:
+        """Whether the kernel was given a timeout for a name, and the name has not changed since."""
         periods = self._periods
         return name in periods[0].cached or name in periods[1].cached or name in periods[-1].cached
 
-    def moved(self, name: Name, inode: int | None) -> None:
-        """The kernel is about to move its entry of `inode`, with the timeout, to this name; None: no entry.
-        Another node may have changed the name already."""
+    def moved(self, name: Name, inode: int | None, *, is_cached: bool) -> None:
+        """The kernel is about to move its entry of `inode` to this name, with the timeout if it `is_cached`;
+        None: no entry. Another node may have changed the name already."""
         self.removed(name)
         if inode is not None:
-            self._record(name, inode).cached.add(name)
+            now = self._record(name, inode)
+            if not is_cached:
+                return
+            now.cached.add(name)
             tree, parent = self._inodes.locate(name[0])
             if not tree.entry_is(parent, name[1], self._inodes.locate(inode)[1]):
                 self._coherence.entry_changed(*name, None)
@@ -143,7 +147,7 @@ class Paths:
         if inode is None:
             return
         self._periods[0].contended.add(name)
-        if self._is_cached(name):
+        if self.is_cached(name):
             self.removed(name)
             self._changes += 1
             self._outdated[(*name, inode)] = self._changes, self._ticks
@@ -184,9 +188,8 @@ class Paths:
             return await operation()
         # Threads of a pid namespace that the daemon cannot see all have the number 0, and share one state.
         state = self._threads.pop(caller.pid, None) if caller.pid else self._threads.get(0)
-        if moves:
-            reached += [child for child in map(self.entry_of, names) if child is not None]
-        outdated = await self._outdated_steps(reached, state, inode)
+        moved = [(*name, child) for name in names if (child := self.entry_of(name))] if moves else []
+        outdated = await self._outdated_steps(reached, state, inode, moved)
         try:
             if outdated and not self._is_renewed(state, outdated, names):
                 raise errors.Stale(f"another host has changed {outdated[0][1]!r}")
@@ -206,7 +209,7 @@ class Paths:
             raise errors.Stale(f"another host has replaced {outdated[0][1]!r}")
         if state is not None and state.refused_at is not None and caller.pid:
             if state.absent in (None, name):
-                state.absent = name
+                state.absent, state.renewed[name] = name, 0
             else:
                 state.refused_at = None
 
@@ -218,23 +221,22 @@ class Paths:
         """Whether a request repeats a refused call, and its walk has not used these outdated names."""
         if state is None or state.refused_at is None or not (state.absent is None or state.absent in names):
             return False
-        return all(
-            self._outdated.get(step, (0,))[0] <= state.refused_at or step[:2] in state.renewed
-            for step in outdated
-        )
+        later = [step for step in outdated if self._outdated.get(step, (0,))[0] > state.refused_at]
+        return all(step[:2] in state.renewed or step[2] in state.renewed.values() for step in later)
 
     async def _outdated_steps(
-        self, reached: list[int], state: _Thread | None, read: int | None
+        self, reached: list[int], state: _Thread | None, read: int | None, more: Sequence[Step] = ()
     ) -> list[Step]:
         """The outdated names through which a walk may have come to these inodes, after a barrier for all of
-        its cached names and for the inode `read`."""
+        its cached names and for the inode `read`. `more`: further names to check."""
         tree, locate = self._inodes.locate(reached[0])[0], self._inodes.locate
         steps = self._steps(reached if state is None else [*reached, *state.symlinks])
+        steps += more
         outdated = [step for step in steps if step in self._outdated] if self._outdated else []
         if self._coherence.mode != STALE:
             by_tree: dict[Tree, list[Step]] = {} if read is None else {tree: []}
             for parent, name, child in steps:
-                if self._is_cached((parent, name)):
+                if self.is_cached((parent, name)):
                     owner, ino = locate(parent)
                     by_tree.setdefault(owner, []).append((ino, name, locate(child)[1]))
             for owner, cached in by_tree.items():

@@ -57,7 +57,7 @@ def test_eio_while_loading_onto_a_full_disk_is_no_space(state: Any, monkeypatch:
     monkeypatch.setattr(state, "_env", Mock(begin=Mock(side_effect=cut_short)))
     with pytest.raises(errors.SyncFailed):
         state.load([])
-    monkeypatch.setattr(state, "_free_bytes", lambda: 0)
+    monkeypatch.setattr(state, "free_bytes", lambda: 0)
     with pytest.raises(errors.NoSpace):
         state.load([])
 
