@@ -230,6 +230,10 @@ class Paths:
         """The outdated names through which a walk may have come to these inodes, after a barrier for all of
         its cached names and for the inode `read`. `more`: further names to check."""
         tree, locate = self._inodes.locate(reached[0])[0], self._inodes.locate
+        if not self._outdated and (state is None or not state.symlinks) and tree.is_current():
+            if read is not None:
+                await self._coherence.before_read(tree, locate(read)[1])  # it keeps the read lease
+            return []
         steps = self._steps(reached if state is None else [*reached, *state.symlinks])
         steps += more
         outdated = [step for step in steps if step in self._outdated] if self._outdated else []

@@ -235,6 +235,10 @@ class Tree:
     async def prepare_listing(self, ino: int) -> None:
         """Before `list_names`, which cannot wait: returns when the names can be listed."""
 
+    def is_current(self) -> bool:
+        """Whether this node is known to have applied every change that has returned on any node."""
+        return False
+
     def before_path(self, steps: Sequence[Step], reads: Collection[int]) -> Awaitable[object] | None:
         """A barrier for these names, and for the inodes `reads`. None: it takes one for the whole store."""
         return None

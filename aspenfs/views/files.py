@@ -98,6 +98,9 @@ class FilesTree(Tree):
         await self.gate.enter(ino)
         return self.stats.current(ino)
 
+    def is_current(self) -> bool:
+        return not self.volume.delegations.has_nowsync_peers() and self.store.is_current()
+
     def before_path(self, steps: Sequence[Step], reads: Collection[int]) -> Awaitable[object]:
         return self.volume.delegations.path_barrier(steps, reads)
 
