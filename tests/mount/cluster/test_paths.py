@@ -169,3 +169,12 @@ def test_writes_follow_an_open_file_that_another_host_renames(cluster: Cluster, 
         (there / "v2").rename(there / "v3")
         file.write(b"two")
     assert listed(there / "v3/sub") == listed(here / "v3/sub") == {"conf": "v2", "new": "one two"}
+
+
+def test_a_link_of_kv_with_a_new_target_is_a_new_inode(cluster: Cluster) -> None:
+    """Its key keeps its creation, but the kernel keeps the target of an inode."""
+    there, here = cluster[1].mountpoint / "kv", cluster[3].mountpoint / "kv"
+    prepare(there)
+    before = (here / "current").lstat().st_ino
+    switch_link(there)
+    assert (here / "current").lstat().st_ino != before
