@@ -175,6 +175,9 @@ def test_a_link_of_kv_with_a_new_target_is_a_new_inode(cluster: Cluster) -> None
     """Its key keeps its creation, but the kernel keeps the target of an inode."""
     there, here = cluster[1].mountpoint / "kv", cluster[3].mountpoint / "kv"
     prepare(there)
-    before = (here / "current").lstat().st_ino
-    switch_link(there)
-    assert (here / "current").lstat().st_ino != before
+    link = os.open(here / "current", os.O_PATH | os.O_NOFOLLOW)  # the kernel must not forget the inode
+    try:
+        switch_link(there)
+        assert (here / "current").lstat().st_ino != os.fstat(link).st_ino
+    finally:
+        os.close(link)
