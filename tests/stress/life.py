@@ -1,0 +1,103 @@
+"""Months of use in an hour: a seeded run on real mounts of its own, on small disks, against a model.
+
+    tools/stress life [--minutes 5 | --rounds N] [--seed N] [--nodes 3] [--mode wsync|nowsync|mixed]
+                      [--episodes NAME,...] [--without NAME,...] [--wheel FILE] [--json FILE]
+
+It prints each finding, goes on, and exits 1 if there was one. Needs root. The seed decides the choices of a
+run, not its timing. docs/stress.md is the manual.
+"""
+
+import argparse
+import json
+import math
+import os
+import random
+import sys
+from functools import partial
+from pathlib import Path
+
+from rich.console import Console
+from rich.table import Table
+
+from tests.mount.clusters import MODES
+from tests.mount.life.run import EPISODES, Life, Report, possible
+from tests.mount.networks import namespaces_work, without_mounts
+from tests.mount.releases import Release
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    listing = "\n".join(f"  {name:10} {episode.__doc__}" for name, episode in EPISODES.items())
+    parser.epilog = f"episodes:\n{listing}"
+    length = parser.add_mutually_exclusive_group()
+    length.add_argument("--minutes", type=float, default=5, help="no episode begins later (default: 5)")
+    length.add_argument(
+        "--rounds", type=int, help="in place of a time: so many rounds of all chosen episodes"
+    )
+    parser.add_argument("--seed", type=int, default=random.SystemRandom().getrandbits(32))
+    parser.add_argument("--nodes", type=int, choices=[1, 3, 5], default=3)
+    parser.add_argument(
+        "--mode", choices=MODES, help="mixed: nowsync on every second node (default: by seed)"
+    )
+    parser.add_argument(
+        "--episodes", type=names, default=set(EPISODES), metavar="NAME,...", help="only these"
+    )
+    parser.add_argument("--without", type=names, default=set(), metavar="NAME,...", help="not these")
+    parser.add_argument(
+        "--wheel", type=Path, metavar="FILE", help="run this release in place of the checkout"
+    )
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the report there too")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    parser = arguments.parser
+    chosen = possible(arguments.episodes - arguments.without, arguments.nodes)
+    if not chosen:
+        parser.error("no episode is left for this number of nodes; choose others, or --nodes 3")
+    if arguments.wheel and not (arguments.wheel.is_file() and arguments.wheel.suffix == ".whl"):
+        parser.error(f"{arguments.wheel} is not a wheel; those of the releases are in tests/compat/")
+    if os.geteuid():
+        parser.error("it mounts disks and makes network namespaces; run it as root")
+    enter_own_namespace()
+    say = partial(print, flush=True)
+    say(f"seed {arguments.seed}")
+    release = Release(str(arguments.wheel.resolve())) if arguments.wheel else None
+    try:
+        life = Life(arguments.seed, nodes=arguments.nodes, mode=arguments.mode, release=release, say=say)
+        seconds = 60 * arguments.minutes if arguments.rounds is None else math.inf
+        report = life.run(chosen, seconds=seconds, rounds=arguments.rounds)
+    finally:
+        if release is not None:
+            release.close()
+    Console().print(table_of(report))
+    if arguments.json:
+        findings = [finding._asdict() for finding in report.findings]
+        arguments.json.write_text(json.dumps(report._asdict() | {"findings": findings}, indent=1))
+    return 1 if report.findings else 0
+
+
+def enter_own_namespace() -> None:
+    """Starts the program anew in a mount namespace of its own, where that is allowed.
+
+    Another program's new namespace would copy the mounts, and keep their daemons alive after umount.
+    """
+    if "ASPEN_STRESS_INSIDE" not in os.environ and namespaces_work():
+        script = f'{without_mounts()}; ASPEN_STRESS_INSIDE=1 exec "$@"'
+        os.execvp("unshare", ["unshare", "--mount", "sh", "-c", script, "sh", sys.executable, *sys.argv])
+
+
+def names(text: str) -> set[str]:
+    chosen = set(text.split(","))
+    if unknown := chosen - EPISODES.keys():
+        raise argparse.ArgumentTypeError(f"no episode {', '.join(sorted(unknown))}; --help lists them")
+    return chosen
+
+
+def table_of(report: Report) -> Table:
+    table = Table(title=f"seed {report.seed}, {report.seconds:,.0f} s, findings: {len(report.findings)}")
+    table.add_column("episode")
+    for title in ("runs", "seconds", "findings"):
+        table.add_column(title, justify="right")
+    for name, durations in report.episodes.items():
+        findings = sum(finding.episode == name for finding in report.findings)
+        table.add_row(name, str(len(durations)), f"{sum(durations):,.0f}", str(findings))
+    return table
