@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import trio
 
+from aspenfs import linux
 from aspenfs.errors import InvalidArgument, PeerUnreachable
 from aspenfs.limits import PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEER_CONNECT_S, PEER_PORT
 
@@ -122,7 +123,7 @@ def tune(sock: socket.socket, *, unsent_bytes: int, silence_ms: int) -> None:
     is not acknowledged for so long ends the connection (tcp(7), TCP_USER_TIMEOUT); an idle one is probed.
     """
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, unsent_bytes)
+    sock.setsockopt(socket.IPPROTO_TCP, linux.TCP_NOTSENT_LOWAT, unsent_bytes)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silence_ms)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 2)
