@@ -1,9 +1,12 @@
 """A bound for the log: a disk that fails under a busy program must not be filled with complaints about it."""
 
 import logging
+import threading
 import time
 from collections.abc import Callable
 from typing import Final
+
+from aspenfs.lru import Lru
 
 RECORDS_MAX: Final = 30  # of one kind
 PERIOD_S: Final = 60.0
@@ -19,18 +22,22 @@ class FloodFilter(logging.Filter):
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         super().__init__()
         self._clock = clock
-        self._kinds: dict[tuple[str, object], tuple[float, int]] = {}
+        self._kinds = Lru[tuple[str, object], tuple[float, int]](_KINDS_MAX)
+        self._lock = threading.RLock()  # any thread logs
 
     def filter(self, record: logging.LogRecord) -> bool:
+        with self._lock:
+            return self._count(record) < RECORDS_MAX
+
+    def _count(self, record: logging.LogRecord) -> int:
+        """Counts the record, and returns how many of its kind came before it in this period."""
         kind = record.name, record.msg
         now = self._clock()
-        began, count = self._kinds.get(kind, (now, 0))
+        began, count = self._kinds.get(kind) or (now, 0)
         if now - began >= PERIOD_S:
             if count > RECORDS_MAX:
                 record.msg = f"{record.getMessage()} ({count - RECORDS_MAX} like this were left out before)"
                 record.args = None
             began, count = now, 0
-        if kind not in self._kinds and len(self._kinds) >= _KINDS_MAX:
-            self._kinds.clear()
-        self._kinds[kind] = began, count + 1
-        return count < RECORDS_MAX
+        self._kinds.keep(kind, (began, count + 1))
+        return count

@@ -8,7 +8,7 @@ barrier first, and checks who may read. Diffs, blame and the log of a path need 
 import codecs
 import re
 import stat
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from contextlib import suppress
 from heapq import heappop, heappush
 from typing import Final, NamedTuple
@@ -19,9 +19,9 @@ from aspenfs.forge.names import HEADS, OBJECT_ID, TAGS
 from aspenfs.forge.objects import Located, Reader, locate
 from aspenfs.forge.packed import SYMBOLIC
 from aspenfs.forge.reading import COMMIT, TAG, TREE, TYPE_NAMES
-from aspenfs.forge.recent import Recent
 from aspenfs.forge.repository import Repository
 from aspenfs.limits import MIB
+from aspenfs.lru import Lru
 
 EMPTY_TREE: Final = b"4b825dc642cb6eb9a060e54bf8d69288fbee4904"
 SUBMODULE: Final = 0o160000
@@ -90,9 +90,9 @@ class BlameLine(NamedTuple):
 
 
 # Keys begin with the repository's id: knowing an object id must not open another repository's object.
-_commits: Final = Recent[Commit](8 * MIB)
-_trees: Final = Recent[Mapping[bytes, Entry]](64 * MIB)
-_outputs: Final = Recent[Output](2 * OUTPUT_BYTES_MAX)
+_commits: Final = Lru[Hashable, Commit].of_bytes(8 * MIB)
+_trees: Final = Lru[Hashable, Mapping[bytes, Entry]].of_bytes(64 * MIB)
+_outputs: Final = Lru[Hashable, Output].of_bytes(2 * OUTPUT_BYTES_MAX)
 
 
 class History:

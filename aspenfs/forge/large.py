@@ -8,20 +8,20 @@ and which parts of its base are wanted instead (gitformat-pack(5), "Deltified re
 import zlib
 from array import array
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.forge.reading import YieldToLoop, damaged, delta_sizes
-from aspenfs.forge.recent import Recent
 from aspenfs.forge.stored import Content
 from aspenfs.limits import KIB, MIB
+from aspenfs.lru import Lru
 
 BLOCK_BYTES: Final = MIB  # a saved state takes about 50 KiB
 INSTRUCTIONS_MAX: Final = 8_000_000  # in all deltas of one object; 8 bytes each
 _INPUT_BYTES: Final = 64 * KIB
 _STEP: Final = 1024  # instructions or parts between two pauses
-_blocks: Final = Recent[bytes](16 * MIB)
+_blocks: Final = Lru[Hashable, bytes].of_bytes(16 * MIB)
 
 
 class Part(NamedTuple):

@@ -2,16 +2,16 @@
 
 import hashlib
 import zlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from typing import Final, NamedTuple
 
 from dulwich.pack import apply_delta
 
 from aspenfs import errors
 from aspenfs.forge.loose import OBJECT_BYTES_MAX
-from aspenfs.forge.recent import Recent
 from aspenfs.forge.stored import Content
 from aspenfs.limits import KIB, MIB
+from aspenfs.lru import Lru
 
 COMMIT, TREE, BLOB, TAG, OFS_DELTA, REF_DELTA = 1, 2, 3, 4, 6, 7
 TYPE_NAMES: Final = {COMMIT: b"commit", TREE: b"tree", BLOB: b"blob", TAG: b"tag"}
@@ -30,7 +30,7 @@ class GitObject(NamedTuple):
 
 
 # Bases of deltas, by the checksum of their pack and their offset. One bound for all repositories.
-_bases: Final = Recent[GitObject](32 * MIB)
+_bases: Final = Lru[Hashable, GitObject].of_bytes(32 * MIB)
 
 
 def damaged(offset: int, cause: str) -> errors.Corrupt:

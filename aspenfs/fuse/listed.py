@@ -9,6 +9,8 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
+from aspenfs.lru import Lru
+
 DIRECTORIES_MAX: Final = 10_000
 _FRESH: Final = 0.5  # of the attributes' time to live: a program looks at the entries after the listing
 
@@ -18,13 +20,11 @@ class Listed:
 
     def __init__(self, timeout_s: Callable[[int], float]) -> None:
         self._timeout_s = timeout_s
-        self._began_s: dict[int, float] = {}
+        self._began_s = Lru[int, float](DIRECTORIES_MAX)
 
     def began(self, inode: int) -> None:
         """A reader starts at the beginning of a directory."""
-        if len(self._began_s) >= DIRECTORIES_MAX:
-            self._began_s.clear()
-        self._began_s[inode] = monotonic()
+        self._began_s.keep(inode, monotonic())
 
     def is_fresh(self, inode: int) -> bool:
         began_s = self._began_s.get(inode)

@@ -1,13 +1,13 @@
 """What this mount keeps of one repository: its files on this host, and who has used it lately."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.forge.forge import Forge
 from aspenfs.forge.ports import RefChange, Who
-from aspenfs.forge.recent import Recent
 from aspenfs.forge.repository import Repository
+from aspenfs.lru import Lru
 from aspenfs.views.forge.local import Host, Locals
 from aspenfs.views.forge.people import People
 
@@ -61,8 +61,10 @@ class Area:
         self.forge, self.id, self.host, self.people = forge, identity, host, people
         self.fresh, self.owner = fresh, owner
         self.local = Locals()
-        self.accepted = Recent[RefChange](ACCEPTED_BYTES_MAX)  # by `verdict.py`; by uid, push and ref
-        self.pack_names = Recent[bytes](PACK_NAMES_BYTES_MAX)  # of stored packs, by a library's name for them
+        # The changes that `verdict.py` has accepted, by uid, push and ref.
+        self.accepted = Lru[Hashable, RefChange].of_bytes(ACCEPTED_BYTES_MAX)
+        # The names of stored packs, by a library's name for them.
+        self.pack_names = Lru[Hashable, bytes].of_bytes(PACK_NAMES_BYTES_MAX)
         self.time_ns = forge.clock.time_ns()  # of the last change of a ref, as far as this mount has seen
         self._refs_version = -1
         self._any_loose = -1, False  # as of that version of the objects

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from aspenfs.forge.ports import Who
+from aspenfs.lru import Lru
 
 KEPT_NS: Final = 5_000_000_000
 USERS_MAX: Final = 1_000
@@ -15,7 +16,7 @@ USERS_MAX: Final = 1_000
 class People:
     def __init__(self, monotonic_ns: Callable[[], int], host: Callable[[], str]) -> None:
         self._now, self._host = monotonic_ns, host
-        self._known: dict[tuple[int, int | None], tuple[int, Who]] = {}
+        self._known = Lru[tuple[int, int | None], tuple[int, Who]](USERS_MAX)
 
     def who(self, uid: int, gid: int | None = None) -> Who:
         """What the host's tables say, and the group of the process if it is known. A user who leaves a group
@@ -23,9 +24,7 @@ class People:
         now = self._now()
         known = self._known.get((uid, gid))
         if known is None or known[0] < now:
-            if len(self._known) >= USERS_MAX:
-                self._known.clear()
-            known = self._known[uid, gid] = now + KEPT_NS, self._look(uid, gid)
+            known = self._known.keep((uid, gid), (now + KEPT_NS, self._look(uid, gid)))
         return known[1]
 
     def _look(self, uid: int, gid: int | None) -> Who:

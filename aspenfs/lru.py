@@ -1,0 +1,54 @@
+"""A bounded cache that drops its least recently used entries, so that a full one stays useful."""
+
+from collections import OrderedDict
+from collections.abc import Hashable
+from typing import Final, Generic, Self, TypeVar
+
+Key = TypeVar("Key", bound=Hashable)
+Value = TypeVar("Value")
+_ENTRY_BYTES: Final = 400  # of a key and its place in the table
+
+
+class Lru(Generic[Key, Value]):
+    """Holds values whose sizes add up to `size_max` at most. By default each value has the size 1."""
+
+    def __init__(self, size_max: int, *, overhead: int = 0) -> None:
+        self._size_max, self._overhead, self._size = size_max, overhead, 0
+        self._entries: OrderedDict[Key, tuple[Value, int]] = OrderedDict()
+
+    @classmethod
+    def of_bytes(cls, bytes_max: int) -> Self:
+        """Returns a cache whose sizes are bytes. The memory of each entry's key counts too."""
+        return cls(bytes_max, overhead=_ENTRY_BYTES)
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def __contains__(self, key: Key) -> bool:
+        return key in self._entries
+
+    def get(self, key: Key) -> Value | None:
+        found = self._entries.get(key)
+        if found is None:
+            return None
+        self._entries.move_to_end(key)
+        return found[0]
+
+    def keep(self, key: Key, value: Value, size: int = 1) -> Value:
+        """Replaces the key's value, and returns `value`. One that is larger than the cache is not kept."""
+        self.drop(key)
+        size += self._overhead
+        if size <= self._size_max:
+            self._entries[key] = value, size
+            self._size += size
+            while self._size > self._size_max:
+                self._size -= self._entries.popitem(last=False)[1][1]
+        return value
+
+    def drop(self, key: Key) -> None:
+        if (found := self._entries.pop(key, None)) is not None:
+            self._size -= found[1]
+
+    def clear(self) -> None:
+        self._entries.clear()
+        self._size = 0
