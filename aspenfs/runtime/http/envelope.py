@@ -61,12 +61,13 @@ def of_response(operation: Operation, path: str, response: Response) -> HTTPResp
     if response.status in (0, 204) and _is_empty(operation, response):
         if operation in (Operation.READ, Operation.LIST):
             return of_refusal(404)
-        return HTTPResponse(None, 204, _HEADERS)
-    data, status = response.data or {}, response.status or 200
+        if not response.warnings:  # 204 has no body that could carry them
+            return HTTPResponse(None, 204, _HEADERS)
+    data, status = response.data or {}, 200 if response.status in (0, 204) else response.status
     area, _, below = path.partition("/")
     section = below.partition("/")[0] if area == "sys" else ""
     if section in _BARE:
-        return _json(status, data)
+        return _json(status, {**data, "warnings": list(response.warnings)} if response.warnings else data)
     return _json(status, {**(data if section in _REPEATED else {}), **_envelope(response)})
 
 
