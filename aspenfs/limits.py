@@ -100,6 +100,8 @@ CLOCK_MINUTES_MAX = 10  # so that long round trips do not hide for ever what a c
 CLOCK_CLEAN_S = 60  # so long a clock must have run well before leases rest upon it again
 CLOCK_LEAP_MS = 1  # boot time ahead of running time by so much at once: the machine slept
 PROPOSAL_TIMEOUT_MS = 10_000  # a proposal or read that has no majority by then fails with NoQuorum
+UNSEAL_MAJORITY_S = 30  # a mount with unseal= waits so long for a majority; systemd gives a mount 90 s
+ACL_MAJORITY_S = 5  # and any mount so long for members that answer to tell whether the cluster has `acl`
 PROPOSALS_BYTES_MAX = 64 * MIB  # proposed here and not yet resolved; beyond it writers wait
 AHEAD_TXNS_MAX = 2_048  # accepted ahead of the log and not applied; beyond it writers wait
 AHEAD_BYTES_MAX = 16 * MIB  # and their bytes, with those of the chunks that they name

@@ -9,7 +9,7 @@ import logging
 import mmap
 import os
 import signal
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -29,7 +29,7 @@ from aspenfs.daemon.garbage import GarbageCollection
 from aspenfs.daemon.losses import Losses
 from aspenfs.daemon.options import MountOptions
 from aspenfs.daemon.paths import StateDirectory
-from aspenfs.daemon.ready import Report
+from aspenfs.daemon.ready import Progress
 from aspenfs.daemon.tasks import Tasks, pause
 from aspenfs.daemon.telemetry import describe
 from aspenfs.daemon.trees import Trees
@@ -207,6 +207,7 @@ class Node:
         self.store.suspended.append(self.volume.forget_ids)
         self.store.suspended.append(lambda: coherence.invalidate_all(filesystem.inodes.known))
         self.stop = trio.Event()
+        self._announcing = trio.CancelScope()
         self.events = Events(self._cluster_view, clock.time_ns)
         self.losses = Losses(self.volume, self.tasks, directory.path, self.events.note)
 
@@ -341,9 +342,8 @@ class Node:
 
     # --- life ---
 
-    async def run(self, ready: Callable[[Report], None], unmounted: Callable[[], None]) -> None:
-        """Serves until unmounted, stopped by a signal, or the store fails. Calls `ready` with the report for
-        `mount.aspen`, and `unmounted` between the last request and the final clean-up."""
+    async def run(self, progress: Progress) -> None:
+        """Serves until unmounted, stopped by a signal, or the store fails."""
         options = self.options
         try:
             async with trio.open_nursery() as nursery:
@@ -412,11 +412,12 @@ class Node:
                         spin_us=SPIN_US if options.spin_us is None else options.spin_us,
                         no_spin=lambda: self.store.committing or self.blob_sync.busy,
                         notifier=self.notifier,
-                        ready=lambda: ready(self._report()),
+                        ready=partial(nursery.start_soon, self._announce, progress),
                         stop=self.stop,
                     )
                 finally:
-                    unmounted()
+                    self._announcing.cancel()
+                    progress.unmounted()
                     await self._finish()
                 nursery.cancel_scope.cancel()
         finally:
@@ -441,11 +442,18 @@ class Node:
     def _was_removed(self) -> bool:
         return WAS_REMOVED in describe_cluster(self._cluster_facts(), self.clock.time_ns()).problems
 
-    def _report(self) -> Report:
+    async def _announce(self, progress: Progress) -> None:
+        """Reports the mount, which answers by now, as ready when the trees are."""
+        progress.mounted()
+        with self._announcing:
+            warnings = [*await self.trees.ready()]
+        if self._announcing.cancel_called:  # unmounted meanwhile
+            return
         for problem in describe_cluster(self._cluster_facts(), self.clock.time_ns()).problems:
             if problem == WAS_REMOVED or problem.cause.startswith(REFUSED):
-                return {"ready": True, "warning": f"{problem.cause}: {problem.advice}"}
-        return {"ready": True}
+                warnings = [f"{problem.cause}: {problem.advice}"]  # it is the cause of all others
+                break
+        progress.ready({"ready": True, "warning": "\n".join(warnings)} if warnings else {"ready": True})
 
     async def _formatted(self) -> None:
         """Returns when the file system exists: a node alone formats it, any other receives it."""

@@ -7,7 +7,6 @@ systemd in the foreground. Not here: the parts of a node (`node.py`).
 import logging
 import os
 import sys
-from collections.abc import Callable
 from typing import Final
 
 import trio
@@ -18,7 +17,7 @@ from aspenfs.daemon.lock import ENDING_S, StateLock
 from aspenfs.daemon.node import Node
 from aspenfs.daemon.options import MountOptions
 from aspenfs.daemon.paths import StateDirectory, state_directory
-from aspenfs.daemon.ready import OPTIONS_VARIABLE, Report, ready_fd, report, sd_notify
+from aspenfs.daemon.ready import OPTIONS_VARIABLE, Progress, Report, ready_fd, report, sd_notify
 from aspenfs.fuse import mounts
 
 log = logging.getLogger(__name__)
@@ -41,11 +40,13 @@ def main() -> int:
     channel: int | None = ready_fd(os.environ)
     reported = False
 
+    def mounted() -> None:
+        mount = mounts.find_mount(options.mountpoint)
+        lock.serves(None if mount is None else mount.minor)
+
     def ready(message: Report) -> None:
         nonlocal reported
         reported = True
-        mount = mounts.find_mount(options.mountpoint)
-        lock.serves(None if mount is None else mount.minor)
         report(channel, message)
 
     def unmounted() -> None:
@@ -56,7 +57,7 @@ def main() -> int:
     os.umask(0o077)
     try:
         with StateLock.acquire(directory, patience_s=ENDING_S) as lock:
-            trio.run(_run, options, directory, ready, unmounted)
+            trio.run(_run, options, directory, Progress(mounted, ready, unmounted))
     except (Exception, BaseExceptionGroup) as error:
         cause = _first(error)
         if not isinstance(cause, errors.AspenError | OSError):
@@ -70,13 +71,8 @@ def main() -> int:
     return EXIT_OK
 
 
-async def _run(
-    options: MountOptions,
-    directory: StateDirectory,
-    ready: Callable[[Report], None],
-    unmounted: Callable[[], None],
-) -> None:
-    await Node(options, directory).run(ready, unmounted)
+async def _run(options: MountOptions, directory: StateDirectory, progress: Progress) -> None:
+    await Node(options, directory).run(progress)
 
 
 def _first(error: BaseException) -> BaseException:

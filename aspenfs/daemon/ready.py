@@ -11,7 +11,7 @@ import select
 import socket
 import sys
 from collections.abc import Callable, Mapping
-from typing import TypedDict
+from typing import NamedTuple, TypedDict
 
 OPTIONS_VARIABLE = "ASPEN_MOUNT_OPTIONS"  # MountOptions as JSON
 READY_FD_VARIABLE = "ASPEN_READY_FD"  # the pipe's write end; unset in the foreground
@@ -27,6 +27,14 @@ class Report(TypedDict, total=False):
     warning: str
     error: str
     exit: int
+
+
+class Progress(NamedTuple):
+    """What a node calls, in this order."""
+
+    mounted: Callable[[], None]  # the mount answers
+    ready: Callable[[Report], None]  # not called if the node is unmounted before it is ready
+    unmounted: Callable[[], None]  # between the last request and the final clean-up
 
 
 def ready_fd(environ: Mapping[str, str]) -> int | None:

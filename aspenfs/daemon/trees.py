@@ -12,6 +12,7 @@ from aspenfs import errors
 from aspenfs.runtime.control.command import Command
 from aspenfs.runtime.membership.cluster_view import Problem
 from aspenfs.trees import TreeRecord, records
+from aspenfs.trees.record import Startup
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Tree
 from aspenfs.views import Resources
@@ -29,6 +30,7 @@ class Trees:
         self._resources = resources
         self._made: dict[str, Tree] = {}
         self._parts: list[tuple[TreeRecord, Resources, Any]] = []
+        self._startups: dict[str, Startup] = {}
         self._runs = trio.CancelScope()
         self._ended = trio.Event()
 
@@ -39,6 +41,8 @@ class Trees:
         resources = replace(self._resources, mount=mount, trees=self._made)
         tree = self._made[record.name] = record.make(resources)
         self._parts.append((record, resources, tree))
+        if record.startup is not None and (startup := record.startup(resources, tree)) is not None:
+            self._startups[record.name] = startup
         return tree
 
     # --- what the records say ---
@@ -62,10 +66,15 @@ class Trees:
             for record, _, tree in self._parts
             if record.figures is not None
             for name, figure in record.figures(tree).items()
+        } | {
+            f"{tree}_{name}": figure
+            for tree, startup in self._startups.items()
+            for name, figure in startup.figures().items()
         }
 
     def problems(self) -> Sequence[Problem]:
-        return [
+        failed = [problem for startup in self._startups.values() if (problem := startup.problem())]
+        return failed + [
             problem
             for record, _, tree in self._parts
             if record.problems is not None
@@ -85,11 +94,17 @@ class Trees:
         try:
             with self._runs:
                 async with trio.open_nursery() as nursery:
+                    for startup in self._startups.values():
+                        nursery.start_soon(startup.run)
                     for record, *rest in self._parts:
                         if record.run is not None:
                             nursery.start_soon(record.run, *rest)
         finally:
             self._ended.set()
+
+    async def ready(self) -> Sequence[str]:
+        """Waits, during `run`, for the work that a mount is not ready without; its warnings."""
+        return [warning for startup in self._startups.values() if (warning := await startup.ready())]
 
     async def end(self) -> None:
         """After the unmount: ends `run`, then what each tree has left to do. What fails is left to the next

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:  # a record is read by `aspen --help` too, which must stay quick
     from starlette.routing import BaseRoute
@@ -15,6 +15,22 @@ if TYPE_CHECKING:  # a record is read by `aspen --help` too, which must stay qui
     from aspenfs.runtime.membership.cluster_view import Problem as NodeProblem
     from aspenfs.vfs.tree import Tree
     from aspenfs.views import Resources
+
+
+class Startup(Protocol):
+    """Work that the mount waits for before it is reported as ready."""
+
+    async def run(self) -> None:
+        """Beside the mount, as `TreeRecord.run`; it may go on after `ready` has returned."""
+
+    async def ready(self) -> str:
+        """Returns within a bounded time, with a warning for the user who mounts, or with ""."""
+
+    def problem(self) -> NodeProblem | None:
+        """Its failure, for `aspen status`."""
+
+    def figures(self) -> Mapping[str, int]:
+        """As `TreeRecord.figures`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +50,7 @@ class TreeRecord:
     `commands`: sub-commands of `aspen`, as in `cli/aspen.py`: name -> (module, attribute, short help).
     `control`: methods of the control socket. `routes`: of the HTTP addresses, made for the first client.
     `begin`: work before anything is served. `run`: work beside the mount; it is cancelled after the unmount.
-    `end`: work that is left then.
+    `end`: work that is left then. `startup`: work that the mount waits for, if this mount has any.
     `check`: what is wrong in a state that stands still. `problems`: what is wrong with the tree on this node,
     and what to do, for `aspen status`. `figures`: for `aspen status --verbose` and metrics.
     `events`: turns changes of its rows into events; the tree must come before cluster/ in the list.
@@ -50,6 +66,7 @@ class TreeRecord:
     begin: Callable[[Resources, Any], Awaitable[None]] | None = None
     run: Callable[[Resources, Any], Awaitable[None]] | None = None
     end: Callable[[Resources, Any], Awaitable[None]] | None = None
+    startup: Callable[[Resources, Any], Startup | None] | None = None
     check: Callable[[Scannable], Iterable[Problem]] | None = None
     problems: Callable[[Any], Sequence[NodeProblem]] | None = None
     events: Callable[[Resources, Any], Decoder] | None = None

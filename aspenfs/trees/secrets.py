@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
-from aspenfs.trees.record import TreeRecord
+from aspenfs.trees.record import Startup, TreeRecord
 
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
@@ -105,20 +105,19 @@ def _problems(tree: SecretsTree) -> Sequence[Problem]:
     return [problem] if problem is not None else []
 
 
+def _startup(resources: Resources, tree: SecretsTree) -> Startup | None:
+    from aspenfs.runtime.keyholder.auto_unseal import AutoUnseal
+
+    return None if resources.unseal is None else AutoUnseal(tree.core, resources.store, resources.unseal)
+
+
 async def _run(resources: Resources, tree: SecretsTree) -> None:
     """The audit trail, and now and then what `Upkeep` does."""
     import trio
 
-    from aspenfs.secrets.foundation import open_by_file
     from aspenfs.secrets.upkeep import Upkeep
 
     upkeep = Upkeep(tree.core)
-    if resources.unseal is not None:
-        try:
-            await open_by_file(tree.core, resources.unseal)
-            log.info("the secrets are open")
-        except errors.AspenError as error:
-            log.warning("the secrets stay sealed: %s; next step: `aspen secrets unseal`", error)
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_trail(tree).run)
@@ -152,6 +151,7 @@ TREE: Final = TreeRecord(
     commands={"secrets": ("aspenfs.cli.secrets", "secrets", "Secrets: init, unseal, kv, status."),
               "audit": ("aspenfs.cli.audit", "audit", "Who has read and written secrets here.")},
     control=_control,
+    startup=_startup,
     run=_run,
     problems=_problems,
     figures=_figures,

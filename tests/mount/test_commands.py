@@ -12,7 +12,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.cli.client import Client
 from tests.cli.calling import REFUSED, USAGE, Aspen
-from tests.mount.mounting import BIN, Mount, wait_for
+from tests.mount.mounting import BIN, Mount
 
 
 @pytest.fixture(scope="module")
@@ -49,13 +49,13 @@ def test_a_host_with_an_opener_opens_the_secrets_at_its_start(alone: Mount, aspe
     secret.write_text("1")
     alone.stop()
     alone.start(f"unseal={key}")
-    assert wait_for(lambda: alone.aspen("secrets", "status", check=False) == b"open\n", 20)
     assert secret.read_text() == "1"
     assert aspen("secrets opener ls") == "here\n"
     aspen("secrets opener rm here")
     alone.stop()
     alone.start(f"unseal={key}")
-    assert wait_for(lambda: "the secrets stay sealed" in alone.new_log(), 20)
+    assert "the secrets stay sealed" in alone.new_log()
+    assert f"unseal={key} has failed" in aspen("status", REFUSED)
     assert aspen("secrets status", REFUSED).startswith("sealed")
 
 
