@@ -211,6 +211,9 @@ LOST_PATHS_MAX = 100  # that are named for one loss
 LOST_INODES_MAX = 65_536  # whose next fsync reports a loss; some 100 bytes each
 EVENTS_MAX = 400  # in cluster/events, some 100 bytes each; then the older half goes, and the log has all
 
+# --- secrets ---
+SECRET_METADATA_BYTES_KEPT = 32 * MIB  # decrypted, for each KV mount: some 25,000 secrets with one version
+
 # --- control socket ---
 CONTROL_FRAME_BYTES_MAX = 4 * MIB  # one message: a transaction or one page of a listing
 CONTROL_ITEMS_MAX = 4_096  # of one array or map in a message; what a decoder may allocate at once

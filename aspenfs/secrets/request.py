@@ -82,7 +82,8 @@ class Lease:
 class Response:
     """`data` None: there is nothing to say (204). `body` is sent as it is, instead of JSON. `auth`: the token
     that a login made, in Vault's shape. `errors`: an answer that is an error with a status of its own.
-    `wrap_info`: with what the answer itself can be fetched."""
+    `wrap_info`: with what the answer itself can be fetched. `version`: of the secret that was read or
+    written, for the audit trail."""
 
     data: JSON | None = None
     status: int = 0  # 0: 200 with data, 204 without
@@ -93,6 +94,7 @@ class Response:
     auth: JSON | None = None
     lease: Lease | None = None
     wrap_info: JSON | None = None
+    version: int = 0
 
 
 DONE: Final = Response()

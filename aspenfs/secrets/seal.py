@@ -11,6 +11,7 @@ from aspenfs import errors
 from aspenfs.kv.levels import SAFE_PASSES
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import EQUAL, Compare, compare_mod_revision, delete, delete_range, put
+from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets import init_state
 from aspenfs.secrets.keyring import Derivation, check_shares, has_former_terms
@@ -64,7 +65,7 @@ class Seal:
         self._store, self.keys, self._clock, self._entropy = store, keys, clock, entropy
         self.sets = ShareSets(store)
         self._keyring_at = 0
-        self._row_keys: dict[Derivation, bytes] = {}
+        self._row_keys: Lru[Derivation, bytes] = Lru(ROW_KEYS_KEPT)
         self._is_founding = False
         self._offered_root = b""  # of the set to which the last share belonged
 
@@ -243,13 +244,11 @@ class Seal:
             self._row_keys.clear()
             raise errors.Sealed
         kept = self._row_keys
-        if len(kept) + len(wanted) > ROW_KEYS_KEPT:
-            kept.clear()
-        found = {each: kept[each] for each in wanted if each in kept}  # others may clear `kept` meanwhile
+        found = {each: key for each in wanted if (key := kept.get(each))}  # others may drop them meanwhile
         missing = [each for each in wanted if each not in found]
         if missing:
             for each, key in zip(missing, await self.keys.ask("derive", missing), strict=True):
-                kept[each] = found[each] = key
+                found[each] = kept.keep(each, key)
         return [found[each] for each in wanted]
 
     # --- changing keys ---

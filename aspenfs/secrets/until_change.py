@@ -7,6 +7,7 @@ from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
 from aspenfs.kv.store import Store
+from aspenfs.lru import Lru
 
 Key = TypeVar("Key", bound=Hashable)
 Value = TypeVar("Value")
@@ -16,7 +17,7 @@ KEPT_MAX: Final = 1_000
 class UntilChange(Generic[Key, Value]):
     def __init__(self, store: Store) -> None:
         self._store, self._revision = store, -1
-        self._known: dict[Key, Value] = {}
+        self._known: Lru[Key, Value] = Lru(KEPT_MAX)
 
     def get(self, key: Key) -> Value | None:
         if self._store.revision != self._revision:
@@ -26,8 +27,8 @@ class UntilChange(Generic[Key, Value]):
 
     def keep(self, key: Key, value: Value, revision: int) -> Value:
         """`revision`: that of the store before `value` was found out."""
-        if revision == self._revision == self._store.revision and len(self._known) < KEPT_MAX:
-            self._known[key] = value
+        if revision == self._revision == self._store.revision:
+            self._known.keep(key, value)
         return value
 
     def clear(self) -> None:

@@ -15,7 +15,7 @@ from tests.secrets.cores import ROOT, Secrets
 @pytest.mark.parametrize(
     ("limit_name", "path", "data", "read_at"),
     [
-        ("kv.versions.METADATA_KEPT", "secret/data", {"data": {"a": 1}}, "secret/data"),
+        ("kv.versions.limits.SECRET_METADATA_BYTES_KEPT", "secret/data", {"data": {"a": 1}}, "secret/data"),
         ("pki.mount._ROLES_MAX", "pki/roles", {}, "pki/roles"),
         ("transit.keystore.KEYS_KEPT_MAX", "transit/keys", {"exportable": True}, "transit/export/hmac-key"),
         (

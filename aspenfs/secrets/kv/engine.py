@@ -10,31 +10,58 @@ from aspenfs import errors
 from aspenfs.seams import Clock
 from aspenfs.secrets import fields
 from aspenfs.secrets.kv.imports import read_versions, take_over
-from aspenfs.secrets.kv.rows import METADATA, Metadata, Settings, Value, Version
+from aspenfs.secrets.kv.rows import Metadata, Settings, Value, Version
 from aspenfs.secrets.kv.versions import SecretVersion, Versions
 from aspenfs.secrets.request import DONE, JSON, Identity, Operation, Request, Response
+from aspenfs.secrets.schema import NONE, Fields, Route, Table
 from aspenfs.secrets.storage import Storage
 
 CUSTOM_MAX: Final = 64  # fields of a secret's custom metadata,
 CUSTOM_NAME_MAX: Final = 128  # bytes of a name
 CUSTOM_VALUE_MAX: Final = 512  # and of a value
 DEPTH_MAX: Final = 100
-_PATHS: Final = ("data", "metadata", "delete", "undelete", "destroy", "subkeys", "import")
+_SETTINGS: Final = Fields("max_versions cas_required delete_version_after")
+_METADATA: Final = _SETTINGS | Fields("custom_metadata", exclude_deleted=False)
+_WRITE: Final = Fields("data", options=Fields("cas"), version=0)
+_LIST: Final = Fields("after limit", exclude_deleted=False)
+ROUTES: Final = Table(
+    Route("config", read=NONE, update=_SETTINGS),
+    Route("data/{path*}", read=Fields("version"), create=_WRITE, update=_WRITE, patch=_WRITE, delete=NONE),
+    Route("metadata", list=_LIST),
+    Route(
+        "metadata/{path*}",
+        read=NONE, create=_METADATA, update=_METADATA, patch=_METADATA, delete=NONE, list=_LIST,
+    ),
+    *(Route(f"{kind}/{{path*}}", update=Fields("versions")) for kind in ("delete", "undelete", "destroy")),
+    Route("subkeys/{path*}", read=Fields("version depth")),
+    Route("import/{path*}", update=Fields("metadata data overwrite dry_run")),
+)  # fmt: skip
 
 
 class KvEngine:
-    """`versions` is for those who need no Vault: files, the command."""
+    """`versions` gives files their names and attributes."""
 
     def __init__(self, storage: Storage, clock: Clock) -> None:
         self.versions = Versions(storage, clock)
 
     async def handle(self, request: Request) -> Response:
+        found = ROUTES.find(request.path, request.operation)
+        is_list = request.operation is Operation.LIST
+        if found is None or (is_list and Operation.LIST not in found.route.verbs):
+            if request.path.rstrip("/") == "data" and not is_list:
+                raise errors.InvalidArgument("the path of a secret is missing behind data/")
+            raise errors.NotFound(
+                "no handler for this path: KV version 2 has secrets at data/PATH and lists at metadata/PATH"
+            )
+        return await found.answer(request, self._handle)
+
+    async def _handle(self, request: Request) -> Response:
         operation, data = request.operation, request.data
         if request.path == "config":
             return await self._config(operation, data)
         kind, _, path = request.path.partition("/")
         if kind == "metadata" and operation is Operation.LIST:
-            return self._list(path, data)
+            return self.versions.listed(path, data)
         match kind, operation:
             case "data", Operation.READ:
                 return await self._read(path, fields.integer(data, "version"))
@@ -67,12 +94,6 @@ class KvEngine:
                 )
             case "metadata", Operation.DELETE:
                 await self.versions.remove(path)
-            case _:
-                if kind in _PATHS:
-                    raise errors.NotSupported("unsupported operation")
-                raise errors.NotFound(
-                    "no handler for this path: KV version 2 has data/, metadata/ and others"
-                )
         return DONE
 
     async def exists(self, path: str) -> bool:
@@ -97,18 +118,8 @@ class KvEngine:
         settings = await self.versions.settings()
         if operation is Operation.READ:
             return Response(data=_show_settings(settings))
-        if operation not in (Operation.CREATE, Operation.UPDATE):
-            raise errors.NotSupported("unsupported operation")
         await self.versions.configure(_settings(data, settings))
         return DONE
-
-    def _list(self, path: str, data: JSON) -> Response:
-        prefix = METADATA + (path.strip("/") + "/" if path.strip("/") else "")
-        limit = fields.integer(data, "limit")
-        keys = self.versions.storage.names(prefix, after=fields.text(data, "after", ""), limit=max(limit, 0))
-        if not keys:
-            raise errors.NotFound
-        return Response(data={"keys": keys})
 
     async def _read(self, path: str, number: int) -> Response:
         found = await self.versions.read(path, number)
@@ -116,7 +127,8 @@ class KvEngine:
             raise errors.NotFound
         if found.value is None:
             return Response(data={"data": None, "metadata": _show_found(found)}, status=404)
-        return Response(data={"data": found.value.fields(), "metadata": _show_found(found)})
+        shown = {"data": found.value.fields(), "metadata": _show_found(found)}
+        return Response(data=shown, version=found.number)
 
     async def _patch(self, path: str, patch: JSON, cas: int | None) -> Response:
         def merge(found: SecretVersion) -> Value:
@@ -132,9 +144,8 @@ class KvEngine:
         if found.value is None:
             return Response(data={"subkeys": None, "metadata": _show_found(found)}, status=404)
         depth = fields.integer(data, "depth") or DEPTH_MAX
-        return Response(
-            data={"subkeys": _skeleton(found.value.fields(), depth), "metadata": _show_found(found)}
-        )
+        shown = {"subkeys": _skeleton(found.value.fields(), depth), "metadata": _show_found(found)}
+        return Response(data=shown, version=found.number)
 
     async def _import(self, path: str, data: JSON, caller: Identity) -> Response:
         """`metadata` as Vault answers for metadata/PATH; `data`: an object for each version's number, of
@@ -248,7 +259,8 @@ def _show_found(found: SecretVersion) -> JSON:
 
 
 def _written(number: int, metadata: Metadata) -> Response:
-    return Response(data=_show_found(SecretVersion(number, metadata.versions[number], metadata, None)))
+    written = SecretVersion(number, metadata.versions[number], metadata, None)
+    return Response(data=_show_found(written), version=number)
 
 
 def _show_settings(settings: Settings) -> dict[str, Any]:

@@ -27,6 +27,14 @@ VERSIONS_DEFAULT: Final = 10
 RAW, FIELDS = 0, 1
 
 
+class StoredFields(dict[str, Any]):
+    """The fields of a `value`. So files use the same requests as other clients, and policies see the fields,
+    while a file's bytes stay as they are. `cas`: for KV version 1, whose API has no check-and-set."""
+
+    value: "Value"
+    cas: int | None = None
+
+
 class Value(NamedTuple):
     """`content` is what a file of this version holds."""
 
@@ -35,6 +43,8 @@ class Value(NamedTuple):
 
     @classmethod
     def of_fields(cls, data: Mapping[str, Any]) -> "Value":
+        if isinstance(data, StoredFields):
+            return data.value
         if data.keys() == {"value"} and isinstance(data["value"], str):
             try:
                 return cls(RAW, data["value"].encode())
@@ -44,7 +54,10 @@ class Value(NamedTuple):
             decoded = _binary(data["value"])
             if decoded is not None:
                 return cls(RAW, decoded)
-        text = json.dumps(data, ensure_ascii=not _is_text(data))
+        try:
+            text = json.dumps(data, ensure_ascii=not _is_text(data))
+        except TypeError:
+            raise errors.InvalidArgument("the fields of a secret must be JSON") from None
         return cls(FIELDS, text.encode() + b"\n")
 
     @classmethod
@@ -53,8 +66,13 @@ class Value(NamedTuple):
         is, byte by byte."""
         return cls(FIELDS if _is_object(content) else RAW, content)
 
-    def fields(self) -> dict[str, Any]:
+    def fields(self) -> StoredFields:
         """As Vault's clients see it. Bytes that are no text come as base64, and say so."""
+        found = StoredFields(self._parsed())
+        found.value = self
+        return found
+
+    def _parsed(self) -> dict[str, Any]:
         if self.kind == FIELDS:
             data: dict[str, Any] = json.loads(self.content)
             return data

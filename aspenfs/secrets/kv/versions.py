@@ -7,8 +7,10 @@ a check-and-set is right on every node at once.
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from aspenfs import errors
+from aspenfs import errors, limits
+from aspenfs.lru import Lru
 from aspenfs.seams import Clock
+from aspenfs.secrets import fields
 from aspenfs.secrets.kv.rows import (
     CONFIG,
     EXPIRIES,
@@ -22,10 +24,10 @@ from aspenfs.secrets.kv.rows import (
     split_expiry,
     value_row,
 )
-from aspenfs.secrets.storage import Stat, Storage
+from aspenfs.secrets.request import JSON, Response
+from aspenfs.secrets.storage import Entry, Stat, Storage
 
 ATTEMPTS: Final = 100
-METADATA_KEPT: Final = 1_000
 TIDIED_MAX: Final = 1_000  # versions by one call
 CAS_MISMATCH: Final = "check-and-set parameter did not match the current version"
 CAS_REQUIRED: Final = "check-and-set parameter required for this call"
@@ -44,16 +46,19 @@ Changes = dict[str, bytes | None]
 
 
 class Versions:
-    def __init__(self, storage: Storage, clock: Clock) -> None:
-        self.storage, self.clock = storage, clock
-        self._known: dict[str, tuple[int, Metadata]] = {}  # by path; the revision of the row
+    """`defaults`: the settings of the mount as long as none are stored."""
+
+    def __init__(self, storage: Storage, clock: Clock, defaults: Settings | None = None) -> None:
+        self.storage, self.clock, self._defaults = storage, clock, defaults or Settings()
+        # By path, with the revision of the row.
+        self._known: Lru[str, tuple[int, Metadata]] = Lru.of_bytes(limits.SECRET_METADATA_BYTES_KEPT)
         self._settings: tuple[int, Settings] = 0, Settings()
 
     async def settings(self) -> Settings:
         """Of the mount."""
         stat = self.storage.stat(CONFIG)
         if stat is None:
-            return Settings()
+            return self._defaults
         if stat.revision != self._settings[0]:
             entry = await self.storage.get(CONFIG)
             assert entry is not None
@@ -72,12 +77,32 @@ class Versions:
         if known is not None and known[0] == stat.revision:
             return known[1]
         entry = await self.storage.get(row)
-        if entry is None:
-            return None
-        if len(self._known) >= METADATA_KEPT:
-            self._known.clear()
-        self._known[path] = entry.revision, Metadata.unpacked(entry.value)
-        return self._known[path][1]
+        return self._keep(path, entry) if entry is not None else None
+
+    async def load(self, paths: Sequence[str]) -> None:
+        """Before `metadata` of many secrets: opens their rows by one request to the key process."""
+        missing = [path for path in paths if path not in self._known]
+        entries = await self.storage.get_many([METADATA + path for path in missing])
+        for path, entry in zip(missing, entries, strict=True):
+            if entry is not None:
+                self._keep(path, entry)
+
+    def _keep(self, path: str, entry: Entry) -> Metadata:
+        known = entry.revision, Metadata.unpacked(entry.value)
+        return self._known.keep(path, known, 3 * len(entry.value))[1]  # objects are larger than their JSON
+
+    def has(self, path: str) -> bool:
+        """Whether there is a secret, deleted or not. Nothing is decrypted."""
+        return self.storage.stat(METADATA + check_path(path)) is not None
+
+    def listed(self, path: str, data: JSON) -> Response:
+        """Answers a request for the names in a directory, with its fields `after` and `limit`. NotFound."""
+        prefix = METADATA + (path.strip("/") + "/" if path.strip("/") else "")
+        limit = fields.integer(data, "limit")
+        keys = self.storage.names(prefix, after=fields.text(data, "after", ""), limit=max(limit, 0))
+        if not keys:
+            raise errors.NotFound
+        return Response(data={"keys": keys})
 
     def stat(self, path: str, number: int) -> Stat | None:
         """Of a version's value; the size counts one byte for its kind."""
@@ -135,6 +160,8 @@ class Versions:
             found = await self.read(path)
             if found is None or found.value is None:
                 raise errors.NotFound
+            if cas is None and found.metadata.settings.below(await self.settings()).cas_required:
+                raise errors.InvalidArgument(CAS_REQUIRED)
             if cas is not None and cas != found.number:
                 raise errors.InvalidArgument(CAS_MISMATCH)
             value = merge(found)
