@@ -46,6 +46,12 @@ def size_bytes(store: Store) -> int:
     return journal.HEAD_FIELDS.unpack(head.value)[1] if head else 0
 
 
+def time_ns(store: Store, revision: int) -> int | None:
+    """The time of the first entry from `revision` on; None if there is none."""
+    rows = store.range(journal.row_key(revision), prefix_end(journal.ROWS), limit=1)
+    return journal.unpack(rows[0][1]).time_ns if rows else None
+
+
 def page(store: Store, first: int, last: int) -> list[Entry]:
     """The earliest entries of the revisions [first, last], each of them whole."""
     found: list[Entry] = []

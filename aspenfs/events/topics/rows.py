@@ -30,6 +30,7 @@ FORMAT: Final = 1
 UPLOAD_HEAD: Final = Struct("<qq")  # messages that name it, bytes
 DAY_MS: Final = 86_400_000
 _DIGEST_BYTES: Final = 32
+_SEGMENT_HEAD_BYTES: Final = 11  # the array's header, FORMAT and time_ns
 
 _Value = TypeVar("_Value")
 _packer = msgpack.Packer()
@@ -152,6 +153,23 @@ def messages(state: RowReader, span: Span, offset: int = 0) -> Iterator[Stored]:
             offset += 1
             if offset == end:
                 return
+
+
+def published_ns(state: RowReader, span: Span, offset: int) -> int | None:
+    """`time_ns` of the first message of `span` from `offset` on, without decoding the messages of its row."""
+    topic_id, partition, first, end = span
+    offset = max(offset, first)
+    found = state.scan(segment_key(topic_id, partition, offset), segment_key(topic_id, partition + 1, 0))
+    if offset >= end or (row := next(found, None)) is None:
+        return None
+    head = msgpack.Unpacker(max_buffer_size=_SEGMENT_HEAD_BYTES)
+    head.feed(row[1].value[:_SEGMENT_HEAD_BYTES])
+    try:
+        head.read_array_header()
+        head.skip()
+        return int(head.unpack())
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise damaged(f"a row cannot be decoded ({error})") from None
 
 
 def no_topic(name: str) -> errors.NotFound:

@@ -42,6 +42,10 @@ class Handlers:
         self._mountpoint = str(resources.status()["mountpoint"])
         self._threads, self._lookups = trio.CapacityLimiter(_THREADS_MAX), trio.CapacityLimiter(_THREADS_MAX)
 
+    @property
+    def is_unsealed(self) -> bool:
+        return self._secrets.seal.is_open
+
     async def allowance(self) -> Allowance:
         """NotPermitted."""
         return await self._beside(self._threads, self._path, partial(host_file.load, self._path))

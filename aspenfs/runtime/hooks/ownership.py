@@ -50,6 +50,11 @@ class Ownership:
         record = self._store.get(rows.node_key(node))
         return dict(msgpack.unpackb(record.value)["refusals"]) if record else {}
 
+    def waiting_from(self, name: str) -> int:
+        """`Worker.waiting_from` at the last beat of the hook's owner. Release 0.2.0 does not report it."""
+        record = self._store.get(rows.node_key(self.owner(name)))
+        return int(msgpack.unpackb(record.value).get("waiting", {}).get(name, 0)) if record else 0
+
     def notice(self, names: list[str]) -> None:
         now_s, seen = trio.current_time(), {}
         for name in names:
@@ -74,12 +79,13 @@ class Ownership:
         owner, beat = self._store.get(rows.key(OWNER, name)), self._store.get(rows.node_key(self.owner(name)))
         return owner and owner.mod_revision, beat and beat.mod_revision
 
-    async def beat(self, refusals: Mapping[str, str], *, owns: bool) -> None:
+    async def beat(self, refusals: Mapping[str, str], waiting: Mapping[str, int], *, owns: bool) -> None:
         """Writes this node's row, if a beat is due or the refusals have changed."""
         store, began_s = self._store, trio.current_time()
         is_due = owns and not store.alone and began_s - self._beaten_s >= BEAT_S
         if is_due or refusals != self.refusals(store.node_id):
-            await store.txn([], [put(rows.node_key(store.node_id), msgpack.packb({"refusals": refusals}))])
+            row = msgpack.packb({"refusals": refusals, "waiting": waiting})
+            await store.txn([], [put(rows.node_key(store.node_id), row)])
             self._beaten_s = began_s
 
     async def claim(self, name: str) -> None:

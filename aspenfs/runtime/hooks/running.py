@@ -12,6 +12,7 @@ from aspenfs.events.hooks import declaration, rows
 from aspenfs.events.hooks.declaration import Hook
 from aspenfs.events.hooks.recording import Recorder, one_line
 from aspenfs.events.hooks.registry import Registry
+from aspenfs.events.stream import entries
 from aspenfs.runtime.hooks.forward import Link
 from aspenfs.runtime.hooks.handlers import Handlers
 from aspenfs.runtime.hooks.inlet import Inlet
@@ -26,6 +27,7 @@ log = logging.getLogger(__name__)
 _TICK_S: Final = 0.2
 _AGAIN_S: Final = 2.0  # a node that cannot run a vacant hook checks again
 _EAGER_S, _SELDOM_S = 120.0, 15.0  # later it checks less often: each read of a secret is audited
+_STANDBY_S: Final = 300.0  # a node that could take a hook over checks that again
 _INLET_S: Final = 1.0
 
 
@@ -37,7 +39,9 @@ class Running:
         self._ownership = Ownership(resources.store)
         self._tasks: dict[str, trio.CancelScope] = {}
         self._working: dict[str, tuple[int, trio.CancelScope]] = {}  # with the owner's token
+        self._workers: dict[str, Worker] = {}
         self._refusals: dict[str, str] = {}
+        self._checked: dict[str, tuple[object, float]] = {}  # by `_stand_by`: under what, and when
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -67,12 +71,14 @@ class Running:
                 scope.cancel()
 
     async def _beat(self) -> None:
-        await self._ownership.beat(self._refusals, owns=any(map(self._ownership.token, self._tasks)))
+        waiting = {name: one.waiting_from for name, one in self._workers.items() if one.waiting_from}
+        await self._ownership.beat(self._refusals, waiting, owns=any(map(self._ownership.token, self._tasks)))
 
     async def _attend(self, name: str) -> None:
         with self._tasks[name]:
             await repeat(_TICK_S, partial(self._step, name))
         del self._tasks[name]
+        self._checked.pop(name, None)
         self._refusals.pop(name, None)
 
     async def _step(self, name: str) -> float | None:
@@ -89,7 +95,7 @@ class Running:
                 self._refusals.pop(name, None)
                 await ownership.claim(name)
             else:
-                self._refusals.pop(name, None)
+                await self._stand_by(name)
         except errors.NotPermitted as refusal:
             self._refusals[name] = one_line(str(refusal))
             await ownership.release(name)
@@ -97,6 +103,16 @@ class Running:
         except (errors.Stale, errors.NotFound):
             pass  # the hook was changed or removed meanwhile
         return None
+
+    async def _stand_by(self, name: str) -> None:
+        """Checks, if that is due, whether this node could take the hook from its owner. NotPermitted."""
+        basis = self.registry.row(rows.DECLARATION, name).mod_revision, self.handlers.is_unsealed
+        former, checked_s = self._checked.get(name, (None, 0.0))
+        period_s = _SELDOM_S if name in self._refusals else _STANDBY_S
+        if basis != former or trio.current_time() >= checked_s + period_s:
+            self._checked[name] = basis, trio.current_time()
+            await self.handlers.prepare(self.hook(name), Link())
+            self._refusals.pop(name, None)
 
     async def _work(self, name: str, token: int) -> None:
         if self._ownership.trusted_until_s <= trio.current_time():
@@ -109,8 +125,10 @@ class Running:
                 await prepare()
                 log.info("hook=%s runs on this node", name)
                 recorder = Recorder(self.registry, name, token, hook.retry, node)
-                await Worker(name, hook, self.registry.stream, recorder, prepare).run()
+                self._workers[name] = Worker(name, hook, self.registry.stream, recorder, prepare)
+                await self._workers[name].run()
             finally:
+                self._workers.pop(name, None)
                 del self._working[name]
 
     def hook(self, name: str) -> Hook:
@@ -147,7 +165,28 @@ class Running:
             "cursor": cursor.revision if cursor else 0, "delivered": now.delivered, "failed": now.failed,
             "dead": now.dead, "gaps": now.gaps, "busy_ms": now.busy_ms, "error": now.error,
             "refusals": refusals if state == "stranded" else {},
+            "lag_ms": self._lag_ms(name, owner, cursor.revision) if cursor else 0,
+            **self._standbys(name, owner),
         }  # fmt: skip
+
+    def _lag_ms(self, name: str, owner: int, cursor: int) -> int:
+        """The age of the oldest event that waits. Without an owner, any change after the cursor counts."""
+        first = cursor
+        if owner:
+            worker = self._workers.get(name)
+            first = worker.waiting_from if worker else self._ownership.waiting_from(name)
+        time_ns = entries.time_ns(self._store, max(first, cursor)) if first else None
+        return 0 if time_ns is None else max(0, self._resources.clock.time_ns() - time_ns) // 10**6
+
+    def _standbys(self, name: str, owner: int) -> dict[str, Any]:
+        """The members that could take the hook from its owner, and for each other one why it could not."""
+        causes = {
+            one.name: self._ownership.refusals(node).get(name, "") if one.is_up else "it is not connected"
+            for node, one in self._resources.view().members.items()
+            if owner and node != owner
+        }
+        return {"standbys": [node for node, cause in causes.items() if not cause],
+                "no_standbys": {node: cause for node, cause in causes.items() if cause}}  # fmt: skip
 
     def problems(self) -> list[Problem]:
         found = []

@@ -63,13 +63,16 @@ class Service:
             return self._running.problems() if self._running else ()
         return ()
 
+    def described(self) -> list[dict[str, Any]]:
+        """`Running.describe` of each hook; of none while the state cannot be read."""
+        with suppress(errors.Diverged, errors.Corrupt):
+            return list(map(self._running.describe, self.registry.names())) if self._running else []
+        return []
+
     def figures(self) -> Mapping[str, int]:
         """Labelled by hook, and the same on every node."""
-        hooks: list[dict[str, Any]] = []
-        with suppress(errors.Diverged, errors.Corrupt):
-            hooks = list(map(self._running.describe, self.registry.names())) if self._running else []
         figures: dict[str, int] = {}
-        for hook in hooks:
+        for hook in self.described():
             own = {f"{name}_total": hook[name] for name in _COUNTERS}
             own |= {"dead_letters": hook["dead"], "active": int(hook["state"] == "active")}
             figures |= {f'hook_{name}{{hook="{hook["name"]}"}}': value for name, value in own.items()}

@@ -28,6 +28,7 @@ class Worker:
     def __init__(self, name: str, hook: Hook, stream: Stream, recorder: Recorder, prepare: Prepare) -> None:
         self._name, self._hook, self._stream = name, hook, stream
         self._recorder, self._prepare = recorder, prepare
+        self.waiting_from = 0  # the revision from which on events wait for a delivery under way; else 0
 
     async def run(self) -> None:
         """Until cancelled. Stale: the hook has changed. NotPermitted: this node cannot run it any more."""
@@ -35,13 +36,16 @@ class Worker:
         skipped_s = trio.current_time()
         while True:
             while (letter := self._recorder.redriven()) is not None:
+                self.waiting_from = position.revision
                 await self._deliver_with_retries(letter)
             page = await self._stream.read(position, self._hook.selection, gaps=True)
             wanted = [event for event in page.events if self._hook.wants(event)]
             for event in wanted:
                 if event.type == GAP:
                     log.warning("hook=%s has missed events that are no longer kept", self._name)
+                self.waiting_from = event.revision
                 await self._deliver_with_retries(self._recorder.delivery(event))
+            self.waiting_from = 0
             if trio.current_time() - skipped_s > _SKIP_S and page.following > self._recorder.cursor():
                 await self._recorder.skip_to(page.following)
                 skipped_s = trio.current_time()

@@ -18,6 +18,7 @@ from aspenfs.events.hooks.recording import Delivery, Outcome, Recorder
 from aspenfs.events.hooks.registry import Registry
 from aspenfs.events.stream import keys
 from aspenfs.events.stream.envelope import Event, Position
+from aspenfs.events.stream.notices import View
 from aspenfs.events.stream.stream import Stream
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import delete, put
@@ -60,8 +61,10 @@ class Scene:
         async def prepare(*_: object) -> object:
             return deliver
 
-        resources: Any = SimpleNamespace(store=member, node_names=dict)
-        handlers: Any = SimpleNamespace(prepare=prepare)
+        resources: Any = SimpleNamespace(
+            store=member, node_names=dict, clock=FakeClock(), view=lambda: View(0, 0, {})
+        )
+        handlers: Any = SimpleNamespace(prepare=prepare, is_unsealed=True)
         return Running(resources, self.registry, handlers)
 
     async def deliveries(self, seconds: float) -> list[Event]:
@@ -105,7 +108,7 @@ async def test_only_a_silent_owner_is_replaced_and_then_it_is_fenced(scene: Scen
     first, second, former = scene.first, scene.second, scene.recorder(scene.first, 2)
     assert not await attempt(former, 50, "no")
     for _ in range(20):
-        await first.beat({}, owns=True)
+        await first.beat({}, {}, owns=True)
         second.notice(["h"])
         await trio.sleep(BEAT_S)
         await second.claim("h")
