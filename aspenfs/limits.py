@@ -226,14 +226,22 @@ CONTROL_PAGE_KEYS = 512  # records in one page; the loop serves others between p
 CONTROL_PAGE_BYTES = 256 * KIB  # a page is closed once it holds this much
 CONTROL_DELETE_KEYS = 256  # keys that one step of a deletion by prefix removes; some ms of the loop
 
+# --- open files of the daemon ---
+OPEN_FILES_MAX = 65_536  # it raises its soft limit to this, as far as the hard one allows
+OPEN_FILES_RESERVED = 256  # no client gets these: they are for the log, chunks, peers and child processes
+
 # --- the metrics address ---
 METRICS_CONNECTIONS_MAX = 8  # scrapers at once; more wait
 METRICS_IDLE_S_MAX = 30  # a connection without a request is closed then
 
 # --- the HTTP addresses ---
-HTTP_CONNECTIONS_MAX = 128  # of one address; then the one that has been idle the longest makes room
+HTTP_CONNECTIONS_MAX = 2_048  # of one address; then an idle one gives way, or the new client waits
+HTTP_REQUESTS_MAX = 512  # under way at one address, each with its buffers; more wait
+HTTP_REST_S = 1  # after an answer a connection does not give way for so long: its next request may follow
+HTTP_SILENT_S = 5  # nor for so long after it was made, or after the first byte of a request
 HTTP_HEADER_BYTES_MAX = 16 * KIB  # the request line and all headers; 64 KiB if they come in one piece
-HTTP_IDLE_S = 60  # a connection whose next request is not there by then, headers and all, is closed
+HTTP_HEAD_S = 60  # for the request line and the headers; for the first request, since connecting
+HTTP_IDLE_S = 300  # between two requests; longer than clients' pools keep a connection (90 s in Go)
 HTTP_HANDSHAKE_S = 10  # of TLS
 HTTP_PAUSE_S = 20  # between two pieces of a body; who pauses longer has gone away
 HTTP_SEND_BYTES = 64 * KIB  # a client takes this much of an answer

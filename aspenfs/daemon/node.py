@@ -62,7 +62,7 @@ from aspenfs.runtime.control.patience import patient
 from aspenfs.runtime.control.server import ControlServer
 from aspenfs.runtime.http import metrics
 from aspenfs.runtime.http.front import Front
-from aspenfs.runtime.machine import identity, swap
+from aspenfs.runtime.machine import descriptors, identity, swap
 from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
 from aspenfs.runtime.membership.cluster_view import REFUSED, WAS_REMOVED, name_of
@@ -99,6 +99,7 @@ class Node:
 
     def __init__(self, options: MountOptions, directory: StateDirectory) -> None:
         self.options, self.directory = options, directory
+        descriptors.raise_limit()
         self.clock = clock = SystemClock()
         disk = RealDisk(directory.path)
         swap.recover(disk)  # before any read: it may finish a replacement of the state
@@ -206,6 +207,7 @@ class Node:
         self.store.replaced.append(self.volume.delegations.state_replaced)
         self.store.suspended.append(self.volume.forget_ids)
         self.store.suspended.append(lambda: coherence.invalidate_all(filesystem.inodes.known))
+        self.front = Front(self.trees.routes)
         self.stop = trio.Event()
         self._announcing = trio.CancelScope()
         self.events = Events(self._cluster_view, clock.time_ns)
@@ -300,7 +302,7 @@ class Node:
             self.filesystem,
             self.notifier,
             self._cluster_facts(),
-            {**self.trees.figures(), **self.objects.figures()},
+            {**self.trees.figures(), **self.objects.figures(), **self.front.figures()},
         )
         losses = self.losses.rows(with_paths=with_paths)
         return {**status, **self.chunks.summary(), "losses": losses, "events": self.events.for_status()}
@@ -390,8 +392,8 @@ class Node:
                     await self.filesystem.inodes.use_subtree(os.fsencode(options.subtree))
                 if options.metrics is not None:
                     await nursery.start(metrics.serve, options.metrics, lambda: metrics_text(self.status()))
-                await Front(self.trees.routes).start(nursery, str(self.directory.http_socket), options.http,
-                                          options.http_cert, options.http_key)  # fmt: skip
+                await self.front.start(nursery, str(self.directory.http_socket), options.http,
+                                       options.http_cert, options.http_key)  # fmt: skip
                 nursery.start_soon(self.trees.run)
                 nursery.start_soon(self.collection.run)
                 nursery.start_soon(self.expiry.run)

@@ -22,6 +22,7 @@ from aspenfs.runtime.forge.service import Service
 from aspenfs.runtime.forge.smart.exchange import Exchange
 from aspenfs.runtime.forge.smart.routing import routes
 from aspenfs.runtime.http.client import Client, Peer
+from aspenfs.runtime.http.connections import Connections
 from aspenfs.runtime.http.worker import Worker
 from aspenfs.runtime.methods.forge import forge_commands
 from aspenfs.runtime.pages.renderers import Renderers
@@ -292,7 +293,8 @@ async def test_only_a_push_may_be_silent_for_long(
     monkeypatch.setattr("aspenfs.runtime.http.worker.HTTP_PAUSE_S", 0.01)
     async with client, trio.open_nursery() as nursery:
         worker = Worker(routes(served.service))
-        nursery.start_soon(worker.serve, Client(trio.SocketStream(far), Peer(uid=0, gid=0)))
+        accepted = Client(trio.SocketStream(far), Peer(uid=0, gid=0))
+        nursery.start_soon(worker.serve, accepted, Connections("unix", 1))
         await client.send_all(f"{head}Connection: close\r\n\r\n".encode() + body[:-10])
         await is_reading.wait()
         if service == "receive":

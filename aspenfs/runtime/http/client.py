@@ -1,19 +1,32 @@
 """A client of an HTTP address: who it is, and its stream, which never waits for it for ever.
 
-Belongs here: deadlines, and the end of a connection. Not here: HTTP (`worker.py`).
+Belongs here: deadlines, when a connection is idle, and the end of a connection. Not here: HTTP (`worker.py`),
+which connection gives way to another (`connections.py`).
 """
 
+import fcntl
 import os
 import socket
 import ssl
+import termios
 from contextlib import suppress
+from math import inf
 from typing import Final, NamedTuple
 
 import trio
 
-from aspenfs.limits import HTTP_HANDSHAKE_S, HTTP_LINGER_S, HTTP_PAUSE_S, HTTP_SEND_BYTES, HTTP_SEND_S
+from aspenfs.limits import (
+    HTTP_HANDSHAKE_S,
+    HTTP_LINGER_S,
+    HTTP_PAUSE_S,
+    HTTP_REST_S,
+    HTTP_SEND_BYTES,
+    HTTP_SEND_S,
+    HTTP_SILENT_S,
+)
 
 _RECEIVE_BYTES: Final = 1 << 16
+_ZERO: Final = bytes(4)  # an int, for ioctl(2)
 
 
 class Peer(NamedTuple):
@@ -25,25 +38,76 @@ class Peer(NamedTuple):
     pid: int | None = None
 
 
+class _Transport(trio.abc.Stream):
+    """A socket's stream that shows whether its reader waits for bytes.
+
+    trio's own lets other tasks run after it has taken bytes from the kernel. Meanwhile a connection whose
+    request has arrived would look idle."""
+
+    def __init__(self, stream: trio.SocketStream) -> None:
+        self._stream = stream
+        self.is_waiting = False
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        self.is_waiting = True
+        try:
+            while self._stream.socket.fileno() >= 0:
+                await trio.lowlevel.wait_readable(self._stream.socket)
+                with suppress(BlockingIOError):
+                    return os.read(self._stream.socket.fileno(), max_bytes or _RECEIVE_BYTES)
+        except OSError as error:
+            raise trio.BrokenResourceError from error
+        finally:
+            self.is_waiting = False
+        raise trio.ClosedResourceError
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        await self._stream.send_all(data)
+
+    async def wait_send_all_might_not_block(self) -> None:
+        await self._stream.wait_send_all_might_not_block()
+
+    async def aclose(self) -> None:
+        await self._stream.aclose()
+
+
 class Client:
-    """`answering`: its requests that wait for us. Without any it may have to make room for somebody else."""
+    """`kept_until_s`: from then on it may have to give way to a new client, if it `is_quiet`."""
 
     def __init__(self, stream: trio.SocketStream, peer: Peer) -> None:
         self.peer = peer
-        self.answering = 0
-        self.used_s = trio.current_time()  # when it was last sent something
+        self.kept_until_s = inf
         self.is_secured = False
         self._is_kept_alive = False
-        self._stream: trio.SocketStream | trio.SSLStream[trio.SocketStream] = stream
-        self._plain = stream
+        self._plain, self._transport = stream, _Transport(stream)
+        self._stream: _Transport | trio.SSLStream[_Transport] = self._transport
         self._turn = trio.Lock()
+
+    def expect_request(self) -> None:
+        """It has connected, or sent the first bytes of a request."""
+        self.kept_until_s = trio.current_time() + HTTP_SILENT_S
+
+    def begin_request(self) -> None:
+        self.kept_until_s = inf
+
+    def end_request(self) -> None:
+        self.kept_until_s = trio.current_time() + HTTP_REST_S
+
+    def is_quiet(self) -> bool:
+        """Whether the daemon waits for its bytes, and the kernel holds none in either direction."""
+        descriptor = self._plain.socket.fileno()
+        if descriptor < 0 or not self._transport.is_waiting:
+            return False
+        return all(fcntl.ioctl(descriptor, queue, _ZERO) == _ZERO
+                   for queue in (termios.FIONREAD, termios.TIOCOUTQ))  # fmt: skip
 
     async def secure(self, context: ssl.SSLContext) -> None:
         """Speaks TLS from now on. BrokenResourceError."""
-        stream = trio.SSLStream(self._plain, context, server_side=True, https_compatible=True)
+        stream = trio.SSLStream(self._transport, context, server_side=True, https_compatible=True)
         with trio.move_on_after(HTTP_HANDSHAKE_S):
             await stream.do_handshake()
             self._stream, self.is_secured = stream, True
+            self.expect_request()
             return
         raise trio.BrokenResourceError("no handshake")
 
@@ -66,12 +130,9 @@ class Client:
             self._turn.acquire_nowait()  # which, unlike `acquire`, costs no turn of the loop
         except trio.WouldBlock:
             await self._turn.acquire()
-        self.answering -= 1
         try:
             await self._write(data)
         finally:
-            self.answering += 1
-            self.used_s = trio.current_time()
             self._turn.release()
 
     async def _write(self, data: bytes) -> None:

@@ -1,18 +1,19 @@
 """The HTTP addresses: a unix socket, and a TCP address if the mount has one.
 
-Belongs here: listening, who may connect, how many. Not here: HTTP (`worker.py`), which is imported when the
-first client comes.
+Belongs here: listening, who may connect. Not here: how many (`connections.py`); HTTP (`worker.py`), which is
+imported when the first client comes.
 
 An address has connections of its own, so that a crowd at the one leaves room at the other.
 """
 
+import errno
 import importlib
 import logging
 import os
 import socket
 import struct
 from collections.abc import Callable, Sequence
-from functools import partial
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -23,6 +24,9 @@ from aspenfs.runtime.control import server as control
 from aspenfs.runtime.control.protocol import SOCKET_PATH_BYTES_MAX
 from aspenfs.runtime.http.certificate import Certificate
 from aspenfs.runtime.http.client import Client, Peer
+from aspenfs.runtime.http.connections import Connections
+from aspenfs.runtime.machine import descriptors
+from aspenfs.runtime.membership.cluster_view import Problem
 from aspenfs.runtime.peers import addresses
 
 if TYPE_CHECKING:
@@ -34,13 +38,19 @@ log = logging.getLogger(__name__)
 
 _CREDENTIALS: Final = struct.Struct("3i")  # struct ucred of unix(7): pid, uid, gid
 _STARTED: Final[Any] = trio.TASK_STATUS_IGNORED
+_EXHAUSTED: Final = errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS  # of accept(2); they pass
+_EXHAUSTED_S: Final = 0.1
+_BACKLOG: Final = 0xFFFF  # as trio's for TCP; the kernel lowers it to net.core.somaxconn
 
 
 class Front:
     """`routes` is called once, when the first client comes; in a thread, for it imports much."""
 
-    def __init__(self, routes: Callable[[], Sequence["BaseRoute"]]) -> None:
-        self._routes = routes
+    def __init__(
+        self, routes: Callable[[], Sequence["BaseRoute"]], connections_max: int = HTTP_CONNECTIONS_MAX
+    ) -> None:
+        self._routes, self._connections_max = routes, connections_max
+        self._addresses: list[Connections] = []
         self._worker: Worker | None = None
         self._loading = trio.Lock()
 
@@ -60,9 +70,10 @@ class Front:
         """Until cancelled, for root and the daemon's own user. Errors as for the control socket."""
         listening, inode = control.listen(path)
         try:
+            listening.listen(_BACKLOG)
             listener = trio.SocketListener(trio.socket.from_stdlib_socket(listening))
             task_status.started()
-            await self._serve([listener], _local_peer, None)
+            await self._serve("unix", [listener], _local_peer, None)
         finally:
             control.remove(path, inode)
 
@@ -79,43 +90,61 @@ class Front:
         async with trio.open_nursery() as nursery:
             if certificate is not None:
                 nursery.start_soon(certificate.follow)
-            await self._serve(listeners, _remote_peer, certificate)
+            await self._serve("tcp", listeners, _remote_peer, certificate)
+
+    def figures(self) -> dict[str, int]:
+        """Labelled by address."""
+        return {
+            f'http_{name}{{address="{address.name}"}}': figure
+            for address in self._addresses
+            for name, figure in address.figures().items()
+        }
+
+    def warnings(self) -> list[Problem]:
+        found = []
+        for address in self._addresses:
+            if address.was_crowded:
+                advice = "spread the clients over more nodes, or find those that transfer slowly"
+                if address.limit < HTTP_CONNECTIONS_MAX:
+                    advice = (f"the limit on open files allows only {address.limit} connections: raise it "
+                              "(ulimit -Hn, LimitNOFILE=) and mount again")  # fmt: skip
+                found.append(Problem(f"HTTP clients have had to wait at the {address.name} address", advice))
+        return found
 
     async def _serve(
         self,
+        name: str,
         listeners: Sequence[trio.SocketListener],
         peer: Callable[[trio.SocketStream], Peer],
         certificate: Certificate | None,
     ) -> None:
-        clients: set[Client] = set()
+        connections = Connections(name, descriptors.connections_max(self._connections_max))
+        self._addresses.append(connections)
+
+        async def accept(listener: trio.SocketListener) -> None:
+            async with listener:
+                while True:
+                    if (client := await _next_client(listener, peer, connections)) is not None:
+                        nursery.start_soon(self._serve_client, client, connections, certificate)
+
         async with trio.open_nursery() as nursery:
-            handler = partial(self._serve_client, clients, peer, certificate)
-            await trio.serve_listeners(handler, list(listeners), handler_nursery=nursery)
+            for listener in listeners:
+                nursery.start_soon(accept, listener)
 
     async def _serve_client(
-        self,
-        clients: set[Client],
-        peer: Callable[[trio.SocketStream], Peer],
-        certificate: Certificate | None,
-        stream: trio.SocketStream,
+        self, client: Client, connections: Connections, certificate: Certificate | None
     ) -> None:
         try:
-            client = Client(stream, peer(stream))
-            if not _make_room(clients):
-                return
-            clients.add(client)
-            try:
-                if certificate is not None:
-                    await client.secure(certificate.context)
-                await (self._worker or await self._load()).serve(client)
-            finally:
-                clients.discard(client)
+            if certificate is not None:
+                await client.secure(certificate.context)
+            await (self._worker or await self._load()).serve(client, connections)
         except (trio.BrokenResourceError, trio.ClosedResourceError, OSError):
             pass  # it went away
         except Exception:
             log.exception("http: a connection failed")
         finally:
-            stream.socket.close()
+            client.abort()
+            connections.release(client)
 
     async def _load(self) -> "Worker":
         async with self._loading:
@@ -126,17 +155,25 @@ class Front:
             return self._worker
 
 
-def _make_room(clients: set[Client]) -> bool:
-    """Whether there is some. Of the clients that ask nothing, the one idle the longest gives way."""
-    if len(clients) < HTTP_CONNECTIONS_MAX:
-        return True
-    idle = [client for client in clients if client.answering <= 0]
-    if not idle:
-        return False
-    first = min(idle, key=lambda client: client.used_s)
-    clients.remove(first)
-    first.abort()
-    return True
+async def _next_client(
+    listener: trio.SocketListener, peer: Callable[[trio.SocketStream], Peer], connections: Connections
+) -> Client | None:
+    """The next client, once it has a place among `connections`. None if it has left, or may not connect."""
+    try:
+        stream = await listener.accept()
+    except OSError as error:
+        if error.errno not in _EXHAUSTED:
+            raise
+        log.warning("http: new clients wait: %s", error.strerror)
+        await trio.sleep(_EXHAUSTED_S)
+        return None
+    with ExitStack() as unless_admitted, suppress(trio.ClosedResourceError, OSError):
+        unless_admitted.callback(stream.socket.close)
+        client = Client(stream, peer(stream))
+        await connections.admit(client)
+        unless_admitted.pop_all()
+        return client
+    return None
 
 
 def _local_peer(stream: trio.SocketStream) -> Peer:

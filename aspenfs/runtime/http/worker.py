@@ -25,8 +25,9 @@ from hypercorn.typing import ASGIFramework, ASGIReceiveEvent, ConnectionState
 from starlette.responses import JSONResponse
 from starlette.routing import BaseRoute, Router
 
-from aspenfs.limits import HTTP_HEADER_BYTES_MAX, HTTP_IDLE_S, HTTP_LINGER_S, HTTP_PAUSE_S
+from aspenfs.limits import HTTP_HEAD_S, HTTP_HEADER_BYTES_MAX, HTTP_IDLE_S, HTTP_LINGER_S, HTTP_PAUSE_S
 from aspenfs.runtime.http.client import Client
+from aspenfs.runtime.http.connections import Connections
 from aspenfs.runtime.http.pace import Pace
 
 log = logging.getLogger(__name__)
@@ -47,7 +48,7 @@ def client_of(scope: Scope) -> Client:
 
 
 def allow_pauses(scope: Scope, pause_s: float) -> None:
-    """Lets the body of a request pause for so long. Its connection gives way to no other one meanwhile, so
+    """Lets the body of a request pause for so long. It keeps its place among the requests meanwhile, so
     the caller has authenticated the client and bounds the number of such requests."""
     scope[_LONG_PAUSE] = pause_s
 
@@ -67,9 +68,9 @@ class Worker:
         self._pace = Pace()
         self._router = Router(routes, redirect_slashes=False, default=_nothing_there)
 
-    async def serve(self, client: Client) -> None:
-        """Until its connection is closed."""
-        await self._pace.run(_Session(self, client).run())
+    async def serve(self, client: Client, connections: Connections) -> None:
+        """Until its connection, which is one of `connections`, is closed."""
+        await self._pace.run(_Session(self, client, connections).run())
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -81,24 +82,21 @@ class Worker:
             nonlocal is_complete
             if is_complete:
                 return await receive()  # that it has gone away
-            gives_way = _LONG_PAUSE not in scope
-            if not gives_way:
+            if _LONG_PAUSE in scope:
                 client.keep_alive()
-            client.answering -= gives_way
-            try:
-                with trio.move_on_after(scope.get(_LONG_PAUSE, HTTP_PAUSE_S)):
-                    message = await receive()
-                    is_complete = not message.get("more_body", False)
-                    return message
-                return {"type": "http.disconnect"}
-            finally:
-                client.answering += gives_way
+            with trio.move_on_after(scope.get(_LONG_PAUSE, HTTP_PAUSE_S)):
+                message = await receive()
+                is_complete = not message.get("more_body", False)
+                return message
+            return {"type": "http.disconnect"}
 
-        client.answering += 1
-        try:
-            await self._pace.run(self._router(scope, receive_in_time, send))
-        finally:
-            client.answering -= 1
+        async def send_fairly(message: Message) -> None:
+            """Clients that never pause would keep a new one out for ever, so this answer is their last."""
+            if message["type"] == "http.response.start" and scope["state"]["connections"].is_crowded:
+                message = {**message, "headers": [*message.get("headers", ()), (b"connection", b"close")]}
+            await send(message)
+
+        await self._pace.run(self._router(scope, receive_in_time, send_fairly))
 
 
 class _OnlyHttp1(H11Protocol):
@@ -125,25 +123,46 @@ class _Requests(TaskGroup):
 class _Session:
     """One connection: what comes goes into hypercorn's protocol, which starts a task for each request."""
 
-    def __init__(self, worker: Worker, client: Client) -> None:
-        self._worker, self._client = worker, client
-        self._reading = trio.CancelScope(deadline=trio.current_time() + HTTP_IDLE_S)
+    def __init__(self, worker: Worker, client: Client, connections: Connections) -> None:
+        self._worker, self._client, self._connections = worker, client, connections
+        self._reading = trio.CancelScope(deadline=trio.current_time() + HTTP_HEAD_S)
+        self._is_answering = False  # it has a place among the requests
+        self._is_idle = False  # no byte has been read since the last answer
 
     async def run(self) -> None:
+        try:
+            await self._converse()
+        finally:
+            self._end_request()
+        await self._client.close()
+
+    async def _converse(self) -> None:
         worker, client = self._worker, self._client
         async with _Requests() as requests:
-            state = ConnectionState({"client": client})
+            state = ConnectionState({"client": client, "connections": self._connections})
             protocol = _OnlyHttp1(
                 worker.app, worker.config, worker.context, requests, state,
                 ssl=client.is_secured, client=(client.peer.remote, 0), server=None, send=self._send,
             )  # fmt: skip
             with self._reading, suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-                data = None
-                while data != b"":
-                    data = await client.read()
-                    await protocol.handle(RawData(data))
+                while await self._receive(protocol):
+                    pass
             await protocol.handle(Closed())
-        await client.close()
+
+    async def _receive(self, protocol: H11Protocol) -> bool:
+        """Passes the client's next bytes on; whether more may come."""
+        data = await self._client.read()
+        if self._is_idle:
+            self._is_idle = False
+            self._client.expect_request()
+            self._reading.deadline = trio.current_time() + HTTP_HEAD_S
+        await protocol.handle(RawData(data))
+        return data != b""
+
+    def _end_request(self) -> None:
+        if self._is_answering:
+            self._is_answering = False
+            self._connections.end_request()
 
     async def _send(self, event: Event) -> None:
         """What the protocol has for the client, or for us."""
@@ -153,8 +172,15 @@ class _Session:
                     await self._client.write(event.data)
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 self._reading.cancel()
+        elif isinstance(event, Updated) and event.idle:
+            self._is_idle, self._reading.deadline = True, trio.current_time() + HTTP_IDLE_S
+            self._client.end_request()
+            self._end_request()
         elif isinstance(event, Updated):
-            self._reading.deadline = trio.current_time() + HTTP_IDLE_S if event.idle else inf
+            self._is_idle, self._reading.deadline = False, inf
+            self._client.begin_request()
+            await self._connections.begin_request()  # in the task that reads, so the body waits in the kernel
+            self._is_answering = True
         else:
             self._reading.cancel()
 

@@ -1,5 +1,6 @@
-"""A connection that fails or finds no room is closed, and the daemon goes on."""
+"""A connection that fails is closed, and the daemon goes on."""
 
+import errno
 import logging
 from pathlib import Path
 from typing import Any
@@ -10,11 +11,11 @@ import trio
 from trio.testing import MockClock, memory_stream_pair
 
 from aspenfs import errors
-from aspenfs.limits import HTTP_CONNECTIONS_MAX
 from aspenfs.runtime.http import metrics
 from aspenfs.runtime.http.certificate import Certificate
-from aspenfs.runtime.http.client import Peer
-from aspenfs.runtime.http.front import Front
+from aspenfs.runtime.http.client import Client, Peer
+from aspenfs.runtime.http.connections import Connections
+from aspenfs.runtime.http.front import Front, _next_client
 from tests.forge.hosted import in_trio
 
 
@@ -37,20 +38,24 @@ def test_a_failed_scrape_frees_its_slot(
     assert [record.levelno for record in caplog.records] == levels
 
 
-@pytest.mark.parametrize(("count", "levels"), [(HTTP_CONNECTIONS_MAX, []), (1, [logging.ERROR])])
 @in_trio
-async def test_busy_clients_outlast_a_newcomer_that_fails_or_finds_no_room(
-    caplog: pytest.LogCaptureFixture, count: int, levels: Any
+async def test_a_connection_that_fails_is_logged_and_gives_its_place_back(
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    busy: Any = {Mock(answering=1) for _ in range(count)}
-    clients, (ours, theirs) = set(busy), trio.socket.socketpair()
+    connections, (ours, theirs) = Connections("tcp", 1), trio.socket.socketpair()
     with ours:
-        await Front(Mock(side_effect=KeyError))._serve_client(
-            clients, lambda _: Peer(), None, trio.SocketStream(theirs)
-        )
+        await connections.admit(client := Client(trio.SocketStream(theirs), Peer()))
+        await Front(Mock(side_effect=KeyError))._serve_client(client, connections, None)
         assert await ours.recv(1) == b""
-    assert clients == busy
-    assert [record.levelno for record in caplog.records] == levels
+    assert connections.figures()["connections"] == 0
+    assert [record.levelno for record in caplog.records] == [logging.ERROR]
+
+
+@in_trio
+async def test_a_process_without_descriptors_goes_on_listening(caplog: pytest.LogCaptureFixture) -> None:
+    listener = Mock(accept=Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
+    assert await _next_client(listener, Mock(), Connections("tcp", 1)) is None
+    assert "Too many open files" in caplog.text
 
 
 @in_trio

@@ -15,7 +15,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
 
 from aspenfs.errors import Busy
-from aspenfs.limits import HTTP_CONNECTIONS_MAX, HTTP_HEADER_BYTES_MAX
+from aspenfs.limits import HTTP_HEADER_BYTES_MAX
 from aspenfs.runtime.http.front import Front
 from aspenfs.runtime.http.worker import client_of
 from tests.runtime.http.serving import DEADLINE_S, Served, drain, served
@@ -154,17 +154,6 @@ def test_a_body_that_stops_on_its_way_is_given_up() -> None:
         assert b"200" not in server.raw(head, ends=False)
         server.set_rate(1)
         assert server.ask("POST", "/length", b"1234567890") == (200, 10)
-
-
-def test_silent_connections_give_way_to_one_that_asks() -> None:
-    with served(routes) as server:
-        silent = [server.connect() for _ in range(HTTP_CONNECTIONS_MAX + 20)]
-        assert answers(server)
-        with server.connect(local=True) as connection:  # an address with room of its own
-            connection.sendall(GET)
-            assert connection.recv(12) == b"HTTP/1.1 200"
-        for connection in silent:
-            connection.close()
 
 
 def test_who_does_not_read_keeps_neither_others_waiting_nor_the_server_from_ending() -> None:
