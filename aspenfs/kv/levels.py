@@ -24,6 +24,7 @@ QUOTAS: Final = 3  # inodes carry the tag of a quota, and changes count in its u
 TRASH: Final = 3  # removed files are kept without a name
 SAFE_PASSES: Final = 4  # no member loses sealed rows by a rotation during its pass
 KV_VERSION_1: Final = 4  # mounts of KV version 1, which older releases would serve as version 2
+POLICY_SYNTAX: Final = 4  # policies with bare CR line ends, or with objects as values of parameters
 
 KNOWN: Final = SAFE_PASSES  # the highest one that this release knows
 

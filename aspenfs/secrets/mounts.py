@@ -7,10 +7,11 @@ mount of the same path finds nothing of the former one.
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.seams import Entropy
+from aspenfs.secrets import fields
 from aspenfs.secrets.request import Engine
 from aspenfs.secrets.storage import Storage
 
@@ -19,7 +20,30 @@ STORAGE_BYTES: Final = 8
 MOUNTS_MAX: Final = 1_000
 SEGMENTS_MAX: Final = 8  # of the path of a mount; routing tries each prefix
 ATTEMPTS: Final = 10
+LEASE_TTL_S: Final = 2_764_800  # 768 h: Vault's default and longest TTL for a mount that is not tuned
+TOKEN_TYPES: Final = ("default-service", "default-batch", "service", "batch")
 Make = Callable[["Mount"], Engine]
+
+
+class Tuning(NamedTuple):
+    """The limits of a mount. `bound_s`: its `max_lease_ttl` if one was set, else 0. Only a limit that was set
+    shortens what would otherwise outlive the system's limit: issuers, and secret IDs without a TTL."""
+
+    default_s: int = LEASE_TTL_S
+    bound_s: int = 0
+    token_type: str = TOKEN_TYPES[0]
+
+    @property
+    def max_s(self) -> int:
+        return self.bound_s or LEASE_TTL_S
+
+
+def capped(name: str, asked_s: int, max_s: int) -> str:
+    """Returns the warning for a TTL or period that a limit has shortened, in the words of Vault."""
+    return (
+        f'{name} of "{fields.show_duration(asked_s)}" exceeded the effective max_ttl of '
+        f'"{fields.show_duration(max_s)}"; {name} value is capped accordingly'
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +61,14 @@ class Mount:
     def accessor(self) -> str:
         return f"{self.type}_{self.storage[:8]}"
 
+    @property
+    def tuning(self) -> Tuning:
+        return Tuning(
+            self.config.get("default_lease_ttl") or LEASE_TTL_S,
+            self.config.get("max_lease_ttl") or 0,
+            self.config.get("token_type") or TOKEN_TYPES[0],
+        )
+
 
 class Mounts:
     """`make` gives the engine of a mount. `fixed`: those that are always there."""
@@ -53,8 +85,9 @@ class Mounts:
         if (stat.revision if stat is not None else 0) != self._revision:
             entry = await self._storage.get(TABLE)
             rows = json.loads(entry.value) if entry is not None else []
+            former = {mount.storage: mount.options for mount in self._table.values()}
             self._table = {**self._fixed, **{row["path"]: Mount(**row) for row in rows}}
-            kept = {mount.storage for mount in self._table.values()}
+            kept = {one.storage for one in self._table.values() if one.options == former.get(one.storage)}
             self._engines = {name: engine for name, engine in self._engines.items() if name in kept}
             self._revision = entry.revision if entry is not None else 0
         return self._table
@@ -87,6 +120,7 @@ class Mounts:
         def change(table: dict[str, Mount]) -> None:
             for mount in wanted:
                 _check_path(mount.path)
+                _check_config(mount, mount.config)
                 taken = [path for path in table if _overlap(path, mount.path)]
                 if taken:
                     raise errors.InvalidArgument(f"path is already in use at {taken[0]}/")
@@ -124,7 +158,15 @@ class Mounts:
         await self._change(change)
         return removed[0] if removed else None
 
-    async def tune(self, path: str, config: Mapping[str, Any], description: str | None) -> None:
+    async def tune(
+        self,
+        path: str,
+        config: Mapping[str, Any],
+        description: str | None,
+        options: Mapping[str, str] | None = None,
+    ) -> None:
+        """Adds `config` to the mount's own. `description` and `options` replace the mount's unless None."""
+
         def change(table: dict[str, Mount]) -> None:
             if path not in table:
                 raise errors.InvalidArgument(f"cannot fetch sysview for path {path}/")
@@ -133,7 +175,9 @@ class Mounts:
                 mount,
                 config={**mount.config, **config},
                 description=mount.description if description is None else description,
+                options=mount.options if options is None else options,
             )
+            _check_config(table[path], config)
 
         await self._change(change)
 
@@ -161,6 +205,20 @@ def _check_path(path: str) -> None:
         raise errors.InvalidArgument(
             f"not a path of a mount, which has 1 to {SEGMENTS_MAX} names: {path[:80]!r}"
         )
+
+
+def _check_config(mount: Mount, changed: Mapping[str, Any]) -> None:
+    """InvalidArgument if the settings `changed` contradict the others, or could have no effect."""
+    default_s, tuning = mount.config.get("default_lease_ttl") or 0, mount.tuning
+    if changed.keys() & {"default_lease_ttl", "max_lease_ttl"} and default_s > tuning.bound_s > 0:
+        raise errors.InvalidArgument(
+            f"default_lease_ttl of {fields.show_duration(default_s)} is greater than the mount's "
+            f"max_lease_ttl of {fields.show_duration(tuning.max_s)}: set both"
+        )
+    if tuning.token_type not in TOKEN_TYPES:
+        raise errors.InvalidArgument(f"token_type: is not one of {', '.join(TOKEN_TYPES)}")
+    if tuning.token_type != TOKEN_TYPES[0] and mount.type != "approle":
+        raise errors.InvalidArgument("token_type: can only be set for an auth method with a login")
 
 
 def _overlap(one: str, other: str) -> bool:

@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Final
 
 from aspenfs import errors, limits
+from aspenfs.kv.levels import POLICY_SYNTAX
 from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets.audit import PathHashes
@@ -57,7 +58,7 @@ class Opened:
         self._store, self._seal, self._realm = store, seal, realm
         self._clock, self._entropy, self._work = clock, entropy, work
         system = self.storage_of(SYSTEM)
-        self.policies = Policies(system)
+        self.policies = Policies(system, lambda: store.alone or store.level >= POLICY_SYNTAX)
         self.path_hashes = PathHashes(system, entropy)
         self.users = Users(self.storage_of(USERS))
         self.tokens = Tokens(

@@ -21,13 +21,14 @@ TEXT_CHARACTERS_MAX: Final = 128 * 1024  # some 1,700 paths: the node stands sti
 DEPTH_MAX: Final = 16  # a policy needs 5
 
 _TOKEN: Final = re.compile(
-    r"""(?P<skip>[\s\ufeff\u200b]+|\#[^\n]*|//[^\n]*|/\*.*?\*/)
+    r"""(?P<skip>[\s\ufeff\u200b]+|\#[^\r\n]*|//[^\r\n]*|/\*.*?\*/)
     |(?P<string>"(?:[^"\\\n]|\\.)*")
     |(?P<number>-?[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?(?![\w.]))
     |(?P<word>[A-Za-z_][A-Za-z0-9_.-]*)
     |(?P<mark>[{}\[\]=:,])""",
     re.VERBOSE | re.DOTALL,
 )
+_LINE_END: Final = re.compile(r"\r\n?|\n")
 _WORDS: Final[dict[str, bool | None]] = {"true": True, "false": False, "null": None}
 
 
@@ -74,7 +75,7 @@ def _tokens(text: str) -> Iterator[_Token]:
         kind, token = str(match.lastgroup), match[0]
         if kind != "skip":
             yield _Token(kind, token, line)
-        line += token.count("\n")
+        line += len(_LINE_END.findall(token))
         position = match.end()
     yield _Token("end", "the end of the text", line)
 

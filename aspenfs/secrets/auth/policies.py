@@ -1,9 +1,11 @@
 """Policies as they are stored, and the Acl of each caller."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.lru import Lru
+from aspenfs.secrets.auth import rules
 from aspenfs.secrets.auth.policy import DEFAULT_TEXT, ROOT_POLICY, Acl, Policy
 from aspenfs.secrets.request import Identity
 from aspenfs.secrets.storage import Storage
@@ -12,16 +14,18 @@ ROWS: Final = "policy/"
 POLICY_BYTES_MAX: Final = 512 * 1024
 NAME_BYTES_MAX: Final = 128
 ACLS_KEPT: Final = 1_000
+POLICIES_KEPT: Final = 10_000
 _BUILT_IN: Final = ("root", "default")
 
 
 class Policies:
-    """A policy's text is a row, byte for byte as it was written."""
+    """A policy's text is a row, byte for byte as it was written. `takes_new_syntax`: whether every member
+    reads what `rules.is_new_syntax` describes."""
 
-    def __init__(self, storage: Storage) -> None:
-        self._storage = storage
-        self._parsed: dict[str, tuple[int, Policy]] = {}
-        self._acls: dict[tuple[Sequence[str], str], tuple[Sequence[int], Acl]] = {}
+    def __init__(self, storage: Storage, takes_new_syntax: Callable[[], bool] = lambda: True) -> None:
+        self._storage, self._takes_new_syntax = storage, takes_new_syntax
+        self._parsed: Lru[str, tuple[int, Policy]] = Lru(POLICIES_KEPT)
+        self._acls: Lru[tuple[Sequence[str], str], tuple[Sequence[int], Acl]] = Lru(ACLS_KEPT)
 
     def names(self) -> Sequence[str]:
         return sorted({*_BUILT_IN, *self._storage.names(ROWS)})
@@ -43,6 +47,11 @@ class Policies:
         if len(text.encode()) > POLICY_BYTES_MAX:
             raise errors.TooLarge(f"a policy has {POLICY_BYTES_MAX} bytes at most")
         Policy.parse(name, text)
+        if not self._takes_new_syntax() and rules.is_new_syntax(text):
+            raise errors.InvalidArgument(
+                f"policy {name}: older members would misread its bare CR line ends, or an object among the "
+                "values of a parameter: upgrade all members first, or write the policy without these"
+            )
         await self._storage.commit({ROWS + name: text.encode()})
 
     async def delete(self, name: str) -> None:
@@ -63,9 +72,7 @@ class Policies:
         acl = Acl(
             [policy for name in identity.policies if (policy := await self._policy(name))], identity.entity
         )
-        if len(self._acls) >= ACLS_KEPT:
-            self._acls.clear()
-        self._acls[key] = revisions, acl
+        self._acls.keep(key, (revisions, acl))
         return acl
 
     def _revision(self, name: str) -> int:
@@ -79,8 +86,11 @@ class Policies:
         text = await self.text(name)
         if text is None:
             return None
-        policy = Policy.parse(name, text)
-        self._parsed[name] = revision, policy
+        try:
+            policy = Policy.parse(name, text)
+        except errors.InvalidArgument:  # release 0.2.0 took the text behind a bare CR for part of a comment
+            policy = Policy.parse(name, rules.as_formerly_read(text))
+        self._parsed.keep(name, (revision, policy))
         return policy
 
 

@@ -6,12 +6,12 @@ fewer '+', then the longer one. Only that rule counts. What several policies say
 together, and `deny` wins.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.secrets.auth import rules
+from aspenfs.secrets.auth import parameters, rules
 from aspenfs.secrets.auth.rules import CAPABILITIES, DENY, SUDO, Parameters, Rule
 from aspenfs.secrets.request import JSON, NO_DATA, Operation
 
@@ -105,12 +105,13 @@ class Acl:
         self,
         operation: Operation,
         path: str,
-        data: JSON = NO_DATA,
+        data: JSON | None = NO_DATA,
         *,
         sudo: bool = False,
         wrap_ttl_s: int = 0,
     ) -> None:
-        """AccessDenied unless it is allowed. `sudo`: the path needs that capability besides."""
+        """AccessDenied unless it is allowed. `sudo`: the path needs that capability besides. `data` None:
+        the fields are not known yet, as when a file is opened, and the rules on parameters are skipped."""
         if not self.allows(operation, path, data, sudo=sudo, wrap_ttl_s=wrap_ttl_s):
             raise errors.AccessDenied(f"permission denied: no policy allows {operation.value} on {path}")
 
@@ -118,7 +119,7 @@ class Acl:
         self,
         operation: Operation,
         path: str,
-        data: JSON = NO_DATA,
+        data: JSON | None = NO_DATA,
         *,
         sudo: bool = False,
         wrap_ttl_s: int = 0,
@@ -130,9 +131,9 @@ class Acl:
             return False
         if (rule.wrapping_min_s or rule.wrapping_max_s) and not _fits(rule, wrap_ttl_s):
             return False
-        if not (rule.required or rule.denied or rule.allowed):
+        if data is None or not (rule.required or rule.denied or rule.allowed):
             return True
-        return operation in (Operation.LIST, Operation.DELETE) or _allows_parameters(rule, data)
+        return operation in (Operation.LIST, Operation.DELETE) or parameters.satisfy(data, rule)
 
     def reaches(self, path: str) -> bool:
         """Whether a rule allows anything at `path` or below it: then one may pass through that directory."""
@@ -242,35 +243,3 @@ def _least(one: int, other: int) -> int:
 
 def _fits(rule: Rule, wrap_ttl_s: int) -> bool:
     return bool(wrap_ttl_s) and rule.wrapping_min_s <= wrap_ttl_s <= (rule.wrapping_max_s or wrap_ttl_s)
-
-
-def _allows_parameters(rule: Rule, data: Mapping[str, object]) -> bool:
-    given = [
-        (name.lower(), value) for name, value in data.items()
-    ]  # one name may stand there twice: Mode, mode
-    if not {name for name, _ in given}.issuperset(rule.required) or (given and "*" in rule.denied):
-        return False
-    for name, value in given:
-        if name in rule.denied and _among(value, rule.denied[name]):
-            return False
-        if rule.allowed:
-            values = rule.allowed.get(name, () if "*" in rule.allowed else None)
-            if values is None or not _among(value, values):
-                return False
-    return True
-
-
-def _among(value: object, values: Sequence[str]) -> bool:
-    """Whether it is one of them; '*' at an end of one stands for any text. None listed: any value is."""
-    if not values:
-        return True
-    text = rules.shown(value)
-    return any(_is_like(text, pattern) for pattern in values)
-
-
-def _is_like(text: str, pattern: str) -> bool:
-    if len(pattern) > 1 and pattern[0] == pattern[-1] == "*":
-        return pattern[1:-1] in text
-    if pattern.startswith("*"):
-        return text.endswith(pattern[1:])
-    return text.startswith(pattern[:-1]) if pattern.endswith("*") else text == pattern

@@ -28,6 +28,7 @@ _LEGACY: Final = {  # `policy = "write"`, from before there were capabilities
     "sudo": ("create", "read", "update", "delete", "list", "sudo"),
 }
 _TEMPLATE: Final = re.compile(r"\{\{\s*(.*?)\s*\}\}", re.DOTALL)
+_BARE_CR: Final = re.compile(r"\r(?!\n)")
 _TEMPLATES: Final = ("identity.entity.name", "identity.entity.id")
 
 Parameters = Mapping[
@@ -52,6 +53,34 @@ class Rule:
 def read(text: str) -> list[Rule]:
     """The rules of a policy. InvalidArgument names the line."""
     return [_rule(path, body, line) for path, body, line in _paths(hcl.parse(text))]
+
+
+def as_formerly_read(text: str) -> str:
+    """Returns a policy as release 0.2.0 reads it, where a comment does not end at a bare CR."""
+    return _BARE_CR.sub(" ", text)
+
+
+def is_new_syntax(text: str) -> bool:
+    """Whether release 0.2.0 would misread or refuse a valid policy: it has a comment that ends at a bare CR,
+    or an object among the values of a parameter."""
+    if any(_lists_object(body) for _, body, _ in _paths(hcl.parse(text))):
+        return True
+    try:
+        return read(as_formerly_read(text)) != read(text)
+    except errors.InvalidArgument:
+        return True
+
+
+def _lists_object(rule: Body) -> bool:
+    return any(
+        isinstance(value, Body)
+        for item in rule.items
+        if item.keys[0] in ("allowed_parameters", "denied_parameters")
+        for body in _bodies(item.value, item.line, item.keys[0])
+        for name in body.items
+        if isinstance(name.value, list)
+        for value in name.value
+    )
 
 
 def shown(value: object) -> str:
@@ -174,10 +203,17 @@ def _parameters(item: Item | None) -> Parameters:
     found: dict[str, tuple[str, ...]] = {}
     for body in _bodies(item.value, item.line, item.keys[0]):
         for name in body.items:
-            if not isinstance(name.value, list) or any(isinstance(value, Body) for value in name.value):
+            if not isinstance(name.value, list):
                 refuse(name.line, f"{name.keys[0]} needs a list of values; [] stands for any")
-            found[name.keys[0].lower()] = tuple(shown(value) for value in name.value)
+            found[name.keys[0].lower()] = tuple(shown(_plain(value)) for value in name.value)
     return found
+
+
+def _plain(value: Value) -> object:
+    """Returns the value as JSON has it."""
+    if isinstance(value, Body):
+        return {item.keys[0]: _plain(item.value) for item in value.items}
+    return [_plain(item) for item in value] if isinstance(value, list) else value
 
 
 def _seconds(item: Item | None) -> int:

@@ -9,8 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aspenfs import errors
+from aspenfs.secrets.auth.policies import Policies
 from aspenfs.secrets.auth.policy import DEFAULT_TEXT, ROOT_POLICY, Acl, Policy
-from aspenfs.secrets.request import Operation
+from aspenfs.secrets.request import Identity, Operation
+from tests.secrets.engines import bench, run
 
 
 def acl(*texts: str, entity: str = "") -> Acl:
@@ -225,3 +227,91 @@ def test_what_is_not_understood_is_refused_with_its_line(text: str, message: str
 def test_json_may_hold_rules_in_lists_as_programs_write_them() -> None:
     text = '{"path": [{"a": [{"capabilities": ["read"]}]}, {"a": {"capabilities": ["list"]}}]}'
     assert acl(text).capabilities("a") == ["list", "read"]
+
+
+def limited(word: str, values: str, more: str = "") -> Acl:
+    return Acl(
+        [Policy.parse("p", f'path "a" {{ capabilities = ["update"], {word} = {{ n = {values} }} {more} }}')]
+    )
+
+
+@pytest.mark.parametrize(
+    ("values", "refused", "passed"),
+    [
+        (
+            '["admin"]',
+            [["admin"], "admin,web", "web, admin", ["web", " admin"], "Admin", ["web,ADMIN"], [["admin"]]],
+            ["web", ["web", "admins"], [], "", None, {"admin": 1}],
+        ),
+        ('["ad*"]', [["web", "admin"], "web,admin"], [["bad"]]),
+        ("[1]", [1, "1", "01", 1.0, [2, 1], "2,1", "1s"], [10, True, "x"]),
+        ("[true]", [True, "true", "T", "yes", 1, "1"], [False, "no", 2]),
+        ("[false]", [False, "0", 0, "", "off"], [True, "x"]),
+        ('["1h"]', ["1h", "60m", 3600, "3600", 3600.5], ["2h", 60]),
+        ('[{ a = "b" }]', [{"a": "b"}, [{"a": "b"}]], [{"a": "c"}, "b"]),
+    ],
+)
+def test_a_denied_value_is_denied_in_every_spelling(values: str, refused: list, passed: list) -> None:
+    rights = limited("denied_parameters", values)
+    assert [
+        value for value in refused + passed if rights.allows(Operation.UPDATE, "a", {"n": value})
+    ] == passed
+
+
+@pytest.mark.parametrize(
+    ("values", "refused", "passed"),
+    [
+        (
+            '["web", "db"]',
+            [["web", "admin"], "web,admin", "Web", {"web": 1}, None],
+            [["web"], ["db", "web"], "web, db", [], ""],
+        ),
+        ('["web-*"]', ["web-1,admin", ["web-1,admin"]], ["web-1,web-2", ["web-1"]]),
+        ('["*web*"]', [["web", "admin"]], [["a-web"]]),
+        ('["a, *"]', ["a, b, c"], ["a, b"]),
+        ('[["a", "b"]]', ["a", ["a", "b", "c"]], [["a", "b"]]),
+        ("[1, 2]", [[1, 3], True], [[1, 2], "1,2", 2]),
+        ('[{ a = "b" }]', [{"a": "b", "c": "d"}], [{"a": "b"}]),
+    ],
+)
+def test_a_list_is_allowed_if_each_of_its_items_is(values: str, refused: list, passed: list) -> None:
+    rights = limited("allowed_parameters", values)
+    assert [
+        value for value in refused + passed if rights.allows(Operation.UPDATE, "a", {"n": value})
+    ] == passed
+
+
+def test_an_empty_value_does_not_stand_in_for_a_required_one() -> None:
+    rights = limited("allowed_parameters", '["1h"]', 'required_parameters = ["n"]')
+    assert [
+        value for value in ("", [], None, "1h") if rights.allows(Operation.UPDATE, "a", {"n": value})
+    ] == ["1h"]
+    assert rights.allows(Operation.UPDATE, "a", None)
+    assert not limited("denied_parameters", '["x"]', 'required_parameters = ["n"]').allows(
+        Operation.UPDATE, "a", {"n": None}
+    )
+
+
+BARE_CR = (
+    '# the team\rpath "a" { capabilities = ["read"] } // all of it\rpath "b" { capabilities = ["read"] }\r'
+)
+
+
+def test_a_bare_cr_ends_a_comment_and_a_line() -> None:
+    assert [rule.path for rule in Policy.parse("p", BARE_CR).rules] == ["a", "b"]
+    with pytest.raises(errors.InvalidArgument, match="line 5"):
+        Policy.parse("p", BARE_CR + "\r\nwrong = 1")
+
+
+def test_a_policy_that_older_members_would_misread_waits_for_them() -> None:
+    async def main() -> None:
+        storage = bench().storage
+        policies = Policies(storage, lambda: False)
+        for text in (BARE_CR, 'path "a" { allowed_parameters = { n = [{ a = 1 }] } }'):
+            with pytest.raises(errors.InvalidArgument, match="upgrade all members"):
+                await policies.write("p", text)
+        await policies.write("p", BARE_CR.replace("\r", "\r\n"))
+        await storage.commit({"policy/old": b'# one\rcomment!\npath "a" { capabilities = ["read"] }'})
+        assert (await policies.acl(Identity(name="", policies=["old"]))).allows(Operation.READ, "a")
+
+    run(main)
