@@ -9,6 +9,7 @@ Compaction at C forgets each version whose successor is *below* C: what C and la
 stays, with the previous values of the events at C itself and the deletions made there.
 """
 
+import struct
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
@@ -23,6 +24,7 @@ from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX
 
 CHANGED_END = prefix_end(keys.CHANGED_AT)
 _packer = msgpack.Packer()  # one for all: a new one costs three times what there is to pack
+_LEAP = struct.Struct(">QQ")  # the first revision that was left out, and the one at which history goes on
 _MANY = 100  # changes that are not packed by it: it would keep the memory
 
 
@@ -55,9 +57,25 @@ def recorded(index: int, events: Sequence[Event]) -> list[Effect]:
 
 
 def compacted(state: State) -> int:
-    """The oldest revision that can be read and watched; 0 before the first compaction."""
+    """The oldest revision that can be read; 0 before the first compaction."""
     mark = state.get(keys.COMPACTED)
     return int.from_bytes(mark.value, "big") if mark is not None else 0
+
+
+def leapt(state: State, first: int, index: int) -> Effect:
+    """Records that the revisions from `first` to below `index` are those of a lost cluster, and unknown."""
+    row = state.get(keys.LEAPS)
+    return keys.LEAPS, internal(index, (row.value if row else b"") + _LEAP.pack(first, index))
+
+
+def _leaps(state: State) -> Iterator[tuple[int, int]]:
+    row = state.get(keys.LEAPS)
+    return _LEAP.iter_unpack(row.value if row else b"")
+
+
+def oldest_watchable(state: State) -> int:
+    """Returns the revision from which on no change is unknown. A watch from before it would have a gap."""
+    return max([compacted(state), *(end for _, end in _leaps(state))])
 
 
 def compaction(state: State, index: int, revision: int) -> tuple[int, list[Effect]]:
@@ -100,6 +118,9 @@ def check_readable(state: State, revision: int, newest: int) -> None:
     mark = compacted(state)
     if revision < mark:
         raise errors.Compacted(mark)
+    for start, end in _leaps(state):
+        if start <= revision < end:
+            raise errors.Compacted(end)
 
 
 def get_at(state: State, key: bytes, revision: int) -> Record | None:

@@ -12,6 +12,7 @@ USER_START = b"\x01"  # internal keys are below it, all others at or above
 
 LOG_TIME = b"\x00t"
 COMPACTED = b"\x00c"
+LEAPS = b"\x00g"
 LEASE = b"\x00l"
 ATTACHED = b"\x00a"
 CLIENT = b"\x00d"

@@ -186,7 +186,7 @@ class Hub:
         return Watcher(self, reader, self._signals)
 
     def _check_compacted(self, revision: int) -> None:
-        oldest = history.compacted(self._state)
+        oldest = history.oldest_watchable(self._state)
         if revision < oldest:
             raise errors.Compacted(oldest)
 
