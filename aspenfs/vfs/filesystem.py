@@ -336,14 +336,21 @@ class FileSystem:
     async def open(self, inode: int, flags: int, caller: Caller) -> tuple[int, OpenFile, bool]:
         """The last item: whether the kernel's pages of the file are right."""
         tree, ino = self.inodes.locate(inode)
-        if self.paths.covers(tree):
-            return await self.paths.call(caller, partial(self._open, inode, flags, caller), inode=inode)
+        if self.paths.may_refuse(tree, caller):
+            opening = partial(self._open, tree, ino, inode, flags, caller)
+            return await self.paths.call(caller, opening, inode=inode)
         if tree.shows_store:
             await self.coherence.before_read(tree, ino)
-        return await self._open(inode, flags, caller)
+        try:
+            return await self._open(tree, ino, inode, flags, caller)
+        except errors.Stale:
+            if self.paths.covers(tree):
+                self.paths.note_refused(caller)
+            raise
 
-    async def _open(self, inode: int, flags: int, caller: Caller) -> tuple[int, OpenFile, bool]:
-        tree, ino = self.inodes.locate(inode)
+    async def _open(
+        self, tree: Tree, ino: int, inode: int, flags: int, caller: Caller
+    ) -> tuple[int, OpenFile, bool]:
         if tree.shows_store:
             self.inodes.doubtful.discard(inode)
             if self.coherence.kernel.is_pending(inode):

@@ -176,6 +176,12 @@ class Paths:
 
     # --- calls ---
 
+    def may_refuse(self, tree: Tree, caller: Caller) -> bool:
+        """Whether a request has to go through `call`. If not, its path is known to be current."""
+        if not tree.checks_paths or self._coherence.alone:
+            return False
+        return bool(self._outdated) or caller.pid in self._threads or not tree.is_current()
+
     async def call(self, caller: Caller | None, operation: Callable[[], Awaitable[Result]], *,
                    inode: int | None = None, names: Sequence[Name] = (),
                    moves: bool = False) -> Result:  # fmt: skip
@@ -230,10 +236,12 @@ class Paths:
         """The outdated names through which a walk may have come to these inodes, after a barrier for all of
         its cached names and for the inode `read`. `more`: further names to check."""
         tree, locate = self._inodes.locate(reached[0])[0], self._inodes.locate
-        if not self._outdated and (state is None or not state.symlinks) and tree.is_current():
+        if (state is None or not state.symlinks) and tree.is_current():  # the names need no barrier
             if read is not None:
                 await self._coherence.before_read(tree, locate(read)[1])  # it keeps the read lease
-            return []
+            if not self._outdated:
+                return []
+            return [step for step in (*self._steps(reached), *more) if step in self._outdated]
         steps = self._steps(reached if state is None else [*reached, *state.symlinks])
         steps += more
         outdated = [step for step in steps if step in self._outdated] if self._outdated else []
