@@ -1,9 +1,9 @@
-"""Nodes of release 0.1.0 and of this one are one cluster while hosts are upgraded; then a level rises."""
+"""Nodes of an earlier release and of this one are one cluster during an upgrade; then a level rises."""
 
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
 
@@ -244,3 +244,33 @@ def test_old_release_is_refused_once_the_level_has_risen(own_cluster: Cluster, o
     upgrade(stranger)
     stranger.join(ticket)
     assert stranger.sh("cat files/note") == "without it\n"
+
+
+def test_a_cluster_of_release_0_2_0_is_upgraded_one_host_at_a_time(own_cluster: Cluster) -> None:
+    first, second, last = cluster = own_cluster
+    with closing(releases.SECOND()) as release:
+        for node in cluster:
+            release.used_by(node)
+        cluster.start()
+        wait_level(cluster, levels.TRASH)
+        share = json.loads(first.aspen("secrets", "init", "--shares", "1", "--threshold", "1", "--json"))
+        upgrade(first)
+        restart(first, cluster)
+        for node in cluster:
+            node.aspen("secrets", "unseal", stdin=share["keys"][0].encode())
+        for writer, reader in ((first, last), (last, first)):
+            writer.insist("leader", "transfer", f"n{writer.number}")
+            cluster.wait_leader()
+            name = f"by-{writer.number}"
+            writer.sh(f"for tree in files kv secrets/secret; do echo $tree > $tree/{name}; done")
+            read = reader.sh(f"cat files/{name} kv/{name} secrets/secret/{name}")
+            assert read.split() == ["files", "kv", "secrets/secret"]
+        check_events_work(first, last)
+        assert share_locks(first, last)
+        assert len(set(cluster.digests().values())) == 1
+        assert (level(first), to_upgrade(first)) == (levels.TRASH, ["n2", "n3"])
+        for node in (second, last):
+            upgrade(node)
+            restart(node, cluster)
+        wait_level(cluster, levels.KNOWN)
+        assert last.aspen("check").decode().endswith("clean\n")
