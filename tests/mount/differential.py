@@ -23,6 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from tests.mount.copying import copy_file_range
 from tests.mount.posix.calls import (
     EXCHANGE,
     KEEP_SIZE,
@@ -295,7 +296,7 @@ class Differential:
         pairs = {self.roots[0]: (right, other_right), mount: (tried, other_tried)}
         self.both(
             f"copy {size} from {source} of handle {tried} to {target} of {other_tried}",
-            lambda root: os.copy_file_range(*pairs[root], size, source, target),
+            lambda root: copy_file_range(*pairs[root], size, source, target),
         )
 
     def unnamed(self) -> None:
@@ -450,7 +451,7 @@ class Differential:
             try:
                 target = os.open(root + new, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK, 0o644)
                 try:
-                    return os.copy_file_range(source, target, 50_000, 0, offset)
+                    return copy_file_range(source, target, 50_000, 0, offset)
                 finally:
                     os.close(target)
             finally:

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple, NoReturn
 from aspenfs import errors
 from aspenfs.cli.client import Client
 from aspenfs.cli.output import EXIT_UNREACHABLE
+from tests.mount.copying import copy_file_range
 from tests.mount.load_model import Model, Operation, Seen, pattern
 from tests.mount.posix.calls import KEEP_SIZE, PUNCH_HOLE, fallocate, name_file
 
@@ -266,7 +267,7 @@ class Worker:
         try:
             size = min(size, os.fstat(source).st_size - offset)
             end = os.fstat(destination).st_size
-            assert os.copy_file_range(source, destination, size, offset, end) == size
+            assert copy_file_range(source, destination, size, offset, end) == size
         finally:
             os.close(source)
             os.close(destination)

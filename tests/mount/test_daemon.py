@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.mount.copying import copy_file_range
 from tests.mount.mounting import BIN, ROOT, Mount, alive, wait_for
 from tests.mount.processes import Service
 from tests.mount.torture import Torture
@@ -358,7 +359,7 @@ def odd_calls(files: Path) -> Iterator[Callable[[], object]]:
     yield lambda: os.pwrite(descriptor, b"x", (1 << 63) - 2)
     yield lambda: os.ftruncate(descriptor, (1 << 63) - 1)
     yield lambda: os.pread(descriptor, 10, (1 << 62))
-    yield lambda: os.copy_file_range(descriptor, descriptor, 1, 0, 2)
+    yield lambda: copy_file_range(descriptor, descriptor, 1, 0, 2)
     yield lambda: os.sendfile(descriptor, descriptor, 0, 3)
     yield lambda: mmap.mmap(descriptor, 0)[0]
     yield lambda: os.close(os.open(odd, os.O_CREAT | os.O_RDWR))

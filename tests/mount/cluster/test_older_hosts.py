@@ -6,6 +6,7 @@ import pytest
 
 from tests.mount import releases
 from tests.mount.clusters import Cluster
+from tests.mount.copying import copy_file_range
 from tests.mount.posix.calls import (
     KEEP_SIZE,
     PUNCH_HOLE,
@@ -40,7 +41,7 @@ def test_holes_copies_and_unnamed_files_are_the_same_on_a_host_of_release_0_1_0(
                 (".", os.O_TMPFILE | os.O_RDWR),
             ]
         )
-        assert os.copy_file_range(source, target, 2 << 20, 1000, 0) == 2 << 20
+        assert copy_file_range(source, target, 2 << 20, 1000, 0) == 2 << 20
         fallocate(source, PUNCH_HOLE | KEEP_SIZE, 5000, 1 << 20)
         for file in (unnamed, held):
             os.write(file, DATA)

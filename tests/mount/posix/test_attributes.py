@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.mount.copying import copy_file_range
 from tests.mount.mounting import wait_for
 from tests.mount.places import Place
 from tests.mount.posix.calls import (
@@ -154,7 +155,7 @@ def test_set_group_id_without_x_stays_for_members_only(here: Path, call: str, gr
     changes = {
         "fallocate": lambda: os.posix_fallocate(descriptor, 0, 9999),
         "ftruncate": lambda: os.ftruncate(descriptor, 1),
-        "copy": lambda: os.copy_file_range(descriptor, descriptor, 2, 0, 100),
+        "copy": lambda: copy_file_range(descriptor, descriptor, 2, 0, 100),
     }
     try:
         as_user(OTHER, changes.get(call, lambda: os.write(descriptor, b"x")), groups=groups)

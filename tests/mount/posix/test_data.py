@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from aspenfs import linux
+from tests.mount.copying import copy_file_range
 from tests.mount.places import Place
 from tests.mount.posix.calls import USER, as_user, error, in_child, no_limit_signal, touch
 
@@ -298,7 +300,7 @@ def test_sendfile_splice_and_copy_file_range(here: Path) -> None:
     while sent < 100_000:
         sent += os.sendfile(target, source, sent, 100_000 - sent)
     while sent < 200_000:
-        sent += os.copy_file_range(source, target, 200_000 - sent, sent, sent)
+        sent += copy_file_range(source, target, 200_000 - sent, sent, sent)
     reader, writer = os.pipe()
     while sent < 300_000:
         moved = os.splice(source, writer, min(60_000, 300_000 - sent), offset_src=sent)
@@ -314,8 +316,8 @@ def test_copy_file_range_to_another_file_system_is_exdev(here: Path) -> None:
     """So cp(1) and its kin fall back to reading and writing."""
     touch(here / "source", b"data" * 1000)
     source = os.open(here / "source", os.O_RDONLY)
-    target = os.memfd_create("target")
-    assert error(os.copy_file_range, source, target, 4000) == "EXDEV"
+    target = linux.memfd_create("target")
+    assert error(copy_file_range, source, target, 4000) == "EXDEV"
     os.close(source)
     os.close(target)
 

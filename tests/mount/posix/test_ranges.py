@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.mount.copying import copy_file_range
 from tests.mount.mounting import Mount
 from tests.mount.places import Place
 from tests.mount.posix.calls import (
@@ -215,17 +216,17 @@ def test_a_copy_has_the_bytes_of_its_source(here: Path) -> None:
                 (123_456, MIB, MIB + 1),
                 (999_999, 5, 9),
             ]:
-                copied = os.copy_file_range(source, target, length, start, at)
+                copied = copy_file_range(source, target, length, start, at)
                 data = DATA[start : start + length]
                 assert copied == len(data)
                 expected[at : at + copied] = data
                 assert mapped[:] == expected
-        assert os.copy_file_range(source, target, 100, len(DATA), 0) == 0
+        assert copy_file_range(source, target, 100, len(DATA), 0) == 0
         assert os.fstat(target).st_size == 2 * MIB
         os.lseek(source, 100, os.SEEK_SET)
         os.lseek(target, 2 * MIB, os.SEEK_SET)
-        assert os.copy_file_range(source, target, 50) == 50
-        assert os.copy_file_range(source, target, 50) == 50
+        assert copy_file_range(source, target, 50) == 50
+        assert copy_file_range(source, target, 50) == 50
     assert (here / "target").read_bytes() == expected + DATA[100:200]
 
 
@@ -236,16 +237,16 @@ def test_a_copy_sees_what_was_just_written(here: Path) -> None:
         with mmap.mmap(source, len(DATA)) as mapped:
             mapped[5000:5003] = b"new"
             os.write(target, b"old" * 1000)
-            assert os.copy_file_range(source, target, MIB, 0, 0) == len(DATA)
+            assert copy_file_range(source, target, MIB, 0, 0) == len(DATA)
             assert os.pread(target, 2 * MIB, 0) == DATA[:5000] + b"new" + DATA[5003:]
 
 
 def test_a_copy_within_a_file(here: Path) -> None:
     touch(here / "file", DATA)
     with opened(here / "file") as file:
-        assert os.copy_file_range(file, file, 100_000, 0, 500_000) == 100_000
-        assert error(os.copy_file_range, file, file, 100_000, 0, 99_999) == "EINVAL"
-        assert error(os.copy_file_range, file, file, 100_000, 50_000, 0) == "EINVAL"
+        assert copy_file_range(file, file, 100_000, 0, 500_000) == 100_000
+        assert error(copy_file_range, file, file, 100_000, 0, 99_999) == "EINVAL"
+        assert error(copy_file_range, file, file, 100_000, 50_000, 0) == "EINVAL"
     assert (here / "file").read_bytes() == DATA[:500_000] + DATA[:100_000] + DATA[600_000:]
 
 
@@ -254,11 +255,11 @@ def test_errors_of_copy_file_range(here: Path) -> None:
     touch(here / "target")
     with opened(here / "source", os.O_RDONLY) as source:
         with opened(here / "target", os.O_WRONLY | os.O_APPEND) as target:
-            assert error(os.copy_file_range, source, target, 10) == "EBADF"
+            assert error(copy_file_range, source, target, 10) == "EBADF"
         with opened(here / "target", os.O_RDONLY) as target:
-            assert error(os.copy_file_range, source, target, 10) == "EBADF"
+            assert error(copy_file_range, source, target, 10) == "EBADF"
         with opened(here, os.O_RDONLY) as directory:
-            assert error(os.copy_file_range, directory, directory, 10) == "EISDIR"
+            assert error(copy_file_range, directory, directory, 10) == "EISDIR"
 
 
 def test_a_copy_by_a_user_takes_set_id_bits_and_moves_times(here: Path) -> None:
@@ -270,7 +271,7 @@ def test_a_copy_by_a_user_takes_set_id_bits_and_moves_times(here: Path) -> None:
 
     def call() -> None:
         with opened(here / "source", os.O_RDONLY) as source, opened(here / "target") as target:
-            os.copy_file_range(source, target, 100_000)
+            copy_file_range(source, target, 100_000)
 
     as_user(USER, call)
     assert mode_of(here / "target") == 0o775
@@ -373,7 +374,7 @@ def test_other_trees_refuse_without_ending_it_for_files(mount: Mount) -> None:
         assert birth_time_ns(mount.mountpoint / tree) is None
     with opened(value, os.O_RDONLY) as source, opened(here / "value") as target:
         copied = 0
-        while count := os.copy_file_range(source, target, MIB):
+        while count := copy_file_range(source, target, MIB):
             copied += count
         assert copied == len(DATA) + 10
     os.unlink(value)

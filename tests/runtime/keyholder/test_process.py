@@ -14,7 +14,7 @@ import pytest
 import trio
 import trio.testing
 
-from aspenfs import errors
+from aspenfs import errors, linux
 from aspenfs.runtime.keyholder.client import KeyProcess
 
 ROOT = Path(__file__).parents[3]
@@ -108,7 +108,7 @@ def test_it_ends_when_the_daemon_is_killed() -> None:
                               env={**os.environ, "PYTHONPATH": str(ROOT)})  # fmt: skip
     assert daemon.stdout is not None
     pid = int(daemon.stdout.readline())
-    process = os.pidfd_open(pid)
+    process = linux.pidfd_open(pid)
     daemon.kill()
     daemon.communicate()
     assert select.select([process], [], [], 20)[0], "it goes on without its daemon"
