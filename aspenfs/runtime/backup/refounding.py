@@ -5,7 +5,7 @@ members no more, and nothing that only holds among them is kept. Everything else
 entries like any other, evaluated here, behind those that made the state.
 
  - revisions and the tokens of topics leap beyond all that the old cluster may have given out since
- - history is compacted up to the leap, and the journal records it: a watcher from before gets a gap
+ - history and the journal record the leap: a watcher from before gets a gap
  - every member's row says "removed", but the own one goes: the node is a founder, and has none yet
  - join tickets and the CAs go: the new cluster makes its own
  - sessions of mounts end with their leases, and with them what they held of deleted files
@@ -30,7 +30,7 @@ from aspenfs.errors import AspenError, Corrupt, InvalidArgument
 from aspenfs.events.stream.entries import leap_row
 from aspenfs.events.topics import rows as topic_rows
 from aspenfs.filesystem.layout import HOLD_PREFIX, KEPT_LOCKS_PREFIX, LOCK_PREFIX, SESSION_PREFIX
-from aspenfs.kv import commands, journal, writers
+from aspenfs.kv import commands, history, journal, writers
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.state import nothing_changed
@@ -86,6 +86,8 @@ class Entries:
         last, revision = self.engine.revision, self._clock.time_ns() // _NS_PER_REVISION
         if revision < last + _BLIND_LEAP and not _BLIND_LEAP < last < revision:  # the clock is or was wrong
             revision = last + _BLIND_LEAP + int.from_bytes(self._entropy.random_bytes(8)) % _BLIND_LEAP
+        self._state.apply([history.leapt(self._state, last + 1, revision)], revision)
+        self._state.refresh()
         self.engine.rebase(revision)
         return revision
 
@@ -146,8 +148,6 @@ def refound(entries: Entries, node: int) -> None:
 def _leave_out_revisions(entries: Entries) -> None:
     engine, first = entries.engine, entries.engine.revision + 1
     last = entries.leap()
-    while entries.run(engine.compact_command(last)):
-        pass
     if engine.get(journal.HEAD) is not None:
         entries.change([leap_row(first, last)])
     for operation in _raised_tokens(engine, last):  # one by one: a group may be as large as a transaction

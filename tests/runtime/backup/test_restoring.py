@@ -81,8 +81,15 @@ def test_what_was_in_the_old_cluster_is_in_the_new_one(tmp_path: Path, backup: b
         record = store.get(b"k/app")
         assert record is not None
         assert (record.value, record.version) == (b"4", 5)
-        with pytest.raises(errors.Compacted):
-            store.watch(b"k/", b"k0", from_revision=made.header.index + 1)
+        older = store.get(b"k/app", revision=record.mod_revision - 1)
+        assert older is not None
+        assert older.value == b"3"
+        assert store.get(b"k/app", revision=made.header.index) == record
+        with pytest.raises(errors.Compacted):  # what the lost cluster had then is unknown
+            store.get(b"k/app", revision=made.header.index + 1)
+        for resumed in (record.mod_revision, made.header.index + 1):
+            with pytest.raises(errors.Compacted):
+                store.watch(b"k/", b"k0", from_revision=resumed)
         result = await store.txn([], [put(b"k/app", b"goes on")])
         assert result.revision > made.index
         while await node.tree.reap():
