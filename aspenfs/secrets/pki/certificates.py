@@ -141,8 +141,12 @@ def sign(
     serial: int,
     validity: Validity,
     extensions: Iterable[x509.Extension[Any]],
+    key_id: bytes = b"",
 ) -> x509.Certificate:
-    identifier = x509.SubjectKeyIdentifier.from_public_key(public_key)
+    """`key_id`: the subject key identifier, in place of the hash of the key."""
+    identifier = (
+        x509.SubjectKeyIdentifier(key_id) if key_id else x509.SubjectKeyIdentifier.from_public_key(public_key)
+    )
     algorithm = keys.signing_hash(signer.key, signer.signature_bits)
     return x509.CertificateBuilder(
         signer.name,

@@ -13,12 +13,19 @@ from aspenfs.secrets.pki.mount import Mount
 from aspenfs.secrets.pki.state import CrlConfig, State, Urls
 from aspenfs.secrets.request import Request, Response
 
-_URL_FIELDS: Final = (
+URL_FIELDS: Final = (
     "issuing_certificates",
     "crl_distribution_points",
     "delta_crl_distribution_points",
     "ocsp_servers",
 )
+# Vault's settings that have one value here. Its clients read them; -1 stands for no limit.
+FIXED_CRL: Final = {
+    "cross_cluster_revocation": False,
+    "max_crl_entries": -1,
+    "unified_crl": False,
+    "unified_crl_on_existing_paths": False,
+}
 
 
 # --- urls ---
@@ -28,7 +35,7 @@ def read_urls(data: Mapping[str, Any], present: Urls, templating_field: str) -> 
     """`present` with what `data` says; an empty text removes a list."""
     templating = fields.boolean(data, templating_field, present.templating)
     lists: dict[str, Sequence[str]] = {}
-    for field in _URL_FIELDS:
+    for field in URL_FIELDS:
         urls: Sequence[str] = getattr(present, field)
         if data.get(field) is not None:
             urls = [url for url in fields.texts(data, field) if url]
@@ -54,7 +61,7 @@ def _is_url(url: str, templating: bool) -> bool:
 
 
 def shown_urls(urls: Urls) -> dict[str, Any]:
-    return {field: list(getattr(urls, field)) for field in _URL_FIELDS}
+    return {field: list(getattr(urls, field)) for field in URL_FIELDS}
 
 
 async def read_config_urls(mount: Mount, request: Request) -> Response:
@@ -100,7 +107,7 @@ def seconds(config: CrlConfig, field: str) -> int:
 
 
 async def read_crl(mount: Mount, request: Request) -> Response:
-    return Response(data=dataclasses.asdict((await mount.authority()).state.crl))
+    return Response(data=dataclasses.asdict((await mount.authority()).state.crl) | FIXED_CRL)
 
 
 async def write_crl(mount: Mount, request: Request) -> Response:

@@ -27,14 +27,13 @@ _PAGE: Final = 5_000  # entries that are encoded in one go: some 20 ms
 _NO_ENTRIES: Final = Entries()
 
 
-async def get(mount: Mount, authority: Authority, issuer: Issuer, *, delta: bool = False) -> bytes | None:
-    """In DER. None: there is no delta CRL."""
+async def get(mount: Mount, authority: Authority, issuer: Issuer, *, delta: bool = False) -> bytes:
+    """In DER. Without `enable_delta`, the delta CRL is the empty one that begins with each complete CRL."""
     certificate = authority.certificate(issuer)
     signer = signer_id(certificate.subject, key_identifier(certificate))
     head, revision = await current(mount, authority.state.crl, signer)
-    edition = head.delta if delta else head.complete
-    if edition is None or head.complete is None:
-        return None
+    assert head.complete is not None
+    edition = head.delta if delta and head.delta is not None else head.complete
     made_of = revision, authority.revision
     built = mount.crls.get((signer, delta))
     if built is None or built.made_of != made_of:

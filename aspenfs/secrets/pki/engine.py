@@ -3,7 +3,7 @@
 Belongs here: which function answers which path, and who may ask. What they do is in the modules beside.
 """
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
@@ -20,151 +20,160 @@ from aspenfs.secrets.pki import (
     ocsp,
     revocation,
     role_requests,
+    schemas,
     stored_keys,
     tidy,
 )
 from aspenfs.secrets.pki.mount import Lifetimes, Mount
+from aspenfs.secrets.pki.schemas import DEFAULT_ISSUER
 from aspenfs.secrets.request import Operation, Request, Response
+from aspenfs.secrets.schema import NONE, Fields, Route, Table, no_route
 from aspenfs.secrets.storage import Storage
 from aspenfs.secrets.work import Work, at_once
 
-_READ, _UPDATE, _PATCH = Operation.READ, Operation.UPDATE, Operation.PATCH
-_DELETE, _LIST = Operation.DELETE, Operation.LIST
+# Gets the mount, the request, and the parameters of the path in their order.
 Answer = Callable[..., Awaitable[Response]]
-# `+` stands for one part, `*` for all that follow. They are given to the function, in order.
-Paths = Mapping[str, Mapping[Operation, Answer]]
 
-# What verifies certificates has no token.
-_OPEN: Final[Paths] = {
-    "ca": {_READ: fetch.read_ca},
-    "ca/pem": {_READ: partial(fetch.read_ca, form="pem")},
-    "ca_chain": {_READ: fetch.read_chain},
-    "crl": {_READ: fetch.read_crl},
-    "crl/pem": {_READ: partial(fetch.read_crl, form="pem")},
-    "crl/delta": {_READ: partial(fetch.read_crl, delta=True)},
-    "crl/delta/pem": {_READ: partial(fetch.read_crl, delta=True, form="pem")},
-    "cert/ca": {_READ: fetch.show_ca},
-    "cert/ca/raw": {_READ: fetch.read_ca},
-    "cert/ca/raw/pem": {_READ: partial(fetch.read_ca, form="pem")},
-    "cert/ca_chain": {_READ: fetch.show_chain},
-    "cert/crl": {_READ: fetch.show_crl},
-    "cert/crl/raw": {_READ: fetch.read_crl},
-    "cert/crl/raw/pem": {_READ: partial(fetch.read_crl, form="pem")},
-    "cert/delta-crl": {_READ: partial(fetch.show_crl, delta=True)},
-    "cert/delta-crl/raw": {_READ: partial(fetch.read_crl, delta=True)},
-    "cert/delta-crl/raw/pem": {_READ: partial(fetch.read_crl, delta=True, form="pem")},
-    "cert/+": {_READ: fetch.show_certificate},
-    "cert/+/raw": {_READ: fetch.read_certificate},
-    "cert/+/raw/pem": {_READ: partial(fetch.read_certificate, form="pem")},
-    "issuers": {_LIST: issuers.list_issuers},
-    "issuer/+/json": {_READ: issuers.read_issuer_json},
-    "issuer/+/pem": {_READ: partial(fetch.read_issuer, form="pem")},
-    "issuer/+/der": {_READ: partial(fetch.read_issuer, form="der")},
-    "issuer/+/crl": {_READ: fetch.read_issuers_crl},
-    "issuer/+/crl/pem": {_READ: partial(fetch.read_issuers_crl, form="pem")},
-    "issuer/+/crl/der": {_READ: partial(fetch.read_issuers_crl, form="der")},
-    "issuer/+/crl/delta": {_READ: partial(fetch.read_issuers_crl, delta=True)},
-    "issuer/+/crl/delta/pem": {_READ: partial(fetch.read_issuers_crl, delta=True, form="pem")},
-    "issuer/+/crl/delta/der": {_READ: partial(fetch.read_issuers_crl, delta=True, form="der")},
-    "ocsp": {_UPDATE: ocsp.answer},
-    "ocsp/*": {_READ: ocsp.answer},
-}
-_GUARDED: Final[Paths] = {
+
+class _Path(Route):
+    """A route with the function that answers each verb. A verb without fields has the function alone."""
+
+    def __init__(
+        self, path: str, *, sudo: bool = False, is_open: bool = False, **verbs: Answer | tuple[Answer, Fields]
+    ) -> None:
+        pairs = {verb: one if isinstance(one, tuple) else (one, NONE) for verb, one in verbs.items()}
+        super().__init__(path, sudo=sudo, is_open=is_open, **{verb: pair[1] for verb, pair in pairs.items()})
+        self.answers = {Operation(verb): pair[0] for verb, pair in pairs.items()}
+
+
+def _public(path: str, read: Answer, **options: Any) -> _Path:
+    """A path that is read without a token, for what verifies certificates has none."""
+    return _Path(path, is_open=True, read=partial(read, **options))
+
+
+ROUTES: Final = Table(
+    _public("ca", fetch.read_ca),
+    _public("ca/pem", fetch.read_ca, form="pem"),
+    _public("ca_chain", fetch.read_chain),
+    _public("crl", fetch.read_crl),
+    _public("crl/pem", fetch.read_crl, form="pem"),
+    _public("crl/delta", fetch.read_crl, delta=True),
+    _public("crl/delta/pem", fetch.read_crl, delta=True, form="pem"),
+    _public("cert/ca", fetch.show_ca),
+    _public("cert/ca/raw", fetch.read_ca),
+    _public("cert/ca/raw/pem", fetch.read_ca, form="pem"),
+    _public("cert/ca_chain", fetch.show_chain),
+    _public("cert/crl", fetch.show_crl),
+    _public("cert/crl/raw", fetch.read_crl),
+    _public("cert/crl/raw/pem", fetch.read_crl, form="pem"),
+    _public("cert/delta-crl", fetch.show_crl, delta=True),
+    _public("cert/delta-crl/raw", fetch.read_crl, delta=True),
+    _public("cert/delta-crl/raw/pem", fetch.read_crl, delta=True, form="pem"),
+    _public("cert/{serial}", fetch.show_certificate),
+    _public("cert/{serial}/raw", fetch.read_certificate),
+    _public("cert/{serial}/raw/pem", fetch.read_certificate, form="pem"),
+    _public("issuer/{issuer_ref}/json", issuers.read_issuer_json),
+    _public("issuer/{issuer_ref}/pem", fetch.read_issuer, form="pem"),
+    _public("issuer/{issuer_ref}/der", fetch.read_issuer, form="der"),
+    _public("issuer/{issuer_ref}/crl", fetch.read_issuers_crl),
+    _public("issuer/{issuer_ref}/crl/pem", fetch.read_issuers_crl, form="pem"),
+    _public("issuer/{issuer_ref}/crl/der", fetch.read_issuers_crl, form="der"),
+    _public("issuer/{issuer_ref}/crl/delta", fetch.read_issuers_crl, delta=True),
+    _public("issuer/{issuer_ref}/crl/delta/pem", fetch.read_issuers_crl, delta=True, form="pem"),
+    _public("issuer/{issuer_ref}/crl/delta/der", fetch.read_issuers_crl, delta=True, form="der"),
+    _public("ocsp/{req*}", ocsp.answer),
+    _Path("ocsp", is_open=True, update=(ocsp.answer, Fields("body"))),
+    _Path("issuers", is_open=True, list=issuers.list_issuers),
     # roles, and certificates by them
-    "roles": {_LIST: role_requests.list_roles},
-    "roles/+": {
-        _READ: role_requests.read_role,
-        _UPDATE: role_requests.write_role,
-        _PATCH: role_requests.patch_role,
-        _DELETE: role_requests.delete_role,
-    },
-    "issue/+": {_UPDATE: issue.issue},
-    "sign/+": {_UPDATE: issue.sign},
-    "sign-verbatim": {_UPDATE: issue.sign_verbatim},
-    "sign-verbatim/+": {_UPDATE: issue.sign_verbatim},
-    "issuer/+/issue/+": {_UPDATE: issue.issue},
-    "issuer/+/sign/+": {_UPDATE: issue.sign},
-    "issuer/+/sign-verbatim": {_UPDATE: issue.sign_verbatim_by},
-    "issuer/+/sign-verbatim/+": {_UPDATE: issue.sign_verbatim_by},
+    _Path("roles", list=(role_requests.list_roles, schemas.PAGE)),
+    _Path(
+        "roles/{name}",
+        read=role_requests.read_role,
+        update=(role_requests.write_role, schemas.ROLE),
+        patch=(role_requests.patch_role, schemas.ROLE),
+        delete=role_requests.delete_role,
+    ),
+    _Path("issue/{role}", update=(issue.issue, schemas.ISSUE | DEFAULT_ISSUER)),
+    _Path("sign/{role}", update=(issue.sign, schemas.SIGN | DEFAULT_ISSUER)),
+    _Path("sign-verbatim", update=(issue.sign_verbatim, schemas.SIGN_VERBATIM | DEFAULT_ISSUER)),
+    _Path("sign-verbatim/{role}", update=(issue.sign_verbatim, schemas.SIGN_VERBATIM | DEFAULT_ISSUER)),
+    _Path("issuer/{issuer_ref}/issue/{role}", update=(issue.issue, schemas.ISSUE)),
+    _Path("issuer/{issuer_ref}/sign/{role}", update=(issue.sign, schemas.SIGN)),
+    _Path("issuer/{issuer_ref}/sign-verbatim", update=(issue.sign_verbatim_by, schemas.SIGN_VERBATIM)),
+    _Path("issuer/{issuer_ref}/sign-verbatim/{role}", update=(issue.sign_verbatim_by, schemas.SIGN_VERBATIM)),
     # issuers
-    "root": {_DELETE: issuers.delete_root},
-    "root/generate/+": {_UPDATE: generate.generate_root},
-    "root/rotate/+": {_UPDATE: generate.rotate_root},
-    "root/replace": {_UPDATE: issuers.replace_root},
-    "root/sign-intermediate": {_UPDATE: intermediates.sign_intermediate},
-    "root/sign-self-issued": {_UPDATE: intermediates.sign_self_issued},
-    "intermediate/generate/+": {_UPDATE: generate.generate_intermediate},
-    "intermediate/cross-sign": {_UPDATE: generate.cross_sign},
-    "intermediate/set-signed": {_UPDATE: imports.set_signed},
-    "issuers/generate/root/+": {_UPDATE: generate.generate_root},
-    "issuers/generate/intermediate/+": {_UPDATE: generate.generate_intermediate},
-    "issuers/import/cert": {_UPDATE: imports.import_certificates},
-    "issuers/import/bundle": {_UPDATE: imports.import_bundle},
-    "issuer/+": {
-        _READ: issuers.read_issuer,
-        _UPDATE: issuers.update_issuer,
-        _PATCH: issuers.update_issuer,
-        _DELETE: issuers.delete_issuer,
-    },
-    "issuer/+/sign-intermediate": {_UPDATE: intermediates.sign_intermediate},
-    "issuer/+/sign-self-issued": {_UPDATE: intermediates.sign_self_issued},
-    "issuer/+/revoke": {_UPDATE: revocation.revoke_issuer},
+    _Path("root", sudo=True, delete=issuers.delete_root),
+    _Path("root/generate/{exported}", update=(generate.generate_root, schemas.ROOT)),
+    _Path("root/rotate/{exported}", update=(generate.rotate_root, schemas.ROOT)),
+    _Path("root/replace", update=(issuers.replace_root, schemas.DEFAULT)),
+    _Path(
+        "root/sign-intermediate",
+        update=(intermediates.sign_intermediate, schemas.SIGN_INTERMEDIATE | DEFAULT_ISSUER),
+    ),
+    _Path(
+        "root/sign-self-issued",
+        sudo=True,
+        update=(intermediates.sign_self_issued, schemas.SIGN_SELF_ISSUED | DEFAULT_ISSUER),
+    ),
+    _Path("intermediate/generate/{exported}", update=(generate.generate_intermediate, schemas.INTERMEDIATE)),
+    _Path("intermediate/cross-sign", update=(generate.cross_sign, schemas.CROSS_SIGN)),
+    _Path("intermediate/set-signed", update=(imports.set_signed, Fields("certificate"))),
+    _Path("issuers/generate/root/{exported}", update=(generate.generate_root, schemas.ROOT)),
+    _Path(
+        "issuers/generate/intermediate/{exported}",
+        update=(generate.generate_intermediate, schemas.INTERMEDIATE),
+    ),
+    _Path("issuers/import/cert", update=(imports.import_certificates, schemas.BUNDLE)),
+    _Path("issuers/import/bundle", update=(imports.import_bundle, schemas.BUNDLE)),
+    _Path(
+        "issuer/{issuer_ref}",
+        read=issuers.read_issuer,
+        update=(issuers.update_issuer, schemas.ISSUER),
+        patch=(issuers.update_issuer, schemas.ISSUER),
+        delete=issuers.delete_issuer,
+    ),
+    _Path(
+        "issuer/{issuer_ref}/sign-intermediate",
+        update=(intermediates.sign_intermediate, schemas.SIGN_INTERMEDIATE),
+    ),
+    _Path(
+        "issuer/{issuer_ref}/sign-self-issued",
+        sudo=True,
+        update=(intermediates.sign_self_issued, schemas.SIGN_SELF_ISSUED),
+    ),
+    _Path("issuer/{issuer_ref}/revoke", update=revocation.revoke_issuer),
     # keys
-    "keys": {_LIST: stored_keys.list_keys},
-    "keys/generate/+": {_UPDATE: stored_keys.generate_key},
-    "keys/import": {_UPDATE: imports.import_key},
-    "key/+": {_READ: stored_keys.read_key, _UPDATE: stored_keys.update_key, _DELETE: stored_keys.delete_key},
+    _Path("keys", list=stored_keys.list_keys),
+    _Path("keys/generate/{exported}", update=(stored_keys.generate_key, schemas.NEW_KEY)),
+    _Path("keys/import", update=(imports.import_key, schemas.BUNDLE | Fields("key_name"))),
+    _Path(
+        "key/{key_ref}",
+        read=stored_keys.read_key,
+        update=(stored_keys.update_key, Fields("key_name")),
+        delete=stored_keys.delete_key,
+    ),
     # settings
-    "config/ca": {_UPDATE: imports.import_bundle},
-    "config/issuers": {_READ: issuers.read_default, _UPDATE: issuers.write_default},
-    "config/keys": {_READ: stored_keys.read_default_key, _UPDATE: stored_keys.write_default_key},
-    "config/urls": {_READ: config.read_config_urls, _UPDATE: config.write_config_urls},
-    "config/cluster": {_READ: config.read_cluster, _UPDATE: config.write_cluster},
-    "config/crl": {_READ: config.read_crl, _UPDATE: config.write_crl},
-    "config/auto-tidy": {_READ: tidy.read_auto, _UPDATE: tidy.write_auto},
+    _Path("config/ca", update=(imports.import_bundle, schemas.BUNDLE)),
+    _Path("config/issuers", read=issuers.read_default, update=(issuers.write_default, schemas.DEFAULT)),
+    _Path(
+        "config/keys",
+        read=stored_keys.read_default_key,
+        update=(stored_keys.write_default_key, Fields("default")),
+    ),
+    _Path("config/urls", read=config.read_config_urls, update=(config.write_config_urls, schemas.URLS)),
+    _Path("config/cluster", read=config.read_cluster, update=(config.write_cluster, Fields("path aia_path"))),
+    _Path("config/crl", read=config.read_crl, update=(config.write_crl, schemas.CRL)),
+    _Path("config/auto-tidy", read=tidy.read_auto, update=(tidy.write_auto, schemas.AUTO_TIDY)),
     # certificates that were issued
-    "certs": {_LIST: fetch.list_certificates},
-    "certs/revoked": {_LIST: revocation.list_revoked},
-    "revoke": {_UPDATE: revocation.revoke},
-    "revoke-with-key": {_UPDATE: revocation.revoke_with_key},
-    "crl/rotate": {_READ: fetch.rotate_crl, _UPDATE: fetch.rotate_crl},
-    "crl/rotate-delta": {_READ: fetch.rotate_delta, _UPDATE: fetch.rotate_delta},
-    "tidy": {_UPDATE: tidy.start},
-    "tidy-status": {_READ: tidy.read_status},
-}
-_SUDO: Final = frozenset(("root", "root/sign-self-issued", "issuer/+/sign-self-issued"))
-_END: Final = "/"  # no part of a path: where a node keeps the path that ends there
-
-
-def _tree(paths: Paths) -> dict[str, Any]:
-    """By parts, so that finding a path costs the same however many there are."""
-    root: dict[str, Any] = {}
-    for path in paths:
-        node = root
-        for part in path.split("/"):
-            node = node.setdefault(part, {})
-        node[_END] = path
-    return root
-
-
-_PATHS: Final[Paths] = {**_OPEN, **_GUARDED}
-_TREE: Final = _tree(_PATHS)
-
-
-def _find(path: str) -> tuple[str, list[str]]:
-    """The key in `_PATHS`, "" if there is none, and what stands for its wildcards."""
-    node, found = _TREE, []
-    parts = path.removesuffix("/").split("/")
-    for at, part in enumerate(parts):
-        if "*" in node:
-            return node["*"][_END], parts[at:]
-        if part not in node or part in "+*":
-            found.append(part)
-            part = "+"
-        if part not in node:
-            return "", []
-        node = node[part]
-    return node.get(_END, ""), found
+    _Path("certs", list=(fetch.list_certificates, schemas.PAGE)),
+    _Path("certs/revoked", list=(revocation.list_revoked, schemas.PAGE)),
+    _Path("revoke", update=(revocation.revoke, schemas.REVOKE)),
+    _Path("revoke-with-key", update=(revocation.revoke_with_key, schemas.REVOKE | Fields("private_key"))),
+    _Path("crl/rotate", read=fetch.rotate_crl, update=fetch.rotate_crl),
+    _Path("crl/rotate-delta", read=fetch.rotate_delta, update=fetch.rotate_delta),
+    _Path("tidy", update=(tidy.start, schemas.TIDY)),
+    _Path("tidy-status", read=tidy.read_status),
+)
 
 
 class Pki:
@@ -181,16 +190,18 @@ class Pki:
         self._mount = Mount(storage, clock, entropy, work, tuned)
 
     async def handle(self, request: Request) -> Response:
-        path, parts = _find(request.path)
-        if not path:
-            raise errors.NotFound(f"unsupported path {request.path:.200}")
-        answer = _PATHS[path].get(request.operation)
-        if answer is None and request.operation is Operation.CREATE:
-            answer = _PATHS[path].get(Operation.UPDATE)
-        if answer is None:
-            raise errors.NotSupported("unsupported operation")
+        found = ROUTES.find(request.path, request.operation)
+        if found is None:
+            raise no_route(request.path)
+        route, parameters = found
+        assert isinstance(route, _Path)
+
+        async def answer(checked: Request) -> Response:
+            verb = Operation.UPDATE if checked.operation is Operation.CREATE else checked.operation
+            return await route.answers[verb](self._mount, checked, *parameters.values())
+
         try:
-            return await answer(self._mount, request, *parts)
+            return await found.answer(request, answer)
         except errors.Sealed:
             self._mount.forget()
             raise
@@ -200,11 +211,12 @@ class Pki:
         return True
 
     def is_open(self, path: str, operation: Operation) -> bool:
-        found, _ = _find(path)
-        return found in _OPEN and operation in _OPEN[found]
+        found = ROUTES.find(path, operation)
+        return found is not None and found.route.is_open and operation in found.route.verbs
 
     def needs_sudo(self, path: str) -> bool:
-        return _find(path)[0] in _SUDO
+        found = ROUTES.find(path, Operation.UPDATE)
+        return found is not None and found.route.sudo
 
     async def tidy(self, now_ns: int) -> None:
         await tidy.continue_(self._mount)

@@ -5,10 +5,12 @@ issuer/REF/{pem,der}    issuer/REF/crl[/pem|/der|/delta...]
 cert/{SERIAL,ca,ca_chain,crl,delta-crl}                               JSON; with /raw or /raw/pem as above
 """
 
-from typing import Final
+from typing import Any, Final
+
+from cryptography import x509
 
 from aspenfs import errors
-from aspenfs.secrets.pki import crl, issuers, pem, revocation
+from aspenfs.secrets.pki import crl, issuers, outputs, pem, revocation
 from aspenfs.secrets.pki.authority import DEFAULT, Authority, key_identifier, signer_id
 from aspenfs.secrets.pki.issuers import revocation_times
 from aspenfs.secrets.pki.mount import Mount
@@ -69,23 +71,31 @@ def _needed(authority: Authority) -> Issuer:
     return issuer
 
 
+def _shown(der: bytes) -> dict[str, Any]:
+    key_id = outputs.authority_key_id(x509.load_der_x509_certificate(der))
+    return {"certificate": pem.certificate_pem(der), "authority_key_id": key_id, **_NEVER}
+
+
 async def show_ca(mount: Mount, request: Request) -> Response:
-    issuer = _needed(await mount.authority())
-    return Response(data={"certificate": pem.certificate_pem(issuer.der), **_NEVER})
+    return Response(data=_shown(_needed(await mount.authority()).der))
 
 
 async def show_chain(mount: Mount, request: Request) -> Response:
     authority = await mount.authority()
-    chain = _chain(authority, _needed(authority))
-    return Response(data={"certificate": chain, "ca_chain": chain, **_NEVER})
+    issuer = _needed(authority)
+    chain = _chain(authority, issuer)
+    return Response(data=_shown(issuer.der) | {"certificate": chain, "ca_chain": chain})
 
 
 async def show_certificate(mount: Mount, request: Request, name: str) -> Response:
     serial = revocation.read_serial(name)
     der = await _stored(mount, serial)
     revoked = await revocation.status(mount, serial)
-    times = revocation_times(revoked.time_s) if revoked else _NEVER
-    return Response(data={"certificate": pem.certificate_pem(der), **times})
+    if revoked is None:
+        return Response(data=_shown(der))
+    parent = (await mount.authority()).parent(x509.load_der_x509_certificate(der))
+    signed_by = {"issuer_id": parent.id} if parent is not None else {}
+    return Response(data=_shown(der) | revocation_times(revoked.time_s) | signed_by)
 
 
 async def read_certificate(mount: Mount, request: Request, name: str, *, form: str = "der") -> Response:
@@ -125,13 +135,11 @@ async def read_issuers_crl(
     issuer = authority.signing(reference, "crl-signing")
     found = await crl.get(mount, authority, issuer, delta=delta)
     if form == "json":
-        return Response(data={"crl": pem.pem("X509 CRL", found) if found else ""})
+        return Response(data={"crl": pem.pem("X509 CRL", found)})
     return _crl(found, form)
 
 
-def _crl(found: bytes | None, form: str) -> Response:
-    if found is None:
-        return NOTHING
+def _crl(found: bytes, form: str) -> Response:
     if form == "pem":
         return Response(body=pem.pem("X509 CRL", found).encode(), content_type=_CRL_PEM)
     return Response(body=found, content_type=_CRL)
@@ -151,7 +159,7 @@ async def rotate_crl(mount: Mount, request: Request) -> Response:
 async def rotate_delta(mount: Mount, request: Request) -> Response:
     authority = await mount.authority()
     if not authority.state.crl.enable_delta:
-        warning = "there are no delta CRLs: enable_delta is not set in config/crl"
+        warning = "delta CRLs stay empty: enable_delta is not set in config/crl"
         return Response(data={"success": True}, warnings=[warning])
     await _rotate(mount, authority, "delta")
     return Response(data={"success": True})

@@ -21,6 +21,7 @@ from aspenfs.secrets.pki.lifetime import Limits, rfc3339, validity
 from aspenfs.secrets.pki.mount import Mount, certificate_rows, serial_text
 from aspenfs.secrets.pki.state import Issuer, Key, State
 from aspenfs.secrets.request import Request, Response
+from aspenfs.secrets.unused import unused
 
 NO_URLS: Final = (
     "config/urls is empty: certificates of this issuer will not say where its CRL and OCSP answers are"
@@ -30,7 +31,8 @@ NO_URLS: Final = (
 class _Made(NamedTuple):
     key: Key
     private: PrivateKey
-    is_exported: bool
+    exported: PrivateKey | None  # for the answer
+    warnings: list[str]
 
 
 async def _key(mount: Mount, data: Mapping[str, Any], exported: str) -> _Made:
@@ -43,7 +45,8 @@ async def _key(mount: Mount, data: Mapping[str, Any], exported: str) -> _Made:
             key = present.key(fields.text(data, "key_ref", authority.DEFAULT))
         except errors.NotFound as error:
             raise errors.InvalidArgument(f"key_ref: {error}") from None
-        return _Made(key, present.private_key_of(key), False)
+        warnings = unused(data, "key_type key_bits key_name", "the key exists", key_type=key.type)
+        return _Made(key, present.private_key_of(key), None, warnings + outputs.unused_key_format(data, None))
     if exported not in ("internal", "exported"):
         raise errors.InvalidArgument(
             f"{exported} keys are not possible; internal, exported and existing ones are"
@@ -53,7 +56,10 @@ async def _key(mount: Mount, data: Mapping[str, Any], exported: str) -> _Made:
         raise errors.InvalidArgument("unknown key type any; rsa, ec and ed25519 are possible")
     name = checked_name(data, "key")
     private = await mount.make_key(wanted)
-    return _Made(state.new_key(private, mount.new_id(), name), private, exported == "exported")
+    shown = private if exported == "exported" else None
+    warnings = unused(data, "key_ref", f"the path says {exported}, not existing", key_ref=authority.DEFAULT)
+    warnings += outputs.unused_key_format(data, shown)
+    return _Made(state.new_key(private, mount.new_id(), name), private, shown, warnings)
 
 
 def subject(data: Mapping[str, Any], names: sans.Names) -> x509.Name:
@@ -132,10 +138,10 @@ async def _generate_root(mount: Mount, data: Mapping[str, Any], exported: str, n
         return state.with_issuer(state.with_key(present.state, made.key), issuer), None
 
     await mount.change(decide, certificate_rows(certificate))
-    warnings = [*lasting.warnings, *([] if urls else [NO_URLS]), *path_warning(length)]
+    warnings = [*lasting.warnings, *([] if urls else [NO_URLS]), *path_warning(length), *made.warnings]
     if not (data.get("ttl") or data.get("not_after")):
         warnings.append(f"no ttl was given: this issuer ends at {rfc3339(lasting.not_after_s)}")
-    answer = outputs.certificate(data, der, [der], made.private if made.is_exported else None)
+    answer = outputs.certificate(data, der, [der], made.exported)
     answer.pop("ca_chain")
     answer |= {
         "serial_number": serial_text(certificate.serial_number),
@@ -163,10 +169,15 @@ async def generate_intermediate(mount: Mount, request: Request, exported: str) -
     data = request.data
     names = sans.asked(data)
     own_name = subject(data, names)
-    made = await _key(mount, data, exported)
     found = certificates.alternative_names(names, own_name)
+    if (usage := usages.key_usage(fields.texts(data, "key_usage"))) is not None:
+        found.append(extension(usage, critical=True))
+    warnings = unused(data, "ttl not_after not_before_duration", "the issuer decides the lifetime")
     if fields.boolean(data, "add_basic_constraints"):
         found.append(extension(x509.BasicConstraints(ca=True, path_length=path_length(data)), critical=True))
+    else:
+        warnings += unused(data, "max_path_length", "add_basic_constraints is not set", max_path_length=-1)
+    made = await _key(mount, data, exported)
     algorithm = keys.signing_hash(made.private, fields.integer(data, "signature_bits"))
     csr = x509.CertificateSigningRequestBuilder(own_name, found).sign(
         made.private,
@@ -175,8 +186,9 @@ async def generate_intermediate(mount: Mount, request: Request, exported: str) -
     )
     if exported != "existing":
         await mount.change(lambda present: (state.with_key(present.state, made.key), None))
-    answer = _shown_request(data, csr, made.private if made.is_exported else None)
-    return Response(data={**answer, "key_id": made.key.id, "key_name": made.key.name})
+    answer = _shown_request(data, csr, made.exported)
+    answer |= {"key_id": made.key.id, "key_name": made.key.name}
+    return Response(data=answer, warnings=warnings + made.warnings)
 
 
 async def cross_sign(mount: Mount, request: Request) -> Response:

@@ -23,6 +23,7 @@ from aspenfs.secrets.pki.issuers import checked_name
 from aspenfs.secrets.pki.mount import Mount
 from aspenfs.secrets.pki.state import Issuer, Key, State
 from aspenfs.secrets.request import Request, Response
+from aspenfs.secrets.unused import unused
 
 _CERTIFICATES: Final = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
 _LEFT_OUT: Final = ("X509 CRL", "CRL", "EC PARAMETERS", "CERTIFICATE REQUEST", "DH PARAMETERS")
@@ -66,7 +67,8 @@ async def import_key(mount: Mount, request: Request) -> Response:
         return (present.state, known) if known else (state.with_key(present.state, key), key)
 
     kept = await mount.change(decide)
-    return Response(data={"key_id": kept.id, "key_name": kept.name, "key_type": kept.type})
+    warnings = unused(request.data, "key_name", "the key was here already", key_name=kept.name)
+    return Response(data={"key_id": kept.id, "key_name": kept.name, "key_type": kept.type}, warnings=warnings)
 
 
 async def _sorted_out(mount: Mount, text: str) -> tuple[list[x509.Certificate], list[keys.PrivateKey]]:

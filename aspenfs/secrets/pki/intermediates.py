@@ -21,6 +21,7 @@ from aspenfs.secrets.pki.roles import Role
 from aspenfs.secrets.pki.sans import Names
 from aspenfs.secrets.pki.state import Issuer
 from aspenfs.secrets.request import Request, Response
+from aspenfs.secrets.unused import unused
 
 _ANY_KEY: Final = Role(key_type="any")
 
@@ -35,7 +36,13 @@ async def sign_intermediate(mount: Mount, request: Request, reference: str = DEF
     rules.check_key(_ANY_KEY, keys.kind_of(csr.public_key()))
     length = _path_length(generate.path_length(data), authority.certificate(issuer))
     own = generate.issuer_extensions(data, length)
+    key_id = _subject_key_id(data)
+    warnings = unused(data, "issuer_name", "no issuer is added to this mount")
+    warnings += [*outputs.unused_key_format(data, None), *generate.path_warning(length)]
     if fields.boolean(data, "use_csr_values"):
+        warnings += unused(
+            data, " ".join((sans.NAME_FIELDS, *certificates.SUBJECT_FIELDS)), "use_csr_values is set"
+        )
         subject = csr.subject
         own = certificates.merged(own, certificates.requested_extensions(csr))
     else:
@@ -53,7 +60,8 @@ async def sign_intermediate(mount: Mount, request: Request, reference: str = DEF
         fields.boolean(data, "use_pss"),
     )
     certificate = await mount.signed(
-        signer.key, lambda serial: certificates.sign(signer, subject, csr.public_key(), serial, lasting, own)
+        signer.key,
+        lambda serial: certificates.sign(signer, subject, csr.public_key(), serial, lasting, own, key_id),
     )
     chain = [one.der for one in authority.chain(issuer)]
     der = certificate.public_bytes(Encoding.DER)
@@ -63,7 +71,15 @@ async def sign_intermediate(mount: Mount, request: Request, reference: str = DEF
         "serial_number": serial_text(certificate.serial_number),
         "expiration": lasting.not_after_s,
     }
-    return Response(data=answer, warnings=[*lasting.warnings, *generate.path_warning(length)])
+    return Response(data=answer, warnings=lasting.warnings + warnings)
+
+
+def _subject_key_id(data: Mapping[str, Any]) -> bytes:
+    """`skid`: a cross-signed certificate needs the identifier that the key's first certificate has."""
+    try:
+        return bytes.fromhex(fields.text(data, "skid", "").replace(":", "").replace("-", ""))
+    except ValueError:
+        raise errors.InvalidArgument("skid: is not hexadecimal, such as 3f:0a:92") from None
 
 
 def _path_length(asked: int | None, issuer: x509.Certificate) -> int | None:
@@ -94,7 +110,9 @@ def _names(data: Mapping[str, Any], csr: x509.CertificateSigningRequest) -> Name
 
 def _validity(mount: Mount, data: Mapping[str, Any], authority: Authority, issuer: Issuer) -> Validity:
     """Never longer than the issuer lives, unless that permits it: it is shortened, and said so."""
-    behavior = "permit" if issuer.leaf_not_after_behavior == "permit" else "truncate"
+    behavior = issuer.leaf_not_after_behavior
+    if not fields.boolean(data, "enforce_leaf_not_after_behavior") and behavior == "err":
+        behavior = "truncate"
     until = lifetime.Issuer(expiry_s(authority.certificate(issuer)), behavior)
     back_s = fields.duration_s(data, "not_before_duration", 30)
     lasting = validity(mount.now_s(), data, Limits(mount.tuned().default_s, 0, "", back_s), until)

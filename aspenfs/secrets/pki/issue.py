@@ -26,6 +26,7 @@ from aspenfs.secrets.pki.roles import Role
 from aspenfs.secrets.pki.sans import Names
 from aspenfs.secrets.pki.state import Issuer
 from aspenfs.secrets.request import Lease, Request, Response
+from aspenfs.secrets.unused import unused
 
 _VERBATIM: Final = Role(key_type="any", server_flag=False, client_flag=False)
 
@@ -67,7 +68,11 @@ async def issue(mount: Mount, request: Request, *where: str) -> Response:
     subject = _subject(place.role, names)
     extensions = [*certificates.leaf_extensions(place.role), *certificates.alternative_names(names, subject)]
     certificate = await _certified(mount, place, subject, key.public_key(), lasting, extensions)
-    return _answer(mount, data, place, certificate, lasting.warnings, key)
+    warnings = lasting.warnings
+    if (role := place.role).key_type != "any":
+        reason = "the role decides the key"
+        warnings += unused(data, "key_type key_bits", reason, key_type=role.key_type, key_bits=role.key_bits)
+    return _answer(mount, data, place, certificate, warnings, key)
 
 
 async def sign(mount: Mount, request: Request, *where: str) -> Response:
@@ -105,7 +110,7 @@ async def _sign_verbatim(mount: Mount, request: Request, reference: str, names: 
     authority = await mount.authority()
     if role is None and names:
         raise errors.InvalidArgument(f"unknown role: {names[0]}")
-    wanted = roles.read({name: data[name] for name in _VERBATIM_FIELDS if name in data}, _VERBATIM)
+    wanted = roles.read({name: data[name] for name in VERBATIM_FIELDS if name in data}, _VERBATIM)
     own = _like(wanted, role) if role is not None else wanted
     place = Place(own, authority, authority.signing(reference or own.issuer_ref))
     csr = pem.request(fields.text(data, "csr"))
@@ -115,10 +120,19 @@ async def _sign_verbatim(mount: Mount, request: Request, reference: str, names: 
         certificates.requested_extensions(csr), certificates.leaf_extensions(own)
     )
     certificate = await _certified(mount, place, csr.subject, csr.public_key(), lasting, extensions)
-    return _answer(mount, data, place, certificate, lasting.warnings)
+    warnings = [
+        *lasting.warnings,
+        *unused(data, sans.NAME_FIELDS, "sign-verbatim takes the names of the CSR"),
+    ]
+    requested = {one.oid for one in csr.extensions}
+    if x509.KeyUsage.oid in requested:
+        warnings += unused(data, "key_usage", "the CSR has its own")
+    if x509.ExtendedKeyUsage.oid in requested:
+        warnings += unused(data, "ext_key_usage ext_key_usage_oids", "the CSR has its own")
+    return _answer(mount, data, place, certificate, warnings)
 
 
-_VERBATIM_FIELDS: Final = (
+VERBATIM_FIELDS: Final = (
     "key_usage",
     "ext_key_usage",
     "ext_key_usage_oids",
@@ -186,14 +200,11 @@ def _validity(mount: Mount, data: Mapping[str, Any], place: Place) -> Validity:
 
 
 def _ignored(role: Role, data: Mapping[str, Any], csr: x509.CertificateSigningRequest) -> list[str]:
-    found = [
-        f"{field} was ignored, since the role has {setting}"
-        for field, setting, counts in (
-            ("common_name", "use_csr_common_name", role.use_csr_common_name),
-            ("alt_names", "use_csr_sans", role.use_csr_sans),
-        )
-        if counts and data.get(field)
-    ]
+    found = []
+    if role.use_csr_common_name and sans.in_subject(csr).common_name:
+        found += unused(data, "common_name", "the role has use_csr_common_name")
+    if role.use_csr_sans:
+        found += unused(data, "alt_names ip_sans uri_sans other_sans", "the role has use_csr_sans")
     if any(extension.oid == x509.BasicConstraints.oid for extension in csr.extensions):
         found.append("the Basic Constraints of the CSR were ignored")
     return found
@@ -241,9 +252,13 @@ def _answer(
     serial = serial_text(certificate.serial_number)
     shown |= {
         "serial_number": serial,
+        "authority_key_id": outputs.authority_key_id(certificate),
         "not_before": int(certificate.not_valid_before_utc.timestamp()),
         "expiration": expiration,
     }
+    warnings = [*warnings, *outputs.unused_key_format(data, key)]
+    if place.role.not_after:
+        warnings += unused(data, "not_after", "the role has its own")
     lease = None
     if place.role.generate_lease:
         left = expiration - mount.now_s()

@@ -70,12 +70,18 @@ def missing(error: errors.NotFound) -> Response:
     return Response(status=500, errors=[str(error)])
 
 
+def already_deleted(error: errors.NotFound) -> Response:
+    """A repeated DELETE succeeds, as with Vault."""
+    return Response(status=200, data={}, warnings=[str(error)])
+
+
 async def list_issuers(mount: Mount, request: Request) -> Response:
     authority = await mount.authority()
     found = authority.state.issuers
     info = {
         id: {
             "issuer_name": issuer.name,
+            "key_id": issuer.key_id,
             "is_default": id == authority.state.default_issuer,
             "serial_number": serial_text(authority.certificate(issuer).serial_number),
         }
@@ -198,7 +204,7 @@ async def delete_issuer(mount: Mount, request: Request, reference: str) -> Respo
     try:
         was_default = await mount.change(decide)
     except errors.NotFound as error:
-        return missing(error)
+        return already_deleted(error)
     if not was_default:
         return DONE
     warning = f"issuer {reference} was the default: choose another one in config/issuers"

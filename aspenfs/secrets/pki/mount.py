@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
+from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets.pki import keys, roles, state
 from aspenfs.secrets.pki.authority import Authority, expiry_s
@@ -78,7 +79,7 @@ class Mount:
         self.storage, self.clock, self.entropy = storage, clock, entropy
         self.work, self.tuned = work, tuned
         self._authority = Authority(State(), 0)
-        self._roles: dict[str, tuple[int, Role]] = {}
+        self._roles: Lru[str, tuple[int, Role]] = Lru(_ROLES_MAX)
         self.crls: dict[tuple[str, bool], BuiltCrl] = {}
 
     def forget(self) -> None:
@@ -129,10 +130,7 @@ class Mount:
         entry = await self.storage.get(path)
         if entry is None:
             return None
-        if len(self._roles) >= _ROLES_MAX:
-            self._roles.clear()
-        self._roles[name] = entry.revision, roles.unpacked(entry.value)
-        return self._roles[name][1]
+        return self._roles.keep(name, (entry.revision, roles.unpacked(entry.value)))[1]
 
     # --- writing ---
 

@@ -4,6 +4,7 @@ import base64
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ed25519
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
@@ -11,6 +12,7 @@ from aspenfs import errors
 from aspenfs.secrets import fields
 from aspenfs.secrets.pki import pem
 from aspenfs.secrets.pki.keys import PrivateKey, kind_of
+from aspenfs.secrets.unused import unused
 
 _FORMATS: Final = ("pem", "der", "pem_bundle")
 
@@ -41,6 +43,21 @@ def certificate(
         parts = [shown["certificate"], *(text for text in shown["ca_chain"] if text != shown["certificate"])]
         shown["certificate"] = "\n".join([shown["private_key"], *parts] if key is not None else parts)
     return shown
+
+
+def authority_key_id(signed: x509.Certificate) -> str:
+    """The identifier of the key that signed it, as 3f:0a:…; empty if it names none."""
+    try:
+        named = signed.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
+    except x509.ExtensionNotFound:
+        return ""
+    return (named.key_identifier or b"").hex(":")
+
+
+def unused_key_format(data: Mapping[str, Any], key: PrivateKey | None) -> list[str]:
+    """`key`: the one in the answer."""
+    reason = "the answer has no private key"
+    return unused(data, "private_key_format", reason, private_key_format="der") if key is None else []
 
 
 def private_key(data: Mapping[str, Any], key: PrivateKey) -> dict[str, Any]:

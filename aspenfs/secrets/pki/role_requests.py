@@ -8,6 +8,7 @@ from aspenfs.secrets.pki.issuers import is_name
 from aspenfs.secrets.pki.mount import Mount, insist
 from aspenfs.secrets.pki.roles import Role
 from aspenfs.secrets.request import DONE, Request, Response
+from aspenfs.secrets.unused import unused
 
 
 async def list_roles(mount: Mount, request: Request) -> Response:
@@ -52,9 +53,7 @@ async def patch_role(mount: Mount, request: Request, name: str) -> Response:
 
 def _warnings(request: Request, role: Role, authority: Authority) -> list[str]:
     """About what is probably not meant."""
-    found = []
-    if unknown := roles.unknown_fields(request.data):
-        found.append(f"Endpoint ignored these unrecognized parameters: [{' '.join(unknown):.500}]")
+    found = unused(request.data, "backend", "the path names the mount")
     if fields.boolean(request.data, "generate_lease") and role.no_store:
         found.append("generate_lease was ignored, since no_store is set")
     try:

@@ -18,6 +18,8 @@ from aspenfs.secrets.pki.state import known
 Texts = tuple[str, ...]
 _DURATION: Final = {"read": fields.duration_s}
 _POLICIES: Final = {"read": usages.policy_texts}
+# Vault's settings that have one value here.
+FIXED: Final = {"allow_token_displayname": False, "serial_number_source": "json-csr"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,7 +79,7 @@ class Role:
         return {
             name: list(value) if isinstance(value, tuple) else value
             for name, value in dataclasses.asdict(self).items()
-        }
+        } | FIXED
 
 
 _READERS: Final[Mapping[object, Callable[[Mapping[str, Any], str], Any]]] = {
@@ -87,8 +89,6 @@ _READERS: Final[Mapping[object, Callable[[Mapping[str, Any], str], Any]]] = {
     Texts: fields.texts,
 }
 _FIELDS: Final = dataclasses.fields(Role)
-_FIELD_NAMES: Final = frozenset(one.name for one in _FIELDS)
-_NO_FIELDS: Final = frozenset(("name", "backend"))
 
 
 def read(data: Mapping[str, Any], base: Role) -> Role:
@@ -102,10 +102,6 @@ def read(data: Mapping[str, Any], base: Role) -> Role:
     if "key_type" in found and "key_bits" not in found:
         role = dataclasses.replace(role, key_bits=0)
     return _checked(role)
-
-
-def unknown_fields(data: Mapping[str, Any]) -> list[str]:
-    return sorted(set(data) - _FIELD_NAMES - _NO_FIELDS)
 
 
 def _checked(role: Role) -> Role:

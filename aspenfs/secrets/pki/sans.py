@@ -18,6 +18,10 @@ from aspenfs.secrets.pki import der, names, usages
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 NAMES_MAX: Final = 1000
+# Those that `asked` reads.
+NAME_FIELDS: Final = (
+    "common_name exclude_cn_from_sans alt_names ip_sans uri_sans other_sans serial_number user_ids"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+from cryptography import x509
+
 from aspenfs import errors
 from aspenfs.secrets import fields
 from aspenfs.secrets.pki import issuers, state
@@ -9,7 +11,7 @@ from aspenfs.secrets.pki.authority import DEFAULT, Authority
 from aspenfs.secrets.pki.issuers import checked_name
 from aspenfs.secrets.pki.keys import kind
 from aspenfs.secrets.pki.mount import Mount
-from aspenfs.secrets.pki.outputs import private_key
+from aspenfs.secrets.pki.outputs import chosen_format, private_key, unused_key_format
 from aspenfs.secrets.pki.state import Key, State
 from aspenfs.secrets.request import DONE, Request, Response
 
@@ -23,15 +25,18 @@ async def list_keys(mount: Mount, request: Request) -> Response:
     return issuers.listed(sorted(present.keys), info)
 
 
-def _shown_key(key: Key) -> Response:
-    return Response(data={"key_id": key.id, "key_name": key.name, "key_type": key.type})
+def _shown_key(key: Key, **more: str) -> Response:
+    return Response(data={"key_id": key.id, "key_name": key.name, "key_type": key.type, **more})
 
 
 async def read_key(mount: Mount, request: Request, reference: str) -> Response:
     try:
-        return _shown_key((await mount.authority()).key(reference))
+        authority = await mount.authority()
+        key = authority.key(reference)
     except errors.NotFound as error:
         return issuers.missing(error)
+    identifier = x509.SubjectKeyIdentifier.from_public_key(authority.private_key_of(key).public_key())
+    return _shown_key(key, subject_key_id=identifier.digest.hex(":"))
 
 
 async def update_key(mount: Mount, request: Request, reference: str) -> Response:
@@ -60,7 +65,7 @@ async def delete_key(mount: Mount, request: Request, reference: str) -> Response
     try:
         await mount.change(decide)
     except errors.NotFound as error:
-        return issuers.missing(error)
+        return issuers.already_deleted(error)
     return DONE
 
 
@@ -72,13 +77,13 @@ async def generate_key(mount: Mount, request: Request, exported: str) -> Respons
     if wanted.type == "any":
         raise errors.InvalidArgument("unknown key type any; rsa, ec and ed25519 are possible")
     name = checked_name(data, "key")
+    chosen_format(data)
     private = await mount.make_key(wanted)
     key = state.new_key(private, mount.new_id(), name)
     await mount.change(lambda authority: (state.with_key(authority.state, key), None))
-    answer = _shown_key(key)
     if exported == "internal":
-        return answer
-    return replace(answer, data={**(answer.data or {}), **private_key(data, private)})
+        return replace(_shown_key(key), warnings=unused_key_format(data, None))
+    return _shown_key(key, **private_key(data, private))
 
 
 async def read_default_key(mount: Mount, request: Request) -> Response:

@@ -30,6 +30,25 @@ _BATCH: Final = 20  # certificates in one commit: four rows each, and a head
 _BATCHES: Final = 50  # in one go
 _YEAR_S: Final = 31_536_000
 _DURATION: Final = {"read": fields.duration_s}
+# Vault's settings that have one value here, of a run and of config/auto-tidy alone. Its clients read them.
+FIXED: Final = {
+    "acme_account_safety_buffer": 2_592_000,
+    "pause_duration": 0,
+    "revocation_queue_safety_buffer": 172_800,
+    "tidy_acme": False,
+    "tidy_cert_metadata": False,
+    "tidy_cmpv2_nonce_store": False,
+    "tidy_cross_cluster_revoked_certs": False,
+    "tidy_move_legacy_ca_bundle": False,
+    "tidy_revocation_queue": False,
+    "tidy_revoked_cert_issuer_associations": False,
+}
+FIXED_AUTO: Final = {
+    "maintain_stored_certificate_counts": False,
+    "max_startup_backoff_duration": 900,
+    "min_startup_backoff_duration": 300,
+    "publish_stored_certificate_count_metrics": False,
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,9 +112,11 @@ async def start(mount: Mount, request: Request) -> Response:
 async def read_status(mount: Mount, request: Request) -> Response:
     status = await _load(mount)
     if status is None:
-        return Response(
-            data={"state": "Inactive", "error": None, "time_started": None, "time_finished": None}
-        )
+        unknown = (
+            *dataclasses.asdict(Config()), "error", "time_started", "time_finished",
+            "cert_store_deleted_count", "revoked_cert_deleted_count",
+        )  # fmt: skip
+        return Response(data={"state": "Inactive", **dict.fromkeys(unknown)})
     finished = lifetime.rfc3339(status.finished_s) if status.finished_s else None
     return Response(
         data={
@@ -112,7 +133,8 @@ async def read_status(mount: Mount, request: Request) -> Response:
 
 async def read_auto(mount: Mount, request: Request) -> Response:
     auto, config = await _auto(mount)
-    return Response(data={**dataclasses.asdict(auto), **dataclasses.asdict(config)})
+    fixed = FIXED | FIXED_AUTO | {"pause_duration": "0s"}  # the only duration that Vault shows as text
+    return Response(data=dataclasses.asdict(auto) | dataclasses.asdict(config) | fixed)
 
 
 async def write_auto(mount: Mount, request: Request) -> Response:

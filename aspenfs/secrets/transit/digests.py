@@ -9,7 +9,8 @@ from aspenfs.seams import Entropy
 from aspenfs.secrets import fields
 from aspenfs.secrets.request import JSON, Response
 from aspenfs.secrets.transit.material import HASHES
-from aspenfs.secrets.transit.signing import read_hash
+from aspenfs.secrets.transit.signing import read_hash, unused_hashes
+from aspenfs.secrets.unused import unused
 
 RANDOM_BYTES_MAX: Final = 128 * 1024
 SOURCES: Final = ("platform", "seal", "all")  # Vault's; here they are one
@@ -20,7 +21,7 @@ def hash_input(algorithm: str, data: JSON) -> Response:
     if data.get("input") is None:
         raise errors.InvalidArgument("input missing")
     digest = hashlib.new(HASHES[name], fields.decoded(data, "input")).digest()
-    return Response(data={"sum": _shown(digest, data, "hex")})
+    return Response(data={"sum": _shown(digest, data, "hex")}, warnings=unused_hashes(data, algorithm))
 
 
 def random_bytes(path: tuple[str, ...], data: JSON, entropy: Entropy) -> Response:
@@ -37,7 +38,9 @@ def random_bytes(path: tuple[str, ...], data: JSON, entropy: Entropy) -> Respons
         raise errors.InvalidArgument('"bytes" cannot be less than 1')
     if size > RANDOM_BYTES_MAX:
         raise errors.InvalidArgument(f'"bytes" should be less than {RANDOM_BYTES_MAX}')
-    return Response(data={"random_bytes": _shown(entropy.random_bytes(size), data, "base64")})
+    warnings = unused(data, "bytes", "the path gives their number", bytes=size) if words else ()
+    shown = _shown(entropy.random_bytes(size), data, "base64")
+    return Response(data={"random_bytes": shown}, warnings=warnings)
 
 
 def _shown(value: bytes, data: JSON, default: str) -> str:

@@ -37,7 +37,7 @@ class Encryption:
         items.have_context()
         key = check_encrypts(found.key, "encryption")
         outcomes = await perform(
-            self._keys, self._work, found, items, lambda item: read_plaintext(key, item),
+            self._keys, self._work, found, items, lambda item: read_plaintext(key, item, data),
             lambda task, versions: self._encrypt(key, task, task.version, task.data, versions),
         )  # fmt: skip
         return respond(items, outcomes, {}, failure_status(data, outcomes))
@@ -64,7 +64,9 @@ class Encryption:
         key = check_encrypts(found.key, "decryption")
 
         def read(item: JSON) -> Task:
-            return read_ciphertext(key, item)._replace(target=version_to_use(key, item, "encryption"))
+            return read_ciphertext(key, item)._replace(
+                target=version_to_use(key, {**data, **item}, "encryption")
+            )
 
         def do(task: Task, versions: Mapping[int, Version]) -> Answer:
             plaintext = self._decrypt(key, task, versions)
@@ -114,13 +116,13 @@ def check_encrypts(key: Key, what: str) -> Key:
     return key
 
 
-def read_plaintext(key: Key, item: JSON) -> Task:
+def read_plaintext(key: Key, item: JSON, request: JSON) -> Task:
     if item.get("plaintext") is None:
         raise errors.InvalidArgument("missing plaintext to encrypt")
     if item.get("nonce"):
         # A nonce that was used twice gives the key away, so they are made here.
         raise errors.InvalidArgument("nonce provided when not allowed")
-    number = version_to_use(key, item, "encryption")
+    number = version_to_use(key, {**request, **item}, "encryption")
     return Task(number, fields.decoded(item, "plaintext"), fields.decoded(item, "context", b""),
                 read_associated(key, item))  # fmt: skip
 

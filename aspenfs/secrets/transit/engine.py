@@ -17,22 +17,13 @@ from aspenfs.secrets.transit.keys import KEYS, ROTATIONS, Event, Key, is_name
 from aspenfs.secrets.transit.keystore import KeyStore, StoredKey
 from aspenfs.secrets.transit.keytypes import DEFAULT_TYPE, find_type
 from aspenfs.secrets.transit.management import Management, check_deletion, read_new
+from aspenfs.secrets.transit.routes import ROUTES, unused_with
 from aspenfs.secrets.transit.signing import Signatures
+from aspenfs.secrets.unused import unused
 from aspenfs.secrets.work import Work, at_once
 
 CONFIG: Final = "config/keys"
-_SERVICES: Final = (
-    "encrypt",
-    "decrypt",
-    "rewrap",
-    "datakey",
-    "sign",
-    "verify",
-    "hmac",
-    "hash",
-    "random",
-    "restore",
-)
+_WITH_KEY: Final = ("encrypt", "decrypt", "rewrap", "datakey", "sign", "verify", "hmac")
 _WRITES: Final = (Operation.CREATE, Operation.UPDATE)
 
 
@@ -48,12 +39,19 @@ class Transit:
         self._imports = Imports(self._keys, work)
 
     async def handle(self, request: Request) -> Response:
-        parts = request.path.strip("/").split("/")
-        operation, data = request.operation, request.data
-        if parts[0] not in _SERVICES:
-            return await self._manage(parts, operation, data)
-        if operation not in _WRITES:
-            raise errors.NotSupported("unsupported operation")
+        return await ROUTES.answer(request, self._handle)
+
+    async def _handle(self, request: Request) -> Response:
+        """Answers a request whose path, verb and fields `ROUTES` has."""
+        parts, data = request.path.strip("/").split("/"), request.data
+        if parts[0] not in _WITH_KEY:
+            return await self._manage(parts, request.operation, data)
+        response = await self._serve(parts, request.operation, data)
+        found = await self._keys.find(parts[2] if parts[0] == "datakey" else parts[1])
+        warnings = unused_with(found.key, parts, data) if found is not None else ()
+        return replace(response, warnings=[*response.warnings, *warnings]) if warnings else response
+
+    async def _serve(self, parts: list[str], operation: Operation, data: JSON) -> Response:
         match parts:
             case ["encrypt", name]:
                 return await self._encrypt(name, operation, data)
@@ -63,19 +61,13 @@ class Transit:
                 return await self._encryption.rewrap(name, data)
             case ["datakey", kind, name]:
                 return await self._encryption.data_key(name, kind, data)
-            case ["sign", name, *rest] if len(rest) < 2:
+            case ["sign", name, *rest]:
                 return await self._signatures.sign(name, "".join(rest), data)
-            case ["verify", name, *rest] if len(rest) < 2:
+            case ["verify", name, *rest]:
                 return await self._signatures.verify(name, "".join(rest), data)
-            case ["hmac", name, *rest] if len(rest) < 2:
+            case ["hmac", name, *rest]:
                 return await self._signatures.hmac(name, "".join(rest), data)
-            case ["hash", *rest] if len(rest) < 2:
-                return hash_input("".join(rest), data)
-            case ["random", *rest] if len(rest) < 3:
-                return random_bytes(tuple(rest), data, self._entropy)
-            case ["restore", *rest]:
-                return await self._restore("/".join(rest), data)
-        raise _no_path(request.path)
+        raise AssertionError(f"a route without a handler: {parts[0]}")
 
     async def exists(self, path: str) -> bool:
         """Only `encrypt` makes a key by the way, which takes the capability `create`: as in Vault."""
@@ -107,51 +99,50 @@ class Transit:
         if damaged is not None:
             raise damaged
 
-    # --- keys ---
+    # --- keys, and what needs none ---
 
     async def _manage(self, parts: list[str], operation: Operation, data: JSON) -> Response:
         writes = operation in _WRITES
         match parts:
-            case ["keys"] if operation is Operation.LIST:
+            case ["keys"]:
                 return self._list(data)
             case ["keys", name] if writes:
                 return await self._management.create(name, data)
             case ["keys", name] if operation is Operation.READ:
                 return await self._management.show(name, fields.decoded(data, "context", b""))
-            case ["keys", name] if operation is Operation.DELETE:
+            case ["keys", name]:
                 absent = f"error deleting policy {name}: could not delete key; not found"
                 await self._keys.remove(name, check_deletion, absent)
                 return DONE
-            case ["keys", name, "config"] if writes:
+            case ["keys", name, "config"]:
                 return await self._management.configure(name, data)
-            case ["keys", name, "rotate"] if writes:
+            case ["keys", name, "rotate"]:
                 await self._keys.rotate(name, "key not found")
                 return await self._management.show(name)
-            case ["keys", name, "trim"] if writes:
+            case ["keys", name, "trim"]:
                 return await self._management.trim(name, data)
-            case ["keys", name, "import"] if writes:
+            case ["keys", name, "import"]:
                 await self._imports.create(name, data)
-                return DONE
-            case ["keys", name, "import_version"] if writes:
+                warnings = unused(data, "context", "each use of a derived key names its own")
+                return Response(warnings=warnings) if warnings else DONE
+            case ["keys", name, "import_version"]:
                 await self._imports.add_version(name, data)
                 return DONE
-            case ["wrapping_key"] if operation is Operation.READ:
+            case ["wrapping_key"]:
                 return Response(data={"public_key": await self._imports.public_key()})
-            case ["config", "keys"] if writes or operation is Operation.READ:
+            case ["config", "keys"]:
                 return await self._configure(data if writes else None)
-            case ["export", kind, name, *rest] if operation is Operation.READ and len(rest) < 2:
+            case ["export", kind, name, *rest]:
                 return await self._management.export(kind, name, "".join(rest), data)
-            case ["backup", name] if operation is Operation.READ:
+            case ["backup", name]:
                 return await self._backup(name)
-            case (
-                ["keys"]
-                | ["keys", _]
-                | ["keys", _, "config" | "rotate" | "trim" | "import" | "import_version"]
-            ):
-                raise errors.NotSupported("unsupported operation")
-            case ["config", "keys"] | ["export", _, _, *_] | ["backup", _] | ["wrapping_key"]:
-                raise errors.NotSupported("unsupported operation")
-        raise _no_path("/".join(parts))
+            case ["restore", *rest]:
+                return await self._restore("/".join(rest), data)
+            case ["hash", *rest]:
+                return hash_input("".join(rest), data)
+            case ["random", *rest]:
+                return random_bytes(tuple(rest), data, self._entropy)
+        raise AssertionError(f"a route without a handler: {parts[0]}")
 
     def _list(self, data: JSON) -> Response:
         limit = max(fields.integer(data, "limit"), 0)
@@ -220,7 +211,3 @@ class Transit:
 
 def _refused(text: str) -> Response:
     return Response(status=500, errors=(text,))
-
-
-def _no_path(path: str) -> errors.NotFound:
-    return errors.NotFound(f"unsupported path: transit has no {path[:80]!r}")

@@ -10,6 +10,7 @@ from itertools import islice, takewhile
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets.storage import Storage
 from aspenfs.secrets.transit.keys import (
@@ -30,8 +31,8 @@ from aspenfs.secrets.transit.keytypes import HMAC_KEY_BYTES, KeyType
 from aspenfs.secrets.work import Work
 
 ATTEMPTS: Final = 32  # of a change, each after somebody else's has come first
-KEYS_KEPT_MAX: Final = 1_024  # read and parsed; then the one that was read first goes
-VERSIONS_KEPT_MAX: Final = 20_000  # of all keys, some 10 MB; then everything is read anew
+KEYS_KEPT_MAX: Final = 1_024  # read and parsed; then the least recently used one goes
+VERSIONS_KEPT_MAX: Final = 20_000  # of all keys, some 10 MB
 ROWS_AT_ONCE: Final = 100  # limits.TXN_OPS_MAX, with room for the rows of the key
 BYTES_AT_ONCE: Final = 512 * 1024
 RESTORE_NS_MAX: Final = 3_600 * 10**9  # how long a restore may take
@@ -52,8 +53,7 @@ class StoredKey:
 class KeyStore:
     def __init__(self, storage: Storage, clock: Clock, entropy: Entropy, work: Work) -> None:
         self.storage, self._clock, self._entropy, self._work = storage, clock, entropy, work
-        self._kept: dict[str, StoredKey] = {}
-        self._versions_kept = 0  # at the most
+        self._kept: Lru[str, StoredKey] = Lru(VERSIONS_KEPT_MAX)
 
     # --- reading ---
 
@@ -67,7 +67,7 @@ class KeyStore:
             raise
         kept = self._kept.get(name)
         if stat is None:
-            self._kept.pop(name, None)
+            self._kept.drop(name)
             return None
         if kept is not None and kept.revision == stat.revision:
             return kept
@@ -81,11 +81,12 @@ class KeyStore:
                 for number, version in kept.versions.items()
                 if number >= found.key.oldest_version
             }
-        self._kept.pop(name, None)
-        while len(self._kept) >= KEYS_KEPT_MAX:
-            del self._kept[next(iter(self._kept))]
-        self._kept[name] = found
-        return found
+        return self._keep(found)
+
+    def _keep(self, found: StoredKey) -> StoredKey:
+        """A key counts by its versions, but as so many at least that `KEYS_KEPT_MAX` keys fill the cache."""
+        size = max(len(found.versions), -(-VERSIONS_KEPT_MAX // KEYS_KEPT_MAX))
+        return self._kept.keep(found.key.name, found, size)
 
     async def versions(self, found: StoredKey, numbers: Iterable[int]) -> Mapping[int, Version]:
         """Those of `numbers` that exist and may be used."""
@@ -98,10 +99,8 @@ class KeyStore:
             return result
         result.update(await self._read(found.key, missing))
         found.versions.update(result)
-        self._versions_kept += len(missing)
-        if self._versions_kept > VERSIONS_KEPT_MAX:
-            self._kept.clear()
-            self._versions_kept = 0
+        if self._kept.get(found.key.name) is found:
+            self._keep(found)
         return result
 
     async def all_versions(self, key: Key) -> Mapping[int, Version]:

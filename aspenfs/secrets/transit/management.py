@@ -28,8 +28,9 @@ class Management:
         self._keys, self._work = keys, work
 
     async def create(self, name: str, data: JSON) -> Response:
+        context = fields.decoded(data, "context", b"")
         made = await self._keys.create(read_new(name, data))
-        return await self.show(name, warnings=() if made else (f"key {name} already existed",))
+        return await self.show(name, context, () if made else (f"key {name} already existed",))
 
     async def show(self, name: str, context: bytes = b"", warnings: tuple[str, ...] = ()) -> Response:
         found = await self._keys.find(name)
@@ -49,7 +50,12 @@ class Management:
         ):
             warnings = ("the versions of keys begin at 1: min_decryption_version is 1",)
         absent = f"no existing key named {name} could be found"
-        await self._keys.change(name, lambda key: configured(key, data), absent)
+        key = await self._keys.change(name, lambda key: configured(key, data), absent)
+        warnings += tuple(
+            f"{field} was ignored, since it cannot be turned off"
+            for field in ("exportable", "allow_plaintext_backup")
+            if getattr(key, field) and not fields.boolean(data, field, True)
+        )
         return await self.show(name, warnings=warnings)
 
     async def trim(self, name: str, data: JSON) -> Response:
@@ -99,6 +105,8 @@ def read_new(name: str, data: JSON, *, imported: bool = False) -> Key:
     type_name = fields.text(data, "type", DEFAULT_TYPE) or DEFAULT_TYPE
     if type_name == "ml-dsa":  # as Vault's Enterprise release names it
         type_name += "-" + fields.text(data, "parameter_set", "44")
+    elif (parameters := fields.text(data, "parameter_set", "")) and type_name != f"ml-dsa-{parameters}":
+        raise errors.InvalidArgument(f"parameter_set: keys of type {type_name[:40]} have none; leave it out")
     derived, convergent = fields.boolean(data, "derived"), fields.boolean(data, "convergent_encryption")
     check_derivation(find_type(type_name), derived, convergent)
     size = fields.integer(data, "key_size")
@@ -168,8 +176,8 @@ def configured(key: Key, data: JSON) -> Key:
         min_decryption_version=decryption,
         min_encryption_version=encryption,
         deletion_allowed=fields.boolean(data, "deletion_allowed", key.deletion_allowed),
-        exportable=key.exportable or fields.boolean(data, "exportable"),
-        allow_plaintext_backup=key.allow_plaintext_backup or fields.boolean(data, "allow_plaintext_backup"),
+        exportable=fields.boolean(data, "exportable") or key.exportable,
+        allow_plaintext_backup=fields.boolean(data, "allow_plaintext_backup") or key.allow_plaintext_backup,
         auto_rotate_period_s=_read_period(data, key.auto_rotate_period_s),
     )
 

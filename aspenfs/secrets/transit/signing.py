@@ -27,6 +27,7 @@ from aspenfs.secrets.transit.encryption import ABSENT, version_to_use
 from aspenfs.secrets.transit.keys import Key, Version
 from aspenfs.secrets.transit.keystore import KeyStore, StoredKey
 from aspenfs.secrets.transit.material import HASHES, SALT_AS_HASH, SALT_AUTO, Signing
+from aspenfs.secrets.unused import unused
 from aspenfs.secrets.work import Work
 
 DEFAULT_HASH: Final = "sha2-256"
@@ -147,8 +148,16 @@ def read_input(item: JSON, may_be_absent: bool) -> bytes:
 
 def _hash_name(data: JSON, algorithm: str) -> str:
     """The path goes before the body; `algorithm` is the older name of the field."""
-    return (algorithm or fields.text(data, "hash_algorithm", "") or fields.text(data, "algorithm", "")
-            or DEFAULT_HASH)  # fmt: skip
+    first, second = (fields.text(data, field, "") for field in ("hash_algorithm", "algorithm"))
+    return algorithm or first or second or DEFAULT_HASH
+
+
+def unused_hashes(data: JSON, algorithm: str) -> list[str]:
+    """Returns warnings about the hashes that a request names besides the one that counts."""
+    chosen = _hash_name(data, algorithm)
+    named = {field: data.get(field) for field in ("hash_algorithm", "algorithm")}
+    others = {field: name for field, name in named.items() if name not in (chosen, DEFAULT_HASH)}
+    return unused(others, " ".join(others), f"the hash is {chosen}")
 
 
 def read_hash(data: JSON, algorithm: str) -> str:

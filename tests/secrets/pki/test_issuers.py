@@ -24,7 +24,12 @@ def test_an_exported_root_shows_its_key_once_and_an_internal_one_never() -> None
             "root/generate/internal", common_name="B", key_type="ec"
         )
         assert (made["issuer_name"], made["key_name"]) == ("r", "k")
-        assert await place.read("key/k") == {"key_id": made["key_id"], "key_name": "k", "key_type": "ec"}
+        assert await place.read("key/k") == {
+            "key_id": made["key_id"],
+            "key_name": "k",
+            "key_type": "ec",
+            "subject_key_id": (await place.read("cert/ca"))["authority_key_id"],
+        }
         assert "private_key" not in await place.read("issuer/r")
 
     run(main)
@@ -177,7 +182,8 @@ def test_reading_an_issuer_that_is_not_there_is_an_error_500_as_with_vault() -> 
         for id in ("nobody", root["issuer_id"]):
             if id != "nobody":
                 assert (await place.ask("delete", f"issuer/{id}")).warnings
-            for operation in ("read", "update", "patch", "delete"):
+            assert (await place.ask("delete", f"issuer/{id}")).status == 200
+            for operation in ("read", "update", "patch"):
                 response = await place.ask(operation, f"issuer/{id}")
                 assert response.status == 500
                 assert response.errors == [f"unable to find PKI issuer for reference: {id}"]

@@ -20,8 +20,8 @@ async def test_a_renamed_key_is_found_by_its_new_name_only() -> None:
         await place.write("key/old", key_name="taken")
     await place.ask("create", "key/old", key_name="new")
     assert (await place.read("key/new"))["key_id"] == made["key_id"]
-    for operation in ("update", "delete"):
-        assert (await place.ask(operation, "key/old", key_name="other")).errors
+    assert (await place.ask("update", "key/old", key_name="other")).errors
+    assert "unable to find" in (await place.ask("delete", "key/old")).warnings[0]
 
 
 @in_trio

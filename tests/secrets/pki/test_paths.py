@@ -9,9 +9,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.secrets.pki.engine import _PATHS
+from aspenfs.secrets.pki.engine import ROUTES
 from aspenfs.secrets.pki.pem import certificate_pem
 from aspenfs.secrets.request import Operation
+from aspenfs.secrets.schema import Route
 from tests.secrets.engines import run
 from tests.secrets.pki.place import Place, csr
 
@@ -53,8 +54,8 @@ def test_only_what_verifies_certificates_needs_no_token(
 
 def test_deleting_all_and_signing_foreign_roots_need_sudo() -> None:
     engine = Place().engine
-    assert [path for path in _PATHS if engine.needs_sudo(path)] == [
-        "root", "root/sign-self-issued", "issuer/+/sign-self-issued",
+    assert [route.path for route in ROUTES if engine.needs_sudo(route.path)] == [
+        "root", "root/sign-self-issued", "issuer/{issuer_ref}/sign-self-issued",
     ]  # fmt: skip
 
 
@@ -128,12 +129,12 @@ def filled() -> Place:
 
 @settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(
-    path=st.sampled_from(sorted(_PATHS)),
+    route=st.sampled_from(list(ROUTES)),
     part=st.sampled_from(["default", "web", "internal", "12:34", "a b", "ü", "MEMw", "existing"]),
     data=st.dictionaries(st.sampled_from(FIELDS), VALUES, max_size=5),
 )
 def test_whatever_is_sent_is_answered_or_refused_and_a_refusal_changes_nothing(
-    path: str, part: str, data: dict[str, Any]
+    route: Route, part: str, data: dict[str, Any]
 ) -> None:
     place = filled()
     if data.get("key_type") in (None, "rsa"):
@@ -142,10 +143,10 @@ def test_whatever_is_sent_is_answered_or_refused_and_a_refusal_changes_nothing(
     async def main() -> None:
         if not (await place.read("config/issuers"))["default"]:
             await place.with_root()  # an example before has deleted it
-        for operation in _PATHS[path]:
+        for operation in route.verbs:
             revision = place.bench.store.revision
             try:
-                await place.ask(operation, path.replace("+", part).replace("*", part), **data)
+                await place.ask(operation, re.sub(r"\{.*?\}", part, route.path), **data)
             except errors.AspenError:
                 assert place.bench.store.revision == revision
 

@@ -173,7 +173,7 @@ def test_with_auto_rebuild_deltas_hold_what_the_complete_crl_does_not() -> None:
         old, old_plain = await issued(place)
         new, new_plain = await issued(place)
         await place.write("revoke", serial_number=old)
-        assert (await place.ask("read", "crl/delta")).status == 204
+        assert serials(await place.body("crl/delta")) == set()
         await place.write("config/crl", auto_rebuild=True, enable_delta=True, delta_rebuild_interval="10m")
         complete = await place.body("crl")
         assert serials(complete) == {old_plain}
@@ -366,6 +366,22 @@ async def test_a_revocation_after_2049_keeps_its_century() -> None:
     revoked = await place.write("revoke", serial_number=issued["serial_number"])
     [listed] = x509.load_der_x509_crl(await place.body("crl"))
     assert listed.revocation_date_utc.timestamp() == revoked["revocation_time"]
+
+
+@in_trio
+async def test_without_enable_delta_the_delta_crl_is_an_empty_one_of_the_current_crl() -> None:
+    """`vault pki health-check` parses it."""
+    place = Place()
+    root = x509.load_pem_x509_certificate((await place.with_root())["certificate"].encode())
+    for _ in range(2):
+        issued = await place.write("issue/web", common_name="a.example.com")
+        await place.write("revoke", serial_number=issued["serial_number"])
+        delta = x509.load_pem_x509_crl((await place.read("issuer/default/crl/delta"))["crl"].encode())
+        complete = x509.load_der_x509_crl(await place.body("crl"))
+        assert (len(delta), delta.next_update_utc) == (0, complete.next_update_utc)
+        assert delta.is_signature_valid(root.public_key())
+        base = delta.extensions.get_extension_for_class(x509.DeltaCRLIndicator).value
+        assert base.crl_number == complete.extensions.get_extension_for_class(x509.CRLNumber).value.crl_number
 
 
 @in_trio

@@ -107,7 +107,7 @@ def test_a_misspelt_field_and_a_missing_issuer_are_warned_about() -> None:
         response = await Place().ask("update", "roles/r", allowed_domain="example.com", no_store=True,
                                      generate_lease=True)  # fmt: skip
         assert [word in warning for word, warning in zip(
-            ("allowed_domain", "generate_lease", "default issuer"), response.warnings, strict=True
+            ("generate_lease", "default issuer", "allowed_domain"), response.warnings, strict=True
         )] == [True] * 3  # fmt: skip
 
     run(main)

@@ -1,0 +1,134 @@
+"""The paths of transit, with their verbs and fields (`secrets/schema.py`), and fields that a key cannot use.
+
+Not here: what the paths do (`engine.py`).
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from aspenfs.secrets.request import JSON
+from aspenfs.secrets.schema import NONE, Fields, Route, Table
+from aspenfs.secrets.transit.batch import Items
+from aspenfs.secrets.transit.keys import Key
+from aspenfs.secrets.transit.keytypes import DEFAULT_TYPE
+from aspenfs.secrets.transit.signing import DEFAULT_HASH, unused_hashes
+from aspenfs.secrets.unused import unused
+
+
+def _batch(item: Fields) -> Fields:
+    """The fields of an item, which stand either in the request itself or in each item of `batch_input`."""
+    return item | Fields(batch_input=item | Fields("reference"))
+
+
+_MANAGED: Final = Fields(managed_key_id="", managed_key_name="")
+_NEW_KEY: Final = Fields(
+    "type derived convergent_encryption exportable allow_plaintext_backup auto_rotate_period key_size"
+    " parameter_set context"
+)
+_WRAPPED_KEY: Final = Fields("ciphertext hash_function public_key")
+_KEY_CONFIG: Final = Fields(
+    "min_decryption_version min_encryption_version deletion_allowed exportable allow_plaintext_backup"
+    " auto_rotate_period"
+)
+# Whoever may decrypt with PKCS #1 v1.5 can learn plaintexts from its errors (RFC 8017 §7.2).
+_CIPHER: Final = Fields("context associated_data", nonce="", padding_scheme="oaep")
+_PARTIAL: Final = Fields("partial_failure_response_code")
+_ENCRYPT: Final = _batch(_CIPHER | Fields("plaintext key_version nonce", iv=""))
+_REWRAP: Final = _batch(
+    Fields(
+        "ciphertext context associated_data key_version",
+        nonce="",
+        decrypt_padding_scheme="oaep",
+        encrypt_padding_scheme="oaep",
+    )
+)
+_ALGORITHM: Final = Fields("algorithm hash_algorithm")
+_SIGNING_OPTIONS: Final = "prehashed signature_algorithm marshaling_algorithm salt_length signature_context"
+_SIGNING: Final = _ALGORITHM | Fields(_SIGNING_OPTIONS)
+_SIGN: Final = _batch(Fields("input context key_version", signature_context="")) | _SIGNING
+_VERIFY: Final = (
+    _batch(Fields("input context signature hmac", cmac="", mac_length=0, signature_context="")) | _SIGNING
+)
+_HMAC: Final = _batch(Fields("input key_version")) | _ALGORITHM
+_HASH: Final = _ALGORITHM | Fields("input format")
+_RANDOM: Final = Fields("bytes format", drbg=("", "auto"))
+_RESTORE: Final = Fields("backup force")
+
+ROUTES: Final = Table(
+    Route("keys", list=Fields("after limit")),
+    Route(
+        "keys/{name}",
+        read=Fields("context"),
+        update=_NEW_KEY | _MANAGED | Fields(hybrid_key_type_ec="", hybrid_key_type_pqc=""),
+        delete=NONE,
+    ),
+    Route("keys/{name}/config", update=_KEY_CONFIG),
+    Route("keys/{name}/rotate", update=_MANAGED),
+    Route("keys/{name}/trim", update=Fields("min_available_version")),
+    Route("keys/{name}/import", update=_NEW_KEY | _WRAPPED_KEY | Fields("allow_rotation")),
+    Route("keys/{name}/import_version", update=_WRAPPED_KEY | Fields(version=0)),
+    Route("wrapping_key", read=NONE),
+    Route("config/keys", read=NONE, update=Fields("disable_upsert")),
+    Route("export/{type}/{name}", read=Fields("format")),
+    Route("export/{type}/{name}/{version}", read=Fields("format")),
+    Route("backup/{name}", read=NONE),
+    Route("restore", update=_RESTORE),
+    Route("restore/{name*}", update=_RESTORE),
+    Route("encrypt/{name}", update=_ENCRYPT | _PARTIAL | Fields("type convergent_encryption")),
+    Route("decrypt/{name}", update=_batch(_CIPHER | Fields("ciphertext")) | _PARTIAL),
+    Route("rewrap/{name}", update=_REWRAP),
+    Route("datakey/{plaintext}/{name}", update=_CIPHER | Fields("bits key_version")),
+    Route("sign/{name}", update=_SIGN),
+    Route("sign/{name}/{urlalgorithm}", update=_SIGN),
+    Route("verify/{name}", update=_VERIFY),
+    Route("verify/{name}/{urlalgorithm}", update=_VERIFY),
+    Route("hmac/{name}", update=_HMAC),
+    Route("hmac/{name}/{urlalgorithm}", update=_HMAC),
+    Route("hash", update=_HASH),
+    Route("hash/{urlalgorithm}", update=_HASH),
+    Route("random", update=_RANDOM),
+    Route("random/{source}", update=_RANDOM),  # or the number of bytes
+    Route("random/{source}/{urlbytes}", update=_RANDOM),
+)
+
+_DEFAULTS: Final = {
+    "algorithm": DEFAULT_HASH,
+    "hash_algorithm": DEFAULT_HASH,
+    "marshaling_algorithm": "asn1",
+    "salt_length": "auto",
+    "signature_algorithm": "pss",
+    "type": DEFAULT_TYPE,
+}
+
+
+def unused_with(key: Key, path: Sequence[str], data: JSON) -> list[str]:
+    """Returns warnings about the fields of a request for a service that had no effect with this key.
+    `path`: the segments of the request's path."""
+    items, found = Items.of(data), []
+
+    def add(names: str, reason: str) -> None:
+        found.extend(unused(data, names, reason, **_DEFAULTS))
+
+    if not items.one:
+        add("plaintext ciphertext input context associated_data nonce signature hmac", "batch_input is given")
+    if not key.derived and any(item.get("context") for item in items.items):
+        found.append("context was ignored, since the key is not derived")
+    if data.get("type") != key.type:
+        add("type", "the key exists")
+    if not key.convergent:
+        add("convergent_encryption", "the key exists")
+    if path[0] not in ("sign", "verify", "hmac"):
+        return found
+    found += unused_hashes(data, "".join(path[2:]))
+    if path[0] == "hmac" or items.items[0].get("hmac"):
+        add(_SIGNING_OPTIONS, "an HMAC is no signature")
+    elif key.type.startswith("ecdsa-"):
+        add("signature_algorithm salt_length", f"the key has the type {key.type}")
+    elif not key.type.startswith("rsa-"):
+        add(
+            "signature_algorithm salt_length prehashed algorithm hash_algorithm",
+            f"the key has the type {key.type}",
+        )
+    elif data.get("signature_algorithm") == "pkcs1v15":
+        add("salt_length", "pkcs1v15 has no salt")
+    return found
