@@ -7,7 +7,6 @@ Belongs here: the way of a request. Not here: the engines and what they share (`
 """
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import NamedTuple
 
 from aspenfs import errors
@@ -123,7 +122,7 @@ class Core:
             acl.check(operation, path, data, sudo=engine.needs_sudo(below), wrap_ttl_s=wrap_ttl_s)
         response = await engine.handle(Request(operation, below, data, identity))
         if response.auth is not None and "client_token" not in response.auth:
-            response = replace(response, auth=await opened.tokens.login(response.auth, path))
+            response = await opened.tokens.login(response, path)
         response = await opened.leases.begin(response, mount, path, identity)
         return await opened.wrapping.cover(response, wrap_ttl_s, path)
 

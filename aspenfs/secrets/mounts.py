@@ -107,6 +107,11 @@ class Mounts:
                 return mount, "/".join(parts[count:])
         return None
 
+    async def is_free(self, path: str) -> bool:
+        """Whether a mount could be added at `path`. InvalidArgument if it is no path of a mount."""
+        _check_path(path)
+        return not any(_overlap(path, taken) for taken in await self.table())
+
     def engine(self, mount: Mount) -> Engine:
         engine = self._engines.get(mount.storage)
         if engine is None:

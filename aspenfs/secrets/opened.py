@@ -15,14 +15,14 @@ from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets.audit import PathHashes
 from aspenfs.secrets.auth.approle import AppRoles
-from aspenfs.secrets.auth.leases import Leases
+from aspenfs.secrets.auth.leases import Holder, Leases
 from aspenfs.secrets.auth.policies import Policies
-from aspenfs.secrets.auth.token_rows import Token
+from aspenfs.secrets.auth.token_rows import ROOT_PATH, Token
 from aspenfs.secrets.auth.tokens import Tokens
 from aspenfs.secrets.auth.users import Users
 from aspenfs.secrets.auth.wrapping import Wrapping
 from aspenfs.secrets.kv.engine import KvEngine
-from aspenfs.secrets.mounts import Mount, Mounts
+from aspenfs.secrets.mounts import Mount, Mounts, Tuning
 from aspenfs.secrets.pki import Lifetimes, Pki
 from aspenfs.secrets.plain_keys import PlainKeys
 from aspenfs.secrets.request import JSON, Engine, Identity, Operation, Request
@@ -62,10 +62,16 @@ class Opened:
         self.path_hashes = PathHashes(system, entropy)
         self.users = Users(self.storage_of(USERS))
         self.tokens = Tokens(
-            self.storage_of(TOKENS), clock, entropy, ended=self._end_tokens, sudo=self._has_sudo
+            self.storage_of(TOKENS),
+            clock,
+            entropy,
+            ended=self._end_tokens,
+            sudo=self._has_sudo,
+            tuned=self.tuning,
+            login_terms=self._login_terms,
         )
         self.wrapping = Wrapping(self.storage_of(WRAPPING), clock, self.tokens)
-        self.leases = Leases(self.storage_of(LEASES), clock, entropy, self._end_lease)
+        self.leases = Leases(self.storage_of(LEASES), clock, entropy, self)
         self._fixed: Mapping[str, Engine] = {
             SYSTEM.path: system_engine,
             TOKENS.path: self.tokens,
@@ -88,20 +94,29 @@ class Opened:
         if mount.type == "pki":
             lifetimes = partial(self._lifetimes, mount.storage)
             return Pki(self.storage_of(mount), self._clock, self._entropy, self._work, lifetimes)
+        if mount.type == "approle":
+            tuned = partial(self._tuning_of, mount.storage)
+            return AppRoles(self.storage_of(mount), self._clock, self._entropy, tuned)
         return ENGINES[mount.type](self.storage_of(mount), self._clock, self._entropy, self._work)
+
+    def _tuning_of(self, storage: str) -> Tuning:
+        """The current limits of a mount."""
+        return next((mount.tuning for mount in self.mounts.known if mount.storage == storage), Tuning())
 
     def _lifetimes(self, storage: str) -> Lifetimes:
         """The current lease lifetimes of a mount."""
         config = next((mount.config for mount in self.mounts.known if mount.storage == storage), {})
         return Lifetimes.of(config)
 
+    async def _login_terms(self, token: Token) -> JSON:
+        _, engine, _ = await self.route(token.path)
+        if not isinstance(engine, AppRoles):
+            raise errors.InvalidArgument("the auth method of this token is gone: log in again")
+        return await engine.terms(token)
+
     async def _end_tokens(self, accessors: Sequence[str]) -> None:
         await self.leases.end_of_tokens(accessors)
         await self.wrapping.forget(accessors)
-
-    async def _end_lease(self, path: str, data: JSON) -> None:
-        _, engine, below = await self.route(path)
-        await engine.handle(Request(Operation.UPDATE, below, data))
 
     async def _has_sudo(self, caller: Identity, path: str) -> bool:
         acl = await self.policies.acl(caller)
@@ -121,14 +136,55 @@ class Opened:
         await self.mounts.add(*(Mount(path, kind, "") for path, kind in FIRST_MOUNTS.items()))
 
     async def root_token(self) -> str:
-        root = Token(
-            accessor="", policies=("root",), path="auth/token/root", created_ns=0, display_name="root"
-        )
-        auth, _ = await self.tokens.create(root)
-        return str(auth["client_token"])
+        root = Token(accessor="", policies=("root",), path=ROOT_PATH, created_ns=0, display_name="root")
+        return str((await self.tokens.create(root)).auth["client_token"])
+
+    # --- `leases.Surroundings` ---
+
+    async def end_lease(self, path: str, data: JSON) -> None:
+        _, engine, below = await self.route(path)
+        await engine.handle(Request(Operation.UPDATE, below, data))
+
+    async def tuning(self, path: str) -> Tuning | None:
+        found = await self.mounts.find(path)
+        return found[0].tuning if found is not None else None
+
+    async def holder(self, caller: Identity) -> Holder | None:
+        return await self.tokens.holder(caller)
+
+    async def revoke_tokens(self, prefix: str) -> None:
+        await self.tokens.revoke_below(prefix)
+
+    # --- mounts ---
+
+    async def mount(self, mount: Mount) -> None:
+        """Adds a mount, which inherits no token or lease from an earlier one of its path."""
+        await self._clear(mount.path, mount.type)
+        await self.mounts.add(mount)
+
+    async def remount(self, source: str, target: str) -> None:
+        """Moves a mount. Its tokens end, as in Vault. InvalidArgument if it has leases."""
+        if self.leases.has_below(source):  # a lease finds its engine by the path
+            raise errors.InvalidArgument(
+                f"{source}/ has leases: wait for their end, or write sys/leases/revoke-prefix/{source}"
+            )
+        if (mount := (await self.mounts.table()).get(source)) is not None:
+            await self._clear(target, mount.type)
+        await self.mounts.move(source, target)
+        await self.tokens.revoke_below(source)
+
+    async def _clear(self, path: str, kind: str) -> None:
+        """Ends what an interrupted removal, or one by release 0.2.0, has left at a path that is free."""
+        if await self.mounts.is_free(path):
+            await self.leases.forget_below(path)
+            if kind == "approle":
+                await self.tokens.void_below(path)
 
     async def drop(self, mount: Mount) -> None:
-        """Removes all rows of a mount that is gone from the table."""
+        """Removes the leases, tokens and rows of a mount that is gone from the table. They have ended
+        already, since tokens and leases are valid only while their mount exists."""
+        await self.leases.forget_below(mount.path)
+        await self.tokens.revoke_below(mount.path)
         storage = self.storage_of(mount)
         while page := list(islice(storage.walk(), DROPPED_ROWS)):
             await storage.commit(dict.fromkeys(page))

@@ -33,6 +33,7 @@ class Upkeep:
         row, now_ns = core.store.get(TURN), core.clock.time_ns()
         began_ns = int.from_bytes(row.value, "big") if row is not None else 0
         if abs(now_ns - began_ns) < PERIOD_S * 1_000_000_000:
+            await core.opened().tokens.expire(now_ns)  # their certificates do not wait for the next turn
             return False
         same = compare_mod_revision(TURN, EQUAL, row.mod_revision if row is not None else 0)
         if not (await core.store.txn([same], [put(TURN, now_ns.to_bytes(8, "big"))])).succeeded:

@@ -6,7 +6,7 @@ secret/…        `secret_ids.py`
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
@@ -16,6 +16,8 @@ from aspenfs.secrets import fields
 from aspenfs.secrets.auth import addresses, names, role_fields
 from aspenfs.secrets.auth.digests import Digests
 from aspenfs.secrets.auth.secret_ids import SecretId, SecretIds, new_id
+from aspenfs.secrets.auth.token_rows import Token
+from aspenfs.secrets.mounts import Tuning
 from aspenfs.secrets.request import DONE, JSON, Identity, Operation, Request, Response
 from aspenfs.secrets.storage import Storage
 
@@ -27,6 +29,7 @@ _OLDER: Final = {
     "enable_local_secret_ids": "local_secret_ids",
 }
 _TYPES: Final = ("default", "service", "batch", "default-service", "default-batch")
+_ENTITY: Final = "approle:"  # before the name of a role; no user can have a name with ':'
 _REFUSED: Final = "invalid role or secret ID"
 
 
@@ -53,12 +56,22 @@ class AppRole:
 
 
 class AppRoles:
-    """The engine."""
+    """The engine. `tuned`: the limits that its mount has now."""
 
-    def __init__(self, storage: Storage, clock: Clock, entropy: Entropy) -> None:
-        self._storage, self._entropy = storage, entropy
+    def __init__(
+        self, storage: Storage, clock: Clock, entropy: Entropy, tuned: Callable[[], Tuning] = Tuning
+    ) -> None:
+        self._storage, self._entropy, self._tuned = storage, entropy, tuned
         self._digests = Digests(storage, entropy)
-        self._secrets = SecretIds(storage, clock, entropy, self._digests)
+        self._secrets = SecretIds(storage, clock, entropy, self._digests, tuned)
+
+    async def terms(self, token: Token) -> JSON:
+        """Returns what a login with the role of `token` would be granted now. InvalidArgument: it is gone."""
+        name = token.entity.removeprefix(_ENTITY)
+        role = await self._get(name)
+        if role is None:
+            raise errors.InvalidArgument(f'role "{name}" does not exist during renewal')
+        return _auth(role, SecretId(accessor=""), token.kind)
 
     async def handle(self, request: Request) -> Response:
         operation, data = request.operation, request.data
@@ -101,8 +114,16 @@ class AppRoles:
         entry = await self._storage.get(f"role/{name}")
         return AppRole(**json.loads(entry.value)) if entry is not None else None
 
-    async def _put(self, role: AppRole, former: AppRole | None) -> None:
-        """InvalidArgument if another role has its role ID."""
+    async def _put(self, role: AppRole, former: AppRole | None) -> Response:
+        """InvalidArgument if another role has its role ID, or if its fields contradict each other."""
+        before = former or AppRole(name="", role_id="")
+        if not role.role_id:
+            raise errors.InvalidArgument("role_id: is empty; leave it out to get a random one")
+        if role.local_secret_ids and not before.local_secret_ids:
+            raise errors.InvalidArgument("local_secret_ids: is not supported by aspenfs; leave it out")
+        ttls = role.token_ttl, role.token_max_ttl
+        if role.token_ttl > role.token_max_ttl > 0 and ttls != (before.token_ttl, before.token_max_ttl):
+            raise errors.InvalidArgument("'token_ttl' cannot be greater than 'token_max_ttl'")
         if not role.bind_secret_id and not role.secret_id_bound_cidrs and not role.token_bound_cidrs:
             raise errors.InvalidArgument("at least one constraint should be enabled on the role")
         if role.token_type not in _TYPES:
@@ -120,10 +141,17 @@ class AppRoles:
             changes[place], expected[place] = role.name.encode(), 0
             if former is not None:
                 changes[f"id/{await self._digests.of(former.role_id)}"] = None
+        if former is None:  # the removal of a role of this name may have been interrupted
+            await self._secrets.remove_all(role.name)
         try:
             await self._storage.commit(changes, expected)
         except errors.Conflict:
             raise errors.InvalidArgument("role_id: another role has it already") from None
+        if role.token_max_ttl > self._tuned().max_s:
+            return Response(
+                warnings=["token_max_ttl is greater than the mount's max_lease_ttl, which counts"]
+            )
+        return DONE
 
     async def _role(self, name: str, operation: Operation, data: JSON) -> Response:
         role = await self._get(name)
@@ -131,8 +159,7 @@ class AppRoles:
             former = role
             if role is None:
                 role = AppRole(name=names.checked(name, "role_name"), role_id=new_id(self._entropy))
-            await self._put(role_fields.changed(role, data, _OLDER), former)
-            return DONE
+            return await self._put(role_fields.changed(role, data, _OLDER), former)
         if operation is Operation.DELETE:
             if role is not None:
                 place = f"id/{await self._digests.of(role.role_id)}"
@@ -145,6 +172,7 @@ class AppRoles:
             raise errors.NotFound
         values = asdict(role)
         del values["name"], values["role_id"]
+        values["alias_metadata"] = {}
         return Response(
             data=role_fields.shown(values, {"policies": "token_policies", "period": "token_period"})
         )
@@ -155,18 +183,16 @@ class AppRoles:
         if field == "name" or field not in AppRole.__slots__:
             raise errors.NotFound(f"no handler for this path: a role has no {name}")
         if operation is Operation.READ:
-            return Response(data={name: getattr(role, field)})
+            return Response(data=dict.fromkeys((name, field), getattr(role, field)))
         if operation is Operation.DELETE and field != "role_id":
             default = AppRole(name="", role_id="")
-            await self._put(replace(role, **{field: getattr(default, field)}), role)
-        elif operation in _WRITES:
-            given = next((data[key] for key in (name, field) if key in data), None)
-            if given in (None, ""):
-                raise errors.InvalidArgument(f"missing {name}")
-            await self._put(role_fields.changed(role, {field: given}, {}), role)
-        else:
+            return await self._put(replace(role, **{field: getattr(default, field)}), role)
+        if operation not in _WRITES:
             raise errors.NotSupported("unsupported operation")
-        return DONE
+        given = {key: data[key] for key in (name, field) if data.get(key) not in (None, "")}
+        if not given:
+            raise errors.InvalidArgument(f"missing {name}")
+        return await self._put(role_fields.changed(role, given, _OLDER), role)
 
     async def _login(self, data: JSON, caller: Identity) -> Response:
         role_id = fields.text(data, "role_id", "").strip()
@@ -180,6 +206,7 @@ class AppRoles:
             raise errors.InvalidArgument(
                 f'source address "{caller.remote}" unauthorized by CIDR restrictions on the role'
             )
+        kind = _kind(role, self._tuned())
         secret = SecretId(accessor="")
         if role.bind_secret_id:
             shown = fields.text(data, "secret_id", "").strip()
@@ -189,7 +216,7 @@ class AppRoles:
             if used is None:
                 raise errors.InvalidArgument(_REFUSED)
             secret = used
-        return Response(auth=_auth(role, secret))
+        return Response(auth=_auth(role, secret, kind))
 
 
 _FIELDS: Final = ("secret-id-num-uses", "secret-id-ttl", "secret-id-bound-cidrs")
@@ -198,17 +225,32 @@ _FIELDS: Final = ("secret-id-num-uses", "secret-id-ttl", "secret-id-bound-cidrs"
 def _limits(role: AppRole) -> SecretId:
     """What the secret IDs of a role can have at most."""
     return SecretId(
-        accessor="", uses=role.secret_id_num_uses, ttl_s=role.secret_id_ttl, cidrs=role.secret_id_bound_cidrs
+        accessor="",
+        uses=role.secret_id_num_uses,
+        ttl_s=role.secret_id_ttl,
+        cidrs=role.secret_id_bound_cidrs,
+        token_cidrs=role.token_bound_cidrs,
     )
 
 
-def _auth(role: AppRole, secret: SecretId) -> dict[str, Any]:
+def _kind(role: AppRole, tuning: Tuning) -> str:
+    """Returns "service" or "batch": the mount's type if it is fixed or the role has none, else the role's."""
+    follows_role = tuning.token_type.startswith("default-") and role.token_type != "default"
+    kind = (role.token_type if follows_role else tuning.token_type).removeprefix("default-")
+    if kind == "batch" and role.token_num_uses:
+        raise errors.InvalidArgument(
+            "this mount makes batch tokens, whose uses cannot be counted: remove the role's token_num_uses"
+        )
+    return kind
+
+
+def _auth(role: AppRole, secret: SecretId, kind: str) -> dict[str, Any]:
     """For `Tokens.login`."""
     return {
         "policies": role.token_policies,
         "no_default_policy": role.token_no_default_policy,
         "display_name": "approle",
-        "entity": f"approle:{role.name}",  # no user can have a name with ':'
+        "entity": _ENTITY + role.name,
         "metadata": {**secret.metadata, "role_name": role.name},
         "ttl": role.token_ttl,
         "max_ttl": role.token_max_ttl,
@@ -216,5 +258,5 @@ def _auth(role: AppRole, secret: SecretId) -> dict[str, Any]:
         "period": role.token_period,
         "num_uses": role.token_num_uses,
         "bound_cidrs": secret.token_cidrs or role.token_bound_cidrs,
-        "token_type": role.token_type,
+        "token_type": kind,
     }

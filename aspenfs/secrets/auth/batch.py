@@ -1,7 +1,7 @@
 """Batch tokens: what is shown is the token itself, sealed, so that making one writes nothing.
 
-For very many short tasks. They can not be renewed, revoked or counted; they end with their time, or with the
-token that created them.
+For very many short tasks. They can not be renewed, counted or revoked one by one; they end with their time,
+with the token that created them, or with all tokens of their path (`cutoffs.py`).
 """
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
@@ -19,6 +19,7 @@ from aspenfs.secrets.storage import Storage
 PREFIX: Final = "hvb."
 SHOWN_MAX: Final = 8 * 1024  # characters: headers of HTTP are not longer
 _NONCE_BYTES: Final = 12
+_KEY_ROW: Final = "batch"
 _AAD: Final = b"aspenfs batch token 1"
 
 
@@ -30,7 +31,12 @@ class Batch:
     """Seals and opens the fields of tokens, with a key of this storage."""
 
     def __init__(self, storage: Storage, entropy: Entropy) -> None:
-        self._key, self._entropy = OwnKey(storage, entropy, "batch"), entropy
+        self._storage, self._entropy = storage, entropy
+        self._key = OwnKey(storage, entropy, _KEY_ROW)
+
+    def is_in_use(self) -> bool:
+        """False if no batch token was ever made."""
+        return self._storage.stat(_KEY_ROW) is not None
 
     async def seal(self, token: dict[str, Any]) -> str:
         nonce = self._entropy.random_bytes(_NONCE_BYTES)

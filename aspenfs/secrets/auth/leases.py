@@ -8,23 +8,46 @@ If the engine of a lease fails to end it, the lease remains, and `tidy` tries ag
 """
 
 import json
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from itertools import takewhile
-from typing import Any, Final
+from itertools import islice, takewhile
+from typing import Any, Final, NamedTuple, Protocol
 
-from aspenfs import errors
+from aspenfs import errors, limits
 from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets import fields
 from aspenfs.secrets.auth import names
+from aspenfs.secrets.mounts import Tuning, capped
 from aspenfs.secrets.request import DONE, JSON, Identity, Lease, Operation, Request, Response
 from aspenfs.secrets.storage import Storage
 
 SECOND_NS: Final = 1_000_000_000
-MAX_TTL_S: Final = 2_764_800  # 768 h: no renewal goes beyond it
 ATTEMPTS: Final = 50
 _ID_BYTES: Final = 16
-End = Callable[[str, JSON], Awaitable[None]]
+_BATCH: Final = limits.TXN_OPS_MAX // 3  # leases removed by one commit: each has three rows
+
+
+class Holder(NamedTuple):
+    """What a lease ends with: the token with this accessor ("": none), and the end of a batch token."""
+
+    accessor: str
+    expires_ns: int = 0
+
+
+class Surroundings(Protocol):
+    """The mounts and tokens that leases depend on."""
+
+    async def end_lease(self, path: str, data: JSON) -> None:
+        """Updates `path` with `data`: the work of the lease's engine when it ends."""
+
+    async def tuning(self, path: str) -> Tuning | None:
+        """Returns the limits of the mount that answers for `path`; None if there is none."""
+
+    async def holder(self, caller: Identity) -> Holder | None:
+        """None if the caller's token has ended."""
+
+    async def revoke_tokens(self, prefix: str) -> None:
+        """Ends the tokens that were made at `prefix` or below it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,10 +65,8 @@ class Held:
 
 
 class Leases:
-    """`end` updates a path with data: what the engine of a lease has to do when it ends."""
-
-    def __init__(self, storage: Storage, clock: Clock, entropy: Entropy, end: End) -> None:
-        self._storage, self._clock, self._entropy, self._end = storage, clock, entropy, end
+    def __init__(self, storage: Storage, clock: Clock, entropy: Entropy, around: Surroundings) -> None:
+        self._storage, self._clock, self._entropy, self._around = storage, clock, entropy, around
 
     async def begin(self, response: Response, mount: str, path: str, caller: Identity) -> Response:
         """`response` with the id of its lease, if it has one. `path`: the whole one that was asked for;
@@ -53,22 +74,52 @@ class Leases:
         lease = response.lease
         if lease is None or not lease.revoke or lease.id:
             return response
+        holder, tuning = await self._around.holder(caller), await self._around.tuning(mount) or Tuning()
         now = self._clock.time_ns()
+        ttl_s = min(lease.duration_s, tuning.bound_s or lease.duration_s)
+        if holder is not None and holder.expires_ns:
+            ttl_s = min(ttl_s, max(0, holder.expires_ns - now) // SECOND_NS)
         held = Held(
             revoke=f"{mount}/{lease.revoke}",
             data=lease.data,
-            accessor=caller.token,
-            ttl_s=lease.duration_s,
-            renewable=lease.renewable,
+            accessor=holder.accessor if holder is not None else "",
+            ttl_s=ttl_s,
+            renewable=lease.renewable and not (holder is not None and holder.expires_ns),
             issued_ns=now,
-            expires_ns=now + lease.duration_s * SECOND_NS,
+            expires_ns=now + ttl_s * SECOND_NS,
         )
         id_ = f"{path}/{self._entropy.random_bytes(_ID_BYTES).hex()}"
         await self._storage.commit({f"lease/{id_}": _packed(held), **dict.fromkeys(_links(id_, held), b"")})
-        return replace(response, lease=replace(lease, id=id_))
+        if await self._around.holder(caller) is None:  # its revocation may have looked for leases too early
+            await self._expire(id_)
+            raise errors.AccessDenied("permission denied: the token has ended during the request")
+        warnings = [capped("TTL", lease.duration_s, ttl_s)] if ttl_s < lease.duration_s else []
+        lease = replace(lease, id=id_, duration_s=ttl_s, renewable=held.renewable)
+        return replace(response, lease=lease, warnings=[*response.warnings, *warnings])
 
     def has_below(self, path: str) -> bool:
         return bool(self._storage.names(f"lease/{path}/", limit=1))
+
+    async def forget_below(self, path: str) -> None:
+        """Removes the leases of a mount that is gone. No engine is called: the path may get another mount."""
+        while rows := list(islice(self._storage.walk(f"lease/{path}/"), _BATCH)):
+            gone = list(rows)
+            for row, entry in zip(rows, await self._storage.get_many(rows), strict=True):
+                if entry is not None:
+                    gone += _links(row.removeprefix("lease/"), Held(**json.loads(entry.value)))
+            await self._storage.commit(dict.fromkeys(gone))
+
+    async def _forget_unmounted(self) -> None:
+        """Completes interrupted removals of mounts. It does not descend into a mount that exists."""
+        left = self._storage.names("lease/")
+        while left:
+            path = left.pop()
+            if await self._around.tuning(path.rstrip("/")) is not None:
+                continue
+            if path.endswith("/"):
+                left += [path + name for name in self._storage.names(f"lease/{path}")]
+            elif found := await self._find(path):
+                await self._storage.commit(dict.fromkeys((f"lease/{path}", *_links(path, found[0]))))
 
     async def end_of_tokens(self, accessors: Sequence[str]) -> None:
         """Ends what these tokens began. What fails is tried again by `tidy`."""
@@ -78,6 +129,7 @@ class Leases:
                 await self._expire(row.removeprefix(prefix))
 
     async def tidy(self, now_ns: int) -> None:
+        await self._forget_unmounted()
         end = f"expiry/{now_ns // SECOND_NS:012d}-"
         due = list(takewhile(lambda row: row <= end, self._storage.walk("expiry/")))
         for row in due:
@@ -108,6 +160,7 @@ class Leases:
                 prefix = rest or fields.text(data, "prefix", "")
                 if not prefix.strip("/"):
                     raise errors.InvalidArgument("missing prefix")
+                await self._around.revoke_tokens(prefix.strip("/"))
                 await self._finish_all(prefix.strip("/"), forced=first == "revoke-force")
             case "tidy":
                 await self.tidy(self._clock.time_ns())
@@ -133,18 +186,28 @@ class Leases:
     async def _named(self, data: JSON, rest: str) -> tuple[str, Held, int]:
         id_ = _id(data, rest)
         found = await self._find(id_)
-        if found is None or found[0].expires_ns <= self._clock.time_ns():
+        if found is None or await self._is_over(id_, found[0]):
             raise errors.InvalidArgument("invalid lease")
         return id_, *found
+
+    async def _is_over(self, id_: str, held: Held) -> bool:
+        return (
+            held.expires_ns <= self._clock.time_ns()
+            or await self._around.tuning(id_) is None
+            or await self._around.holder(Identity(name="", token=held.accessor)) is None
+        )
 
     async def _renew(self, data: JSON, rest: str) -> Response:
         for _ in range(ATTEMPTS):
             id_, held, revision = await self._named(data, rest)
             if not held.renewable:
                 raise errors.InvalidArgument("lease is not renewable")
+            max_s = (await self._around.tuning(id_) or Tuning()).max_s
             now = self._clock.time_ns()
             wanted = fields.duration_s(data, "increment") or held.ttl_s
-            expires = min(now + wanted * SECOND_NS, held.issued_ns + MAX_TTL_S * SECOND_NS)
+            expires = min(now + wanted * SECOND_NS, held.issued_ns + max_s * SECOND_NS)
+            if expires <= now:
+                raise errors.InvalidArgument("past the max TTL, cannot renew")
             if await self._change(id_, held, replace(held, expires_ns=expires, renewed_ns=now), revision):
                 lease = Lease(id=id_, renewable=True, duration_s=(expires - now) // SECOND_NS)
                 return Response(status=200, lease=lease)
@@ -175,6 +238,7 @@ class Leases:
                 return
 
     async def _finish_all(self, prefix: str, *, forced: bool) -> None:
+        await self._finish(prefix, forced=forced)  # it may be the whole id of a lease
         for row in list(self._storage.walk(f"lease/{prefix}/")):
             await self._finish(row.removeprefix("lease/"), forced=forced)
 
@@ -188,7 +252,7 @@ class Leases:
         if patient and held.expires_ns > self._clock.time_ns():
             return  # renewed meanwhile
         try:
-            await self._end(held.revoke, held.data)
+            await self._around.end_lease(held.revoke, held.data)
         except errors.NotFound:
             pass  # its mount is gone, or what it began
         except errors.AspenError:

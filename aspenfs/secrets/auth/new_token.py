@@ -14,13 +14,8 @@ from aspenfs.secrets.auth.token_roles import TokenRole
 from aspenfs.secrets.auth.token_rows import StoredToken, Token
 from aspenfs.secrets.request import JSON, Request
 
-MAX_TTL_S: Final = 2_764_800  # 768 h, as Vault has it
 META_MAX: Final = 64
 TEXT_MAX: Final = 512  # characters of a name or value of `meta`
-_FIELDS: Final = frozenset((
-    "id", "role_name", "policies", "meta", "no_parent", "no_default_policy", "renewable", "ttl", "lease",
-    "type", "explicit_max_ttl", "display_name", "num_uses", "period", "entity_alias",
-))  # fmt: skip
 
 
 def wanted(
@@ -29,20 +24,20 @@ def wanted(
     """The token, still without accessor and times, and warnings. InvalidArgument if the caller may not have
     it."""
     data, caller = request.data, request.caller
-    unknown = data.keys() - _FIELDS
-    if unknown:
-        raise errors.InvalidArgument(f"{min(unknown)} is unknown; possible are {', '.join(sorted(_FIELDS))}")
     kind = _kind(data, role)
     policies = _policies(data, role, caller.policies, sudo)
     is_orphan = request.path == "create-orphan" or (role.orphan if role is not None else False)
-    if role is None and fields.boolean(data, "no_parent"):
+    if (role is None or not is_orphan) and fields.boolean(data, "no_parent"):
         _need_sudo(sudo, "create orphan token")
         is_orphan = True
     period, longest, uses = _limits(data, role, kind, sudo)
     cidrs: Sequence[str] = parent.token.cidrs if parent is not None else ()
     if role is not None:
         cidrs = role.token_bound_cidrs
-    ttl = fields.duration_s(data, "ttl") or fields.duration_s(data, "lease")
+    ttl, lease = fields.duration_s(data, "ttl"), fields.duration_s(data, "lease")
+    if ttl and lease and ttl != lease:
+        raise errors.InvalidArgument("lease: is the former name of ttl, and differs from it; leave it out")
+    ttl = ttl or lease
     if kind == "batch" and "root" in policies:
         raise errors.InvalidArgument("batch tokens cannot be root tokens")
     is_endless = "root" in policies and not (ttl or longest or period)
@@ -67,11 +62,8 @@ def wanted(
         uses=uses,
         cidrs=tuple(cidrs),
     )
-    capped = ttl > MAX_TTL_S and not period
-    return token, [
-        f"TTL of {fields.show_duration(ttl)} exceeded the effective max_ttl of "
-        f"{fields.show_duration(MAX_TTL_S)}; TTL value is capped accordingly"
-    ] if capped else []  # fmt: skip
+    is_overruled = fields.text(data, "type", "") not in ("", kind)
+    return token, [f"type was ignored, because the role makes {kind} tokens only"] if is_overruled else []
 
 
 def _kind(data: JSON, role: TokenRole | None) -> str:
@@ -83,7 +75,8 @@ def _kind(data: JSON, role: TokenRole | None) -> str:
 
 
 def _limits(data: JSON, role: TokenRole | None, kind: str, sudo: bool) -> tuple[int, int, int]:
-    """Period, greatest TTL and number of uses; 0 = none. Batch tokens have none of them."""
+    """Period, greatest TTL and number of uses; 0 = none. Nothing counts the uses of a batch token, and it is
+    never renewed: a role's period and greatest TTL bound its one term."""
     period = fields.duration_s(data, "period")
     longest = fields.duration_s(data, "explicit_max_ttl")
     uses = fields.integer(data, "num_uses")
@@ -93,7 +86,8 @@ def _limits(data: JSON, role: TokenRole | None, kind: str, sudo: bool) -> tuple[
         given = {"period": period, "explicit_max_ttl": longest, "num_uses": uses}
         for name in (name for name, value in given.items() if value):
             raise errors.InvalidArgument(f'batch tokens cannot have "{name}" set')
-        return 0, 0, 0
+        if role is not None and role.token_num_uses:
+            raise errors.InvalidArgument("batch tokens cannot be made by a role with token_num_uses")
     if period:
         _need_sudo(sudo, "create periodic token")
     if role is None:
@@ -109,6 +103,7 @@ def _policies(data: JSON, role: TokenRole | None, own: Sequence[str], sudo: bool
     """What the new token gets. InvalidArgument if its creator may not give that."""
     wanted = fields.texts(data, "policies")
     no_default = fields.boolean(data, "no_default_policy")
+    is_plain = no_default or (role is not None and role.token_no_default_policy)
     if role is not None and role.rules_policies:
         final = role.policies(wanted, own, no_default)
     elif not wanted:
@@ -117,7 +112,7 @@ def _policies(data: JSON, role: TokenRole | None, own: Sequence[str], sudo: bool
         if not sudo and not set(names.policies(wanted, default=False)) <= set(own):
             raise errors.InvalidArgument("child policies must be subset of parent")
         final = names.policies(wanted, default=not no_default and (sudo or "default" in own))
-    if no_default:
+    if is_plain:
         final = [policy for policy in final if policy != "default"]
     if names.INTERNAL_POLICY in final:
         raise errors.InvalidArgument(f'cannot assign policy "{names.INTERNAL_POLICY}"')
@@ -131,8 +126,10 @@ def _need_sudo(sudo: bool, purpose: str) -> None:
         raise errors.InvalidArgument(f"root or sudo privileges required to {purpose}")
 
 
-def check_own_id(secret: str, sudo: bool) -> None:
+def check_own_id(secret: str, token: Token, sudo: bool) -> None:
     _need_sudo(sudo, "specify token id")
+    if token.kind == "batch":
+        raise errors.InvalidArgument('batch tokens cannot have "id" set')
     if "." in secret or len(secret) > TEXT_MAX or not secret.isprintable():
         raise errors.InvalidArgument("custom token ID cannot have a '.' in the value")
 

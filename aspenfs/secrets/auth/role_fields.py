@@ -15,19 +15,29 @@ _READERS: Final[Mapping[type, Any]] = {bool: fields.boolean, int: fields.duratio
 
 
 def changed(role: Role, data: JSON, older: Mapping[str, str]) -> Role:
-    """`role` with what `data` says. `older`: names that clients still send for others. InvalidArgument for a
-    field that there is not, so that a limit with a mistake in its name is not lost."""
-    known = {field.name: "" if field.default is MISSING else field.default for field in fields_of(role)}
-    given = {older.get(name, name): value for name, value in data.items()}
-    unknown = given.keys() - known.keys()
-    if unknown:
-        raise errors.InvalidArgument(f"{min(unknown)} is unknown; possible are {', '.join(sorted(known))}")
-    return replace(role, **{name: _value(given, name, known[name]) for name in given if name != "name"})
+    """`role` with what `data` says; null keeps a value. `older`: names that clients still send for others.
+    InvalidArgument if both names of a field have values that differ."""
+    changes: dict[str, Any] = {}
+    for field in fields_of(role):
+        default = "" if field.default is MISSING else field.default
+        spellings = [field.name, *(name for name, newer in older.items() if newer == field.name)]
+        given = [name for name in spellings if data.get(name) is not None and name != "name"]
+        values = [_value({field.name: data[name]}, field.name, default) for name in given]
+        meant = [value for value in values if value]  # clients send the name that they do not use as 0 or []
+        if any(value != meant[0] for value in meant):
+            raise errors.InvalidArgument(
+                f"{given[-1]}: is the former name of {field.name}, and differs from it"
+            )
+        if values:
+            changes[field.name] = (meant or values)[0]
+    return replace(role, **changes)
 
 
 def _value(given: JSON, name: str, default: object) -> Any:
     if name.endswith("cidrs"):
         return addresses.ranges(given, name)
+    if name.startswith("disallowed") or name.endswith("glob"):  # here `root` does not replace the others
+        return sorted({text.lower() for text in fields.texts(given, name)} - {""})
     if name.endswith("policies"):
         return names.policies(fields.texts(given, name), default=False)
     if not name.endswith("num_uses"):

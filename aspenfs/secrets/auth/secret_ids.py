@@ -6,7 +6,7 @@ expiry/SECONDS-ROLE/DIGEST  what `tidy` looks at
 """
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from itertools import islice, takewhile
 from typing import Any, Final
@@ -16,6 +16,7 @@ from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets import fields
 from aspenfs.secrets.auth import addresses, names
 from aspenfs.secrets.auth.digests import Digests
+from aspenfs.secrets.mounts import Tuning, capped
 from aspenfs.secrets.request import DONE, JSON, Operation, Response
 from aspenfs.secrets.storage import Entry, Storage
 
@@ -42,7 +43,10 @@ class SecretId:
 
 
 class SecretIds:
-    def __init__(self, storage: Storage, clock: Clock, entropy: Entropy, digests: Digests) -> None:
+    def __init__(
+        self, storage: Storage, clock: Clock, entropy: Entropy, digests: Digests, tuned: Callable[[], Tuning]
+    ) -> None:
+        self._tuned = tuned
         self._storage, self._clock, self._entropy, self._digests = storage, clock, entropy, digests
 
     async def handle(
@@ -124,6 +128,10 @@ class SecretIds:
         cidrs = addresses.ranges(data, "cidr_list")
         if most.cidrs and not addresses.are_within(cidrs, most.cidrs):
             raise errors.InvalidArgument("cidr_list: is not within the role's secret_id_bound_cidrs")
+        token_cidrs = addresses.ranges(data, "token_bound_cidrs")
+        if most.token_cidrs and not addresses.are_within(token_cidrs, most.token_cidrs):
+            raise errors.InvalidArgument("token_bound_cidrs: is not within the role's token_bound_cidrs")
+        ttl_s, warnings = _bounded(ttl_s, self._tuned())
         secret = SecretId(
             accessor=new_id(self._entropy),
             uses=uses,
@@ -133,7 +141,7 @@ class SecretIds:
             expires_ns=now + ttl_s * SECOND_NS if ttl_s else 0,
             metadata=_metadata(data),
             cidrs=cidrs,
-            token_cidrs=addresses.ranges(data, "token_bound_cidrs"),
+            token_cidrs=token_cidrs,
         )
         digest = await self._digests.of(shown)
         row, accessor, *others = _rows(role, digest, secret)
@@ -146,7 +154,7 @@ class SecretIds:
             if self._storage.stat(row) is not None:
                 raise errors.InvalidArgument("SecretID is already registered") from None
             raise
-        return Response(data={
+        return Response(warnings=warnings, data={
             "secret_id": shown,
             "secret_id_accessor": secret.accessor,
             "secret_id_num_uses": uses,
@@ -188,6 +196,16 @@ def new_id(entropy: Entropy) -> str:
     return "-".join((digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:]))
 
 
+def _bounded(ttl_s: int, tuning: Tuning) -> tuple[int, list[str]]:
+    """Returns the TTL within the limit of the mount, and a warning if that has shortened it."""
+    if ttl_s > tuning.max_s:
+        return tuning.max_s, [capped("TTL", ttl_s, tuning.max_s)]
+    if not ttl_s and tuning.bound_s:
+        limit = fields.show_duration(tuning.bound_s)
+        return tuning.bound_s, [f"this secret ID expires after {limit}, the max_lease_ttl of its mount"]
+    return ttl_s, []
+
+
 def _rows(role: str, digest: str, secret: SecretId) -> list[str]:
     rows = [f"secret/{role}/{digest}", f"secret-accessor/{role}/{secret.accessor}"]
     if secret.expires_ns:
@@ -207,13 +225,15 @@ def _needed(data: JSON, name: str) -> str:
 
 
 def _metadata(data: JSON) -> dict[str, str]:
-    """JSON in a text, as Vault's clients send it, or as it is."""
+    """An object, or a text with JSON or with "a=b,c=d", as Vault's clients send it."""
     given = data.get("metadata") or {}
     if isinstance(given, str):
         try:
             given = json.loads(given) if len(given) <= TEXT_MAX else None
         except (ValueError, RecursionError):
-            given = None
+            pairs = [pair.partition("=") for pair in fields.texts(data, "metadata")]
+            is_list = all(name and value for name, _, value in pairs) and not given.lstrip().startswith("{")
+            given = {name.strip(): value.strip() for name, _, value in pairs} if is_list else None
     if not isinstance(given, dict) or any(not isinstance(value, str) for value in given.values()):
         raise errors.InvalidArgument('metadata: needs names with texts, such as {"host": "web-1"}')
     return given

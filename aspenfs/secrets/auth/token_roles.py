@@ -109,6 +109,8 @@ def _changed(role: TokenRole, data: JSON) -> TokenRole:
     role = role_fields.changed(role, data, _OLDER)
     if role.token_type not in _TYPES:
         raise errors.InvalidArgument(f"token_type: {role.token_type!r} is not one of {', '.join(_TYPES)}")
+    if role.token_type == "batch" and role.token_num_uses:
+        raise errors.InvalidArgument("token_num_uses: the uses of batch tokens cannot be counted")
     if not _SUFFIX.fullmatch(role.path_suffix) or ".." in role.path_suffix:
         raise errors.InvalidArgument("path_suffix: may have letters, digits, '_', '-' and '.' only")
     return role

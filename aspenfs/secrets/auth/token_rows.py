@@ -7,6 +7,9 @@
     ended/ID                a revocation that is under way: its children and leases may still be there
     orphaning/ID            a revocation of this token alone that is under way: it may still have children
 
+A token is valid only while each of its ancestors is, its mount exists, and no cutoff (`cutoffs.py`) covers
+it. That is checked at each use, so no credential waits for the removal of a row.
+
 A revocation removes a token first and then what hangs on it. If the node stops meanwhile, the rows `ended/`
 and `orphaning/` say what is left to do, and `tidy` of any node goes on.
 """
@@ -19,8 +22,10 @@ from itertools import islice, takewhile
 from typing import Any, Final
 
 from aspenfs import errors, limits
+from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets.auth.batch import Batch, is_batch
+from aspenfs.secrets.auth.cutoffs import Cutoff, Cutoffs
 from aspenfs.secrets.auth.digests import Digests
 from aspenfs.secrets.storage import Storage
 
@@ -28,6 +33,8 @@ SECOND_NS: Final = 1_000_000_000
 SPENT: Final = -1  # of `uses`: the last one is under way, or was
 LAST_USE_S: Final = 60  # so long a request that has the last use can look its token up
 ATTEMPTS: Final = 50  # to change a row that others change at the same time
+TOKENS_KEPT: Final = 10_000  # parsed ones
+ROOT_PATH: Final = "auth/token/root"  # of tokens that the shares have made: no revoked prefix ends them
 _BATCH: Final = limits.TXN_OPS_MAX // 6  # tokens removed by one commit: each has six rows
 _ALWAYS: Final = ("accessor", "policies", "path", "created_ns")  # fields without a default
 _SECRET_BYTES: Final = 24
@@ -36,6 +43,7 @@ _ACCESSOR_BYTES: Final = 18
 _DIGITS: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 
 Ended = Callable[[Sequence[str]], Awaitable[None]]
+IsMounted = Callable[[str], Awaitable[bool]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,11 +82,16 @@ class StoredToken:
 
 
 class TokenRows:
-    """`ended` is called with the accessors of tokens that are gone, perhaps more than once for one."""
+    """`ended` is called with the accessors of tokens that are gone, perhaps more than once for one.
+    `is_mounted`: whether a mount answers for a path."""
 
-    def __init__(self, storage: Storage, clock: Clock, entropy: Entropy, ended: Ended) -> None:
+    def __init__(
+        self, storage: Storage, clock: Clock, entropy: Entropy, ended: Ended, is_mounted: IsMounted
+    ) -> None:
         self._storage, self._clock, self._entropy, self._ended = storage, clock, entropy, ended
         self._digests, self._batch = Digests(storage, entropy), Batch(storage, entropy)
+        self._cutoffs, self._is_mounted = Cutoffs(storage), is_mounted
+        self._parsed: Lru[str, StoredToken] = Lru(TOKENS_KEPT)
 
     async def find(self, shown: str) -> StoredToken | None:
         """The token that somebody shows, if it is one and is valid."""
@@ -86,11 +99,18 @@ class TokenRows:
             return await self._valid(await self._digests.of(shown))
         values = await self._batch.open(shown)
         token = Token(**values) if values is not None else None
-        if token is None or token.expires_ns <= self._clock.time_ns():
+        if token is None or await self._is_over(token):
             return None
         if token.parent and await self._valid(token.parent) is None:
             return None
         return StoredToken("", token, 0)
+
+    async def parent_of(self, token: Token) -> StoredToken | None:
+        return await self._valid(token.parent) if token.parent else None
+
+    async def start_ns(self, path: str) -> int:
+        """Returns the time of creation for a new token: now, but after each cutoff of its path."""
+        return max(self._clock.time_ns(), await self._cutoffs.time_ns(path) + 1)
 
     async def seal(self, token: Token) -> str:
         """A batch token, to show."""
@@ -104,17 +124,36 @@ class TokenRows:
         return await self._valid(entry.value.decode(), spent=True) if entry is not None else None
 
     async def _valid(self, id_: str, spent: bool = False) -> StoredToken | None:
-        entry = await self._storage.get(f"id/{id_}")
-        if entry is None:
+        found = link = await self._read(id_)
+        if found is None or (found.token.uses == SPENT and not spent):
             return None
-        token = Token(**json.loads(entry.value))
+        while link is not None and not await self._is_over(link.token):
+            if not link.token.parent:
+                return found
+            parent = await self._read(link.token.parent)
+            if parent is None and (again := await self._read(link.id)) and not again.token.parent:
+                parent = again  # it became an orphan while its parent was read
+            link = parent
+        return None
+
+    async def _is_over(self, token: Token) -> bool:
+        """Whether the token has ended for a reason of its own, whatever its ancestors are."""
         if token.expires_ns and token.expires_ns <= self._clock.time_ns():
+            return True
+        return token.path != ROOT_PATH and (
+            token.created_ns <= await self._cutoffs.time_ns(token.path)
+            or not await self._is_mounted(token.path)
+        )
+
+    async def _read(self, id_: str) -> StoredToken | None:
+        stat, known = self._storage.stat(f"id/{id_}"), self._parsed.get(id_)
+        if stat is not None and known is not None and known.revision == stat.revision:
+            return known
+        entry = await self._storage.get(f"id/{id_}") if stat is not None else None
+        if entry is None:
+            self._parsed.drop(id_)
             return None
-        if token.uses == SPENT and not spent:
-            return None
-        if token.parent and self._storage.stat(f"id/{token.parent}") is None:
-            return None  # its parent was revoked a moment ago
-        return StoredToken(id_, token, entry.revision)
+        return self._parsed.keep(id_, StoredToken(id_, Token(**json.loads(entry.value)), entry.revision))
 
     async def use(self, found: StoredToken) -> Token:
         """Takes one of a token's uses, if they are counted. AccessDenied if there is none left."""
@@ -172,6 +211,34 @@ class TokenRows:
             gone += await self._remove(batch)
             left += self._children(batch)
         await self._finish(gone)
+
+    async def void_below(self, prefix: str) -> Cutoff:
+        """Ends all tokens that were made at `prefix` or below it, and their descendants, with one commit.
+        `sweep`, or else `tidy`, removes their rows and ends their leases."""
+        return await self._cutoffs.add(prefix, self._clock.time_ns())
+
+    async def sweep(self, cutoff: Cutoff, *, is_fresh: bool = False) -> None:
+        """Revokes the tokens that a cutoff covers. It reads all tokens, for no row links a path to them.
+
+        `is_fresh`: the cutoff's revision is the one at which it was made, not that of a new seal. A token
+        with an earlier revision is then covered even if the clock of the node that made it was ahead."""
+        after = ""
+        while ids := self._storage.names("id/", after=after, limit=_BATCH):
+            after, covered = ids[-1], []
+            for id_, entry in zip(
+                ids, await self._storage.get_many([f"id/{id_}" for id_ in ids]), strict=True
+            ):
+                token = Token(**json.loads(entry.value)) if entry is not None else None
+                if token is None or token.path == ROOT_PATH or not cutoff.covers(token.path):
+                    continue
+                made = self._storage.stat(f"accessor/{token.accessor}")  # no renewal writes this row
+                if token.created_ns <= cutoff.time_ns or (
+                    is_fresh and made and made.revision < cutoff.revision
+                ):
+                    covered.append(id_)
+            await self.revoke(*covered)
+        with suppress(errors.Conflict):  # a newer cutoff of the same path has a sweep of its own
+            await self._cutoffs.finish(cutoff, keep=self._batch.is_in_use())
 
     def _children(self, ids: Iterable[str]) -> list[str]:
         return [child for id_ in ids for child in self._storage.names(f"child/{id_}/")]
@@ -231,12 +298,22 @@ class TokenRows:
         for at in range(0, len(gone), _BATCH):
             await self._storage.commit({f"ended/{id_}": None for id_, _ in gone[at : at + _BATCH]})
 
+    def has_expired(self, now_ns: int) -> bool:
+        """Whether `expire` has something to do."""
+        return any(row <= f"{now_ns // SECOND_NS:012d}-~" for row in self._storage.names("expiry/", limit=1))
+
     async def tidy(self, now_ns: int) -> None:
         """Ends what has expired, and brings revocations to an end that were interrupted."""
+        for cutoff in await self._cutoffs.unswept():
+            await self.sweep(cutoff)
         for id_ in self._storage.names("orphaning/", limit=_BATCH):
             with suppress(errors.Conflict):  # a child is still busy
                 await self._remove_alone(id_)
-        end = f"expiry/{now_ns // SECOND_NS:012d}-"
+        await self.expire(now_ns)
+
+    async def expire(self, now_ns: int) -> None:
+        """Removes the tokens that have expired and their descendants, and ends their leases."""
+        end = f"expiry/{now_ns // SECOND_NS:012d}-~"
         while rows := list(
             islice(takewhile(lambda path: path <= end, self._storage.walk("expiry/")), _BATCH)
         ):

@@ -6,24 +6,47 @@ Belongs here: the requests. What a new token may have is `new_token.py`; how tok
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.seams import Clock, Entropy
 from aspenfs.secrets import fields
 from aspenfs.secrets.auth import addresses, names, new_token
+from aspenfs.secrets.auth.batch import is_batch
+from aspenfs.secrets.auth.leases import Holder
 from aspenfs.secrets.auth.token_roles import TokenRole, TokenRoles
 from aspenfs.secrets.auth.token_rows import ATTEMPTS, SECOND_NS, SPENT, Ended, StoredToken, Token, TokenRows
+from aspenfs.secrets.mounts import Tuning, capped
 from aspenfs.secrets.request import DONE, JSON, Identity, Operation, Request, Response
 from aspenfs.secrets.storage import Storage
 
-DEFAULT_TTL_S: Final = 2_764_800  # 768 h, as Vault has it
+MOUNT: Final = "auth/token"
 _WRITES: Final = (Operation.CREATE, Operation.UPDATE)
 _PATHS: Final = (
     "create", "create-orphan", "lookup", "lookup-self", "lookup-accessor", "renew", "renew-self",
     "renew-accessor", "revoke", "revoke-self", "revoke-accessor", "revoke-orphan", "tidy",
 )  # fmt: skip
 Sudo = Callable[[Identity, str], Awaitable[bool]]
+Tuned = Callable[[str], Awaitable[Tuning | None]]
+LoginTerms = Callable[[Token], Awaitable[JSON]]
+
+
+class Made(NamedTuple):
+    """A new token: Vault's `auth`, the token as it is stored, and warnings about its limits."""
+
+    auth: JSON
+    token: Token
+    warnings: Sequence[str]
+
+
+async def untuned(path: str) -> Tuning:
+    """`Tuned` where there is no table of mounts."""
+    return Tuning()
+
+
+async def same_terms(token: Token) -> JSON:
+    """`LoginTerms` where there are no auth methods."""
+    return {"ttl": token.ttl_s, "max_ttl": token.max_ttl_s, "period": token.period_s}
 
 
 async def nothing_ends(accessors: Sequence[str]) -> None:
@@ -36,7 +59,9 @@ async def only_root(caller: Identity, path: str) -> bool:
 
 class Tokens:
     """`ended` is called with the accessors of tokens that are gone, so that their leases end. `sudo`: whether
-    a caller has that capability on a path below this mount: it may then give policies that it has not."""
+    a caller has that capability on a path below this mount: it may then give policies that it has not.
+    `tuned`: the limits of the mount that answers for a path, or None. `login_terms`: what the role of a
+    login's token grants now, with the names of `login`; InvalidArgument if the role is gone."""
 
     def __init__(
         self,
@@ -46,9 +71,11 @@ class Tokens:
         *,
         ended: Ended = nothing_ends,
         sudo: Sudo = only_root,
+        tuned: Tuned = untuned,
+        login_terms: LoginTerms = same_terms,
     ) -> None:
-        self._clock, self._sudo = clock, sudo
-        self._rows = TokenRows(storage, clock, entropy, ended)
+        self._clock, self._sudo, self._tuned, self._login_terms = clock, sudo, tuned, login_terms
+        self._rows = TokenRows(storage, clock, entropy, ended, self._is_mounted)
         self._roles = TokenRoles(storage)
 
     async def authenticate(self, token: str, remote: str = "") -> Identity:
@@ -84,31 +111,33 @@ class Tokens:
         except errors.AccessDenied:
             return None
 
-    async def create(
-        self, token: Token, *, secret: str = "", parent: StoredToken | None = None
-    ) -> tuple[JSON, Token]:
-        """Makes a token, without asking who may: Vault's `auth`, and the token as it is stored. Its accessor
-        and times are set here; a TTL of 0 is the default one, and for `root` without end."""
-        token = replace(token, created_ns=self._clock.time_ns())
+    async def create(self, token: Token, *, secret: str = "", parent: StoredToken | None = None) -> Made:
+        """Makes a token, without asking who may. Its accessor and times are set here; a TTL of 0 is the
+        default one, and for `root` without end."""
+        token = replace(token, created_ns=await self._rows.start_ns(token.path))
+        warnings: Sequence[str] = ()
         if token.ttl_s or token.period_s or token.explicit_max_ttl_s or "root" not in token.policies:
-            token = self._timed(token, token.ttl_s)
+            token, warnings = _timed(token, token.ttl_s, await self._tuning(token))
         else:
             token = replace(token, renewable=False)
         if token.kind == "batch":
             token = replace(token, renewable=False)
-            return self._auth(token, await self._rows.seal(token)), token
+            return Made(self._auth(token, await self._rows.seal(token)), token, warnings)
         shown, token = await self._rows.add(token, secret, parent)
-        return self._auth(token, shown), token
+        return Made(self._auth(token, shown), token, warnings)
 
-    async def login(self, auth: JSON, path: str) -> JSON:
-        """The token that an engine's `Response.auth` names, as the whole `auth`. `path`: of the login."""
+    async def login(self, response: Response, path: str) -> Response:
+        """Makes the token that an engine's `Response.auth` describes, and returns the response with the whole
+        `auth`. `path`: of the login."""
+        auth = response.auth
+        assert auth is not None
         policies = names.policies(auth["policies"], default=not auth.get("no_default_policy"))
         if "root" in policies:
             raise errors.InvalidArgument("auth methods cannot create root tokens")
-        made, _ = await self.create(
+        made = await self.create(
             Token(
                 accessor="",
-                kind="batch" if auth.get("token_type") in ("batch", "default-batch") else "service",
+                kind=auth.get("token_type", "service"),
                 created_ns=0,
                 path=path,
                 policies=policies,
@@ -124,7 +153,32 @@ class Tokens:
                 cidrs=tuple(auth.get("bound_cidrs") or ()),
             )
         )
-        return made
+        return replace(response, auth=made.auth, warnings=[*response.warnings, *made.warnings])
+
+    async def revoke_below(self, prefix: str) -> None:
+        """Ends the tokens that were made at `prefix` or below it, with their descendants and leases."""
+        await self._rows.sweep(await self._rows.void_below(prefix), is_fresh=True)
+
+    async def void_below(self, prefix: str) -> None:
+        """As `revoke_below`, but leaves the rows and leases to `tidy`, so that it takes one commit."""
+        await self._rows.void_below(prefix)
+
+    async def holder(self, caller: Identity) -> Holder | None:
+        """Returns what the leases of a caller end with; None if its token has ended."""
+        if caller.token:
+            return Holder(caller.token) if await self._rows.by_accessor(caller.token) else None
+        if not is_batch(caller.shown):
+            return Holder("")
+        found = await self._rows.find(caller.shown)
+        if found is None:
+            return None
+        parent = await self._rows.parent_of(found.token)
+        return Holder(parent.token.accessor if parent is not None else "", found.token.expires_ns)
+
+    async def expire(self, now_ns: int) -> None:
+        """The part of `tidy` that ends the leases of expired tokens. It costs one read if there are none."""
+        if self._rows.has_expired(now_ns):
+            await self._rows.expire(now_ns)
 
     # --- Engine ---
 
@@ -195,10 +249,7 @@ class Tokens:
         return await self._rows.find(shown), shown
 
     async def _by_accessor(self, data: JSON) -> StoredToken:
-        accessor = clean(fields.text(data, "accessor", ""))
-        if not accessor:
-            raise errors.InvalidArgument("missing accessor")
-        found = await self._rows.by_accessor(accessor)
+        found = await self._rows.by_accessor(_accessor(data))
         if found is None:
             raise errors.InvalidArgument("invalid accessor")
         return found
@@ -224,10 +275,10 @@ class Tokens:
             token, warnings = new_token.wanted(request, role, parent, sudo)
             secret = clean(fields.text(request.data, "id", ""))
             if secret:
-                new_token.check_own_id(secret, sudo)
+                new_token.check_own_id(secret, token, sudo)
             try:
-                auth, _ = await self.create(token, secret=secret, parent=parent if token.parent else None)
-                return Response(auth=auth, warnings=warnings)
+                made = await self.create(token, secret=secret, parent=parent if token.parent else None)
+                return Response(auth=made.auth, warnings=[*warnings, *made.warnings])
             except errors.AlreadyExists as error:
                 raise errors.InvalidArgument(str(error)) from None
             except errors.Conflict:
@@ -236,17 +287,32 @@ class Tokens:
 
     # --- time ---
 
-    def _timed(self, token: Token, ttl_s: int) -> Token:
-        """With an end `ttl_s` after its creation or renewal, or as late as its limits let it be."""
-        now = token.renewed_ns or token.created_ns
-        ttl_s = token.period_s or ttl_s or DEFAULT_TTL_S
-        limits = [token.explicit_max_ttl_s] if token.explicit_max_ttl_s else []
-        if not token.period_s:
-            limits += [new_token.MAX_TTL_S, token.max_ttl_s or new_token.MAX_TTL_S]
-        ends = [token.created_ns + limit * SECOND_NS for limit in limits]
-        expires = min(now + ttl_s * SECOND_NS, *ends) if ends else now + ttl_s * SECOND_NS
-        given = token.ttl_s if token.renewed_ns else -((now - expires) // SECOND_NS)
-        return replace(token, expires_ns=expires, ttl_s=given)
+    async def _is_mounted(self, path: str) -> bool:
+        return await self._tuned(path) is not None
+
+    async def _tuning(self, token: Token) -> Tuning:
+        """The path of a wrapping token is that of the wrapped answer; its limits are those of auth/token."""
+        tuning = await self._tuned(MOUNT if names.INTERNAL_POLICY in token.policies else token.path)
+        if tuning is None:
+            raise errors.NotFound(f"no handler for route {token.path!r}: its mount was removed just now")
+        return tuning
+
+    async def _renewed(self, token: Token, increment_s: int) -> tuple[Token, Sequence[str]]:
+        """Returns the token with a new end, by the limits that its role and its mount have now."""
+        token = replace(token, renewed_ns=max(self._clock.time_ns(), token.created_ns))
+        ttl_s, role_max_s = token.ttl_s, 0
+        if token.role:
+            role = await self._roles.get(token.role)
+            if role is None:
+                raise errors.InvalidArgument(
+                    f'original token role "{token.role}" could not be found, not renewing'
+                )
+            token, role_max_s = replace(token, period_s=role.token_period), role.token_explicit_max_ttl
+        elif not token.path.startswith(f"{MOUNT}/"):
+            terms = await self._login_terms(token)
+            token = replace(token, period_s=terms["period"], max_ttl_s=terms["max_ttl"])
+            ttl_s, role_max_s = terms["ttl"], terms.get("explicit_max_ttl", 0)
+        return _timed(token, increment_s or ttl_s, await self._tuning(token), role_max_s)
 
     async def _renew(self, path: str, data: JSON, caller: Identity) -> Response:
         increment = fields.duration_s(data, "increment")
@@ -263,18 +329,19 @@ class Tokens:
             _need_service(found, "renewed")
             if not found.token.renewable or found.token.uses == SPENT:
                 raise errors.InvalidArgument("lease is not renewable")
-            renewed = replace(found.token, renewed_ns=self._clock.time_ns())
-            renewed = self._timed(renewed, increment or found.token.ttl_s)
+            renewed, warnings = await self._renewed(found.token, increment)
             try:
                 await self._rows.change(found, renewed)
             except errors.Conflict:
                 continue
-            return Response(auth=self._auth(renewed, shown))
+            return Response(auth=self._auth(renewed, shown), warnings=warnings)
         raise errors.Conflict("this token is changed by too many at once: try again")
 
     async def _revoke(self, path: str, data: JSON, caller: Identity) -> Response:
         if path == "revoke-accessor":
-            await self._rows.revoke((await self._by_accessor(data)).id)
+            if (named := await self._rows.by_accessor(_accessor(data))) is None:
+                return Response(status=200, warnings=["No token found with this accessor"])
+            await self._rows.revoke(named.id)
             return DONE
         found = await self._own(caller) if path == "revoke-self" else (await self._named(data))[0]
         _need_service(found, "revoked")
@@ -335,6 +402,32 @@ class Tokens:
             answer["last_renewal_time"] = token.renewed_ns // SECOND_NS
         optional = {"role": token.role, "period": token.period_s, "bound_cidrs": list(token.cidrs)}
         return answer | {name: value for name, value in optional.items() if value}
+
+
+def _timed(token: Token, ttl_s: int, tuning: Tuning, role_max_s: int = 0) -> tuple[Token, Sequence[str]]:
+    """Returns the token with an end `ttl_s` after its creation or renewal, or as late as its limits allow,
+    and a warning in that case. The limits of mount and role bound each period of a periodic token; only an
+    explicit one bounds its whole life. InvalidArgument if a limit has passed."""
+    now_ns = token.renewed_ns or token.created_ns
+    max_s = min(tuning.max_s, token.max_ttl_s or tuning.max_s)
+    asked_s = token.period_s or ttl_s or tuning.default_s
+    lifetimes = (token.explicit_max_ttl_s, role_max_s, 0 if token.period_s else max_s)
+    expires_ns = min(
+        [now_ns + min(asked_s, max_s) * SECOND_NS]
+        + [token.created_ns + limit * SECOND_NS for limit in lifetimes if limit]
+    )
+    if expires_ns <= now_ns:
+        raise errors.InvalidArgument("past the max TTL, cannot renew: get a new token")
+    given_s = -((now_ns - expires_ns) // SECOND_NS)
+    warnings = [capped("period" if token.period_s else "TTL", asked_s, given_s)] if given_s < asked_s else []
+    return replace(token, expires_ns=expires_ns, ttl_s=token.ttl_s if token.renewed_ns else given_s), warnings
+
+
+def _accessor(data: JSON) -> str:
+    accessor = clean(fields.text(data, "accessor", ""))
+    if not accessor:
+        raise errors.InvalidArgument("missing accessor")
+    return accessor
 
 
 def _need_service(found: StoredToken | None, change: str) -> None:

@@ -4,10 +4,15 @@
 
 Several rules may fit: their policies add up. Without one there is only `default`. The rule `root` exists from
 the start: uid 0 of every host may do everything; it can be changed and removed.
+
+    user/NAME   a rule
+    changed     written with each rule, so that its revision is that of all. It lists the latest changes, and
+                a node reads only the rules that it names. If it is empty, a node reads all rules.
 """
 
 import json
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from fnmatch import fnmatchcase
 from typing import Any, Final
@@ -20,9 +25,10 @@ from aspenfs.secrets.storage import Storage
 
 ID_MAX: Final = (1 << 32) - 2  # the last one means "nobody given" to the kernel
 USERS_MAX: Final = 10_000
-KNOWN_MAX: Final = 10_000  # pairs of uid and gid whose answer is kept
+CHANGES_LISTED: Final = 32
+ATTEMPTS: Final = 3  # to add to the list of changes, before it is emptied instead
 _PAGE: Final = 500
-_CHANGED: Final = "changed"  # a row that is written with each rule: its revision is that of all
+_CHANGED: Final = "changed"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +41,10 @@ class User:
     policies: Sequence[str] = ()
     hosts: Sequence[str] = ("*",)
 
+    @property
+    def ids(self) -> tuple[int | None, int | None]:
+        return self.uid, self.gid
+
 
 ROOT_USER: Final = User(name="root", uid=0, policies=("root",))
 
@@ -45,58 +55,69 @@ class Users:
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
         self._revision = -1
-        self._users: Sequence[User] = ()
-        self._known: dict[tuple[int, int, str], tuple[tuple[str, ...], str]] = {}  # (policies, entity)
+        self._users: dict[str, User] = {}
+        self._by_ids: dict[tuple[int | None, int | None], dict[str, User]] = {}
 
     async def identify(self, uid: int, gid: int, pid: int | None, host: str) -> Identity:
         """Who a process is on the node `host`. A process without a rule has `default` alone."""
         await self._refresh()
-        known = self._known.get((uid, gid, host))
-        if known is None:
-            if len(self._known) >= KNOWN_MAX:
-                self._known.clear()
-            known = self._known[uid, gid, host] = self._judge(uid, gid, host)
-        policies, entity = known
-        return Identity(name=f"uid {uid}", policies=policies, entity=entity, uid=uid, gid=gid, pid=pid)
+        fitting = [
+            user
+            for ids in ((uid, None), (None, gid))
+            for user in self._by_ids.get(ids, {}).values()
+            if any(fnmatchcase(host.lower(), pattern) for pattern in user.hosts)
+        ]
+        policies = names.policies((policy for user in fitting for policy in user.policies), default=True)
+        entity = min((user.name for user in fitting if user.uid is not None), default="")
+        return Identity(name=f"uid {uid}", policies=tuple(policies), entity=entity, uid=uid, gid=gid, pid=pid)
 
     async def named(self, name: str) -> User | None:
         """The rule for a uid that has this name, in any case of letters."""
         await self._refresh()
-        found = [user for user in self._users if user.uid is not None and user.name.lower() == name.lower()]
-        return min(found, key=lambda user: user.name != name, default=None)
+        wanted = name.lower()
+        found = [
+            user for user in self._users.values() if user.uid is not None and user.name.lower() == wanted
+        ]
+        return min(found, key=lambda user: (user.name != name, user.name), default=None)
 
     async def _refresh(self) -> None:
+        """Catches up with the stored rules. One that changes meanwhile is read again by the next call."""
         changed = self._storage.stat(_CHANGED)
-        if (changed.revision if changed is not None else 0) != self._revision:
-            await self._load()
+        while self._revision < (changed.revision if changed is not None else 0):
+            former = self._revision
+            revision, changes = await self._changes()
+            if any(before == former for before, _ in changes):
+                stale = {name for before, name in changes if before >= former}
+            else:
+                stale = {ROOT_USER.name, *self._users, *self._storage.names("user/")}
+            found = await self._read_rules(sorted(stale))
+            if self._revision == former:  # else another call was faster, and may have read newer rules
+                for name, user in found.items():
+                    self._set(name, user)
+                self._revision = revision
 
-    def _judge(self, uid: int, gid: int, host: str) -> tuple[tuple[str, ...], str]:
-        fitting = [
-            user
-            for user in self._users
-            if (user.uid == uid if user.uid is not None else user.gid == gid)
-            and any(fnmatchcase(host.lower(), pattern) for pattern in user.hosts)
-        ]
-        policies = names.policies((policy for user in fitting for policy in user.policies), default=True)
-        entity = next((user.name for user in fitting if user.uid is not None), "")
-        return tuple(policies), entity
+    async def _changes(self) -> tuple[int, list[tuple[int, str]]]:
+        """Returns the revision of all rules, and the latest changes: the revision before each, and a name."""
+        entry = await self._storage.get(_CHANGED)
+        return (entry.revision, json.loads(entry.value or b"[]")) if entry is not None else (0, [])
 
-    async def _load(self) -> None:
-        """Between the revision and the rules others may write: then the next call loads again."""
-        changed = self._storage.stat(_CHANGED)
-        users = {"root": ROOT_USER}
-        found = self._storage.names("user/")
-        for at in range(0, len(found), _PAGE):
-            page = found[at : at + _PAGE]
+    async def _read_rules(self, wanted: Sequence[str]) -> dict[str, User | None]:
+        found: dict[str, User | None] = {}
+        for at in range(0, len(wanted), _PAGE):
+            page = wanted[at : at + _PAGE]
             entries = await self._storage.get_many([f"user/{name}" for name in page])
             for name, entry in zip(page, entries, strict=True):
-                user = _read(entry.value) if entry is not None else None
-                users.pop(name, None)
-                if user is not None:
-                    users[name] = user
-        self._users = [users[name] for name in sorted(users)]
-        self._known = {}
-        self._revision = changed.revision if changed is not None else 0
+                absent = ROOT_USER if name == ROOT_USER.name else None
+                found[name] = _read(entry.value) if entry is not None else absent
+        return found
+
+    def _set(self, name: str, user: User | None) -> None:
+        if (former := self._users.pop(name, None)) is not None:
+            del self._by_ids[former.ids][name]
+            if not self._by_ids[former.ids]:
+                del self._by_ids[former.ids]
+        if user is not None:
+            self._users[name] = self._by_ids.setdefault(user.ids, {})[name] = user
 
     # --- Engine ---
 
@@ -104,11 +125,11 @@ class Users:
         kind, _, name = request.path.rstrip("/").partition("/")
         if kind != "users":
             raise errors.NotFound(f"no handler for this path: auth/unix has users/, not {request.path}")
-        await self._load()
-        known = next((user for user in self._users if user.name == name), None)
+        await self._refresh()
+        known = self._users.get(name)
         match request.operation:
             case Operation.LIST:
-                return names.listed([user.name for user in self._users])
+                return names.listed(sorted(self._users))
             case Operation.READ:
                 if known is None:
                     raise errors.NotFound
@@ -142,7 +163,14 @@ class Users:
         """The first rule can not simply go: it would be there again."""
         row = json.dumps(asdict(user) if user is not None else None).encode()
         is_gone = user is None and name != ROOT_USER.name
-        await self._storage.commit({f"user/{name}": None if is_gone else row, _CHANGED: b""})
+        rule = {f"user/{name}": None if is_gone else row}
+        for _ in range(ATTEMPTS):
+            revision, changes = await self._changes()
+            listed = json.dumps([*changes, (revision, name)][-CHANGES_LISTED:]).encode()
+            with suppress(errors.Conflict):
+                await self._storage.commit({**rule, _CHANGED: listed}, {_CHANGED: revision})
+                return
+        await self._storage.commit({**rule, _CHANGED: b""})
 
 
 def _read(row: bytes) -> User | None:

@@ -41,7 +41,7 @@ class Wrapping:
         return await self._wrap(_packed(response), ttl_s, path, response.auth)
 
     async def _wrap(self, answer: bytes, ttl_s: int, path: str, auth: JSON | None) -> Response:
-        made, token = await self._tokens.create(
+        made, token, warnings = await self._tokens.create(
             Token(
                 accessor="",
                 created_ns=0,
@@ -67,7 +67,7 @@ class Wrapping:
         }
         if auth is not None:
             info["wrapped_accessor"] = auth["accessor"]
-        return Response(status=200, wrap_info=info)
+        return Response(status=200, wrap_info=info, warnings=warnings)
 
     async def forget(self, accessors: Sequence[str]) -> None:
         gone = [

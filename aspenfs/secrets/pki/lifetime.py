@@ -12,12 +12,14 @@ _LAST_S: Final = 253_402_300_799  # RFC 5280 §4.1.2.5: 9999-12-31T23:59:59Z
 
 
 class Limits(NamedTuple):
-    """What a role, or the mount, allows. Seconds; `max_s` 0: no limit. `until`: a fixed end, in RFC 3339."""
+    """What a role, or the mount, allows. Seconds; `max_s` 0: no limit. `until`: a fixed end, in RFC 3339.
+    `bound_s`: the `max_lease_ttl` that was set for the mount, which nothing exceeds; 0 if none was."""
 
     default_s: int = LEASE_TTL_S
     max_s: int = LEASE_TTL_S
     until: str = ""
     back_s: int = 30  # for clocks that are late
+    bound_s: int = 0
 
 
 class Issuer(NamedTuple):
@@ -62,13 +64,14 @@ def validity(now_s: int, data: Mapping[str, Any], limits: Limits, issuer: Issuer
             "Either ttl or not_after should be provided. Both should not be provided in the same request."
         )
     end_s = moment_s(until, "not_after") if until else now_s + (ttl_s or limits.default_s)
-    if limits.max_s and end_s > now_s + limits.max_s and not limits.until:
+    max_s = min((one for one in (0 if limits.until else limits.max_s, limits.bound_s) if one), default=0)
+    if max_s and end_s > now_s + max_s:
         if ttl_s or until:
             warnings.append(
                 f'TTL "{fields.show_duration(end_s - now_s)}" is longer than permitted maxTTL '
-                f'"{fields.show_duration(limits.max_s)}", so maxTTL is being used'
+                f'"{fields.show_duration(max_s)}", so maxTTL is being used'
             )
-        end_s = now_s + limits.max_s
+        end_s = now_s + max_s
     if issuer is not None and end_s > issuer.not_after_s:
         end_s = _within(end_s, issuer, asked=bool(ttl_s or until))
     end_s = min(end_s, _LAST_S)

@@ -8,7 +8,7 @@ import trio
 from aspenfs import errors
 from aspenfs.secrets.auth.approle import AppRoles
 from aspenfs.secrets.auth.tokens import Tokens
-from aspenfs.secrets.request import Identity
+from aspenfs.secrets.request import Identity, Response
 from tests.secrets.auth.storages import Slow
 from tests.secrets.engines import Bench, ask, bench, run
 
@@ -53,7 +53,7 @@ def test_a_login_needs_both_ids_and_makes_a_token_of_the_roles_kind() -> None:
         auth = await at.login(f" {secret_id}\n")
         other = bench(b"mount--2")
         tokens = Tokens(other.storage, other.clock, other.entropy)
-        made = await tokens.login(auth, "auth/approle/login")
+        made = (await tokens.login(Response(auth=auth), "auth/approle/login")).auth
         assert made["policies"] == ["db", "default", "web"]
         assert made["metadata"] == {"host": "web-1", "role_name": "app"}
         assert (made["lease_duration"], made["num_uses"], made["orphan"]) == (1200, 5, True)
@@ -208,7 +208,8 @@ def test_fields_of_a_role_are_read_and_written_alone() -> None:
     "data",
     [
         {"token_policies": "root"}, {"bind_secret_id": False}, {"token_ttl": "x"}, {"secret_id_num_uses": -1},
-        {"secret_id_bound_cidrs": "10.0.0.0/33"}, {"tokn_ttl": 1},
+        {"secret_id_bound_cidrs": "10.0.0.0/33"}, {"token_ttl": 2, "token_max_ttl": 1},
+        {"policies": "a", "token_policies": "b"}, {"local_secret_ids": True}, {"role_id": ""},
         {"token_type": "batch", "token_num_uses": 1},
     ],
 )  # fmt: skip

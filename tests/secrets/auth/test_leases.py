@@ -6,11 +6,28 @@ from typing import Any, NamedTuple
 import pytest
 
 from aspenfs import errors
-from aspenfs.secrets.auth.leases import Leases
+from aspenfs.secrets.auth.leases import Holder, Leases
+from aspenfs.secrets.mounts import Tuning
 from aspenfs.secrets.request import DONE, JSON, Identity, Lease, Response
 from tests.secrets.engines import Bench, ask, bench, run
 
 CALLER = Identity(name="token t1", token="t1")
+
+
+class Around:
+    """Surroundings in which every mount exists and no token ends."""
+
+    def __init__(self, end: Any) -> None:
+        self.end_lease, self.tuned = end, Tuning()
+
+    async def tuning(self, path: str) -> Tuning:
+        return self.tuned
+
+    async def holder(self, caller: Identity) -> Holder:
+        return Holder(caller.token)
+
+    async def revoke_tokens(self, prefix: str) -> None:
+        pass
 
 
 class Subject(NamedTuple):
@@ -43,7 +60,7 @@ def subject() -> Subject:
             raise errors.InvalidArgument("the database does not answer")
         ended.append(f"{path} {data['n']}")
 
-    return Subject(Leases(place.storage, place.clock, place.entropy, end), place, ended, fails)
+    return Subject(Leases(place.storage, place.clock, place.entropy, Around(end)), place, ended, fails)
 
 
 def test_a_lease_ends_with_its_time_and_leaves_nothing() -> None:
@@ -146,6 +163,24 @@ def test_what_an_engine_fails_to_end_is_tried_again() -> None:
     run(main)
 
 
+def test_the_limit_of_its_mount_bounds_a_lease_and_each_renewal() -> None:
+    async def main() -> None:
+        place, around = bench(), Around(None)
+        around.tuned = Tuning(bound_s=100)
+        leases = Leases(place.storage, place.clock, place.entropy, around)
+        asked = Response(lease=Lease(duration_s=500, renewable=True, revoke="x"))
+        begun = await leases.begin(asked, "db", "db/a", CALLER)
+        assert (begun.lease.duration_s, len(begun.warnings)) == (100, 1)
+        place.clock.advance_ms(40_000)
+        renewal = {"lease_id": begun.lease.id, "increment": 500}
+        assert (await ask(leases, "update", "renew", renewal)).lease.duration_s == 60
+        around.tuned = Tuning(bound_s=30)
+        with pytest.raises(errors.InvalidArgument, match="past the max TTL"):
+            await ask(leases, "update", "renew", renewal)
+
+    run(main)
+
+
 def test_a_lease_whose_engine_is_gone_ends_quietly() -> None:
     async def main() -> None:
         place = bench()
@@ -153,7 +188,7 @@ def test_a_lease_whose_engine_is_gone_ends_quietly() -> None:
         async def end(path: str, data: JSON) -> None:
             raise errors.NotFound("nothing is mounted there")
 
-        leases = Leases(place.storage, place.clock, place.entropy, end)
+        leases = Leases(place.storage, place.clock, place.entropy, Around(end))
         await leases.begin(Response(lease=Lease(duration_s=1, revoke="x")), "db", "db/a", CALLER)
         place.clock.advance_ms(3_000)
         await leases.tidy(place.clock.time_ns())

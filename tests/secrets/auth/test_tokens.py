@@ -388,7 +388,7 @@ def test_an_expiring_root_token_makes_none_without_end() -> None:
 def test_no_login_makes_a_root_token() -> None:
     async def main() -> None:
         with pytest.raises(errors.InvalidArgument, match="cannot create root tokens"):
-            await subject().tokens.login({"policies": ["a", "Root"]}, "auth/approle/login")
+            await subject().tokens.login(Response(auth={"policies": ["a", "Root"]}), "auth/approle/login")
 
     run(main)
 
@@ -528,9 +528,10 @@ def test_answers_have_the_fields_and_errors_that_vaults_clients_expect() -> None
         await ask(at.tokens, "update", "revoke-accessor", {"accessor": accessor})
         with pytest.raises(errors.AccessDenied, match="bad token"):
             await ask(at.tokens, "update", "lookup", {"token": shown})
-        for path in ("lookup-accessor", "revoke-accessor", "renew-accessor"):
+        for path in ("lookup-accessor", "renew-accessor"):
             with pytest.raises(errors.InvalidArgument, match="invalid accessor"):
                 await ask(at.tokens, "update", path, {"accessor": accessor})
+        assert (await ask(at.tokens, "update", "revoke-accessor", {"accessor": accessor})).warnings
         await ask(at.tokens, "update", "revoke", {"token": shown})
 
     run(main)
@@ -542,7 +543,7 @@ def test_answers_have_the_fields_and_errors_that_vaults_clients_expect() -> None
         {"ttl": "soon"}, {"ttl": -1}, {"num_uses": -1}, {"num_uses": "x"}, {"meta": "x"},
         {"meta": {"a": [1]}},
         {"meta": {"a": "x" * 10_000}}, {"policies": {"a": 1}}, {"type": "x"}, {"id": "a.b"}, {"id": 7.5},
-        {"tll": 5},
+        {"ttl": 5, "lease": 6}, {"type": "batch", "id": "mine", "policies": ["a"]},
         {"renewable": "perhaps"}, {"meta": {str(number): "" for number in range(1000)}},
     ],
 )  # fmt: skip

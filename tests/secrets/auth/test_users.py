@@ -3,10 +3,12 @@
 from typing import Any
 
 import pytest
+import trio
 
 from aspenfs import errors
 from aspenfs.secrets.auth.users import ID_MAX, Users
 from aspenfs.secrets.request import Identity
+from tests.secrets.auth.storages import Slow
 from tests.secrets.engines import ask, bench, run
 
 
@@ -118,5 +120,54 @@ def test_a_name_is_plain(name: str) -> None:
     async def main() -> None:
         with pytest.raises(errors.InvalidArgument, match="user name"):
             await ask(Users(bench().storage), "create", f"users/{name}", {"uid": 1})
+
+    run(main)
+
+
+class Counting:
+    """Counts the rows that are opened."""
+
+    def __init__(self, inner: Any) -> None:
+        self._inner, self.opened = inner, 0
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    async def get_many(self, paths: Any) -> Any:
+        self.opened += len(paths)
+        return await self._inner.get_many(paths)
+
+
+def test_a_node_reads_only_the_rules_that_have_changed() -> None:
+    async def main() -> None:
+        storage = Counting(bench().storage)
+        writer, reader = Users(storage), Users(storage)
+        for uid in range(1, 101):
+            await ask(writer, "create", f"users/u{uid}", {"uid": uid, "policies": "a"})
+            assert (await reader.identify(uid, uid, None, "n")).entity == f"u{uid}"
+        assert storage.opened <= 2 * 101
+
+    run(main)
+
+
+def test_a_node_catches_up_with_any_number_of_changes_by_any_release() -> None:
+    async def main() -> None:
+        storage = bench().storage
+        writer, reader = Users(Slow(storage)), Users(storage)
+
+        async def names() -> list[str]:
+            return [(await reader.identify(uid, uid, None, "n")).entity for uid in range(1, 51)]
+
+        assert not any(await names())
+        async with trio.open_nursery() as nursery:
+            for uid in range(1, 51):
+                nursery.start_soon(ask, writer, "create", f"users/u{uid}", {"uid": uid})
+        assert await names() == [f"u{uid}" for uid in range(1, 51)]
+        for uid in range(3, 51):
+            await ask(writer, "delete", f"users/u{uid}")
+        assert await names() == ["u1", "u2"] + [""] * 48
+        await storage.commit({"user/u1": None, "changed": b""})  # as release 0.2.0 does
+        await ask(writer, "update", "users/u2", {"uid": 3})
+        assert await names() == ["", "", "u2"] + [""] * 47
 
     run(main)
