@@ -6,7 +6,6 @@ has signed it, so it is good for nothing but the inlet (`inlet.py`), which knows
 
 import base64
 import datetime
-import os
 import ssl
 import time
 import zlib
@@ -17,7 +16,7 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from aspenfs import errors
+from aspenfs import errors, linux
 from aspenfs.events.hooks.recording import Delivery, Outcome
 from aspenfs.limits import KIB, PEER_HANDSHAKE_S
 from aspenfs.runtime.control import protocol as control_protocol
@@ -122,7 +121,12 @@ def _context(ticket: Ticket) -> ssl.SSLContext:
     if not ticket.authorities:
         raise errors.InvalidArgument("without a CA the context would trust anybody")
     context = credentials.client_context(ca.load_certificates(ticket.authorities))
-    with open(os.memfd_create("ticket"), "wb", buffering=0) as file:  # OpenSSL wants a file; no disk gets it
-        file.write(ticket.identity)
-        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")
+    load_identity(context, ticket.identity)
     return context
+
+
+def load_identity(context: ssl.SSLContext, pem: bytes) -> None:
+    """Loads a certificate and its key. OpenSSL wants a file; no disk gets it. ssl.SSLError."""
+    with open(linux.memfd_create("identity"), "wb", buffering=0) as file:
+        file.write(pem)
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")

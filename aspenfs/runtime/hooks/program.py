@@ -7,7 +7,6 @@ import os
 import pwd
 import socket
 import subprocess
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -17,6 +16,7 @@ import trio
 from aspenfs import errors
 from aspenfs.events.hooks.recording import OUTPUT_BYTES_MAX, Delivery, Outcome
 from aspenfs.runtime.hooks import host_file, warden
+from aspenfs.runtime.machine import descendants
 
 PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _READ_PAUSE_S: Final = 0.002  # a program that floods its output must not occupy the loop
@@ -63,7 +63,7 @@ async def run(
                 " ".join(map(str, account.groups)),
             )
             process = await trio.lowlevel.open_process(
-                [sys.executable, "-I", "-S", warden.__file__, *map(str, terms), *command],
+                [*descendants.python_command(warden.__name__), *map(str, terms), *command],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                 cwd="/", env=environment, pass_fds=[other_end.fileno()], start_new_session=True,
             )  # fmt: skip

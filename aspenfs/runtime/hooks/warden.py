@@ -1,9 +1,10 @@
-"""The process between the daemon and the program of a hook. It imports nothing of aspenfs, to start quickly.
+"""The process between the daemon and the program of a hook. It imports little, to start quickly.
 
-    warden.py LINE TIMEOUT_S UID GID GROUPS PROGRAM [ARGUMENT...]
+    warden LINE TIMEOUT_S UID GID GROUPS PROGRAM [ARGUMENT...]
 
-It ends the program's process group when the program exits, when the time is over, and when the socket LINE
-ends. So a killed or stopped daemon leaves no program behind. It writes the error to LINE, or "ok".
+It ends the program's process group when the program exits. When the time is over or the socket LINE ends, it
+also ends the descendants that have left that group. So a killed or stopped daemon leaves no program behind.
+It writes the error to LINE, or "ok".
 """
 
 import os
@@ -12,6 +13,10 @@ import signal
 import subprocess
 import sys
 from contextlib import suppress
+from functools import partial
+
+from aspenfs import linux
+from aspenfs.runtime.machine import descendants
 
 GRACE_S = 2.0  # between SIGTERM and SIGKILL
 OK = "ok"
@@ -21,28 +26,41 @@ def _watch(line: int, timeout_s: float, uid: int, gid: int, groups: list[int], c
     with suppress(OSError), open("/proc/self/oom_score_adj", "w") as score:
         score.write("0")  # the daemon's protection is not for its hooks
     switches = os.geteuid() == 0
+    descendants.adopt()
     try:
         child = subprocess.Popen(
             command, process_group=0, umask=0o022, user=uid if switches else None,
             group=gid if switches else None, extra_groups=groups if switches else None,
+            preexec_fn=partial(descendants.die_with_parent, os.getpid()),
         )  # fmt: skip
     except OSError as error:
         return f"cannot start {command[0]}: {error.strerror}"
+    signal.signal(signal.SIGCHLD, lambda *_: _reap_orphans(child.pid))
     try:
-        waiting, ended = select.poll(), os.pidfd_open(child.pid)
+        _reap_orphans(child.pid)
+        waiting, ended = select.poll(), linux.pidfd_open(child.pid)
         waiting.register(ended, select.POLLIN)
         waiting.register(line, select.POLLIN)
-        in_time = bool(waiting.poll(timeout_s * 1000))
-        _signal(child.pid, signal.SIGTERM)
-        waiting.unregister(line)
-        waiting.poll(GRACE_S * 1000)
+        ready = dict(waiting.poll(timeout_s * 1000))
+        if ended in ready:
+            _signal(child.pid, signal.SIGTERM)
+        else:
+            descendants.end(GRACE_S)
     finally:
         _signal(child.pid, signal.SIGKILL)  # not reaped yet, so the number of the group is still its own
         child.kill()  # in case it has left the group
     code = child.wait()
-    if not in_time:
+    if not ready:
         return f"ended after the timeout of {timeout_s:g} s"
     return OK if not code else f"exit code {code}" if code > 0 else f"ended by signal {-code}"
+
+
+def _reap_orphans(program: int) -> None:
+    """A program that waits for an orphan to vanish would otherwise find its zombie for ever."""
+    peek = os.WEXITED | os.WNOHANG | os.WNOWAIT
+    with suppress(ChildProcessError):
+        while (ended := os.waitid(os.P_ALL, 0, peek)) is not None and ended.si_pid != program:
+            os.waitpid(ended.si_pid, os.WNOHANG)
 
 
 def _signal(group: int, number: int) -> None:

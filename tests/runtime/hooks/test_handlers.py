@@ -50,6 +50,25 @@ def test_what_a_program_leaves_in_its_group_is_killed() -> None:
     assert wait_for(lambda: not alive(left), 30)
 
 
+def test_a_program_that_is_interrupted_leaves_no_process_in_another_session(tmp_path: Path) -> None:
+    script = f"cd {tmp_path}; (setsid sleep 100 & echo $! > new); mv new pid; sleep 100"
+    account = program.account_for("/bin/sh", pwd.getpwuid(os.geteuid()).pw_name)
+    delivery = Delivery("h", Event("kv.write", "kv/a", {}, 7), 1, 1, "series")
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(program.run, ["/bin/sh", "-c", script], account, 100, "/m", delivery)
+            assert await trio.to_thread.run_sync(wait_for, (tmp_path / "pid").exists, 60)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main)
+    assert wait_for(lambda: not alive(int((tmp_path / "pid").read_text())), 30)
+
+
+def test_an_orphan_of_a_program_vanishes_when_it_ends() -> None:
+    assert not run("/bin/sh", "-c", "p=$(true & echo $!); while kill -0 $p; do sleep 0.01; done").error
+
+
 def test_a_host_file_that_others_can_write_allows_nothing(tmp_path: Path) -> None:
     path = tmp_path / "hooks.toml"
     assert not host_file.load(str(path)).programs
