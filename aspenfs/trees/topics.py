@@ -43,7 +43,7 @@ def _essential() -> Sequence[bytes]:
     """Consumers must be able to drain a topic, and deleting messages may begin with a lower limit."""
     from aspenfs.events.topics import rows
 
-    return rows.CLOCK, rows.NODE, rows.TOPIC, rows.GROUP
+    return rows.CLOCK, rows.NODE, rows.TOPIC, rows.GROUP, rows.NOTES
 
 
 def _control(resources: Resources, tree: TopicsTree) -> Mapping[str, Command]:

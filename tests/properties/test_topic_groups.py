@@ -41,7 +41,10 @@ class Consumers(RuleBasedStateMachine):
     @rule(ms=st.sampled_from([0, 60, TIMEOUT_MS]))
     def wait(self, ms: int) -> None:
         self.now_ms += ms
+        _, held = rows.unpack_notes(rows.pack_notes(self.group))
         self.group = rows.unpack_group(rows.pack_group(self.group))
+        for index, lane in enumerate(self.group.lanes):
+            lane.held = held.get((index, lane.token), 0)
         self.group.advance(self.now_ms, [0, 0, 0])
         for place in self.group.exhausted():
             assert self.group.bury(place) == self.group.settings.max_deliveries
@@ -54,6 +57,8 @@ class Consumers(RuleBasedStateMachine):
         if group.is_partitioned:
             known = [number for number, one in group.members.items() if one.name == name]
             member = known[0] if known and not restarts else group.join(name, self.now_ms)
+            self.wait(0)  # a restart may have exhausted a message
+            group = self.group
             group.heartbeat(member, self.now_ms)
             group.release(member)
             found = [
@@ -61,6 +66,7 @@ class Consumers(RuleBasedStateMachine):
                 for at, lane in enumerate(group.lanes)
                 if lane.owner == member and not lane.due_ms and lane.next < len(KEYS[at])
             ]
+            group.hold(member, found)
         else:
             leased = group.lease(2, self.now_ms, lambda lane, at: ((key, 1) for key in KEYS[lane][at:]))
             found = [one for one, _ in leased]

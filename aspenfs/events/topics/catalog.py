@@ -72,6 +72,14 @@ class Catalog:
         dead = self.find(model.dead_topic(topic, group)) if state.redriven else None
         return state, rows.lanes(found, state, dead)
 
+    def gap(self, topic: str, group: str) -> int:
+        """Counts the messages that retention took from a group since that was last reported to a consumer."""
+        state, spans = self.group(topic, group)
+        if not (missed := state.missed([span.first for span in spans])):
+            return 0
+        notes = self.store.get(rows.notes_key(rows.group_key(spans[0].topic_id, group)))
+        return max(0, missed - rows.unpack_notes(notes.value if notes else None)[0])
+
     def read(self, topic: str, partition: int, offset: int, limit: int = 1) -> list[Stored]:
         """A `page` of messages from `offset` on, or from the oldest if retention has removed that one."""
         spans = rows.spans(self.topic(topic))

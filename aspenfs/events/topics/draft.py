@@ -74,6 +74,9 @@ class Draft:
         found: bytes | Group | None = self._row(key)
         if isinstance(found, bytes):
             found = self._rows[key] = rows.unpack_group(found)
+            found.reported, held = rows.unpack_notes(self.get(rows.notes_key(key)))
+            for index, lane in enumerate(found.lanes):
+                lane.held = held.get((index, lane.token), 0)
         return found
 
     def keys(self, prefix: bytes) -> list[bytes]:
@@ -132,6 +135,9 @@ class Draft:
     def transaction(self) -> tuple[list[Compare], list[Operation]]:
         self._note_tokens()
         operations = [put(rows.CLOCK, rows.pack(self.now_ms, self._token))]
+        for key, value in list(self._rows.items()):
+            if key.startswith(rows.GROUP):
+                self.set(rows.notes_key(key), rows.pack_notes(value) if isinstance(value, Group) else None)
         for key, value in self._rows.items():
             if isinstance(value, Topic):
                 value = rows.pack_topic(value)

@@ -2,7 +2,7 @@
 
 A group reads *lanes*: one for each partition of its topic, and a last one for the dead letters that were
 redriven. In a competing group each message is leased by itself. In a partitioned group each lane has one
-owner, which reads it without changing the state and acknowledges in order.
+owner, which acknowledges in order.
 
 Not here: messages and rows. `Keys` is all that a group sees of the messages.
 """
@@ -48,6 +48,7 @@ class Lane:
     token: int = 0
     failures: int = 0  # of the message at `next`
     due_ms: int = 0  # it is not delivered earlier
+    held: int = 0  # the owner has received the messages below this offset, under `token`
 
 
 class Pending(NamedTuple):
@@ -94,6 +95,7 @@ class Group:
     turn: int = 0  # the lane that the next new message is taken from
     members: dict[int, Member] = field(default_factory=dict)
     pending: dict[tuple[int, int], Pending] = field(default_factory=dict)  # by (lane, offset)
+    reported: int = 0  # the part of `skipped` that was reported to a consumer
 
     @property
     def is_partitioned(self) -> bool:
@@ -109,6 +111,10 @@ class Group:
     def _new_token(self) -> int:
         self.token += 1
         return self.token
+
+    def _fence(self, lane: Lane) -> None:
+        """Ends the deliveries of a lane: their ids are refused from now on."""
+        lane.token, lane.held = self._new_token(), 0
 
     # --- time and retention ---
 
@@ -128,7 +134,16 @@ class Group:
                 self.skipped += 1
             elif 0 < one.due_ms <= now_ms:
                 self.pending[place] = Pending(one.key, one.deliveries)
-        self.leave(*(number for number, member in self.members.items() if member.deadline_ms <= now_ms))
+        silent = [number for number, member in self.members.items() if member.deadline_ms <= now_ms]
+        for number in silent:
+            self._fail_held(number)
+        self.leave(*silent)
+
+    def missed(self, firsts: Sequence[int]) -> int:
+        """Counts the messages that retention took from the group, also if `advance` has not run yet."""
+        unread = sum(max(0, first - lane.next) for lane, first in zip(self.lanes, firsts, strict=True))
+        waiting = sum(offset < firsts[lane] and not one.token for (lane, offset), one in self.pending.items())
+        return self.skipped + unread + waiting
 
     def due_ms(self, firsts: Sequence[int]) -> int:
         """When `advance` or `exhausted` next has something to do."""
@@ -153,6 +168,7 @@ class Group:
             raise errors.Overloaded(f"a group has at most {MEMBERS_MAX} members")
         number = self._new_token()
         if former is not None:
+            self._fail_held(former)
             del self.members[former]
             for lane in self.lanes:
                 if lane.target == former:
@@ -175,6 +191,19 @@ class Group:
         if [self.members.pop(number) for number in numbers if number in self.members]:
             self._rebalance()
 
+    def hold(self, number: int, lasts: Iterable[Receipt]) -> None:
+        """Records what a member works on: in each lane of `lasts`, the messages up to that one."""
+        ends = {(one.lane, one.token): one.offset + 1 for one in lasts}
+        for index, lane in enumerate(self.lanes):
+            if lane.owner == number:
+                lane.held = ends.get((index, lane.token), 0)
+
+    def _fail_held(self, number: int) -> None:
+        """Counts a failure for the first message that a dead member held in each lane."""
+        for index, lane in enumerate(self.lanes):
+            if lane.owner == number and lane.held > lane.next:
+                self.nack(Receipt(index, lane.next, lane.token), 0)
+
     def owed(self, number: int) -> list[Lane]:
         """The lanes that a member still owns although they are assigned to another."""
         return [lane for lane in self.lanes if lane.owner == number != lane.target]
@@ -182,7 +211,8 @@ class Group:
     def release(self, number: int) -> None:
         """The member works on no message now, so its lanes can move without two working on one."""
         for lane in self.owed(number):
-            lane.owner, lane.token = lane.target, self._new_token()
+            lane.owner = lane.target
+            self._fence(lane)
 
     def _rebalance(self) -> None:
         self.generation += 1
@@ -190,7 +220,8 @@ class Group:
         for lane, target in zip(self.lanes, [*targets, targets[0]], strict=True):
             lane.target = target
             if lane.owner not in self.members:
-                lane.owner, lane.token = target, self._new_token()
+                lane.owner = target
+                self._fence(lane)
 
     # --- leases of a competing group ---
 
@@ -305,7 +336,8 @@ class Group:
             self.pending[place] = self.pending[place]._replace(token=0, due_ms=due_ms)
             return True
         lane = self.lanes[receipt.lane]
-        lane.failures, lane.due_ms, lane.token = lane.failures + 1, due_ms, self._new_token()
+        lane.failures, lane.due_ms = lane.failures + 1, due_ms
+        self._fence(lane)
         if 0 < self.settings.max_deliveries <= lane.failures:
             self.pending[place] = Pending(0, lane.failures)
             lane.next, lane.failures, lane.due_ms = lane.next + 1, 0, 0
@@ -321,6 +353,17 @@ class Group:
         else:
             self.pending[place] = self.pending[place]._replace(due_ms=now_ms + self.settings.timeout_ms)
         return True
+
+    def seek(self, number: int, offset: int) -> None:
+        """Makes `offset` the next message of a lane, and ends the lane's deliveries, delays and failures."""
+        lane = self.lanes[number]
+        lane.next, lane.failures, lane.due_ms = offset, 0, 0
+        self._fence(lane)
+        self.pending = {
+            place: one
+            for place, one in self.pending.items()
+            if place[0] != number or (place[1] < offset and self._is_exhausted(one))
+        }
 
     # --- dead letters ---
 

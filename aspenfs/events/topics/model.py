@@ -29,6 +29,7 @@ DELAY_MS_MAX: Final = 7 * 86_400_000  # of timeouts and delays
 NUMBER_MAX: Final = (1 << 62) - 1
 DEAD_SUFFIX: Final = ".dead"
 COMPETING, PARTITIONED = "competing", "partitioned"
+START, END = "start", "end"  # where a group can be moved, besides an offset
 
 assert BATCH_BYTES_MAX + 128 * KIB < TXN_BYTES_MAX
 assert PARTITIONS_MAX + BATCH_BYTES_MAX // SEGMENT_BYTES + 12 <= TXN_OPS_MAX

@@ -48,7 +48,8 @@ def delete(draft: Draft, name: str) -> None:
     topic = _topic(draft, name)
     draft.set(rows.topic_key(name), None)
     draft.set(rows.DELETED + pack_u64(topic.id), topic)
-    draft.drop(rows.group_key(topic.id), prefix_end(rows.group_key(topic.id)))
+    for prefix in (rows.group_key(topic.id), rows.notes_key(rows.group_key(topic.id))):
+        draft.drop(prefix, prefix_end(prefix))
 
 
 def publish(
@@ -139,6 +140,10 @@ def heartbeat(draft: Draft, topic: str, name: str, member: int) -> int:
     return group.generation
 
 
+def hold(draft: Draft, topic: str, name: str, member: int, lasts: Sequence[Any]) -> None:
+    _group(draft, topic, name)[0].hold(member, map(Receipt._make, lasts))
+
+
 def release(draft: Draft, topic: str, name: str, member: int) -> None:
     _group(draft, topic, name)[0].release(member)
 
@@ -225,8 +230,37 @@ def redrive(draft: Draft, topic: str, name: str) -> int:
     return group.redrive(dead.partitions[0].first, dead.partitions[0].end) if dead else 0
 
 
+def seek(draft: Draft, topic: str, name: str, to: int | str, partition: int | None) -> list[Any]:
+    """Moves the group; for each partition its number, and the committed offset before and after."""
+    group, (*spans, _) = _group(draft, topic, name)
+    if partition is not None:
+        if partition >= len(spans):
+            raise errors.NotFound(f"topic {topic} has the partitions 0 to {len(spans) - 1}")
+        spans = [spans[partition]]
+    if isinstance(to, int):
+        if len(spans) > 1:
+            raise errors.InvalidArgument(f"each partition of {topic} has its own offsets: name a partition")
+        if not spans[0].first <= to <= spans[0].end:
+            raise errors.InvalidArgument(
+                f"partition {spans[0].partition} of {topic} begins at offset {spans[0].first} "
+                f"and ends at {spans[0].end}: name an offset in that range"
+            )
+    former, moves = group.committed(), []
+    for span in spans:
+        offset = to if isinstance(to, int) else span.first if to == model.START else span.end
+        group.seek(span.partition, offset)
+        moves.append((span.partition, former[span.partition], offset))
+    return moves
+
+
+def report_gap(draft: Draft, topic: str, name: str) -> int:
+    group, _ = _group(draft, topic, name)
+    count, group.reported = max(0, group.skipped - group.reported), group.skipped
+    return count
+
+
 _ALL: Final[Sequence[Callable[..., Any]]] = (
     create, configure, delete, publish, create_group, configure_group, delete_group, join, heartbeat, release,
-    leave, lease, give_back, decide, tend, redrive, retention.trim, retention.sweep,
+    hold, leave, lease, give_back, decide, tend, redrive, seek, report_gap, retention.trim, retention.sweep,
 )  # fmt: skip
 BY_NAME: Final = {function.__name__: function for function in _ALL}

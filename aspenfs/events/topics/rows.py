@@ -20,6 +20,7 @@ CLOCK: Final = b"q/c"  # log time, last token; every transaction of the sequence
 TOPIC: Final = b"q/t"  # name
 DELETED: Final = b"q/x"  # topic id: a deleted topic whose messages are still to be removed
 GROUP: Final = b"q/g"  # topic id, name
+NOTES: Final = b"q/s"  # topic id, name: the fields of a group that release 0.2.0 would not accept in its row
 SEGMENT: Final = b"q/m"  # topic id, partition, offset of the last message
 PRODUCER: Final = b"q/p"  # day of log time, topic id, name
 NODE: Final = b"q/n"  # node id: the results of its last envelope
@@ -56,6 +57,11 @@ def topic_key(name: str) -> bytes:
 
 def group_key(topic_id: int, name: str = "") -> bytes:
     return GROUP + pack_u64(topic_id) + _name(name)
+
+
+def notes_key(group: bytes) -> bytes:
+    """Takes a key, or a prefix of keys, from `group_key`."""
+    return NOTES + group.removeprefix(GROUP)
 
 
 def segment_key(topic_id: int, partition: int, last: int) -> bytes:
@@ -119,6 +125,22 @@ def unpack_group(value: bytes) -> Group:
         )
 
     return _decoded(value, make)
+
+
+def pack_notes(group: Group) -> bytes | None:
+    """None: the group needs no such row."""
+    held = [(at, one.token, one.held) for at, one in enumerate(group.lanes) if one.held > one.next]
+    return pack(group.reported, held) if group.reported or group.is_partitioned else None
+
+
+def unpack_notes(value: bytes | None) -> tuple[int, dict[tuple[int, int], int]]:
+    """Returns `Group.reported`, and `Lane.held` by lane and token.
+
+    A leader with release 0.2.0 changes a group without its notes, so an entry holds only with its token.
+    """
+    if value is None:
+        return 0, {}
+    return _decoded(value, lambda reported, held: (reported, {(at, token): end for at, token, end in held}))
 
 
 def digests(upload: bytes) -> list[bytes]:

@@ -69,6 +69,14 @@ class LogTime:
         self._state, self._clock = state, clock
         self._ahead_ms = -(clock.monotonic_ns() // 1_000_000)
         self._written_ms = 0
+        self._ticked_ms = -self._ahead_ms
+
+    def tick(self, *, has_leader: bool) -> None:
+        """Takes the time since the last call off log time if there is no leader to renew leases with."""
+        boot_ms = self._clock.monotonic_ns() // 1_000_000
+        if not has_leader:
+            self._ahead_ms -= boot_ms - self._ticked_ms
+        self._ticked_ms = boot_ms
 
     def written_ms(self) -> int:
         row = self._state.get(rows.CLOCK)

@@ -6,6 +6,7 @@ returns. Not here: who may call (`Settings.allows`, for the view), what a reques
 
 import re
 from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from aspenfs import errors
@@ -89,6 +90,19 @@ class Topics(Catalog):
     async def delete_group(self, topic: str, group: str) -> None:
         await self._ask_group("delete_group", topic, group)
         await self.store.barrier()
+
+    async def seek(self, topic: str, group: str, to: int | str, partition: int | None = None) -> Any:
+        """Moves a group to an offset, START or END, in one partition or in all. Running deliveries end.
+
+        Returns {partition, from, to} for each partition that was moved.
+        """
+        if to not in (model.START, model.END):
+            check_number(f"a position other than {model.START} and {model.END}", to)
+        if partition is not None:
+            check_number("partition", partition)
+        moves = await self._ask_group("seek", topic, group, to, partition)
+        await self.store.barrier()
+        return [dict(zip(("partition", "from", "to"), move, strict=True)) for move in moves]
 
     # --- publishing ---
 
@@ -240,11 +254,26 @@ class Topics(Catalog):
         if found := self._owned(state, lanes, member, limit):
             # A node alone shows messages before they are durable.
             await self.store.committed(self.store.revision)
+            self._hold(topic, group, member, found)
             return found
         return None if await self._wait(topic, group, deadline_ns) else []
 
+    def _hold(self, topic: str, group: str, member: int, found: Sequence[Delivery]) -> None:
+        """Records what a member has received, so that its death counts as a failure of those messages.
+
+        The member does not wait for this commit, which precedes that of its verdict. If the request fails,
+        one delivery is not counted.
+        """
+        lasts = {one.id.partition("-")[0]: one.id for one in found}
+        request = "hold", topic, group, member, list(map(_receipt, lasts.values()))
+        with suppress(errors.Overloaded):
+            self.courier.post(request, 24 * len(lasts), lambda _: None)
+
     def _owned(self, state: Group, spans: Sequence[rows.Span], member: int, limit: int) -> list[Delivery]:
-        """From the lanes with the oldest messages first, so that none starves."""
+        """From the lanes with the oldest messages first, so that none starves.
+
+        A message that has failed comes alone, so that it and no other is blamed if the member dies.
+        """
         heads = [
             (head.log_ms, head.offset, index)
             for index, lane in enumerate(state.lanes)
@@ -255,11 +284,13 @@ class Topics(Catalog):
         size = 0
         for _, offset, index in sorted(heads)[:limit]:
             lane = state.lanes[index]
+            if lane.failures and found:
+                break
             for message in page(rows.messages(self.store, spans[index], offset), limit - len(found)):
                 failures = lane.failures if message.offset == lane.next else 0
                 found.append(_delivery(Receipt(index, message.offset, lane.token), failures + 1, message))
                 size += model.weight(message)
-                if size > model.BATCH_BYTES_MAX:
+                if failures or size > model.BATCH_BYTES_MAX:
                     return found
         return found
 
@@ -334,6 +365,15 @@ class Topics(Catalog):
         receipts = list(map(_receipt, ids))
         taken = await self._ask_group("decide", topic, group, verdict, receipts, delay_ms, size=24 * len(ids))
         return [one for one, is_taken in zip(ids, taken, strict=True) if not is_taken]
+
+    async def report_gap(self, topic: str, group: str) -> int:
+        """Returns `gap`, which the caller must pass on to its consumer: no other caller gets it."""
+        if self.gap(topic, group):
+            with suppress(errors.NotSupported):  # by a leader with release 0.2.0; a later one reports the gap
+                count = int(await self._ask_group("report_gap", topic, group))
+                await self.store.barrier()
+                return count
+        return 0
 
     async def redrive(self, topic: str, group: str) -> int:
         """Delivers the group's dead letters to it again, and to no other group; their number."""

@@ -55,6 +55,7 @@ class Upkeep:
         """Sends the requests that are due; whether more may be due at once."""
         topics, store = self._topics, self._store
         leads = topics.host.leader() == store.node_id
+        topics.sequencer.time.tick(has_leader=bool(topics.host.leader()))
         now_ms = topics.sequencer.time.now_ms(leads=leads)
         if not leads:
             self._due_ms = None

@@ -7,6 +7,7 @@ parameters, and messages on the wire.
 import heapq
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 import trio
@@ -20,7 +21,7 @@ from aspenfs.runtime.control.command import Call, Command
 
 _PLAIN: Final = (
     "create", "configure", "delete", "create_group", "configure_group", "delete_group", "upload", "join",
-    "heartbeat", "leave", "ack", "nack", "extend", "redrive",
+    "heartbeat", "leave", "ack", "nack", "extend", "redrive", "seek",
 )  # fmt: skip
 _WAIT_MS_MAX: Final = 60_000
 
@@ -113,10 +114,18 @@ class _Methods:
 
     async def receive(
         self, call: Call, topic: str, group: str, limit: int = 1, wait_ms: int = 0, member: int = 0
-    ) -> None:
+    ) -> Any:
         check_number("wait_ms", wait_ms, 0, _WAIT_MS_MAX)
         for one in await self._topics.receive(topic, group, limit, wait_ms / 1000, member):
             await call.item({"id": one.id, "attempt": one.attempt, "token": one.token, **_wire(one.message)})
+        with suppress(errors.NotFound):  # it was deleted meanwhile, which the next request reports
+            if gap := self._topics.gap(topic, group):
+                return {"gap": gap}
+        return None
+
+    async def report_gap(self, topic: str, group: str) -> int:
+        await self._store.barrier()
+        return await self._topics.report_gap(topic, group)
 
     async def download(self, call: Call, upload: bytes) -> None:
         if type(upload) is not bytes or len(upload) != 16:
@@ -147,6 +156,7 @@ def topic_commands(topics: Topics) -> Mapping[str, Command]:
         "topic.publish": _command(methods.publish)._replace(
             ordered=True, shortcut=methods.start_publish, shortcut_keeps_order=True
         ),
+        "topic.report_gap": _command(methods.report_gap),
         "topic.download": _command(methods.download),
         "topic.read": _command(methods.read, lasting=True),
         "topic.receive": _command(methods.receive, lasting=True),
