@@ -1,7 +1,7 @@
 """`aspen topic`: the commands, their help, and their tables.
 
-Not here: messages on standard input and output (`topic_messages.py`), the workers of a group
-(`topic_workers.py`), shared options (`topic_options.py`).
+Not here: standard input (`topic_input.py`), requests and standard output (`topic_messages.py`), the workers
+of a group (`topic_workers.py`), shared options (`topic_options.py`).
 """
 
 import os
@@ -10,12 +10,13 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from aspenfs.cli import output, topic_messages, topic_workers
+from aspenfs.cli import output, topic_input, topic_messages, topic_workers
 from aspenfs.cli import topic_options as options
 from aspenfs.cli.client import Answer
 from aspenfs.cli.kv import json_option
 from aspenfs.cli.output import Failure, failures, print_json
 from aspenfs.cli.table import aligned, print_table
+from aspenfs.cli.topic_input import Record
 from aspenfs.cli.topic_messages import Link
 from aspenfs.events.topics import model
 
@@ -134,47 +135,42 @@ def show(settings: "Settings", name: str, as_json: bool) -> None:
 @click.argument("texts", metavar="[MESSAGE]...", nargs=-1)
 @click.option("--file", type=click.File("rb"), help="One message, of up to 64 MiB; - is standard input.")
 @click.option("-0", "--null", is_flag=True, help="Records on standard input end in NUL, not in a newline.")
+@click.option("--text", "is_text", is_flag=True,
+              help="Drop carriage returns, byte order marks and blank lines of the input.")  # fmt: skip
 @click.option("--key", default="", help="Messages with the same key keep their order.")
 @click.option("--key-separator", "separator", default="", help="Each record is a key, this, and the payload.")
 @click.option(
     "--header", "pairs", multiple=True, metavar="NAME=VALUE", help="Of each message; several times."
 )
 @click.option("--producer", metavar="NAME", help="Skip the messages that this producer has published before.")
-@click.option(
-    "--sequence", type=click.IntRange(0), metavar="N", help="The producer's number of the first. Default: 0."
-)
+@click.option("--sequence", type=options.Number(1 << 63), metavar="N",
+              help="The producer's number of the first. Default: 0.")  # fmt: skip
 @json_option
 @click.pass_obj
 def publish(settings: "Settings", name: str, texts: tuple[str, ...], file: IO[bytes] | None, null: bool,
             key: str, separator: str, pairs: tuple[str, ...], producer: str | None, sequence: int | None,
-            as_json: bool) -> None:  # fmt: skip
+            is_text: bool, as_json: bool) -> None:  # fmt: skip
     """Publish each MESSAGE, a file, or each line of standard input.
+
+    A line loses only its newline, unless the input is UTF-16 or --text is given.
 
     The messages are committed when the command ends. With --producer, an interrupted command can be run again
     on the same input: no message is published twice.
     """
-    _exclusive({"MESSAGE": texts, "--file": file is not None, "--null": null})
+    _exclusive({"MESSAGE": texts, "--file": file is not None, "--null": null, "--text": is_text})
     _exclusive({"--key": key, "--key-separator": separator})
     _needs("--producer", producer, {"--sequence": sequence is not None})
     if not all("=" in pair for pair in pairs):
         raise click.UsageError("--header takes NAME=VALUE")
     headers = {pair.partition("=")[0]: os.fsencode(pair.partition("=")[2]) for pair in pairs}
     identity, done, skipped = os.fsencode(producer) if producer else os.urandom(16), 0, 0
-
-    def message(record: bytes) -> model.Message:
-        if not separator:
-            return model.Message(record, os.fsencode(key), headers)
-        own_key, found, payload = record.partition(os.fsencode(separator))
-        if not found:
-            raise Failure(f"no {separator!r} ends the key of this record: {output.shown(record, limit=60)}")
-        return model.Message(payload, own_key, headers)
-
+    form = topic_input.Form(os.fsencode(key), os.fsencode(separator), headers)
     try:
         with failures(), settings.client() as client:
             link = Link(client, name)
             link.call("show")  # a wrong name is reported before any input is read
-            for records in _input(texts, file, null):
-                for batch in model.batches(map(message, records)):
+            for records in _input(texts, file, null=null, is_text=is_text, has_keys=bool(separator)):
+                for batch in model.batches(form.messages(records)):
                     answer = link.publish(batch, identity, (sequence or 0) + done)
                     done, skipped = done + len(batch), skipped + answer["repeated"]
                     for index, place in enumerate(answer["places"] if as_json else ()):
@@ -193,14 +189,16 @@ def publish(settings: "Settings", name: str, texts: tuple[str, ...], file: IO[by
         )
 
 
-def _input(texts: Sequence[str], file: IO[bytes] | None, null: bool) -> Iterable[list[bytes]]:
+def _input(
+    texts: Sequence[str], file: IO[bytes] | None, *, null: bool, is_text: bool, has_keys: bool
+) -> Iterable[list[Record]]:
     if file is not None:
-        return [[file.read(model.PAYLOAD_BYTES_MAX + 1)]]
+        return [[Record(file.read(model.PAYLOAD_BYTES_MAX + 1), "message", 1)]]
     if texts:
-        return [list(map(os.fsencode, texts))]
+        return [[Record(os.fsencode(text), "message", number) for number, text in enumerate(texts, 1)]]
     if os.isatty(0):
         topic_messages.note("each line is a message; end with Ctrl-D")
-    return topic_messages.records(0, b"\0" if null else b"\n")
+    return topic_input.null_ended(0) if null else topic_input.lines(0, is_text=is_text, has_keys=has_keys)
 
 
 def _exclusive(chosen: dict[str, object]) -> None:
@@ -228,10 +226,8 @@ def _needs(needed: str, present: object, chosen: dict[str, object]) -> None:
 )
 @click.option("-f", "--follow", is_flag=True, help="Wait for new messages, for ever.")
 @click.option("-n", "--count", type=click.IntRange(1), metavar="N", help="End after so many messages.")
-@click.option(
-    "--partition", type=click.IntRange(0), metavar="N", help="Without a group: only this partition."
-)
-@click.option("--offset", type=click.IntRange(0), metavar="N", help="Without a group: begin here.")
+@click.option("--partition", type=options.NUMBER, metavar="N", help="Without a group: only this partition.")
+@click.option("--offset", type=options.NUMBER, metavar="N", help="Without a group: begin here.")
 @click.option("--from-end", is_flag=True, help="Without a group: begin with the next new message.")
 @options.forms
 @options.of_topic
@@ -241,10 +237,15 @@ def consume(settings: "Settings", name: str, group: str | None, command: str | N
     """Print messages, or run a command for each.
 
     Without --group it reads the topic and changes nothing. With --group a message is acknowledged once it is
-    printed, or once COMMAND has ended with 0; without --follow it ends when the group has no lag.
+    printed, or once COMMAND has ended with 0; without --follow it ends when the group has no lag. Messages
+    that retention removed first are reported on standard error.
+
+    With --follow it outlasts outages and restarts of the daemon, however long. Without, it gives up when one
+    lasts longer than `aspen --timeout`.
 
     COMMAND gets the payload on standard input, and ASPEN_TOPIC, ASPEN_GROUP, ASPEN_PARTITION, ASPEN_OFFSET,
     ASPEN_KEY, ASPEN_ATTEMPT, ASPEN_TOKEN and ASPEN_HEADER_<NAME>. SIGTERM lets running commands finish.
+    When the consumer ends or is killed, every process that its commands have started is ended too.
     """
     if command is not None and not command.strip():
         raise click.UsageError("--exec is empty, and would acknowledge every message")
@@ -329,7 +330,7 @@ def redrive(settings: "Settings", name: str, group: str, as_json: bool) -> None:
 
 @topic.group("group")
 def group_() -> None:
-    """One group of consumers: create, set, delete."""
+    """One group of consumers: create, set, seek, delete."""
 
 
 @group_.command("create")
@@ -351,6 +352,26 @@ def set_group(settings: "Settings", name: str, group: str, as_json: bool, **chos
     if not options.given(chosen):
         raise click.UsageError("give at least one setting")
     _change(settings, as_json, "configure_group", topic=name, group=group, **chosen)
+
+
+@group_.command("seek")
+@click.option("--to-start", is_flag=True, help="To the oldest message that the topic has.")
+@click.option("--to-end", is_flag=True, help="Past the newest message.")
+@click.option("--offset", type=options.NUMBER, metavar="N", help="The offset of the next message to deliver.")
+@click.option("--partition", type=options.NUMBER, metavar="N", help="Only this partition. Default: all.")
+@options.of_group
+def seek_group(settings: "Settings", name: str, group: str, as_json: bool, to_start: bool, to_end: bool,
+               offset: int | None, partition: int | None) -> None:  # fmt: skip
+    """Move a group's offset, to skip messages or to get them again.
+
+    Consumers may go on running. What they hold of a moved partition can no longer be acknowledged.
+    `aspen topic lag` shows the offsets.
+    """
+    if to_start + to_end + (offset is not None) != 1:
+        raise click.UsageError("give one of --to-start, --to-end and --offset")
+    to = model.START if to_start else model.END if to_end else offset
+    moves = _call(settings, "seek", topic=name, group=group, to=to, **options.given({"partition": partition}))
+    _table(moves.result, "partition from to", as_json)
 
 
 @group_.command("delete")

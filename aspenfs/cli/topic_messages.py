@@ -1,6 +1,5 @@
-"""Messages for `aspen topic`: from standard input to the daemon, and from the daemon to standard output."""
+"""Messages for `aspen topic`: to the daemon, and from the daemon to standard output."""
 
-import codecs
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -12,21 +11,26 @@ from aspenfs import errors
 from aspenfs.cli import output
 from aspenfs.cli.client import Answer, Client
 from aspenfs.events.topics import model
-from aspenfs.limits import CHUNK_BYTES_MAX, MIB
+from aspenfs.limits import CHUNK_BYTES_MAX
 
 Received = dict[str, Any]  # a message as the control socket has it
-PASSING: Final = (errors.NoQuorum, errors.OutcomeUnknown, errors.Unreachable, errors.Closed)
+PASSING: Final = (
+    errors.NoQuorum, errors.OutcomeUnknown, errors.NotLeader, errors.PeerUnreachable, errors.Unreachable,
+    errors.Closed, errors.Overloaded, errors.Unavailable, errors.BucketUnavailable,
+)  # fmt: skip
 _PAUSE_S: Final = 0.5
 
 
 class Link:
     """Repeats a request while the cluster has no leader or the daemon restarts, until the client's timeout.
 
-    As long as `waits` returns true, there is no timeout. A daemon that never answered is not waited for.
+    As long as `waits` returns true, there is no timeout. A daemon that never answered is not waited for,
+    unless it `has_answered` on another connection.
     """
 
-    def __init__(self, client: Client, topic: str, waits: Callable[[], bool] = bool) -> None:
-        self._client, self.topic, self._waits = client, topic, waits
+    def __init__(self, client: Client, topic: str, waits: Callable[[], bool] = bool, *,
+                 has_answered: bool = False) -> None:  # fmt: skip
+        self._client, self.topic, self._waits, self._has_answered = client, topic, waits, has_answered
         self.wait_ms = int(min(1000, client.timeout_s * 500))  # for messages, in one request
 
     def call(self, method: str, **params: Any) -> Answer:
@@ -38,7 +42,8 @@ class Link:
             try:
                 return self._client.call(f"topic.{method}", **params)
             except PASSING as error:
-                if not self._client.greeting or (time.monotonic() > deadline and not self._waits()):
+                is_known = self._has_answered or self._client.greeting
+                if not is_known or (time.monotonic() > deadline and not self._waits()):
                     raise
                 if not is_reported:
                     note(f"{error}; trying again")
@@ -85,38 +90,26 @@ class Link:
             limit = min(left, model.BATCH_MESSAGES_MAX)
             found = self.call("read", offsets=offsets, limit=limit, wait_ms=wait_ms, id=shown["id"]).result
             if not found and not follow:
+                for partition, (at, end) in enumerate(zip(offsets, ends, strict=True)):
+                    if at is not None:
+                        _note_removed(partition, at, end)
                 return
             for message in found:
                 partition, offset = message["partition"], message["offset"]
                 if offset != offsets[partition]:
-                    note(f"partition {partition}: retention removed {offsets[partition]} to {offset - 1}")
+                    _note_removed(partition, offsets[partition], offset)
                 offsets[partition] = offset + 1
                 yield message
             left -= len(found)
             output.flush()
 
 
+def _note_removed(partition: int, first: int, end: int) -> None:
+    note(f"partition {partition}: retention removed {first} to {end - 1}")
+
+
 def note(text: str) -> None:
     click.echo(f"aspen: {text}", err=True)
-
-
-def records(descriptor: int, end: bytes) -> Iterator[list[bytes]]:
-    """The records of a stream, as many at a time as have arrived. The last one needs no `end`."""
-    rest, is_first = bytearray(), True
-    while data := os.read(descriptor, MIB):
-        if is_first and end == b"\n" and data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-            advice = "convert it with `iconv -f utf-16 -t utf-8`, or publish it whole with --file"
-            raise output.Failure("the input is UTF-16, whose lines do not end in one byte", advice=advice)
-        is_first = False
-        rest += data
-        if end in data:
-            *whole, last = bytes(rest).split(end)
-            rest = bytearray(last)
-            yield whole
-        if len(rest) > model.PAYLOAD_BYTES_MAX:
-            raise model.too_large()
-    if rest:
-        yield [bytes(rest)]
 
 
 def printer(*, as_json: bool, null: bool, raw: bool) -> Callable[[Link, Received], None]:

@@ -9,6 +9,7 @@ from typing import Any, Final
 import click
 
 from aspenfs.cli.kv import json_option
+from aspenfs.events.topics.model import NUMBER_MAX
 
 Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 
@@ -23,7 +24,9 @@ class Amount(click.ParamType[int]):
         found = re.fullmatch("([0-9]{1,18}) ?([A-Za-z]*)", str(value))
         if found is None or (found[2] not in self._units and value != "0"):
             self.fail(f"{value!r} is not a {self.name} like {self._examples}", param, ctx)
-        return int(found[1]) * self._units.get(found[2], 0)
+        if (amount := int(found[1]) * self._units.get(found[2], 0)) > NUMBER_MAX:
+            self.fail(f"{value!r} is too large; 0 stands for no limit", param, ctx)
+        return amount
 
     def shown(self, amount: int) -> str:
         """Exactly, in the largest unit."""
@@ -34,6 +37,19 @@ class Amount(click.ParamType[int]):
         )
 
 
+class Number(click.ParamType[int]):
+    """A number from 0 on. Unlike click's ranges, it keeps its upper bound out of the help."""
+
+    name = "number"
+
+    def __init__(self, most: int) -> None:
+        self._range = click.IntRange(0, most)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        return int(self._range.convert(value, param, ctx))
+
+
+NUMBER: Final = Number(NUMBER_MAX)
 TIME: Final = Amount(
     "time", {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}, "500ms, 30s, 5m, 12h or 7d"
 )
@@ -84,7 +100,7 @@ of_group: Final = _all(
 )
 topic_settings: Final = _all(
     click.option("--max-age", "max_age_ms", type=TIME, help="Remove older messages: 7d, say. 0: never."),
-    click.option("--max-messages", type=click.IntRange(0), metavar="N", help="Keep N in each partition."),
+    click.option("--max-messages", type=NUMBER, metavar="N", help="Keep N in each partition."),
     click.option("--max-bytes", type=SIZE, help="Keep so much payload in each partition, such as 500M."),
     click.option("--publisher", "publishers", multiple=True, metavar="WHO", callback=_users,
                  help="Who may publish through the mount: a user, @group or '*'; several times. '': nobody."),
@@ -94,7 +110,7 @@ topic_settings: Final = _all(
 group_settings: Final = _all(
     click.option("--timeout", "timeout_ms", type=TIME,
                  help="How long a silent consumer keeps its messages or partitions.  [new groups: 30s]"),
-    click.option("--max-deliveries", type=click.IntRange(0), metavar="N",
+    click.option("--max-deliveries", type=NUMBER, metavar="N",
                  help="Failed deliveries that make a dead letter. 0: no limit.  [new groups: 5]"),
 )  # fmt: skip
 forms: Final = _all(

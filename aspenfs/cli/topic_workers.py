@@ -2,23 +2,23 @@
 
 Each worker is a thread with its own connection, and a member if the group is partitioned. The main thread
 renews their leases and sessions, so a timeout bounds how long a dead worker holds a message, and not how
-long a living one may take.
+long a living one may take. Commands run below a warden (`topic_warden.py`).
 """
 
 import os
 import re
 import signal
-import subprocess
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.cli import output
 from aspenfs.cli.client import Client
-from aspenfs.cli.topic_messages import Link, Received, note
+from aspenfs.cli.topic_messages import PASSING, Link, Received, note
+from aspenfs.cli.topic_warden import Warden
 from aspenfs.events.topics import model
 
 WORKERS_MAX: Final = 64  # half of the connections of the control socket
@@ -48,14 +48,17 @@ def work(job: Job, workers: int, name: str | None, connect: Callable[[], Client]
         stop.set()
         signal.signal(number, signal.SIG_DFL)
 
-    with connect() as client, ThreadPoolExecutor(workers) as threads:
-        link = Link(client, job.topic)
+    with connect() as client, ExitStack() as stack:
+        link = Link(client, job.topic, lambda: job.follow)
         if job.group not in link.call("show").result["groups"]:
             with suppress(errors.AlreadyExists):
                 link.call("create_group", group=job.group)
         (group,) = link.call("groups", group=job.group).items
         names = [f"{name}.{number + 1}" for number in range(workers)] if workers > 1 else [name]
-        pool = [_Worker(job, one if group["mode"] == model.PARTITIONED else "", stop) for one in names]
+        warden = stack.enter_context(closing(Warden(stop.set))) if job.command else None
+        threads = stack.enter_context(ThreadPoolExecutor(workers))
+        has_members = group["mode"] == model.PARTITIONED
+        pool = [_Worker(job, one if has_members else "", stop, warden) for one in names]
         signal.signal(signal.SIGTERM, finish)
         signal.signal(signal.SIGINT, finish)
         runs = [threads.submit(worker.run, connect) for worker in pool]
@@ -70,9 +73,9 @@ def work(job: Job, workers: int, name: str | None, connect: Callable[[], Client]
 
 
 class _Worker:
-    def __init__(self, job: Job, name: str, stop: threading.Event) -> None:
+    def __init__(self, job: Job, name: str, stop: threading.Event, warden: Warden | None = None) -> None:
         """`name`: as a member; empty in a competing group."""
-        self._job, self._name, self._stop = job, name, stop
+        self._job, self._name, self._stop, self._warden = job, name, stop, warden
         self._member = 0
         self._held: list[str] = []  # ids; replaced, never changed, because the main thread reads it
 
@@ -88,8 +91,13 @@ class _Worker:
     def run(self, connect: Callable[[], Client]) -> None:
         job = self._job
         with connect() as client:
+            link = Link(client, job.topic, lambda: job.follow and not self._stop.is_set(), has_answered=True)
             try:
-                self._consume(Link(client, job.topic, lambda: job.follow and not self._stop.is_set()))
+                self._consume(link)
+            except PASSING:
+                if self._held or not self._stop.is_set():  # else it was to end, and owes no verdict
+                    self._stop.set()
+                    raise
             except BaseException:
                 self._stop.set()
                 raise
@@ -110,6 +118,7 @@ class _Worker:
                 self._held = []
                 left -= len(messages)
             elif not job.follow and not link.call("groups", group=job.group).items[0]["lag"]:
+                self._note_gap(link)
                 return
             wait_ms = link.wait_ms if job.follow else 0 if messages else link.wait_ms // 4
 
@@ -118,7 +127,7 @@ class _Worker:
         if self._name and not self._member:
             self._member = link.call("join", group=group, name=self._name).result
         try:
-            return link.call("receive", group=group, limit=limit, wait_ms=wait_ms, member=self._member).items
+            answer = link.call("receive", group=group, limit=limit, wait_ms=wait_ms, member=self._member)
         except errors.Stale:
             self._member = 0
             if self._name in link.call("groups", group=group).items[0]["members"]:
@@ -127,15 +136,27 @@ class _Worker:
                 ) from None
             note(f"the session of {self._name} has ended; joining again")
             return []
+        if answer.result:
+            self._note_gap(link)
+        return answer.items
+
+    def _note_gap(self, link: Link) -> None:
+        topic, group = self._job[:2]
+        with suppress(errors.NotSupported):  # by a daemon with release 0.2.0
+            if count := link.call("report_gap", group=group).result:
+                note(
+                    f"gap: retention removed {count} of the messages of {topic} before group {group} had "
+                    "handled them; `aspen topic set` keeps more"
+                )
 
     def _handle(self, link: Link, messages: list[Received]) -> None:
         job, first, status = self._job, messages[0], 0
-        if job.command is None:
+        if job.command is None or self._warden is None:
             for message in messages:
                 job.show(link, message)
             output.flush()
         elif (payload := link.payload(first)) is not None:
-            status = _execute(job.command, payload, _environment(job, first))
+            status = self._warden.run(job.command, payload, _environment(job, first))
         if not status:
             if link.call("ack", group=job.group, ids=self._held).result:
                 note(f"{link.place(first)}: the acknowledgement was refused; it may be delivered again")
@@ -156,11 +177,3 @@ def _environment(job: Job, message: Received) -> dict[bytes, bytes]:
     values |= {"header_" + re.sub(r"\W", "_", name): value for name, value in message["headers"].items()}
     own = {f"ASPEN_{name.upper()}".encode(): value.replace(b"\0", b"\\0") for name, value in values.items()}
     return {name: value for name, value in os.environb.items() if not name.startswith(b"ASPEN_HEADER_")} | own
-
-
-def _execute(command: str, payload: bytes, environment: dict[bytes, bytes]) -> int:
-    # Not a pipe: if this process were killed, the command would take a part of the payload for the whole.
-    with os.fdopen(os.memfd_create("payload"), "w+b") as file:
-        file.write(payload)
-        file.seek(0)
-        return subprocess.run(["/bin/sh", "-c", command], stdin=file, env=environment, check=False).returncode

@@ -1,9 +1,8 @@
 """`aspen topic` against a daemon that has no leader, or whose retention is faster than the reader."""
 
 import threading
-from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from click.testing import CliRunner, Result
@@ -11,7 +10,6 @@ from click.testing import CliRunner, Result
 from aspenfs import errors
 from aspenfs.cli import topic, topic_messages, topic_workers
 from aspenfs.cli.aspen import aspen
-from aspenfs.events.topics.model import PAYLOAD_BYTES_MAX
 from aspenfs.runtime.control.command import Call
 from tests.runtime.controlled import Daemon, short_directory
 
@@ -52,19 +50,11 @@ def test_a_reader_reports_what_retention_has_removed_and_goes_on() -> None:
     assert result.stderr == "aspen: partition 0: retention removed 0 to 2\naspen: t/0/3: removed\n"
 
 
-def test_a_line_without_an_end_is_not_read_beyond_the_limit(tmp_path: Path) -> None:
-    with open(tmp_path / "input", "w+b", buffering=0) as file:
-        size = file.truncate(2 * PAYLOAD_BYTES_MAX)
-        with pytest.raises(errors.TooLarge):
-            next(topic_messages.records(file.fileno(), b"\n"))
-        assert file.tell() < size
-
-
 def test_a_terminal_gets_a_hint_how_to_end_the_input(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(topic, "os", Mock(isatty=lambda _: True))
-    topic._input([], None, null=False)
+    topic._input([], None, null=False, is_text=False, has_keys=False)
     assert "end with Ctrl-D" in capsys.readouterr().err
 
 
@@ -75,3 +65,15 @@ def test_a_member_sends_heartbeats_and_its_fencing_does_not_stop_those_of_others
     client = Mock(call=Mock(side_effect=errors.Stale))
     worker.renew(client)
     client.call.assert_called_once_with("topic.heartbeat", topic="t", group="g", member=7)
+
+
+def test_a_reader_reports_that_retention_has_removed_everything() -> None:
+    result, _ = run("consume t --offset 2", SHOWN, [])
+    assert (result.exit_code, result.stderr) == (0, "aspen: partition 0: retention removed 2 to 4\n")
+
+
+def test_a_follower_waits_beyond_its_timeout_also_for_a_daemon_that_only_others_have_met() -> None:
+    outage = [errors.Unreachable("gone"), errors.NotLeader("none"), errors.Unavailable("no copy")]
+    client = Mock(timeout_s=-1, greeting={}, call=Mock(side_effect=[*outage, "answer"]))
+    with patch.object(topic_messages, "_PAUSE_S", 0):
+        assert topic_messages.Link(client, "t", lambda: True, has_answered=True).call("receive") == "answer"

@@ -14,7 +14,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.cli.client import Client
 from tests.mount.commanding import expect
-from tests.mount.mounting import BIN, Mount, wait_for
+from tests.mount.mounting import BIN, Mount, alive, wait_for
 
 pytestmark = pytest.mark.mount
 
@@ -114,6 +114,37 @@ def test_sigterm_lets_the_running_command_finish(desk: Desk, tmp_path: Path) -> 
     assert desk.group()["lag"] == 0
 
 
+def test_a_killed_consumer_leaves_no_process_and_its_message_has_failed(desk: Desk, tmp_path: Path) -> None:
+    desk.client.call("topic.create_group", topic="t", group="g", mode="partitioned", max_deliveries=2)
+    desk.client.call("topic.publish", topic="t", messages=[{"payload": b"poison"}])
+    for attempt, killer in enumerate([":", "kill -9 $PPID"], 1):
+        pids = tmp_path / str(attempt)
+        script = f"cd {tmp_path}; (setsid sleep 100 & echo $! $$ > new); mv new $ASPEN_ATTEMPT; {killer}"
+        script += "; sleep 100"
+        with desk.start("consume t -g g --name w --exec", script) as worker:
+            assert wait_for(pids.exists, 60)
+            if attempt == 1:
+                worker.kill()
+            assert worker.wait(60) == -9
+        assert wait_for(lambda pids=pids: not any(alive(int(pid)) for pid in pids.read_text().split()), 60)
+    desk.client.call("topic.join", topic="t", group="g", name="w")
+    assert wait_for(lambda: desk.group()["dead"] == 1, 60)
+
+
+def test_a_consumer_learns_of_a_gap_and_a_moved_group_gets_messages_again(desk: Desk) -> None:
+    call = partial(desk.client.call, topic="t")
+    call("topic.create_group", group="g")
+    call("topic.publish", messages=[{"payload": b"%d" % number, "key": b"k"} for number in range(5)])
+    call("topic.configure", max_messages=1)
+    assert wait_for(lambda: call("topic.show").result["messages"] == 1, 60)
+    with desk.start("consume t -g g --exec", "cat; sleep 100 & echo \" $!\"") as worker:
+        out, err = worker.communicate(timeout=60)
+    assert (out.split()[0], alive(int(out.split()[1]))) == (b"4", False)
+    assert err.count(b"retention removed 4 ") == 1
+    assert desk.run("group seek t g --to-start").split() == b"PARTITION FROM TO 0 0 0 1 5 4".split()
+    assert desk.group()["lag"] == 1
+
+
 def test_settings_are_shown_and_retention_follows_them(desk: Desk) -> None:
     desk.run("publish t --key k 1 2 3")
     desk.run("set t --max-messages 1 --max-age 48h --max-bytes 2M --publisher root --consumer @7")
@@ -127,7 +158,7 @@ def test_settings_are_shown_and_retention_follows_them(desk: Desk) -> None:
 def test_mistakes_are_refused_with_the_next_step(desk: Desk) -> None:
     assert b"aspen topic create" in desk.run("publish other x", code=1)
     assert b"letters, digits" in desk.run("create a/b", code=1)
-    assert b"iconv" in desk.run("publish t", stdin="a\n".encode("utf-16"), code=1)
+    assert b"line 3: no '='" in desk.run("publish t --key-separator =", stdin=b"a=1\n\nb\n", code=1)
     assert b"7d" in desk.run("set t --max-age 7", code=2)
     assert b"--group" in desk.run("consume t --exec cat", code=2)
 
@@ -140,6 +171,7 @@ def test_parameter_of_a_wrong_type_is_no_failure_of_the_daemon(desk: Desk) -> No
         "publish": {"messages": [{"payload": b""}], "producer": b"p", "sequence": 0},
         "upload": {"data": b"x", "upload": b"", "offset": 0},
         "read": {"offsets": [0, 0], "limit": 1, "wait_ms": 0},
+        "seek": {**group, "to": "end"},
         "join": {**group, "name": "m"},
         "receive": {**group, "limit": 1, "wait_ms": 0, "member": 1},
         "nack": {**group, "ids": [], "delay_ms": 0},

@@ -1,0 +1,140 @@
+"""The process between `aspen topic consume --exec` and its commands, which ends them with the consumer.
+
+A killed consumer cannot end its commands, and they would run beside those of its successor. So a *warden*
+starts them, adopts their orphans, and ends them all when its socket to the consumer ends. The commands are in
+the consumer's process group and keep its terminal; the warden has a group of its own, and so survives a
+signal to that group. This file imports little, so that the warden starts quickly.
+"""
+
+import marshal
+import os
+import select
+import signal
+import socket
+import struct
+import subprocess
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import BinaryIO, Final, NoReturn
+
+from aspenfs import linux
+from aspenfs.runtime.machine import descendants
+
+_GRACE_S: Final = 2.0  # between SIGTERM and SIGKILL, for what finished commands have left running
+_CANNOT_EXECUTE: Final = 126  # as a shell reports it
+
+
+class Warden:
+    """The consumer's end. `stop` is called when a command has sent SIGTERM or SIGINT to its parent."""
+
+    def __init__(self, stop: Callable[[], object]) -> None:
+        self._stop, self._inherited = stop, descendants.find()  # a shell may have left children to us
+        descendants.adopt()
+        self._line, other_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with other_end:
+            group = os.getpgrp()  # 0: its leader is outside this pid namespace, so it cannot be joined
+            self._process = subprocess.Popen(
+                [*descendants.python_command(__name__), str(group)],
+                stdin=other_end,
+                process_group=0 if group else None,
+            )
+
+    def close(self) -> None:
+        """Returns when no process of any command is left."""
+        self._line.close()
+        if self._process.wait():
+            descendants.end(spared=self._inherited)
+
+    def run(self, command: str, payload: bytes, environment: Mapping[bytes, bytes]) -> int:
+        """Runs a shell command, in any thread; its exit code, or the negative number of a signal."""
+        reading, writing = os.pipe()
+        with open(reading, "rb") as answer:
+            with (
+                open(writing, "wb"),
+                _in_memory(marshal.dumps((command, dict(environment)))) as order,
+                _in_memory(payload) as stdin,  # from a pipe, a part of the payload could pass for the whole
+                suppress(ConnectionError),
+            ):
+                files = struct.pack("3i", order.fileno(), stdin.fileno(), writing)
+                rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, files
+                self._line.sendmsg([b"r"], [rights], socket.MSG_NOSIGNAL)
+            words = answer.read().split()
+        if not words:
+            self._follow_into_death()
+        if int(words[1]):
+            self._stop()
+        return int(words[0])
+
+    def _follow_into_death(self) -> NoReturn:
+        """Ends the commands and the consumer: what kills the parent of a command kills its consumer."""
+        code = self._process.wait()
+        descendants.end(spared=self._inherited)
+        os.write(2, b"aspen: the process that starts the commands has died; ending them and the consumer\n")
+        if code < 0:
+            os.kill(os.getpid(), -code)
+        os._exit(1)
+
+
+def _in_memory(content: bytes) -> BinaryIO:
+    file = os.fdopen(linux.memfd_create("aspen"), "w+b")
+    file.write(content)
+    file.seek(0)
+    return file
+
+
+def _start(order: int, stdin: int, group: int) -> int:
+    """Starts the command that the file `order` holds; its pid. OSError."""
+    with open(order, "rb") as file, open(stdin, "rb"):
+        command, environment = marshal.loads(file.read())
+        return os.posix_spawn(
+            "/bin/sh",
+            ["/bin/sh", "-c", command],
+            environment,
+            file_actions=[(os.POSIX_SPAWN_DUP2, stdin, 0)],
+            setsigdef=(signal.SIGPIPE, signal.SIGXFSZ),  # Python ignores them
+            **({"setpgroup": group} if group else {}),
+        )
+
+
+def _serve(line: socket.socket, group: int) -> bool:
+    """Runs commands until the consumer is gone; whether one is still running."""
+    running: dict[int, int] = {}  # the pipe for its answer, by pid
+    received: set[int] = set()
+    woken, waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    signal.set_wakeup_fd(waker, warn_on_full_buffer=False)
+    for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda number, _: received.add(number))
+
+    def answer(pipe: int, code: int) -> None:
+        with suppress(OSError), open(pipe, "wb") as file:
+            file.write(b"%d %d" % (code, bool(received - {signal.SIGCHLD})))
+
+    while True:
+        ready, _, _ = select.select([line, woken], [], [])
+        if woken in ready:
+            os.read(woken, 4096)
+        for pid, code in descendants.reap().items():
+            if pid in running:
+                answer(running.pop(pid), code)
+        if line in ready:
+            _, files, _, _ = socket.recv_fds(line, 1, 3)
+            if not files:
+                return bool(running)
+            for file in files:
+                os.set_inheritable(file, False)
+            try:
+                running[_start(files[0], files[1], group)] = files[2]
+            except OSError:
+                answer(files[2], _CANNOT_EXECUTE)
+
+
+def main() -> None:
+    descendants.adopt()
+    grace_s = 0.0
+    try:
+        if not _serve(socket.socket(fileno=0), int(sys.argv[1])):
+            grace_s = _GRACE_S
+    finally:
+        descendants.end(grace_s)
+        descendants.reap()
