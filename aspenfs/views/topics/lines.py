@@ -4,13 +4,15 @@ The write(2) that brings a line's newline commits it or fails. close(2) commits 
 errors, and a writer that is killed in the middle of a line closes its files too.
 """
 
+import codecs
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import groupby
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.events.topics import model
+from aspenfs.events.topics import model, text
 from aspenfs.events.topics.service import Topics
 from aspenfs.limits import MIB
 from aspenfs.vfs.tree import OpenFile
@@ -30,6 +32,8 @@ class Lines(OpenFile):
     def __init__(self, topics: Topics, place: Place, budget: Budget, pid: int) -> None:
         self._topics, self._place, self._pid = topics, place, pid
         self._unfinished = budget.new_buffer()
+        self._may_be_marked = place.kind is not Kind.PUBLISH  # whose lines may begin with any bytes
+        self._recoder: text.Recoder | None = None
 
     async def read(self, offset: int, size: int) -> bytes:
         return b""
@@ -40,13 +44,25 @@ class Lines(OpenFile):
         self._unfinished.check()
         is_whole = not self._unfinished and data.endswith(b"\n")
         try:
-            if lines := self._split(data):
+            if lines := self._split(self._recoded(data)):
                 await (self._decide(lines) if self._place.group else self._publish(lines))
         except errors.AspenError as error:
             if not is_whole:  # the rest of a line would pass for a line
                 self._unfinished.refuse(error)
             raise
         return len(data)
+
+    def _recoded(self, data: bytes) -> bytes:
+        """Turns the bytes into UTF-8 if the first write began with the mark of UTF-16 or UTF-32."""
+        if self._may_be_marked and (codec := text.marked_encoding(data)):
+            self._recoder = text.Recoder(codec)
+        self._may_be_marked = False
+        if self._recoder is None:
+            return data
+        data, is_valid = self._recoder.recode(data)
+        if not is_valid:
+            raise errors.InvalidArgument("the text begins as UTF-16 or UTF-32, but is damaged")
+        return data
 
     def _split(self, data: bytes) -> list[bytes]:
         *lines, rest = parts = data.split(b"\n")
@@ -60,9 +76,7 @@ class Lines(OpenFile):
 
     async def _publish(self, lines: Sequence[bytes]) -> None:
         is_keyed = self._place.kind is Kind.PUBLISH_KEYED
-        if is_keyed and not all(0 < line.find(b"\t") <= model.KEY_BYTES_MAX for line in lines):
-            raise errors.InvalidArgument("each line is a key, a tab and the payload")
-        for batch in model.batches(_keyed(line) if is_keyed else model.Message(line) for line in lines):
+        for batch in model.batches(_keyed(lines) if is_keyed else map(model.Message, lines)):
             self._place.find(self._topics)
             await self._topics.publish(self._place.topic, batch)
 
@@ -82,7 +96,7 @@ class Lines(OpenFile):
             raise errors.Stale(f"the lease {refused[0]} has ended")
 
     def _verdict(self, line: bytes) -> tuple[str, int]:
-        found = _VERDICT.fullmatch(line.strip())
+        found = _VERDICT.fullmatch(line.removeprefix(codecs.BOM_UTF8).strip())
         if found is None or (found[2] and self._place.kind is not Kind.NACK):
             raise errors.InvalidArgument("each line is the id of a delivery; nack takes seconds after it")
         return found[1].decode(), round(float(found[2] or 0) * 1000)
@@ -96,6 +110,10 @@ class Lines(OpenFile):
         self._unfinished.resize(0)
 
 
-def _keyed(line: bytes) -> model.Message:
-    key, _, payload = line.partition(b"\t")
-    return model.Message(payload, key)
+def _keyed(lines: Sequence[bytes]) -> list[model.Message]:
+    """Blank lines are skipped."""
+    with suppress(ValueError):
+        pairs = [pair for line in lines if (pair := text.keyed(line, b"\t"))]
+        if all(0 < len(key) <= model.KEY_BYTES_MAX for key, _ in pairs):
+            return [model.Message(payload, key) for key, payload in pairs]
+    raise errors.InvalidArgument("each line is a key, a tab and the payload")

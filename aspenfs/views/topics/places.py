@@ -27,10 +27,12 @@ class Kind(Enum):
     GROUPS = auto()
     GROUP = auto()
     NEXT = auto()
+    RECEIVE = auto()
     ACK = auto()
     NACK = auto()
     EXTEND = auto()
     LAG = auto()
+    SKIPPED = auto()
 
 
 class Access(NamedTuple):
@@ -44,10 +46,12 @@ class Access(NamedTuple):
 ACCESS: Final[Mapping[Kind, Access]] = {
     **dict.fromkeys((Kind.ROOT, Kind.GROUPS), Access(S_IFDIR | 0o755)),
     **dict.fromkeys((Kind.TOPIC, Kind.PARTITION, Kind.GROUP), Access(S_IFDIR | 0o555)),
-    **dict.fromkeys((Kind.INFO, Kind.LAG), Access(S_IFREG | 0o444)),
+    **dict.fromkeys((Kind.INFO, Kind.LAG, Kind.SKIPPED), Access(S_IFREG | 0o444)),
     **dict.fromkeys((Kind.TMP, Kind.NEW), Access(S_IFDIR | 0o755, 0o1022, "publish")),
     **dict.fromkeys((Kind.PUBLISH, Kind.PUBLISH_KEYED), Access(S_IFREG | 0o200, 0o022, "publish")),
-    **dict.fromkeys((Kind.STREAM, Kind.MESSAGE, Kind.NEXT), Access(S_IFREG | 0o400, 0o044, "consume")),
+    **dict.fromkeys(
+        (Kind.STREAM, Kind.MESSAGE, Kind.NEXT, Kind.RECEIVE), Access(S_IFREG | 0o400, 0o044, "consume")
+    ),
     **dict.fromkeys((Kind.ACK, Kind.NACK, Kind.EXTEND), Access(S_IFREG | 0o200, 0o022, "consume")),
     Kind.DRAFT: Access(S_IFREG | 0o600, 0, "publish"),
 }
@@ -61,12 +65,13 @@ FIXED: Final = {
     Kind.TOPIC: _by_name(
         Kind.INFO, Kind.PUBLISH, Kind.PUBLISH_KEYED, Kind.TMP, Kind.NEW, Kind.STREAM, Kind.GROUPS
     ),
-    Kind.GROUP: _by_name(Kind.INFO, Kind.NEXT, Kind.ACK, Kind.NACK, Kind.EXTEND, Kind.LAG),
+    Kind.GROUP: _by_name(Kind.INFO, Kind.NEXT, Kind.ACK, Kind.NACK, Kind.EXTEND, Kind.LAG, Kind.SKIPPED),
 }
 
 
 class Place(NamedTuple):
-    """`number`: the offset of a message, the serial of a draft, the process that looks at a stream."""
+    """`number`: the offset of a message, the serial of a draft, the process that looks at a stream, the
+    milliseconds that `receive` waits."""
 
     kind: Kind
     topic: str = ""

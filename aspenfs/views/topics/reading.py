@@ -1,6 +1,8 @@
 """Files that show a fixed text, a stored message, or the next message of a group."""
 
+import base64
 import contextlib
+import json
 import math
 from typing import Final
 
@@ -11,6 +13,7 @@ from aspenfs.events.topics.ports import Chunks
 from aspenfs.events.topics.service import Topics
 from aspenfs.kv.watch import Signal
 from aspenfs.limits import CHUNK_BYTES_MAX
+from aspenfs.seams import Clock
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.views.topics.places import Place
 
@@ -67,7 +70,11 @@ class Next(OpenFile):
         self._delivery: Delivery | None = None
         self._leasing: Signal | None = None
         self._failure: Exception | None = None
-        self._position = 0
+        self._head, self._position = b"", 0
+
+    async def _head_of(self, delivery: Delivery) -> bytes:
+        """Returns the lines before the payload."""
+        return f"{delivery.id}\n".encode()
 
     def _can_lease(self) -> bool:
         self._place.find(self._topics)
@@ -78,7 +85,8 @@ class Next(OpenFile):
         try:
             found = await self._topics.receive(self._place.topic, self._place.group)
             self._place.find(self._topics)
-            self._delivery = found[0] if found else None
+            if found:
+                self._head, self._delivery = await self._head_of(found[0]), found[0]
         except Exception as error:  # the reader raises it
             self._failure = error
         finally:
@@ -106,9 +114,57 @@ class Next(OpenFile):
 
     async def read(self, offset: int, size: int) -> bytes:
         assert self._delivery is not None
-        head = f"{self._delivery.id}\n".encode()
-        data = head[self._position : self._position + size]
+        data = self._head[self._position : self._position + size]
         payload = Payload(self._topics, self._chunks, self._delivery.message)
-        data += await payload.read(max(self._position - len(head), 0), size - len(data))
+        data += await payload.read(max(self._position - len(self._head), 0), size - len(data))
         self._position += len(data)
         return data
+
+
+class Receive(Next):
+    """As `Next`, with a line of JSON after the id. It is empty if no message comes in time.
+
+    A lease that was requested in time is awaited, or it would reach nobody and count as a failed delivery.
+    """
+
+    def __init__(self, topics: Topics, chunks: Chunks, place: Place, clock: Clock) -> None:
+        super().__init__(topics, chunks, place)
+        self._clock, self._deadline_ns = clock, clock.monotonic_ns() + place.number * 1_000_000
+        self._is_empty = False
+
+    async def _head_of(self, delivery: Delivery) -> bytes:
+        message, gap = delivery.message, 0
+        with contextlib.suppress(errors.ClusterError):  # a later delivery reports it
+            gap = await self._topics.report_gap(self._place.topic, self._place.group)
+        facts = {
+            "attempt": delivery.attempt, "token": delivery.token, "partition": message.partition,
+            "offset": message.offset, "time_ns": message.time_ns, "size": message.size, "gap": gap,
+            **_json_bytes("key", message.key),
+            "headers": [{"name": name, **_json_bytes("value", one)} for name, one in message.headers.items()],
+        }  # fmt: skip
+        return f"{delivery.id}\n{json.dumps(facts)}\n".encode()
+
+    def _left_s(self) -> float:
+        return max(0, self._deadline_ns - self._clock.monotonic_ns()) / 1e9
+
+    async def prepare_read(self) -> bool:
+        if self._is_empty or await super().prepare_read():
+            return True
+        self._is_empty = self._leasing is None and not self._left_s()
+        return self._is_empty
+
+    async def wait_readable(self) -> None:
+        while not await self.prepare_read():
+            timeout_s = min(self._left_s(), _RETRY_S if self._can_lease() else math.inf)
+            await self._topics.changed(self._place.topic, timeout_s, self._place.group)
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return b"" if self._is_empty else await super().read(offset, size)
+
+
+def _json_bytes(name: str, data: bytes) -> dict[str, str]:
+    """Returns the fields that `aspen topic consume --json` has for these bytes."""
+    try:
+        return {name: data.decode()}
+    except UnicodeDecodeError:
+        return {name: base64.b64encode(data).decode(), f"{name}_encoding": "base64"}

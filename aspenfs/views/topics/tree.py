@@ -21,11 +21,13 @@ from aspenfs.views.forge.counted import CountedChunks
 from aspenfs.views.topics.drafts import Budget, DraftFile, Drafts
 from aspenfs.views.topics.lines import Lines
 from aspenfs.views.topics.places import ACCESS, FIXED, ROOT_INO, Inodes, Kind, Place
-from aspenfs.views.topics.reading import Next, Payload, Text
+from aspenfs.views.topics.reading import Next, Payload, Receive, Text
 from aspenfs.views.topics.stream import Streams
 
 LISTED_MESSAGES_MAX: Final = 1_000
 _NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,17}")
+_RECEIVE: Final = re.compile(rb"receive(?:-(0|[1-9][0-9]?))?")  # with the seconds to wait
+_RECEIVE_S, _RECEIVE_S_MAX = 1, 60
 _RENAME_NOREPLACE: Final = 1
 
 
@@ -60,6 +62,9 @@ class TopicsTree(Tree):
                 return above._replace(kind=Kind.PARTITION, partition=int(name))
             case Kind.PARTITION if _NUMBER.fullmatch(name):
                 return above._replace(kind=Kind.MESSAGE, number=int(name))
+            case Kind.GROUP if found := _RECEIVE.fullmatch(name):
+                if (wait_s := int(found[1] or _RECEIVE_S)) <= _RECEIVE_S_MAX:
+                    return above._replace(kind=Kind.RECEIVE, number=wait_s * 1000)
             case Kind.TMP:
                 return above._replace(kind=Kind.DRAFT, number=self._drafts.named(above.topic_id, name).serial)
         raise errors.NotFound(name)
@@ -82,7 +87,7 @@ class TopicsTree(Tree):
                 owner, size, time_ns = draft.owner, len(draft.buffer), draft.written_ns
             case Kind.STREAM:
                 size = self._streams.size(place)
-            case Kind.INFO | Kind.LAG:
+            case Kind.INFO | Kind.LAG | Kind.SKIPPED:
                 size = len(self._text(place))
         return Attr(self._inodes.ino(place), mode, 1, *owner, 0, size, -(-size // 512), *(time_ns,) * 3)
 
@@ -97,7 +102,8 @@ class TopicsTree(Tree):
         facts = (
             topics.describe_group(place.topic, place.group) if place.group else topics.describe(place.topic)
         )
-        return json.dumps(facts["lag"] if place.kind is Kind.LAG else facts).encode() + b"\n"
+        shown = facts if place.kind is Kind.INFO else facts[place.kind.name.lower()]
+        return json.dumps(shown).encode() + b"\n"
 
     async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
         return self._attr(self._below(self._inodes.place(parent), name, caller.pid if caller else 0))
@@ -164,7 +170,7 @@ class TopicsTree(Tree):
         if flags & (os.O_ACCMODE | os.O_TRUNC):
             _check_writable(place)
         match place.kind:
-            case Kind.INFO | Kind.LAG:
+            case Kind.INFO | Kind.LAG | Kind.SKIPPED:
                 return Text(self._text(place))
             case Kind.MESSAGE:
                 payload = Payload(self.topics, self._chunks, self._message(place))
@@ -173,6 +179,8 @@ class TopicsTree(Tree):
                 return payload
             case Kind.NEXT:
                 return Next(self.topics, self._chunks, place)
+            case Kind.RECEIVE:
+                return Receive(self.topics, self._chunks, place, self._resources.clock)
             case Kind.STREAM:
                 return self._streams.open(place)
             case Kind.DRAFT:
