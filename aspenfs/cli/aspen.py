@@ -139,7 +139,22 @@ def aspen(ctx: click.Context, state_dir: str | None, timeout_s: float) -> None:
     ctx.obj = Settings(state_dir or None, timeout_s)
 
 
+def _on_broken_pipe(number: int, frame: object) -> None:
+    """Ends the program if the pipe is its output. For a socket the write raises an error instead."""
+    import select
+
+    outputs = select.poll()
+    for descriptor in (1, 2):
+        outputs.register(descriptor, 0)
+    if any(events & (select.POLLERR | select.POLLHUP) for _, events in outputs.poll(0)):
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+        os.kill(os.getpid(), signal.SIGPIPE)
+
+
 def main() -> None:
     """Entry point. Ends by SIGPIPE like any other tool when the reader of its output is gone."""
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
-    aspen(prog_name="aspen")
+    signal.signal(signal.SIGPIPE, _on_broken_pipe)
+    try:
+        aspen(prog_name="aspen")
+    finally:
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # no handler runs during the last flush
