@@ -16,6 +16,7 @@ from aspenfs.runtime.encoding.refusals import COPIED, EXPIRED, OLD_COPY, OUTDATE
 from aspenfs.runtime.membership.members import Member, Members
 from aspenfs.runtime.peers.incarnations import Refused
 from aspenfs.runtime.peers.network import PeerNetwork
+from aspenfs.runtime.peers.settings import host_name
 from aspenfs.runtime.state.quarantine import Quarantine
 from aspenfs.runtime.store.divergence import Verdict
 
@@ -88,11 +89,13 @@ WAS_REMOVED: Final = Problem(
 
 
 def name_of(members: Members, node: int) -> str:
-    return _name(members.table().get(node), node)
+    return _name(members, members.table().get(node), node)
 
 
-def _name(member: Member | None, node: int) -> str:
-    return member.name if member is not None else f"node {node}"
+def _name(members: Members, member: Member | None, node: int) -> str:
+    if member is not None:
+        return member.name
+    return host_name() if members.is_founder(node) else f"node {node}"  # as its first ticket will name it
 
 
 def member_rows(members: Members, lags: ReplicationLag, network: PeerNetwork | None, own: int,
@@ -114,7 +117,8 @@ def member_rows(members: Members, lags: ReplicationLag, network: PeerNetwork | N
     for node in sorted(nodes):
         member = table.get(node)
         row: dict[str, Any] = {
-            "id": node, "name": _name(member, node), "role": members.role(node), "state": "unreachable",
+            "id": node, "name": _name(members, member, node), "role": members.role(node),
+            "state": "unreachable",
             "lag": lags.of(node), "topology": member.topology if member is not None else 0,
             "addresses": list(member.addresses if member is not None else ()),
             "since_ns": None, "cause": "", "code": "", "refused": 0,

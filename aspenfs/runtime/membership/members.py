@@ -93,6 +93,10 @@ class Members:
         store.observe(self._observe, (PREFIX[:2],))
         consensus.configuration_changed.append(lambda _: self._tell())
 
+    def is_founder(self, node: int) -> bool:
+        """Whether that is this node, and the only member. It has no row until it gets a network."""
+        return node == self._store.node_id and self.configuration.members == {node}
+
     def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
         for event in events:
             if event[0].startswith(PREFIX):
