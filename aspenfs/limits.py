@@ -55,6 +55,7 @@ BUCKET_PROBE_S = 60.0  # between two checks of a store that works; providers cha
 CACHE_BYTES_MIN = 16 * MIB  # a smaller cache could not hold what is read ahead
 
 # --- log and state ---
+DAEMON_LOG_BYTES_MAX = 16 * MIB  # a longer daemon.log moves to daemon.log.1
 WAL_SEGMENT_BYTES = 64 * MIB
 WAL_FRAME_BYTES_MAX = 4 * MIB
 AUDIT_FILE_BYTES = 16 * MIB  # of the audit trail, allocated when a file begins: some 50,000 accesses
@@ -101,7 +102,7 @@ CLOCK_CLEAN_S = 60  # so long a clock must have run well before leases rest upon
 CLOCK_LEAP_MS = 1  # boot time ahead of running time by so much at once: the machine slept
 PROPOSAL_TIMEOUT_MS = 10_000  # a proposal or read that has no majority by then fails with NoQuorum
 UNSEAL_MAJORITY_S = 30  # a mount with unseal= waits so long for a majority; systemd gives a mount 90 s
-ACL_MAJORITY_S = 5  # and any mount so long for members that answer to tell whether the cluster has `acl`
+ACL_ANSWERS_S = 2  # and one without `acl` so long for other members to report whether the cluster has it
 PROPOSALS_BYTES_MAX = 64 * MIB  # proposed here and not yet resolved; beyond it writers wait
 AHEAD_TXNS_MAX = 2_048  # accepted ahead of the log and not applied; beyond it writers wait
 AHEAD_BYTES_MAX = 16 * MIB  # and their bytes, with those of the chunks that they name

@@ -21,7 +21,7 @@ from aspenfs.cli.aspen import Settings
 from aspenfs.cli.mount_line import mount_line
 from aspenfs.cli.output import Failure
 from aspenfs.daemon.lock import StateLock
-from aspenfs.daemon.options import MountOptions, parse_mount
+from aspenfs.daemon.options import MountOptions, joined, parse_mount
 from aspenfs.daemon.paths import StateDirectory
 from aspenfs.runtime.machine import identity
 from aspenfs.runtime.peers import addresses
@@ -81,7 +81,7 @@ class Wanted:
         Failure; AspenErrors for what cannot be understood.
         """
         state_dir = os.path.abspath(node.own_state_dir) if node.own_state_dir else settings.directory.path
-        lists = [f"state_dir={state_dir}", *node.mount_options]
+        lists = [joined([f"state_dir={state_dir}"]), *node.mount_options]
         where = os.path.abspath(mountpoint)
         options = parse_mount(cluster, where, lists, environ=os.environ, uid=os.geteuid())
         self.options = _checked(options)

@@ -1,7 +1,6 @@
 """`aspen init`: a new cluster of one node, mounted, that others can join."""
 
 import os
-from dataclasses import replace
 
 import click
 
@@ -32,8 +31,8 @@ Then, for each further host:
   aspen ticket create          here: it prints the line to run there
 
 \b
-At the next boot `mount -t aspen NAME DIR`, or a line in /etc/fstab, is all that it needs, once
-`aspen install-system` has told mount(8) of aspen.
+For the next boot it prints a line for /etc/fstab, which needs `aspen install-system`; mount.aspen(8)
+describes the unit for systemd, and the options that the node remembers.
 With --json: {{"cluster", "cluster_id", "node", "name", "mountpoint", "state_directory", "listen",
 "advertise"}}.
 
@@ -54,7 +53,8 @@ def init(settings: Settings, cluster: str, directory: str, chunks: str | None, n
     """
     with failures():
         wanted = Wanted(settings, cluster, directory, node)
-        options = wanted.options
+        # As options of this node, the two would override a later `aspen chunks set`.
+        options = wanted.options.without("upload", "cache_bytes") if chunks else wanted.options
         if chunks is not None:
             with Reporter(quiet=as_json) as reporter:
                 reporter.say(f"trying {chunks_access.located(chunks)}")
@@ -64,8 +64,7 @@ def init(settings: Settings, cluster: str, directory: str, chunks: str | None, n
             credentials.establish(wanted.directory.path, SystemClock(), SystemEntropy())
             peer_settings.write(wanted.directory.path, wanted.settings)
             making.hand_over()
-            # As options of this mount, the two would override a later `aspen chunks set`.
-            wanted.mount(options=replace(options, upload=None, cache_bytes=None) if chunks else None)
+            wanted.mount(options=options)
         if chunks is not None:
             _use_store(wanted, chunks, settings.timeout_s)
     name, listen, advertise, _ = wanted.settings
@@ -83,7 +82,7 @@ def init(settings: Settings, cluster: str, directory: str, chunks: str | None, n
         click.echo("  no other host finds it there; it takes an address on a network as soon as it has one")
     click.echo("  more nodes: aspen ticket create")
     if os.geteuid() == 0:
-        click.echo(f"  {at_boot(made.name, wanted.directory, wanted.options.mountpoint)}")
+        click.echo(f"  {at_boot(options)}")
 
 
 def _use_store(wanted: Wanted, url: str, timeout_s: float) -> None:

@@ -8,6 +8,7 @@ that has the digest of what is above it: so a file is known to be ours, and unch
 import hashlib
 import os
 import stat
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -26,27 +27,32 @@ _SYSTEMD_RUNS: Final = Path("/run/systemd/system")
 LINKS: Final = {
     "sbin/mount.aspen": "mount.aspen",  # for mount -t aspen
     "sbin/mount.fuse.aspen": "mount.aspen",  # the type that a mount has: for mount -o remount
+    "sbin/umount.fuse.aspen": "mount.aspen",  # makes umount(8) wait for the daemon's end
     "usr/local/bin/aspen": "aspen",
     "usr/local/bin/git-remote-aspen": "git-remote-aspen",  # for git clone aspen://
 }
 
 
 UNIT: Final = "usr/local/lib/systemd/system/aspenfs@.service"
+GENERATOR: Final = "usr/local/lib/systemd/system-generators/aspenfs-generator"
+CONFIGURATION: Final = "etc/aspenfs"  # for hooks.toml, and INSTANCE.conf of the unit
 
 
 class Copy(NamedTuple):
     path: str  # below the root
     text: str
     comment: str = "#"  # how one begins in such a file
+    mode: int = 0o644
 
 
 def copies() -> list[Copy]:
-    page, unit, alerts = ((SYSTEM_FILES / name).read_text(encoding="utf-8")
-                          for name in ("mount.aspen.8", "aspenfs@.service", "alerts.yml"))  # fmt: skip
+    names = "mount.aspen.8", "aspenfs@.service", "aspenfs-generator", "alerts.yml"
+    page, unit, generator, alerts = ((SYSTEM_FILES / name).read_text(encoding="utf-8") for name in names)
     share = "usr/local/share"
     return [
         Copy(f"{share}/man/man8/mount.aspen.8", page, '.\\"'),
         Copy(UNIT, unit),
+        Copy(GENERATOR, generator, mode=0o755),
         Copy(f"{share}/aspenfs/alerts.yml", alerts),
         Copy(f"{share}/bash-completion/completions/aspen", completion_script("bash")),
         Copy(f"{share}/zsh/site-functions/_aspen", completion_script("zsh")),
@@ -65,8 +71,9 @@ Examples:
 \b
 It makes these links and files, and changes none that are not its own, or were edited:
 {"".join(f"  /{path}{chr(10)}" for path in LINKS)}\
-  and in /usr/local: the manual page mount.aspen(8), the unit aspenfs@.service, alert rules for
-  Prometheus, and completion for bash, zsh, fish
+  /{CONFIGURATION}, an empty directory
+  and in /usr/local: the manual page mount.aspen(8), the unit aspenfs@.service with its generator,
+  alert rules for Prometheus, and completion for bash, zsh, fish
 
 {EXIT_CODES_HELP}
 Here 1 also means: a file that is not its own stands in the way.
@@ -97,6 +104,7 @@ def _install(root: Path) -> None:
                    err=True)  # fmt: skip
     strangers = [_link(root / place, installed.program(name)) for place, name in LINKS.items()]
     strangers += [_write(root / copy.path, copy) for copy in copies()]
+    (root / CONFIGURATION).mkdir(mode=0o755, parents=True, exist_ok=True)
     if left := [str(path) for path in strangers if path]:
         raise Failure(f"not made, since something else has that name: {', '.join(left)}",
                       advice="move it away if nobody needs it, and run this again")  # fmt: skip
@@ -148,7 +156,7 @@ def _write(path: Path, copy: Copy) -> Path | None:
             return None
     fresh = _beside(path)
     fresh.write_text(text, encoding="utf-8")
-    fresh.chmod(0o644)
+    fresh.chmod(copy.mode)
     fresh.replace(path)
     click.echo(f"wrote {path}")
     if path == Path("/", UNIT) and _SYSTEMD_RUNS.exists():
@@ -197,6 +205,8 @@ def _remove(root: Path) -> None:
                 _unlink(path)
             else:
                 click.echo(f"left {path}: it was edited, or is not of this command")
+    with suppress(OSError):  # it stays unless it is empty
+        (root / CONFIGURATION).rmdir()
 
 
 def _unlink(path: Path) -> None:

@@ -23,6 +23,7 @@ from aspenfs.cli.kv import json_option
 from aspenfs.cli.mount_line import at_boot, mount_line
 from aspenfs.cli.output import EXIT_CODES_HELP, EXIT_INTERRUPTED, Failure, failures, print_json
 from aspenfs.cli.reporter import Reporter
+from aspenfs.daemon.last_mount import LastMount
 from aspenfs.errors import TicketMalformed
 from aspenfs.limits import LEARNER_LAG_MAX, PEER_BACKOFF_MS_MAX
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
@@ -51,8 +52,8 @@ Examples:
 
 \b
 It begins as a learner, fetches the state, and becomes a voter by itself when it has caught up; the command
-returns then. At the next boot `mount -t aspen NAME DIR`, or a line in /etc/fstab, is all
-that it needs, once `aspen install-system` has told mount(8) of aspen.
+returns then. For the next boot it prints a line for /etc/fstab, which needs `aspen install-system`;
+mount.aspen(8) describes the unit for systemd, and the options that the node remembers.
 With --json: {{"cluster", "node", "name", "role", "mountpoint", "state_directory", "listen", "advertise"}}.
 
 {EXIT_CODES_HELP}"""
@@ -89,7 +90,7 @@ def join(settings: Settings, ticket: str, directory: str, learner: bool, node: N
     else:
         click.echo(f"{cluster} is mounted at {mountpoint}; this host is {name}, a {role}")
         if os.geteuid() == 0:
-            click.echo(f"  {at_boot(cluster, wanted.directory, mountpoint)}")
+            click.echo(f"  {at_boot(wanted.options)}")
         if _is_taken(wanted, name):
             click.echo(f"  another member is called {name} too: to change that, unmount, edit \"name\" in "
                        f"{wanted.directory.path / peer_settings.FILE_NAME}, and mount again")  # fmt: skip
@@ -122,7 +123,7 @@ def _become_member(wanted: Wanted, ticket: Ticket, learner: bool, reporter: "_Jo
         try:
             wanted.mount(_Mounting(wanted, reporter))
         except Failure as failure:
-            again = mount_line(joined.identity.name, wanted.directory, wanted.options.mountpoint)
+            again = mount_line(joined.identity.name, wanted.directory, like=LastMount.of(wanted.options))
             failure.advice = (
                 f"this host is a member already: {again} tries again; to give it up, run aspen member remove "
                 f"{joined.identity.node_id} on another member and delete {wanted.directory.path}"

@@ -7,21 +7,24 @@ daemon and waiting until the mount answers. Not here: the daemon (`daemon.py`), 
 
 import argparse
 import enum
+import errno
 import os
 import shutil
+import socket
 import stat
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
 from aspenfs import errors
-from aspenfs.cli import remount
-from aspenfs.daemon import ready
+from aspenfs.cli import remount, umount
+from aspenfs.daemon import last_mount, logs, ready
 from aspenfs.daemon.lock import ENDING_S, StateLock, holder_pid, is_dying
-from aspenfs.daemon.options import MountOptions, parse_mount
+from aspenfs.daemon.options import MountOptions, named_state, parse_mount, remembered_text
 from aspenfs.daemon.paths import StateDirectory
 from aspenfs.fuse import mounts
 from aspenfs.runtime.machine import identity, swap
@@ -30,7 +33,9 @@ from aspenfs.runtime.machine.disk import RealDisk
 FILE_SYSTEM_TYPE = "fuse.aspen"
 FUSE_DEVICE = "/dev/fuse"
 FUSE_CONFIGURATION = "/etc/fuse.conf"
-LOG_BYTES_MAX = 16 << 20  # a longer log moves to daemon.log.1 at the next start
+OWN_CLUSTER = "."  # as NAME: whichever the state directory holds
+NAME_DEFAULT = "aspen"  # of a cluster that -o create makes for OWN_CLUSTER
+ADDRESS_S = 60.0  # for which a unit waits until this host has the addresses to listen on
 DYING_S = 0.7  # in which a killed daemon ends by itself, if its disk is not slow, or its mount answers
 ABORTED_S = 5.0  # and after which it does without its connection
 LOG_TAIL_LINES = 10
@@ -57,11 +62,12 @@ class ExitCode(enum.IntEnum):
 
 
 class Refused(Exception):
-    """The mount does not come to be; `code` is what mount(8) wants to hear."""
+    """The mount does not come to be; `code` is what mount(8) wants to hear. `may_pass`: another try may
+    succeed without anybody's help."""
 
-    def __init__(self, code: int, text: str) -> None:
+    def __init__(self, code: int, text: str, *, may_pass: bool = False) -> None:
         super().__init__(text)
-        self.code = code
+        self.code, self.may_pass = code, may_pass
 
 
 class _ArgumentParser(argparse.ArgumentParser):
@@ -71,12 +77,21 @@ class _ArgumentParser(argparse.ArgumentParser):
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """The exit code; with -f it does not return, but becomes the daemon."""
+    if arguments is None and os.path.basename(sys.argv[0]) == umount.NAME:
+        return umount.main(sys.argv[1:])
+    unit = None
     try:
-        return _mount(_parse_arguments(sys.argv[1:] if arguments is None else arguments))
+        parsed = _parse_arguments(sys.argv[1:] if arguments is None else arguments)
+        unit = parsed.unit
+        return _mount(parsed)
     except Refused as refusal:
         code, text = refusal.code, str(refusal)
+        if unit is not None and code == ExitCode.MOUNT_FAILED and not refusal.may_pass:
+            code = ready.EXIT_CONFIGURATION
     except OSError as error:
         code, text = ExitCode.SYSTEM, str(error)
+    if unit is not None:
+        ready.sd_notify(f"STATUS={text}")
     print(f"mount.aspen: {text}", file=sys.stderr)
     return code
 
@@ -88,7 +103,9 @@ def _parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
         epilog="The options, and lines for fstab(5): man mount.aspen (from `aspen install-system`). "
         "Undone by: umount DIR.",
     )
-    parser.add_argument("spec", metavar="NAME[:/SUBTREE]", help="the cluster, and what of it to mount")
+    parser.add_argument(
+        "spec", metavar="NAME[:/SUBTREE]", help="the cluster (. is that of the node), and what of it to mount"
+    )
     parser.add_argument("mountpoint", metavar="DIR", help="where")
     parser.add_argument(
         "-o",
@@ -101,6 +118,7 @@ def _parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "-f", "--foreground", action="store_true", help="stay in the foreground, with the log on stderr"
     )
+    parser.add_argument("--unit", help="with -f: the unit of systemd that runs this; mistakes exit with 78")
     parser.add_argument("-s", dest="sloppy", action="store_true", help="pass over unknown options")
     parser.add_argument(
         "-n", dest="no_mtab", action="store_true", help="ignored: there is no /etc/mtab to write"
@@ -123,15 +141,7 @@ def _mount(arguments: argparse.Namespace) -> int:
             if not fake:
                 remount.remount(os.path.abspath(arguments.mountpoint), arguments.options)
             return ExitCode.OK
-        options = parse_mount(
-            arguments.spec,
-            os.path.abspath(arguments.mountpoint),
-            arguments.options,
-            environ=os.environ,
-            uid=os.geteuid(),
-            foreground=arguments.foreground and not fake,
-            sloppy=arguments.sloppy,
-        )
+        options = _options(arguments, foreground=arguments.foreground and not fake)
     except errors.InvalidArgument as error:
         raise Refused(ExitCode.USAGE, str(error)) from None
     options = _check_places(options)
@@ -141,12 +151,61 @@ def _mount(arguments: argparse.Namespace) -> int:
         print(f"mount.aspen: {options.to_json()}", file=sys.stderr)
     if fake:
         return ExitCode.OK
+    if remembered := remembered_text(options.words):
+        print(f"mount.aspen: {remembered}", file=sys.stderr, flush=True)
     if options.foreground:
+        if options.unit is not None:
+            _wait_for_addresses(options, directory)
         os.execve(sys.executable, _daemon_command(), _daemon_environment(options))
     _start_daemon(options, directory)
     if arguments.verbose:
         print(f"mount.aspen: {options.fsname} mounted on {options.mountpoint}", file=sys.stderr)
     return ExitCode.OK
+
+
+def _options(arguments: argparse.Namespace, *, foreground: bool) -> MountOptions:
+    """Those of the command line over those that the node remembers. InvalidArgument, Refused."""
+    directory = named_state(arguments.options, os.environ, os.geteuid())
+    name, colon, subtree = arguments.spec.partition(":")
+    if name == OWN_CLUSTER:
+        home = _read_identity(directory)
+        name = home.name if home is not None else NAME_DEFAULT
+    try:
+        last = last_mount.read(directory)
+    except errors.Corrupt as error:
+        ready.print_warnings(str(error))
+        last = None
+    options = parse_mount(name + colon + subtree, os.path.abspath(arguments.mountpoint), arguments.options,
+                          environ=os.environ, uid=os.geteuid(), foreground=foreground,
+                          sloppy=arguments.sloppy, last_words=last.options if last else ())  # fmt: skip
+    return replace(options, unit=arguments.unit)
+
+
+def _wait_for_addresses(options: MountOptions, directory: StateDirectory) -> None:
+    """On many hosts network-online.target does not wait for DHCP. An address that is still missing after
+    ADDRESS_S is a mistake, which the daemon reports."""
+    from aspenfs.runtime.peers import addresses, settings  # here: they bring trio
+
+    try:
+        own = settings.read(directory.path)
+    except errors.Corrupt:
+        return
+    end = time.monotonic() + ADDRESS_S
+    for where in filter(None, (options.listen or (own and own.listen), options.http)):
+        host = addresses.parse(where, listen=True).host
+        while host and not _is_own_address(host) and time.monotonic() < end:
+            ready.sd_notify(f"STATUS=waiting until this host has the address {host}")
+            time.sleep(1)
+
+
+def _is_own_address(host: str) -> bool:
+    try:
+        family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family) as probe:
+            probe.bind(address)
+    except OSError as error:
+        return not isinstance(error, socket.gaierror) and error.errno != errno.EADDRNOTAVAIL
+    return True
 
 
 def _enter(arguments: argparse.Namespace) -> NoReturn:
@@ -272,6 +331,7 @@ def free_dying(path: str, directory: StateDirectory) -> None:
             ExitCode.MOUNT_FAILED,
             f"{path}: the killed daemon with pid {pid} can not end: {error.strerror}; "
             f"as root: echo 1 > /sys/fs/fuse/connections/{mounted.minor}/abort",
+            may_pass=True,
         ) from None
     _ends(pid, ABORTED_S)
 
@@ -307,6 +367,7 @@ def _clear(path: str) -> None:
             raise Refused(
                 ExitCode.MOUNT_FAILED,
                 f"{path}: mounted, but its daemon does not answer; end that daemon, or `umount -l {path}`",
+                may_pass=True,
             )
         case mounts.State.SERVED if (
             mounted := mounts.find_mount(path)
@@ -355,15 +416,16 @@ def _prepare_state(options: MountOptions) -> StateDirectory:
         _check_only_ours(directory, path)
     try:
         _finish_swap(directory)
-        home = identity.read(path)
     except (errors.Corrupt, errors.Busy) as error:
-        raise Refused(ExitCode.MOUNT_FAILED, str(error)) from None
+        raise Refused(ExitCode.MOUNT_FAILED, str(error), may_pass=isinstance(error, errors.Busy)) from None
+    home = _read_identity(directory)
     if home is None and not options.create:
         # Never a new, empty cluster by accident, just because the disk with the old one is not there.
         raise Refused(
             ExitCode.MOUNT_FAILED,
             f"{directory.path}: holds no cluster; `aspen init` makes a new one (so does -o create), "
-            "`aspen join` makes this host a member of one; else name the right place with -o state_dir=",
+            "`aspen join` makes this host a member of one; else mount its disk, or name the right place "
+            "with -o state_dir=",
         )
     if home is not None and home.name != options.name:
         raise Refused(
@@ -372,6 +434,13 @@ def _prepare_state(options: MountOptions) -> StateDirectory:
             "mount that name, or name another place with -o state_dir=",
         )
     return directory
+
+
+def _read_identity(directory: StateDirectory) -> identity.Identity | None:
+    try:
+        return identity.read(Path(os.path.realpath(directory.path)))
+    except errors.Corrupt as error:
+        raise Refused(ExitCode.MOUNT_FAILED, str(error)) from None
 
 
 def _finish_swap(directory: StateDirectory) -> None:
@@ -403,7 +472,7 @@ def _start_daemon(
     environment.pop("NOTIFY_SOCKET", None)  # it is not this service's main process
     reader, writer = os.pipe()
     environment[ready.READY_FD_VARIABLE] = str(writer)
-    log = _open_log(directory.log)
+    log = logs.open_log(directory.log)
     child = subprocess.Popen(
         _daemon_command(),
         env=environment,
@@ -432,8 +501,7 @@ def _start_daemon(
         child.wait()
         raise Refused(report.get("exit", ExitCode.MOUNT_FAILED), report.get("error", "no cause given"))
     _check_mounted(options.mountpoint, directory.log)
-    if "warning" in report:
-        print(f"mount.aspen: warning: {report['warning']}", file=sys.stderr)
+    ready.print_warnings(report.get("warning", ""))
 
 
 def _check_mounted(path: str, log: Path) -> None:
@@ -443,12 +511,6 @@ def _check_mounted(path: str, log: Path) -> None:
         raise Refused(
             ExitCode.MOUNT_FAILED, f"{path}: the daemon was ready, but now: {state.value}; see {log}"
         )
-
-
-def _open_log(path: Path) -> int:
-    if path.exists() and path.stat().st_size > LOG_BYTES_MAX:
-        path.rename(path.with_name(path.name + ".1"))
-    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
 
 
 def _death_of(status: int, log: Path) -> str:

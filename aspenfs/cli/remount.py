@@ -7,10 +7,14 @@ user wrote, the options in fstab(5) and those that the kernel shows; so one that
 import ctypes
 import os
 from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.daemon.options import MountOptions, given_options, split_options
+from aspenfs.daemon import last_mount
+from aspenfs.daemon.options import MountOptions, given_options, joined, split_options
+from aspenfs.daemon.paths import StateDirectory
 from aspenfs.daemon.ready import OPTIONS_VARIABLE
 from aspenfs.fuse import mounts
 
@@ -56,9 +60,11 @@ def remount(mountpoint: str, option_lists: Sequence[str]) -> None:
 
 
 def _check_unchanged(mountpoint: str, words: Sequence[str]) -> None:
-    given = given_options(words)
-    served = _served_with(mountpoint)
+    given = given_options([joined(words)])
+    served = served_with(mountpoint)
     for field, value in given.items():
+        if field == "acl" and served is not None and served.acl is None:  # the cluster has decided
+            served = replace(served, acl=_has_acl(served))
         if field != "create" and served is not None and getattr(served, field) != value:
             raise errors.InvalidArgument(
                 f"{field.removesuffix('_s')} cannot be changed while {mountpoint} is mounted: umount it, and "
@@ -66,7 +72,12 @@ def _check_unchanged(mountpoint: str, words: Sequence[str]) -> None:
             )
 
 
-def _served_with(mountpoint: str) -> MountOptions | None:
+def _has_acl(served: MountOptions) -> bool:
+    last = last_mount.find(StateDirectory(Path(served.state_dir)))
+    return last is not None and "acl" in last.options
+
+
+def served_with(mountpoint: str) -> MountOptions | None:
     """What the daemon of the mount was started with; None if that is not to be seen from here."""
     variable = OPTIONS_VARIABLE.encode() + b"="
     for process in filter(str.isdecimal, os.listdir("/proc")):

@@ -6,6 +6,7 @@ shows the nodes of other users too.
 
 import os
 import pwd
+import re
 import shlex
 from pathlib import Path
 from typing import Final
@@ -19,6 +20,7 @@ from aspenfs.runtime.membership.cluster_view import Problem
 
 UNIX_SOCKETS: Final = Path("/proc/net/unix")
 _TAIL_BYTES: Final = 4096  # of daemon.log, for its last line
+_LAST_WORDS: Final = re.compile(r" ERROR (?:aspenfs\.daemon\.process|__main__) (.*)")  # now, and in 0.1.0
 _BOUND: Final = "/ctl.soc~"  # the name under which the daemon binds its socket (runtime/control/server.py)
 _MAKE: Final = "make one: aspen init NAME MOUNTPOINT; or join a cluster: aspen join TICKET MOUNTPOINT"
 
@@ -89,8 +91,8 @@ def _last_error(log: Path) -> str:
             lines = file.read().decode(errors="replace").splitlines()
     except OSError:
         return ""
-    _, found, words = lines[-1].partition(" ERROR __main__ ") if lines else ("", "", "")
-    return words if found else ""
+    found = _LAST_WORDS.search(lines[-1]) if lines else None
+    return found[1] if found else ""
 
 
 # --- nodes in other state directories ---

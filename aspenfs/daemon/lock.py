@@ -131,6 +131,14 @@ def holder_pid(directory: StateDirectory) -> int | None:
         return None
 
 
+def is_serving(directory: StateDirectory) -> bool:
+    """Whether the holder of the lock has noted a connection, and not its end."""
+    try:
+        return directory.lock.read_bytes().endswith(b"\n")
+    except OSError:
+        return False
+
+
 def is_dying(pid: int) -> bool:
     """Whether that process was killed, but one of its threads has not ended: it waits in the kernel, and
     the files of the process, locks and connections among them, stay open until it has."""

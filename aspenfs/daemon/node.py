@@ -18,7 +18,8 @@ import trio
 from aspenfs import errors
 from aspenfs.blobs.store import BlobStore
 from aspenfs.cluster.types import NodeId
-from aspenfs.daemon import installed
+from aspenfs.daemon import installed, last_mount
+from aspenfs.daemon.acl import ClusterAcl
 from aspenfs.daemon.cache_expiry import CacheExpiry
 from aspenfs.daemon.checking import OnlineCheck
 from aspenfs.daemon.checking_objects import ObjectsCheck
@@ -49,6 +50,7 @@ from aspenfs.fuse.ranges import Ranges
 from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.session import serve
 from aspenfs.kv.commands import Command
+from aspenfs.kv.levels import CLUSTER_ACL
 from aspenfs.runtime.backup.keeping import keeping
 from aspenfs.runtime.backup.writing import OnlineBackup
 from aspenfs.runtime.bucket.buckets import Buckets, s3_opener
@@ -65,7 +67,7 @@ from aspenfs.runtime.http.front import Front
 from aspenfs.runtime.machine import descriptors, identity, swap
 from aspenfs.runtime.machine.disk import RealDisk
 from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
-from aspenfs.runtime.membership.cluster_view import REFUSED, WAS_REMOVED, name_of
+from aspenfs.runtime.membership.cluster_view import REFUSED, WAS_REMOVED, Problem, name_of
 from aspenfs.runtime.membership.members import Members
 from aspenfs.runtime.membership.peering import LatePeers, Peering
 from aspenfs.runtime.membership.reports import Reports
@@ -192,15 +194,6 @@ class Node:
             page_bytes=mmap.PAGESIZE,
         )
         self.collection = GarbageCollection(self.volume, self.blobs, self.store.space.note_collection)
-        self.handshake = Handshake(
-            handshake.PARALLEL_DIROPS
-            | handshake.CACHE_SYMLINKS
-            | handshake.DIRECT_IO_ALLOW_MMAP
-            | (handshake.POSIX_LOCKS | handshake.FLOCK_LOCKS if self.has_network else 0)
-            | (handshake.DONT_MASK if options.acl else 0),
-            # The kernel keeps stale pages after an asynchronous direct write.
-            unwanted=handshake.ASYNC_DIO,
-        )
         self.expiry = CacheExpiry(filesystem, notifier)
         self.store.replaced.append(self.filesystem.replaced)
         self.store.ahead.ended.append(lambda loss: filesystem.on_change(loss.events, own=False))
@@ -250,12 +243,15 @@ class Node:
         self.peering = Peering(path, store, self.members, self.lags, peers, incarnation, clock, entropy,
                                settings)  # fmt: skip
         self.upgrades = Upgrades(store, self.members, self.peering.known_level)
+        self.acl = ClusterAcl(options, store, peers, lambda: bool(self.upgrades.outdated(CLUSTER_ACL)),
+                              self._is_down)  # fmt: skip
         self.clocks = ClockWatch(consensus, peers, clock, incarnation.number)
         self.damaged = DamagedRows(store)
         self.troubles = Troubles(path, store, self.blobs, self.members, self.peering, clock,
                                  self._blob_facts, damaged=self.damaged,
                                  has_network=self.has_network,
                                  of_parts=lambda: [*self.losses.problems(), *self.chunks.problems(),
+                                                   *self._acl_problems(),
                                                    *self.trees.problems()])  # fmt: skip
         self.reports = Reports(peers, clock, self.troubles, installed.release())
         self.catching_up = CatchingUp(store, peers, path)
@@ -383,7 +379,8 @@ class Node:
                     release=installed.release(),
                 )
                 await nursery.start(partial(control.serve, str(self.directory.control_socket)))
-                await self._formatted()
+                is_new = await self._formatted()
+                await self._decide_acl(is_new=is_new)
                 self.store.observe(self.filesystem.observe, self.filesystem.keyspaces)
                 self.losses.begin()
                 await self.trees.begin()
@@ -394,6 +391,7 @@ class Node:
                     await nursery.start(metrics.serve, options.metrics, lambda: metrics_text(self.status()))
                 await self.front.start(nursery, str(self.directory.http_socket), options.http,
                                        options.http_cert, options.http_key)  # fmt: skip
+                nursery.start_soon(self.acl.run)
                 nursery.start_soon(self.trees.run)
                 nursery.start_soon(self.collection.run)
                 nursery.start_soon(self.expiry.run)
@@ -402,13 +400,13 @@ class Node:
                 gc.collect()
                 gc.freeze()
                 gc.set_threshold(*GC_THRESHOLDS)
-                operations = Operations(self.filesystem, self.overrides, acl=options.acl)
+                operations = Operations(self.filesystem, self.overrides, acl=self.acl.is_on)
                 calls = {**Ranges(operations).handlers(), **lock_calls(self.filesystem)}
                 shortcuts = lock_shortcuts(self.filesystem)
                 try:
                     await serve(
                         operations,
-                        RawCalls(calls, self.handshake.initialised, shortcuts, operations.endless),
+                        RawCalls(calls, self._handshake().initialised, shortcuts, operations.endless),
                         options.mountpoint,
                         options.fuse_options(),
                         spin_us=SPIN_US if options.spin_us is None else options.spin_us,
@@ -427,6 +425,43 @@ class Node:
                 self.store.close()  # syncs the chunks that its log names
             finally:
                 self.blobs.close()
+
+    async def _decide_acl(self, *, is_new: bool) -> None:
+        """A node alone that an older release has mounted with `acl` keeps its feature level, and so the way
+        back. It remembers the option, and tells those who join."""
+        last = last_mount.find(self.directory)
+        others = self.members.configuration.members - {self.store.node_id}
+        await self.acl.decide(others, may_raise_level=is_new or bool(last and "acl" not in last.options))
+
+    def _is_down(self, node: int) -> bool:
+        network, leader = self.peering.network, self.store.consensus.leader
+        return network is None or (network.peer_error(node) is not None and node != leader)
+
+    def _handshake(self) -> Handshake:
+        return Handshake(
+            handshake.PARALLEL_DIROPS
+            | handshake.CACHE_SYMLINKS
+            | handshake.DIRECT_IO_ALLOW_MMAP
+            | (handshake.POSIX_LOCKS | handshake.FLOCK_LOCKS if self.has_network else 0)
+            | (handshake.DONT_MASK if self.acl.is_on else 0),
+            # The kernel keeps stale pages after an asynchronous direct write.
+            unwanted=handshake.ASYNC_DIO,
+        )
+
+    def _remember(self) -> list[str]:
+        """Notes the options of this mount for the next one. A warning, if that fails."""
+        mount = last_mount.LastMount.of(self.options)
+        if self.acl.is_on and "acl" not in mount.options:
+            mount = mount._replace(options=("acl", *mount.options))
+        try:
+            last_mount.write(self.directory, mount)
+        except OSError as error:
+            return [f"the options are not remembered: {self.directory.last_mount}: {error.strerror}"]
+        return []
+
+    def _acl_problems(self) -> list[Problem]:
+        problem = self.acl.problem(partial(name_of, self.members, self.store.node_id))
+        return [] if problem is None else [problem]
 
     async def _finish(self) -> None:
         """Ends the trees after the unmount, returns the read lease, and hands leadership over."""
@@ -448,7 +483,8 @@ class Node:
         """Reports the mount, which answers by now, as ready when the trees are."""
         progress.mounted()
         with self._announcing:
-            warnings = [*await self.trees.ready()]
+            warnings = await trio.to_thread.run_sync(self._remember)
+            warnings += [*await self.trees.ready(), *map(": ".join, self._acl_problems())]
         if self._announcing.cancel_called:  # unmounted meanwhile
             return
         for problem in describe_cluster(self._cluster_facts(), self.clock.time_ns()).problems:
@@ -457,14 +493,17 @@ class Node:
                 break
         progress.ready({"ready": True, "warning": "\n".join(warnings)} if warnings else {"ready": True})
 
-    async def _formatted(self) -> None:
-        """Returns when the file system exists: a node alone formats it, any other receives it."""
+    async def _formatted(self) -> bool:
+        """Returns when the file system exists: a node alone formats it, any other receives it. Whether it was
+        formatted just now."""
         await self.store.health.wait_recovered()
         if self.store.alone:
+            is_new = not self.volume.formatted
             await self.volume.format(uid=os.geteuid(), gid=os.getegid())
-            return
+            return is_new
         while not self.volume.formatted:  # noqa: ASYNC110 – installing a snapshot sends no events
             await trio.sleep(0.05)
+        return False
 
     async def _sync(self, call: Call) -> int:
         """`aspen sync`: access times too, then all that was accepted is committed; the revision."""

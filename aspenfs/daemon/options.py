@@ -6,6 +6,9 @@ whether the machine can do it (`mount.py`), what the daemon makes of it (`daemon
 An option that is not known is an error that names it: a mistyped `nosuid` must never mount with suid.
 Of an option given twice, or together with its opposite, the last one counts, as in mount(8). But `nosuid` and
 `nodev` win wherever they stand, for mount(8) puts them first, whatever its user wrote.
+
+The options in REMEMBERED configure the node rather than one mount: a mount takes them over from the last one,
+unless it gives another value or clears them with `NAME=`.
 """
 
 import dataclasses
@@ -19,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal, Self, get_args
 
 from aspenfs import errors
-from aspenfs.daemon.paths import state_directory
+from aspenfs.daemon.paths import StateDirectory, state_directory
 from aspenfs.limits import CACHE_BYTES_MIN, MIB
 
 Atime = Literal["relatime", "noatime"]
@@ -30,6 +33,8 @@ _OPTION = re.compile(r'(?:[^,"]|"[^"]*"?)+')
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 TIMEOUT_S_MAX = 3600.0  # longer would outlive any patience with a stale name
 SPIN_US_MAX = 10_000  # longer would starve the timers of the same loop
+REMEMBERED = ("metrics", "http", "http_cert", "http_key", "unseal", "hooks", "upload", "cache_bytes")
+HOOKS_FILE = "/etc/aspenfs/hooks.toml"
 ID_MAX = 2**32 - 2  # (uid_t)-1 means "leave as it is" to chown(2)
 
 
@@ -45,7 +50,7 @@ class MountOptions:
     create: bool = False  # a state directory that holds no cluster gets a new one of one node
     foreground: bool = False
     read_only: bool = False
-    acl: bool = False  # POSIX access control lists
+    acl: bool | None = None  # POSIX access control lists; None: as the cluster has it
     sync: bool = False  # every change waits until it is committed
     wsync: bool = True  # in a cluster, close(2) and changes of names wait until they are committed
     dev: bool = False
@@ -64,13 +69,16 @@ class MountOptions:
     http_cert: str | None = None  # absolute path of its certificate, with those that sign it, in PEM
     http_key: str | None = None  # and of the certificate's key
     unseal: str | None = None  # file with what opens the secrets at the start
-    hooks: str = "/etc/aspenfs/hooks.toml"  # what hooks may do on this host
+    hooks: str = HOOKS_FILE  # what hooks may do on this host
     upload: Literal["behind", "through"] | None = None  # with an object store; None: the cluster's setting
     cache_bytes: int | None = None  # likewise
     log_level: LogLevel = "info"
     listen: str | None = None  # HOST:PORT for other nodes; None: what the state directory says
     advertise: tuple[str, ...] = ()  # HOST:PORT at which they find this node; (): so too
     fsname: str  # the first column of df(1); NAME[:/subtree] unless chosen
+    unit: str | None = None  # of systemd, which runs the daemon
+    # The options, given or remembered, that repeat this mount; without state_dir= and create.
+    words: tuple[str, ...] = dataclasses.field(default=(), compare=False)
 
     @property
     def nowsync(self) -> bool:
@@ -81,13 +89,18 @@ class MountOptions:
         """The same, with the mountpoint as resolved."""
         return dataclasses.replace(self, mountpoint=mountpoint)
 
+    def without(self, *names: str) -> Self:
+        """The same, as if these options of REMEMBERED had been cleared."""
+        words = tuple(word for word in self.words if _key(word) not in names)
+        return dataclasses.replace(self, words=words, **given_options(f"{name}=" for name in names))
+
     def to_json(self) -> str:
         return json.dumps(dataclasses.asdict(self))
 
     @classmethod
     def from_json(cls, text: str) -> Self:
         fields = json.loads(text)
-        return cls(**{**fields, "advertise": tuple(fields["advertise"])})
+        return cls(**fields | {name: tuple(fields.get(name, ())) for name in ("advertise", "words")})
 
     def fuse_options(self) -> set[str]:
         """What libfuse is told; the rest is the daemon's own business.
@@ -120,18 +133,84 @@ def parse_mount(
     uid: int,
     foreground: bool = False,
     sloppy: bool = False,
+    last_words: Sequence[str] = (),
 ) -> MountOptions:
     """A mount as the command line of user `uid` words it; `option_lists` are the arguments of each -o.
 
-    With `sloppy` (mount -s) unknown options are passed over. InvalidArgument says what is wrong, and
-    with what.
+    With `sloppy` (mount -s) unknown options are passed over. `last_words`: `words` of the node's last mount.
+    InvalidArgument says what is wrong, and with what.
     """
     name, subtree = parse_spec(spec)
-    values = {"allow_other": uid == 0, "foreground": foreground, **given_options(option_lists, sloppy=sloppy)}
-    _check_http(values.get("http"), values.get("http_cert"), values.get("http_key"))
+    given, words = given_options(option_lists, sloppy=sloppy), list(split_options(option_lists))
+    kept = _kept(last_words, words)
+    try:
+        values = {"allow_other": uid == 0, "foreground": foreground, **given_options([joined(kept)]), **given}
+        _check_http(values.get("http"), values.get("http_cert"), values.get("http_key"))
+    except errors.InvalidArgument as error:
+        if not kept:
+            raise
+        raise errors.InvalidArgument(f"{error}; {remembered_text(kept)}") from None
+    values["words"] = _effective([*kept, *words])
     values.setdefault("fsname", name if subtree == "/" else f"{name}:{subtree}")
     values["state_dir"] = str(state_directory(environ, uid, values.get("state_dir")).path)
     return MountOptions(name=name, subtree=subtree, mountpoint=mountpoint, **values)
+
+
+def named_state(option_lists: Sequence[str], environ: Mapping[str, str], uid: int) -> StateDirectory:
+    """The state directory that `parse_mount` will find. InvalidArgument."""
+    words = [word for word in split_options(option_lists) if _key(word) == "state_dir"]
+    return state_directory(environ, uid, given_options([joined(words)]).get("state_dir"))
+
+
+def is_remembered(word: str) -> bool:
+    """Whether the next mount takes this option over. `acl` too: the cluster may be unable to record it."""
+    return word == "acl" or _key(word) in REMEMBERED
+
+
+def is_for_daemon(word: str) -> bool:
+    """False for what only mount(8), fstab(5) and systemd read, and for `rw`, which mount(8) always adds."""
+    return word != "rw" and (_key(word) in _SWITCHES or _key(word) in _VALUES)
+
+
+def remembered_text(words: Iterable[str]) -> str:
+    """Tells the user which of these options the node remembers; "" if none."""
+    found = joined(filter(is_remembered, words))
+    return found and f"this node remembers {found}{' (-o NAME= clears one)' if '=' in found else ''}"
+
+
+def _key(word: str) -> str:
+    return word.partition("=")[0]
+
+
+def _kept(last_words: Sequence[str], words: Sequence[str]) -> list[str]:
+    """What a mount with `words` takes over from the last one. A certificate goes with its key and address."""
+    replaced = {_key(word) for word in words}
+    if "noacl" in replaced:
+        replaced.add("acl")
+    if {"http=", "http_cert=", "http_key="} & {*words}:
+        replaced |= {"http_cert", "http_key"}
+    return [word for word in last_words if is_remembered(word) and _key(word) not in replaced]
+
+
+def _effective(words: Sequence[str]) -> tuple[str, ...]:
+    """Without those that a later one overrides or clears, those that are not known, and `MountOptions.words`'
+    exceptions."""
+    found: dict[str, str] = {}
+    for word in words:
+        key = _key(word)
+        if key in _SWITCHES:
+            found[key if key in _WINNING else _SWITCHES[key][0]] = word
+        elif key in _VALUES:
+            found[word if key in _LISTS else key] = word
+        elif key in _DROPPED or key.startswith(("x-", "X-")):
+            found[word] = word
+    return tuple(word for slot, word in found.items()
+                 if slot not in ("create", "state_dir") and word != f"{slot}=")  # fmt: skip
+
+
+def joined(words: Iterable[str]) -> str:
+    """One argument of -o, which `split_options` takes apart again."""
+    return ",".join(word.replace("=", '="', 1) + '"' if "," in word else word for word in words)
 
 
 def given_options(option_lists: Iterable[str], *, sloppy: bool = False) -> dict[str, Any]:
@@ -150,6 +229,8 @@ def given_options(option_lists: Iterable[str], *, sloppy: bool = False) -> dict[
             values[field] = value
             if key in _WINNING:
                 barred.add(field)
+        elif key in REMEMBERED and has_value and not text:
+            values[key] = HOOKS_FILE if key == "hooks" else None
         elif key in _VALUES:
             if not text:
                 raise errors.InvalidArgument(f"option {key} needs a value: {key}=…")

@@ -37,6 +37,10 @@ class StateDirectory:
         return self.path / "daemon.log"
 
     @property
+    def last_mount(self) -> Path:
+        return self.path / "mount.json"
+
+    @property
     def control_socket(self) -> Path:
         return self.path / "ctl.sock"
 

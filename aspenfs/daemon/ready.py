@@ -15,6 +15,7 @@ from typing import NamedTuple, TypedDict
 
 OPTIONS_VARIABLE = "ASPEN_MOUNT_OPTIONS"  # MountOptions as JSON
 READY_FD_VARIABLE = "ASPEN_READY_FD"  # the pipe's write end; unset in the foreground
+EXIT_CONFIGURATION = 78  # EX_CONFIG of sysexits.h: with --unit, a failed start that no restart mends
 MEANWHILE_S = 0.2  # between two looks at how far a start is
 REPORT_BYTES_MAX = 64 * 1024  # far above any text of ours; bounds what a runaway child can make us hold
 
@@ -57,7 +58,7 @@ def report(descriptor: int | None, message: Report) -> None:
         if "error" in message:
             print(f"mount.aspen: {message['error']}", file=sys.stderr, flush=True)
         if "warning" in message:
-            print(f"mount.aspen: warning: {message['warning']}", file=sys.stderr, flush=True)
+            print_warnings(message["warning"])
         return
     try:
         with os.fdopen(descriptor, "w", encoding="utf-8") as pipe:
@@ -65,6 +66,11 @@ def report(descriptor: int | None, message: Report) -> None:
     except BrokenPipeError:
         # mount.aspen was ended while it waited. The mount is good without it.
         pass
+
+
+def print_warnings(lines: str) -> None:
+    for line in lines.splitlines():
+        print(f"mount.aspen: warning: {line}", file=sys.stderr, flush=True)
 
 
 def await_report(descriptor: int, meanwhile: Callable[[], object] | None = None) -> Report | None:
@@ -80,6 +86,14 @@ def await_report(descriptor: int, meanwhile: Callable[[], object] | None = None)
         return None
     message: Report = json.loads(line)
     return message
+
+
+def watchdog_s(environ: Mapping[str, str], pid: int) -> float | None:
+    """The time after which systemd ends this process unless it sends WATCHDOG=1; sd_watchdog_enabled(3)."""
+    text = environ.get("WATCHDOG_USEC", "")
+    if not text.isdecimal() or not int(text) or environ.get("WATCHDOG_PID", str(pid)) != str(pid):
+        return None
+    return int(text) / 1e6
 
 
 def sd_notify(state: str, environ: Mapping[str, str] = os.environ) -> None:

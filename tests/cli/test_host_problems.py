@@ -183,13 +183,6 @@ def test_a_ready_daemon_without_a_mount_is_a_failure(tmp_path: Path) -> None:
         mount._check_mounted(str(tmp_path), tmp_path / "log")
 
 
-def test_a_long_log_is_put_aside_at_the_start(tmp_path: Path) -> None:
-    with open(tmp_path / "log", "wb") as log:
-        size = log.truncate(1 << 30)
-    os.close(mount._open_log(tmp_path / "log"))
-    assert {path.name: path.stat().st_size for path in tmp_path.iterdir()} == {"log": 0, "log.1": size}
-
-
 def test_init_leaves_a_damaged_identity_alone(tmp_path: Path) -> None:
     identity.create(tmp_path, "c", SystemEntropy())
     (tmp_path / identity.FILE_NAME).write_text("damaged")

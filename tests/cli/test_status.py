@@ -192,9 +192,10 @@ def test_a_killed_daemon_is_told_from_a_stopped_one(directory: Path) -> None:
     assert "daemon.log" in output
 
 
-def test_what_a_daemon_ended_with_is_told(directory: Path) -> None:
+@pytest.mark.parametrize("logger", ["__main__", "aspenfs.daemon.process"])
+def test_what_a_daemon_ended_with_is_told(directory: Path, logger: str) -> None:
     log = directory / "daemon.log"
-    log.write_text("2026-01-01 00:00:00,000 ERROR __main__ entries are lost: join again\n")
+    log.write_text(f"2026-01-01 00:00:00,000 ERROR {logger} entries are lost: join again\n")
     output = status(directory, code=NOT_RUNNING).output
     assert "ended with an error: entries are lost: join again\n" in output
     with log.open("a") as file:
