@@ -9,7 +9,7 @@ records hang together (`audit_chain.py`), files (`runtime/audit/trail.py`).
 """
 
 import hmac
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import lru_cache
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Protocol, Self
@@ -92,7 +92,7 @@ class Entry:
         if response.status >= 400 or response.errors:
             self.add(result=f"status {response.status or 400}")
         else:
-            self.add(version=_version_in(response.data or {}))
+            self.add(version=response.version)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -104,13 +104,6 @@ class Entry:
 
 def unrecorded(operation: str, path: str) -> Entry:
     return Entry(NoAudit(), int, Access(operation, path))
-
-
-def _version_in(data: Mapping[str, Any]) -> int:
-    """Of a secret that was read or written."""
-    metadata = data.get("metadata")
-    version = (metadata if isinstance(metadata, Mapping) else data).get("version")
-    return version if isinstance(version, int) else 0
 
 
 # --- paths ---

@@ -13,14 +13,16 @@ from aspenfs import errors
 from aspenfs.seams import Entropy
 from aspenfs.secrets import fields
 from aspenfs.secrets.auth.token_rows import TOKEN_CHARACTERS
-from aspenfs.secrets.keyring import check_shares
+from aspenfs.secrets.keyring import KEY_BYTES, check_shares
 from aspenfs.secrets.opened import Opened
 from aspenfs.secrets.request import DONE, JSON, Operation, Request, Response
+from aspenfs.secrets.schema import no_route
 from aspenfs.secrets.seal import Seal
 from aspenfs.secrets.share_sets import ShareSet
 
 _WRITES: Final = (Operation.CREATE, Operation.UPDATE)
 OTP_CHARACTERS: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
+VAULT_OTP_LENGTH: Final = 28  # scripts make one of this length without reading `otp_length`
 _BOTH_OPEN: Final = (
     "the cluster has not confirmed the last step: the new shares open the secrets, and the former ones may "
     "still do so; keep both sets until the new shares have unsealed a host"
@@ -39,24 +41,25 @@ class Ceremonies:
         return "-".join((text[:8], text[8:12], text[12:16], text[16:20], text[20:]))
 
     async def handle(self, request: Request) -> Response:
+        """Answers one of `routes.CEREMONIES`."""
         operation, data = request.operation, request.data
         match request.path:
             case "rekey/init":
                 return await self._begin_rekey(operation, data)
-            case "rekey/update" if operation in _WRITES:
+            case "rekey/update":
                 return await self._go_on_rekey(data)
             case "rekey/verify":
                 return await self._verify(operation, data)
             case "generate-root/attempt":
                 return await self._begin_root(operation, data)
-            case "generate-root/update" if operation in _WRITES:
+            case "generate-root/update":
                 return await self._go_on_root(data)
-        raise errors.NotFound(f"no handler for route 'sys/{request.path}'")
+        raise no_route(f"sys/{request.path}")
 
     async def _offer(self, kind: str, attempt: dict[str, Any] | None, data: JSON) -> bytes | None:
         """Takes a share for an attempt. With the last one that is needed: the root of their set."""
         attempt = _named(kind, attempt, data)
-        share, attempt["progress"] = read_share(fields.text(data, "key")), 0  # wrong shares are forgotten
+        share, attempt["progress"] = whole_share(fields.text(data, "key")), 0  # wrong shares are forgotten
         attempt["progress"], root = await self._seal.prove(kind, share)
         return None if attempt["progress"] else root
 
@@ -65,6 +68,8 @@ class Ceremonies:
     async def _begin_rekey(self, operation: Operation, data: JSON) -> Response:
         seal = self._seal
         if operation is Operation.DELETE:
+            if self._rekey is not None and fields.text(data, "nonce", ""):
+                _named("rekey", self._rekey, data)
             self._rekey = self._verification = None
             for purpose in ("rekey", "rekey verification"):
                 await seal.keys.ask("give_up", purpose)
@@ -122,7 +127,7 @@ class Ceremonies:
             await keys.ask("give_up", kind)
         elif operation in _WRITES:
             _named(kind, attempt, data)
-            share, attempt["progress"] = read_share(fields.text(data, "key")), 0
+            share, attempt["progress"] = whole_share(fields.text(data, "key")), 0
             attempt["progress"] = await keys.ask("prove", kind, share, new.threshold, new.root)
             if not attempt["progress"]:
                 warnings = await self._replace(attempt["proven"], new, is_shown=True)
@@ -163,8 +168,10 @@ class Ceremonies:
             otp = given or self._password(length)
             if not otp.isascii():
                 raise errors.InvalidArgument("otp: only ASCII characters are possible")
-            if len(otp) != length:
-                raise errors.InvalidArgument(f"otp: has {len(otp)} characters, and not {length}")
+            if len(otp) not in (length, VAULT_OTP_LENGTH):
+                raise errors.InvalidArgument(
+                    f"otp: has {len(otp)} characters, and not {length} or {VAULT_OTP_LENGTH}"
+                )
             self._root = {"nonce": self._nonce(), "otp": otp, "progress": 0}
             otp = "" if given else otp
         return self._show_root("", otp)
@@ -199,7 +206,7 @@ class Ceremonies:
         if self._root is not attempt:
             raise errors.Conflict("another request has ended this root generation")
         self._root = None
-        token = await self._opened().root_token()
+        token = await self._opened().root_token("hvs." + self._password(len(attempt["otp"]) - len("hvs.")))
         mixed = bytes(one ^ other for one, other in zip(token.encode(), attempt["otp"].encode(), strict=True))
         response = self._show_root(base64.b64encode(mixed).decode().rstrip("="))
         return Response(data={**(response.data or {}), "nonce": attempt["nonce"], "started": True})
@@ -225,6 +232,16 @@ def hand_out(shares: Sequence[bytes], data: JSON, warnings: Sequence[str] = ()) 
 def _warned(data: JSON, warnings: Sequence[str]) -> Response:
     """Over HTTP these answers have no envelope, so the warnings are in the data too."""
     return Response(data={**data, "warnings": list(warnings)} if warnings else data, warnings=warnings)
+
+
+def whole_share(text: str) -> bytes:
+    """`read_share`, but refuses text of another length, which would spoil the shares given so far."""
+    share = read_share(text)
+    if len(share) not in (KEY_BYTES, KEY_BYTES + 1):  # a single share is the key itself
+        raise errors.InvalidArgument(
+            f"key: has {len(share)} bytes, and a share has {KEY_BYTES} or {KEY_BYTES + 1}: copy all of it"
+        )
+    return share
 
 
 def read_share(text: str) -> bytes:

@@ -2,16 +2,19 @@
 
     files, `aspen secrets`, HTTP ──► Core.request ──► identity ──► policy ──► engine ──► audit ──► answer
 
-Belongs here: the way of a request. Not here: the engines and what they share (`opened.py`), paths below sys/
-(`system.py`), keys (`seal.py`).
+Belongs here: the way of a request. Not here: the engines and what they share (`opened.py`), the routes of
+sys/ and auth/ (`routes.py`), their answers (`system.py`, `auth/`), keys (`seal.py`).
 """
 
 from collections.abc import Callable
-from typing import NamedTuple
+from dataclasses import replace
+from functools import partial
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, Entropy
+from aspenfs.secrets import routes
 from aspenfs.secrets.audit import Access, Audit, Entry, NoAudit, unrecorded
 from aspenfs.secrets.auth.policy import Acl
 from aspenfs.secrets.members import Members
@@ -19,8 +22,12 @@ from aspenfs.secrets.opened import Opened
 from aspenfs.secrets.request import JSON, Identity, Operation, Request, Response
 from aspenfs.secrets.seal import Keys, Seal
 from aspenfs.secrets.system import System
+from aspenfs.secrets.system_status import ALONE, Node, Status
+from aspenfs.secrets.target import Target
 from aspenfs.secrets.until_change import UntilChange
 from aspenfs.secrets.work import Work, at_once
+
+_SEALED: Final = {route.path: route for route in routes.SEALED}
 
 
 class Credentials(NamedTuple):
@@ -48,11 +55,13 @@ class Core:
         work: Work = at_once,
         owner: int = 0,
         audit: Audit | None = None,
+        node: Node = ALONE,
     ) -> None:
         self.store, self.clock, self.entropy, self.host, self.work = store, clock, entropy, host, work
         self.owner, self.audit = owner, audit or NoAudit()
         self.seal = Seal(store, keys, clock, entropy)
         self.members = members(self.seal)
+        self.status = Status(self.seal, clock, node)
         self._askers: UntilChange[Credentials, Asker] = UntilChange(store)
         self._opened: tuple[bytes, Opened] | None = None
 
@@ -67,7 +76,16 @@ class Core:
         return self._opened[1]
 
     def _system(self) -> System:
-        return System(self.seal, self.clock, self.entropy, self.audit, self.members, self.opened, self.close)
+        return System(
+            self.store,
+            self.seal,
+            self.status,
+            self.entropy,
+            self.audit,
+            self.members,
+            self.opened,
+            self.close,
+        )
 
     async def close(self) -> None:
         """Seals this node, and drops all that engines have parsed, private keys too."""
@@ -75,26 +93,46 @@ class Core:
         await self.seal.seal()
 
     async def request(
-        self, caller: Credentials, operation: Operation, path: str, data: JSON, *, wrap_ttl_s: int = 0
+        self,
+        caller: Credentials,
+        operation: Operation,
+        path: str,
+        data: JSON,
+        *,
+        wrap_ttl_s: int = 0,
+        barrier: bool = True,
     ) -> Response:
-        """`path` is the whole one: "secret/data/app". Errors as in `request.py`."""
+        """`path` is the whole one: "secret/data/app". `barrier` False: the caller has just waited for the
+        store to be current. Errors as in `request.py`."""
         path = clean(path)
-        if not System.answers_sealed(path):
-            await self.store.barrier()  # a token that was revoked on another node before this call is
+        if path not in _SEALED:
+            if barrier:
+                await self.store.barrier()  # a token that was revoked on another node before this call is
             await self.seal.prepare()
             shown = (await self.opened().path_hashes.load())(path)
         elif operation is Operation.READ:
-            return await self._system().handle_sealed(Request(operation, path.removeprefix("sys/"), data))
+            return await self._answer_sealed(caller, operation, path, data)
         else:
             shown = path
         with self._entry(caller, operation, shown) as entry:
-            response = await self._answer(entry, caller, operation, path, data, wrap_ttl_s)
+            if path in _SEALED:
+                response = await self._answer_sealed(caller, operation, path, data)
+            else:
+                response = await self._answer(entry, caller, operation, path, data, wrap_ttl_s)
             entry.answered(response)
             return response
 
     def _entry(self, who: Credentials | Identity, operation: Operation, shown: str) -> Entry:
         access = Access(operation, shown, uid=who.uid, gid=who.gid, pid=who.pid, remote=who.remote)
         return Entry(self.audit, lambda: self.store.revision, access)
+
+    async def _answer_sealed(
+        self, caller: Credentials, operation: Operation, path: str, data: JSON
+    ) -> Response:
+        is_root = caller.token is None and caller.uid in (0, self.owner)
+        request = Request(operation, path.removeprefix("sys/"), data, anybody(caller))
+        handler = partial(self._system().handle_sealed, is_host_root=is_root)
+        return await _SEALED[path].fields(operation).answer(request, handler)
 
     async def _answer(
         self,
@@ -105,30 +143,29 @@ class Core:
         data: JSON,
         wrap_ttl_s: int,
     ) -> Response:
-        if System.answers_sealed(path):
-            is_root = caller.token is None and caller.uid in (0, self.owner)
-            request = Request(operation, path.removeprefix("sys/"), data, anybody(caller))
-            return await self._system().handle_sealed(request, is_host_root=is_root)
         opened = self.opened()
-        mount, engine, below = await opened.route(path)
-        if engine.is_open(below, operation):
+        target = Target(opened.mounts, await opened.mounts.find(path), path, operation)
+        if target.is_open:
             identity = anybody(caller)
         else:
-            identity = await self._identify(opened, caller)
+            identity = await self._identify(opened, caller, is_use=not target.is_preflight)
             entry.add(token=identity.token)
-            if operation is Operation.UPDATE and not await engine.exists(below):
+            if operation is Operation.UPDATE and await target.creates():
                 operation = Operation.CREATE
-            acl = await opened.policies.acl(identity)
-            acl.check(operation, path, data, sudo=engine.needs_sudo(below), wrap_ttl_s=wrap_ttl_s)
-        response = await engine.handle(Request(operation, below, data, identity))
+            if not target.is_preflight:
+                acl = await opened.policies.acl(identity)
+                acl.check(operation, path, data, sudo=target.needs_sudo, wrap_ttl_s=wrap_ttl_s)
+        response = await target.handle(operation, data, identity)
+        mount = target.mount.path
         if response.auth is not None and "client_token" not in response.auth:
             response = await opened.tokens.login(response, path)
         response = await opened.leases.begin(response, mount, path, identity)
-        return await opened.wrapping.cover(response, wrap_ttl_s, path)
+        response = await opened.wrapping.cover(response, wrap_ttl_s, path)
+        return replace(response, mount_type=target.mount_type)
 
-    async def _identify(self, opened: Opened, caller: Credentials) -> Identity:
+    async def _identify(self, opened: Opened, caller: Credentials, *, is_use: bool = True) -> Identity:
         if caller.token is not None:
-            return await opened.tokens.authenticate(caller.token, caller.remote)
+            return await opened.tokens.authenticate(caller.token, caller.remote, is_use=is_use)
         if caller.uid is None or caller.gid is None:
             raise errors.AccessDenied("permission denied: show a token")
         uid = 0 if caller.uid == self.owner else caller.uid

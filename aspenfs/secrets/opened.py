@@ -4,7 +4,7 @@ Some engines are always there, at places of their own; their rows lie in storage
 gets by chance.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -21,25 +21,17 @@ from aspenfs.secrets.auth.token_rows import ROOT_PATH, Token
 from aspenfs.secrets.auth.tokens import Tokens
 from aspenfs.secrets.auth.users import Users
 from aspenfs.secrets.auth.wrapping import Wrapping
-from aspenfs.secrets.kv.engine import KvEngine
+from aspenfs.secrets.kv import mounting
 from aspenfs.secrets.mounts import Mount, Mounts, Tuning
 from aspenfs.secrets.pki import Lifetimes, Pki
 from aspenfs.secrets.plain_keys import PlainKeys
 from aspenfs.secrets.request import JSON, Engine, Identity, Operation, Request
 from aspenfs.secrets.seal import Seal
-from aspenfs.secrets.storage import SealedStorage, Storage
+from aspenfs.secrets.storage import SealedStorage
 from aspenfs.secrets.transit import Transit
 from aspenfs.secrets.work import Work
 
 DROPPED_ROWS: Final = limits.TXN_OPS_MAX  # by one commit
-MakeEngine = Callable[[Storage, Clock, Entropy, Work], Engine]
-# By the type that a mount request names.
-ENGINES: Final[Mapping[str, MakeEngine]] = {
-    "kv": lambda storage, clock, entropy, work: KvEngine(storage, clock),
-    "transit": Transit,
-    "pki": Pki,
-    "approle": lambda storage, clock, entropy, work: AppRoles(storage, clock, entropy),
-}
 # What `init` mounts: paths with their types.
 FIRST_MOUNTS: Final = {"secret": "kv", "transit": "transit", "pki": "pki"}
 SYSTEM: Final = Mount("sys", "system", "0000000000000000", "this system itself")
@@ -97,7 +89,12 @@ class Opened:
         if mount.type == "approle":
             tuned = partial(self._tuning_of, mount.storage)
             return AppRoles(self.storage_of(mount), self._clock, self._entropy, tuned)
-        return ENGINES[mount.type](self.storage_of(mount), self._clock, self._entropy, self._work)
+        if mount.type == "transit":
+            return Transit(self.storage_of(mount), self._clock, self._entropy, self._work)
+        assert mount.type == "kv"
+        return mounting.engine(
+            mount, self.storage_of(mount), self._clock, lambda: self._lifetimes(mount.storage).default_s
+        )
 
     def _tuning_of(self, storage: str) -> Tuning:
         """The current limits of a mount."""
@@ -135,9 +132,10 @@ class Opened:
     async def mount_first(self) -> None:
         await self.mounts.add(*(Mount(path, kind, "") for path, kind in FIRST_MOUNTS.items()))
 
-    async def root_token(self) -> str:
+    async def root_token(self, secret: str = "") -> str:
+        """Creates a root token: `secret`, or a random one."""
         root = Token(accessor="", policies=("root",), path=ROOT_PATH, created_ns=0, display_name="root")
-        return str((await self.tokens.create(root)).auth["client_token"])
+        return str((await self.tokens.create(root, secret=secret)).auth["client_token"])
 
     # --- `leases.Surroundings` ---
 

@@ -95,6 +95,7 @@ class Response:
     lease: Lease | None = None
     wrap_info: JSON | None = None
     version: int = 0
+    mount_type: str = field(default="", compare=False)  # set by `Core`
 
 
 DONE: Final = Response()

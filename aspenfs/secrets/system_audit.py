@@ -1,55 +1,65 @@
 """sys/audit and sys/audit-hash. There is one device, `file/`: the audit trail, which is always on."""
 
-from collections.abc import Callable
+from collections.abc import Mapping
 from typing import Final
 
 from aspenfs import errors
 from aspenfs.secrets import fields
-from aspenfs.secrets.audit import Audit
-from aspenfs.secrets.opened import Opened
+from aspenfs.secrets.audit import Audit, PathHashes
 from aspenfs.secrets.request import DONE, JSON, Operation, Request, Response
 
 DEVICE: Final = "file"
+_DESCRIPTION: Final = "the audit trail of each host, always on"
 
 
-async def handle_audit(audit: Audit, opened: Callable[[], Opened], request: Request) -> Response:
-    kind, _, device = request.path.partition("/")
-    device = device.strip("/")
-    if device not in ("", DEVICE) and request.operation in (Operation.READ, Operation.DELETE):
-        raise errors.NotFound(f"there is no audit device {device}/, only {DEVICE}/")
-    match kind, request.operation:
-        case "audit", Operation.READ | Operation.LIST if not device:
-            return Response(data={f"{DEVICE}/": _show(audit)})
-        case "audit", Operation.READ:
-            return Response(data=_show(audit))
-        case "audit", Operation.CREATE | Operation.UPDATE:
-            return _enable(audit, request.data)
-        case "audit", Operation.DELETE:
-            raise errors.InvalidArgument("the audit trail cannot be turned off")
-        case "audit-hash", Operation.CREATE | Operation.UPDATE:
-            hashed = await opened().path_hashes.load()
-            return Response(data={"hash": hashed(fields.text(request.data, "input"))})
-    raise errors.NotSupported("unsupported operation")
+def list_devices(audit: Audit) -> Response:
+    return Response(data={f"{DEVICE}/": _show(audit)})
 
 
-def _enable(audit: Audit, data: JSON) -> Response:
+def handle_device(audit: Audit, request: Request, device: str) -> Response:
+    if request.operation is Operation.UPDATE:
+        _check_same(audit, device, request.data)
+        return DONE
+    if device != DEVICE:
+        raise errors.NotFound(_absent(device))
+    if request.operation is Operation.DELETE:
+        raise errors.InvalidArgument("the audit trail cannot be turned off")
+    return Response(data=_show(audit))
+
+
+async def hash_input(hashes: PathHashes, device: str, data: JSON) -> Response:
+    if device != DEVICE:
+        raise errors.InvalidArgument(_absent(device))
+    return Response(data={"hash": (await hashes.load())(fields.text(data, "input"))})
+
+
+def _absent(device: str) -> str:
+    return f"there is no audit device {device[:80]}/, only {DEVICE}/"
+
+
+def _check_same(audit: Audit, device: str, data: JSON) -> None:
+    """InvalidArgument unless a request to enable a device describes the one that is on already."""
     kind = fields.text(data, "type")
     if kind != "file":
         raise errors.InvalidArgument(f"type: {kind[:40]!r} is not possible, only 'file'")
     options = data.get("options") or {}
-    if not isinstance(options, dict):
+    if not isinstance(options, Mapping):
         raise errors.InvalidArgument("options: not an object")
-    if fields.text(options, "file_path", audit.place) == audit.place:
-        return DONE
-    warning = f"the audit trail is always on, in {audit.place}, and nowhere else"
-    return Response(data={}, warnings=[warning])
+    always = f"the audit trail is always on, in {audit.place}, and nowhere else"
+    for name in options:
+        if fields.text(options, name, "") not in ("", audit.place):
+            raise errors.InvalidArgument(f"options.{name}: {always}")
+    if device != DEVICE:
+        raise errors.InvalidArgument(f"{_absent(device)}: {always}")
+    if fields.text(data, "description", "") not in ("", _DESCRIPTION):
+        raise errors.InvalidArgument("description: cannot be changed; leave it out")
 
 
 def _show(audit: Audit) -> JSON:
     return {
         "type": "file",
         "path": f"{DEVICE}/",
-        "description": "the audit trail of each host, always on",
+        "description": _DESCRIPTION,
         "options": {"file_path": audit.place},
         "local": True,
     }

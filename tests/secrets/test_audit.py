@@ -168,10 +168,14 @@ def test_vaults_paths_of_audit_devices() -> None:
         assert listed.data["file/"]["options"] == {"file_path": "/audit"}
         assert (await secrets("update", "sys/audit/file", {"type": "file"})).data is None
         elsewhere = {"type": "file", "options": {"file_path": "/var/log/vault.log"}}
-        assert "always on, in /audit" in (await secrets("update", "sys/audit/file", elsewhere)).warnings[0]
+        with pytest.raises(errors.InvalidArgument, match=r"options.file_path: .* always on, in /audit"):
+            await secrets("update", "sys/audit/file", elsewhere)
         for operation, path, body in (
             ("update", "sys/audit/log", {"type": "syslog"}),
             ("update", "sys/audit/file", {"type": "file", "options": "x"}),
+            ("update", "sys/audit/second", {"type": "file"}),
+            ("update", "sys/audit/file", {"type": "file", "description": "ours"}),
+            ("update", "sys/audit-hash/second", {"input": "a"}),
             ("delete", "sys/audit/file", {}),
             ("update", "sys/audit-hash/file", {}),
         ):

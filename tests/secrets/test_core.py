@@ -41,7 +41,7 @@ def test_any_other_three_texts_do_not_unseal() -> None:
         secrets = await Secrets().init(shares=5, threshold=3)
         await secrets("update", "sys/seal")
         others = (await Secrets().init(shares=5, threshold=3)).shares
-        for texts in (others[:3], [*secrets.shares[:2], others[4]], ["AAAA", "BBBB", "CCCC"]):
+        for texts in (others[:3], [*secrets.shares[:2], others[4]], ["G" * 44, "H" * 44, "I" * 44]):
             for text in texts[:2]:
                 await secrets("update", "sys/unseal", {"key": text})
             with pytest.raises(errors.AccessDenied, match="do not open"):

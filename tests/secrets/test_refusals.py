@@ -18,10 +18,10 @@ UNSUPPORTED = [
     "read sys/unseal", "read sys/openers/a", "patch sys/mounts/secret", "read sys/audit-hash/file",
     "read sys/leases/renew", "read sys/wrapping/unwrap", "read auth/token/revoke", f"patch {ROLE}",
     f"delete {ROLE}/role-id", f"read {ROLE}/secret-id", "read secret/destroy/a", "delete secret/config",
-    "patch keys/a",
+    "patch keys/a", "read sys/rekey/update",
 ]  # fmt: skip
 ABSENT = [
-    "read sys/rekey/update", "update sys/leases/none", "update sys/wrapping/none", "read auth/token/none",
+    "update sys/leases/none", "update sys/wrapping/none", "read auth/token/none",
     "read auth/token/roles/none", "list auth/unix/none", "read auth/approle/none", f"read {ROLE}/none",
     "read auth/approle/role/none", "read auth/approle/role/none/role-id", f"update {ROLE}/secret-id/none",
     "read secret/a", "read secret/subkeys/none", "patch secret/metadata/none", "read keys/none", "list keys",

@@ -88,6 +88,7 @@ def _envelope(response: Response) -> Mapping[str, Any]:
         "wrap_info": response.wrap_info,
         "warnings": list(response.warnings) or None,
         "auth": response.auth,
+        "mount_type": response.mount_type,
     }
 
 

@@ -78,9 +78,9 @@ class Tokens:
         self._rows = TokenRows(storage, clock, entropy, ended, self._is_mounted)
         self._roles = TokenRoles(storage)
 
-    async def authenticate(self, token: str, remote: str = "") -> Identity:
-        """Who shows `token`, from the address `remote`; that counts as one use. AccessDenied if there is no
-        such token, or not any more, or not for that address."""
+    async def authenticate(self, token: str, remote: str = "", *, is_use: bool = True) -> Identity:
+        """Who shows `token`, from the address `remote`; that counts as one use if `is_use`. AccessDenied if
+        there is no such token, or not any more, or not for that address."""
         shown = clean(token)
         found = await self._rows.find(shown) if shown else None
         if found is None:
@@ -89,7 +89,7 @@ class Tokens:
             raise errors.AccessDenied("permission denied: this token wraps an answer; unwrap it")
         if not addresses.allow(found.token.cidrs, remote):
             raise errors.AccessDenied("permission denied: the token is not for use from this address")
-        used = await self._rows.use(found)
+        used = await self._rows.use(found) if is_use else found.token
         return Identity(
             name=f"token {used.accessor}" if used.accessor else f"batch token {used.display_name}",
             policies=tuple(used.policies),

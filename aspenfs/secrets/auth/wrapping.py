@@ -128,6 +128,7 @@ def _shown(data: JSON, caller: Identity) -> str:
 def _packed(response: Response) -> bytes:
     values: dict[str, Any] = asdict(response)
     del values["errors"], values["wrap_info"]  # what has them is not wrapped
+    del values["version"], values["mount_type"]  # a node of release 0.2.0 could not unwrap them
     body = values.pop("body")
     try:
         return json.dumps({**values, "body": b64encode(body).decode() if body is not None else None}).encode()

@@ -240,12 +240,12 @@ def answered(
 
 
 def test_an_answer_comes_in_the_envelope() -> None:
-    status, body = answered(Response(data={"a": 1}, warnings=["old"]))
+    status, body = answered(Response(data={"a": 1}, warnings=["old"], mount_type="kv"))
     assert len(body.pop("request_id")) == 36
     assert (status, body) == (
         200,
         {"lease_id": "", "renewable": False, "lease_duration": 0, "data": {"a": 1}, "wrap_info": None,
-         "warnings": ["old"], "auth": None},
+         "warnings": ["old"], "auth": None, "mount_type": "kv"},
     )  # fmt: skip
 
 

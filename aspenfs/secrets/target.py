@@ -1,0 +1,59 @@
+"""Target: where a request leads, and what it takes to get there.
+
+For sys/ and auth/ the table in `routes.py` decides; the other engines decide for their own paths. A path that
+leads nowhere fails only in `handle`, after the policies have been asked, so that a caller without a right to
+the path does not learn whether anything is mounted there.
+"""
+
+from dataclasses import replace
+
+from aspenfs import errors
+from aspenfs.secrets import routes
+from aspenfs.secrets.mounts import Mount, Mounts
+from aspenfs.secrets.request import JSON, Identity, Operation, Request, Response
+from aspenfs.secrets.schema import no_route
+
+
+class Target:
+    """`is_open`: no token is needed. `is_preflight`: any valid token will do, and spends no use."""
+
+    def __init__(
+        self, mounts: Mounts, found: tuple[Mount, str] | None, path: str, operation: Operation
+    ) -> None:
+        """`found`: what `mounts.find(path)` has returned."""
+        self.mount, self._below = found or (Mount("", "", ""), path)
+        self._path, self._engine = path, mounts.engine(self.mount) if found else None
+        self._has_table = self.mount.type in routes.PLACES
+        self._match = routes.find(self.mount.type, self._below, operation) if self._has_table else None
+        self.is_open = self.needs_sudo = self.is_preflight = False
+        if self._match is not None:
+            route = self._match.route
+            self.is_open, self.needs_sudo = route.is_open, route.sudo
+            self.is_preflight = route in routes.PREFLIGHT
+        elif self._engine is not None and not self._has_table:
+            self.is_open = self._engine.is_open(self._below, operation)
+            self.needs_sudo = self._engine.needs_sudo(self._below)
+
+    @property
+    def mount_type(self) -> str:
+        """As Vault names it in an answer."""
+        return "system" if self.mount.path.startswith("sys/") else self.mount.type
+
+    async def creates(self) -> bool:
+        """Whether a write needs the capability `create` in place of `update`."""
+        if self._has_table and (self._match is None or Operation.CREATE not in self._match.route.verbs):
+            return False
+        return self._engine is not None and not await self._engine.exists(self._below)
+
+    async def handle(self, operation: Operation, data: JSON, caller: Identity) -> Response:
+        """Answers a request that the policies allow."""
+        request = Request(operation, self._below, data, caller)
+        if self._engine is None:
+            raise errors.NotFound(f"no handler for route {self._path[:200]!r}: nothing is mounted there")
+        if not self._has_table:
+            return await self._engine.handle(request)
+        if self._match is None:
+            raise no_route(self._path)
+        if self._match.route.path.endswith("-self") and data.get("token") == caller.shown:
+            request = replace(request, data={**data, "token": None})  # Vault's command sends it
+        return await self._match.answer(request, self._engine.handle)
