@@ -1,0 +1,301 @@
+"""Boots, kills and shuts down a host under systemd, with a service that depends on a secret.
+
+    tools/stress boot [--steps NAME,...]      the checks; exits 1 at the first that fails
+    tools/stress boot --shell                 a root shell on a fresh host, to try the manual
+    tools/stress boot --wait                  the same host without a shell; prints how to enter it
+
+The host is a container with a private network; this machine's system is not changed. Needs root, FUSE, and
+Debian with the packages systemd-container and debootstrap. docs/operations.md describes what is checked.
+"""
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+
+from aspenfs.limits import UNSEAL_MAJORITY_S
+from tests.mount.mounting import wait_for
+from tests.stress.container import BOOT_S, Container, build_root
+
+UNIT = "aspenfs@mnt-aspen.service"
+CONFIGURATION = "/etc/aspenfs/mnt-aspen.conf"
+DROP_IN = f"/etc/systemd/system/{UNIT}.d/stress.conf"
+SECRET = "/mnt/aspen/secrets/secret/app/db.d/password"
+PATIENCE_S = 90.0
+
+# It reads its secret once, as its own user, and writes to the mount while it is stopped.
+APP = f"""
+[Unit]
+Requires={{needs}}
+After={{needs}}
+[Service]
+User=www-data
+RuntimeDirectory=app
+ExecStartPre=cp {SECRET} /run/app/password
+ExecStart=sleep infinity
+ExecStop=sh -c 'sleep 1; echo stopped >> /mnt/aspen/files/app/log'
+[Install]
+WantedBy=multi-user.target
+"""
+SLOW_DISK = "[Unit]\nDefaultDependencies=no\n[Service]\nType=oneshot\nExecStart=sleep 15\n"
+LATE_DISK = "/disk /srv/late none bind,nofail,x-systemd.requires=slow-disk.service 0 0\n"
+HOOK = "#!/bin/sh -e\nid -un > /mnt/aspen/files/app/hooked\n"
+
+SET_UP = """
+aspen install-system
+aspen init demo /mnt/aspen {more} -o acl,http=127.0.0.1:8200,unseal=/etc/aspenfs/unseal.key
+aspen secrets init > /root/shares
+aspen secrets opener add box /etc/aspenfs/unseal.key
+aspen secrets put secret/app/db user=app password=hunter2
+aspen secrets allow www-data secret/app/
+cd /mnt/aspen/files
+install -d -o www-data app
+install -g games /etc/hostname closed
+setfacl --set u::rw,u:www-data:rw,g::-,m::rw,o::- closed
+cd /
+umount /mnt/aspen
+"""
+
+
+class Host:
+    """The container, with a node in `state` and a service that needs the unit `needs`."""
+
+    def __init__(self, box: Container, needs: str, state: str = "") -> None:
+        self.box, self.needs, self.state = box, needs, state or "/var/lib/aspenfs"
+        if state:
+            box.write("/etc/systemd/system/slow-disk.service", SLOW_DISK)
+            box.write("/etc/fstab", LATE_DISK)
+            box.sh("mkdir /disk /srv/late; mount --bind /disk /srv/late")
+        self.printed = self.sh(SET_UP.format(more=f"--state-dir {state}" if state else ""))
+        box.write("/etc/systemd/system/app.service", APP.format(needs=needs))
+        box.sh("systemctl enable app")
+
+    def sh(self, script: str, *, check: bool = True) -> str:
+        return self.box.sh(f"export ASPEN_STATE_DIR={self.state}\n{script}", check=check)
+
+    def wait_until(self, script: str) -> None:
+        if not wait_for(lambda: self.sh(f"{script} && echo yes", check=False).endswith("yes"), PATIENCE_S):
+            self.sh(script)
+
+    def check_serves(self) -> None:
+        """The service has its secret, and all options hold."""
+        assert self.box.show("app", "ActiveState") == "active", "the dependent service does not run"
+        assert self.sh("cat /run/app/password") == "hunter2"
+        assert '"sealed":false' in self.sh("curl -s 127.0.0.1:8200/v1/sys/seal-status").replace(" ", "")
+        reader = "setpriv --reuid=games --regid=games --clear-groups cat /mnt/aspen/files/closed"
+        assert "Permission denied" in self.sh(reader, check=False), "the ACL does not hold"
+        self.sh("aspen status")
+
+    def check_restarts(self, signal: str) -> None:
+        """After this signal, systemd starts the daemon and the service anew."""
+        before = self.box.show("app", "InvocationID")
+        self.sh(f"kill -{signal} $(cat {self.state}/daemon.pid)")
+        self.wait_until(f"[ $(systemctl show -P InvocationID app) != {before} ] && systemctl is-active app")
+        self.check_serves()
+
+    def check_shutdown(self) -> None:
+        """The service stops first, then the daemon, and only then the state's disk."""
+        self.sh(": > /mnt/aspen/files/app/log")
+        self.box.power_off()
+        last = self.box.read(f"{self.state.replace('/srv/late', '/disk')}/daemon.log").splitlines()[-1]
+        assert "the daemon ends" in last, last
+        self.box.boot()
+        self.check_serves()
+        assert self.sh("cat /mnt/aspen/files/app/log") == "stopped"
+        assert "Failed unmounting" not in self.sh("journalctl --boot=-1"), "a disk was busy at the shutdown"
+
+
+def with_unit(box: Container) -> Host:
+    host = Host(box, UNIT)
+    host.sh('systemctl enable --now "aspenfs@$(systemd-escape --path /mnt/aspen)"; systemctl start app')
+    return host
+
+
+def unit(box: Container) -> None:
+    """the unit as the manual enables it: shutdown, boot, kill -9, a crash of the host"""
+    host = with_unit(box)
+    host.check_shutdown()
+    assert box.show(UNIT, "NRestarts") == "0"
+    host.check_restarts("KILL")
+    host.sh("echo kept > /mnt/aspen/files/note; sync /mnt/aspen/files/note")
+    box.kill()
+    box.boot()
+    host.check_serves()
+    assert host.sh("cat /mnt/aspen/files/note") == "kept"
+    host.sh(f"systemctl stop {UNIT}")
+    assert f"systemctl start {UNIT}" in host.sh("aspen status", check=False)
+
+
+def confined(box: Container) -> None:
+    """hooks, git, web pages and backups work under the unit's restrictions"""
+    host = with_unit(box)
+    box.write("/usr/local/bin/hook", HOOK, 0o755)
+    box.write("/etc/aspenfs/hooks.toml", '[[exec]]\nprogram = "/usr/local/bin/hook"\nuser = "www-data"\n')
+    host.sh("""
+        aspen forge create site
+        aspen hook put site --on forge.ref_update --exec /usr/local/bin/hook
+        git init -q -b main /root/site; cd /root/site; echo '# Site' > README.md; git add .
+        git -c user.name=ann -c user.email=ann@example.org commit -qm one
+        git push -q /mnt/aspen/forge/site.git main
+        git clone -q /mnt/aspen/forge/site.git /root/clone
+        curl -s -o /dev/null 127.0.0.1:8200/
+        aspen backup /root/demo.aspen
+        aspen check
+    """)
+    host.wait_until("grep -qx www-data /mnt/aspen/files/app/hooked")
+    host.check_serves()
+    assert not host.sh(f"grep -E ' (WARNING|ERROR) ' {host.state}/daemon.log | tail -n +2", check=False)
+    print(f"    {host.sh(f'systemd-analyze security {UNIT} | tail -n 1')}")
+
+
+def watchdog(box: Container) -> None:
+    """an idle daemon is left alone, and one that hangs is started anew"""
+    box.write(DROP_IN, "[Service]\nWatchdogSec=10s\n")
+    host = with_unit(box)
+    time.sleep(25)
+    assert box.show(UNIT, "NRestarts") == "0"
+    host.check_restarts("STOP")
+
+
+def mistakes(box: Container) -> None:
+    """the unit is not restarted for a mistake in its configuration"""
+    host = Host(box, UNIT)
+    for line, cause in {
+        "ASPEN_SPEC=other": "holds the cluster 'demo'",
+        "ASPEN_SPEC=.:/nowhere": "does not exist",
+        "ASPEN_STATE_DIR=/srv/empty": "holds no cluster",
+        "ASPEN_OPTIONS=nosiud": "unknown option",
+        "ASPEN_OPTIONS=metrics=127.0.0.1:8200": "cannot serve",
+        "ASPEN_OPTIONS=http_cert=/none.crt,http_key=/none.key": "No such file",
+    }.items():
+        box.write(CONFIGURATION, line + "\n")
+        host.sh(f"systemctl daemon-reload; systemctl reset-failed; ! systemctl start {UNIT}")
+        assert box.show(UNIT, "ActiveState") == "failed", f"{line}: it is started again"
+        assert cause in box.show(UNIT, "StatusText"), line
+    host.sh(f"rm {CONFIGURATION}; systemctl reset-failed; systemctl start app")
+    host.check_serves()  # no mistake was remembered
+
+
+def late_unit(box: Container) -> None:
+    """the unit, with the state on a disk that is mounted 15 s late"""
+    host = Host(box, UNIT, "/srv/late/state")
+    box.write(CONFIGURATION, f"ASPEN_STATE_DIR={host.state}\n")
+    host.sh(f"systemctl enable --now {UNIT}; systemctl start app")
+    host.check_shutdown()
+    assert box.show(UNIT, "NRestarts") == "0"
+
+
+def fstab(box: Container) -> None:
+    """the printed line for fstab, with the state on such a disk; kill -9, and NAME= through mount(8)"""
+    host = Host(box, "mnt-aspen.mount", "/srv/late/state")
+    line = host.printed.partition("in /etc/fstab: ")[2].splitlines()[0]
+    box.write("/etc/fstab", f"{line}\n{LATE_DISK}")
+    host.sh(f"rm {host.state}/mount.json")  # the line alone must do
+    box.reboot()
+    host.check_serves()
+    host.check_shutdown()
+    host.sh(f"kill -KILL $(cat {host.state}/daemon.pid)")
+    host.wait_until("{ aspen status || true; } | grep -q 'start one: mount /mnt/aspen$'")
+    assert host.sh(f"mount /mnt/aspen 2>/dev/null; cat {SECRET}") == "hunter2"
+    host.sh(f"umount /mnt/aspen; [ ! -e {host.state}/daemon.pid ]")
+    assert "http=" not in host.sh("mount -o http= /mnt/aspen").partition("(")[0]
+    host.sh("! curl -s 127.0.0.1:8200")
+
+
+def minority(box: Container) -> None:
+    """without a majority the boot goes on after 30 s, and the secret is there once the majority is"""
+    host = with_unit(box)
+    second = "--state-dir /srv/second --listen 127.0.0.1:7421 --name second"
+    host.sh(f"aspen ticket create -q | aspen join - /mnt/second {second}; umount /mnt/second")
+    box.reboot()
+    began, ready = (int(box.show(UNIT, f"{at}TimestampMonotonic")) for at in ("InactiveExit", "ActiveEnter"))
+    assert UNSEAL_MAJORITY_S <= (ready - began) / 1e6 < UNSEAL_MAJORITY_S + PATIENCE_S
+    assert box.show(UNIT, "ActiveState") == "active"
+    host.sh("mount -t aspen -o state_dir=/srv/second demo /mnt/second; systemctl restart app")
+    assert host.sh("cat /run/app/password") == "hunter2"
+    assert "user:www-data:rw-" in host.sh("getfacl /mnt/second/files/closed")
+
+
+STEPS: dict[str, Callable[[Container], None]] = {
+    step.__name__: step for step in (unit, confined, watchdog, mistakes, late_unit, fstab, minority)
+}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = "steps:\n" + "\n".join(f"  {name:10} {step.__doc__}" for name, step in STEPS.items())
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    way = parser.add_mutually_exclusive_group()
+    way.add_argument("--steps", type=names, default=list(STEPS), metavar="NAME,...", help="only these")
+    way.add_argument("--shell", action="store_true", help="a shell there; `reboot` works, `exit` ends it all")
+    way.add_argument("--wait", action="store_true", help="keep the host running until SIGINT or SIGTERM")
+    parser.add_argument("--root", type=Path, default=cache / "aspenfs/boot-root", metavar="DIR",
+                        help="the root to copy; made if missing (default: %(default)s)")  # fmt: skip
+    parser.add_argument("--mirror", default="http://deb.debian.org/debian", metavar="URL", help="of Debian")
+
+
+def names(text: str) -> list[str]:
+    if unknown := set(text.split(",")) - set(STEPS):
+        raise argparse.ArgumentTypeError(f"no step {min(unknown)}; there are {', '.join(STEPS)}")
+    return text.split(",")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    programs = ["systemd-nspawn", *([] if arguments.root.exists() else ["debootstrap"])]
+    if os.geteuid() or not all(map(shutil.which, programs)):
+        arguments.parser.error("this needs root, and: apt-get install systemd-container debootstrap")
+    build_root(arguments.root, arguments.mirror)
+    if arguments.shell or arguments.wait:
+        with closing(Container()) as box, suppress(KeyboardInterrupt):
+            box.install(arguments.root)
+            box.boot()
+            visit(box, has_shell=arguments.shell)
+        return 0
+    for name in arguments.steps:
+        print(f"{name}: {STEPS[name].__doc__}", flush=True)
+        began = time.monotonic()
+        with closing(Container()) as box:
+            box.install(arguments.root)
+            box.boot()
+            if not passes(STEPS[name], box):
+                return 1
+        print(f"    ok, {time.monotonic() - began:.0f} s", flush=True)
+    return 0
+
+
+def passes(step: Callable[[Container], None], box: Container) -> bool:
+    try:
+        step(box)
+    except (AssertionError, subprocess.TimeoutExpired):
+        sys.excepthook(*sys.exc_info())
+        if box.is_running:
+            print(box.sh("journalctl --no-pager --lines=60", check=False))
+        print(f"FINDING in the step {step.__name__}")
+        return False
+    return True
+
+
+def visit(box: Container, *, has_shell: bool) -> None:
+    """Boots the host again whenever it has shut down, until the shell ends on a running host."""
+    print("A fresh host runs, with aspen on the PATH and nothing set up: begin with `aspen install-system`.\n"
+          f"`reboot` keeps its disk. From another terminal: {box.enter} [COMMAND]", flush=True)  # fmt: skip
+    while True:
+        if has_shell:
+            subprocess.run([str(box.enter)], check=False)
+            if box.is_running and not is_stopping(box):
+                return
+        while box.is_running:
+            time.sleep(0.2)
+        box.wait_off()
+        print("booting", flush=True)
+        box.boot()
+
+
+def is_stopping(box: Container) -> bool:
+    command = ["nsenter", "--all", f"--target={box.pid}", "systemctl", "is-system-running"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=BOOT_S, check=False)
+    return done.stdout.strip() not in ("running", "degraded")
