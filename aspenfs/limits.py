@@ -257,6 +257,7 @@ HTTP_SMALL_BODY_BYTES = 64 * KIB  # a body for which there is always room
 HTTP_BODIES_BYTES_MAX = 32 * MIB  # of all larger ones that are being received or answered
 HTTP_DROPPED_BYTES_MAX = 64 * MIB  # of a body that is too large, read so that its sender reads the refusal
 HTTP_QUERY_FIELDS_MAX = 64
+MAJORITY_PROBE_S = 2  # that sys/health waits for a majority: longer than an election takes
 
 # --- the kernel's side ---
 REQUESTS_IN_FLIGHT_MAX = 256  # handlers at work at once; further requests wait in the kernel

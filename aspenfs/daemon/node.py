@@ -169,6 +169,7 @@ class Node:
                 gid=os.getegid(),
                 has_network=self.has_network,
                 cluster=f"{options.name}/{self.store.identity.cluster_id.hex()}",
+                release=installed.release(),
                 view=self._view,
             )
         )

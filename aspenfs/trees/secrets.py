@@ -30,12 +30,14 @@ def _make(resources: Resources) -> SecretsTree:
     import trio
 
     from aspenfs.runtime.audit.trail import DIRECTORY, AuditTrail
+    from aspenfs.runtime.consensus.majority import MajorityProbe
     from aspenfs.runtime.keyholder.client import KeyProcess
     from aspenfs.runtime.machine.system import SystemEntropy
     from aspenfs.secrets.audit import Heads
     from aspenfs.secrets.core import Core
     from aspenfs.secrets.members import Members
     from aspenfs.secrets.seal import Seal
+    from aspenfs.secrets.system_status import Node
     from aspenfs.views.secrets.kv import KvArea
     from aspenfs.views.secrets.kv_history import MetadataArea, VersionsArea
     from aspenfs.views.secrets.pki import PkiArea
@@ -51,9 +53,12 @@ def _make(resources: Resources) -> SecretsTree:
         return {node: name for node, name in resources.node_names().items() if node != own}
 
     trail = AuditTrail(resources.directory / DIRECTORY, resources.clock, Heads(resources.store))
+    name, _, cluster_id = resources.cluster.rpartition("/")
+    probe = MajorityProbe(resources.store, lambda: resources.view().leader)
+    node = Node(resources.release, name, cluster_id, probe)
     core = Core(resources.store, KeyProcess(), resources.clock, SystemEntropy(),
                 lambda: resources.node_names().get(resources.store.node_id, ""), members,
-                trio.to_thread.run_sync, resources.uid, trail)  # fmt: skip
+                trio.to_thread.run_sync, resources.uid, trail, node)  # fmt: skip
     areas = {
         ("", "kv"): KvArea,
         ("", "transit"): TransitArea,

@@ -36,4 +36,5 @@ class Resources:
     hooks_file: str = ""  # says what hooks may do on this host
     state_directory: str = ""  # of this node, on its disk
     cluster: str = ""  # its name, a slash, and its id in hex
+    release: str = ""  # that this node runs
     view: Callable[[], View] = lambda: View(0, 0, {})  # leader and members, as this node sees them

@@ -9,6 +9,7 @@ from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.secrets.core import Core, Credentials
 from aspenfs.secrets.keyholder import KeyHolder
 from aspenfs.secrets.request import Operation, Response
+from aspenfs.secrets.system_status import ALONE, Node
 from tests.kv.subject import FakeClock, FakeEntropy
 
 ROOT = Credentials(uid=0, gid=0)
@@ -38,10 +39,12 @@ class KeysHere:
 class Secrets:
     """`await secrets("update", "secret/data/a", {...}, token=...)`"""
 
-    def __init__(self, store: MemoryStore | None = None, entropy: Any = None) -> None:
+    def __init__(self, store: MemoryStore | None = None, entropy: Any = None, node: Node = ALONE) -> None:
         self.clock = FakeClock()
         self.store = store or MemoryStore(self.clock, FakeEntropy(), trio.Event)
-        self.core = Core(self.store, KeysHere(), self.clock, entropy or FakeEntropy(), lambda: "n1")
+        self.core = Core(
+            self.store, KeysHere(), self.clock, entropy or FakeEntropy(), lambda: "n1", node=node
+        )
         self.shares: list[str] = []
         self.root_token = ""
 
