@@ -23,7 +23,7 @@ from aspenfs.secrets.auth.users import Users
 from aspenfs.secrets.auth.wrapping import Wrapping
 from aspenfs.secrets.kv import mounting
 from aspenfs.secrets.mounts import Mount, Mounts, Tuning
-from aspenfs.secrets.pki import Lifetimes, Pki
+from aspenfs.secrets.pki import Pki
 from aspenfs.secrets.plain_keys import PlainKeys
 from aspenfs.secrets.request import JSON, Engine, Identity, Operation, Request
 from aspenfs.secrets.seal import Seal
@@ -83,27 +83,19 @@ class Opened:
     def _make(self, mount: Mount) -> Engine:
         if mount.path in self._fixed:
             return self._fixed[mount.path]
+        tuned = partial(self._tuning_of, mount.storage)
         if mount.type == "pki":
-            lifetimes = partial(self._lifetimes, mount.storage)
-            return Pki(self.storage_of(mount), self._clock, self._entropy, self._work, lifetimes)
+            return Pki(self.storage_of(mount), self._clock, self._entropy, self._work, tuned)
         if mount.type == "approle":
-            tuned = partial(self._tuning_of, mount.storage)
             return AppRoles(self.storage_of(mount), self._clock, self._entropy, tuned)
         if mount.type == "transit":
             return Transit(self.storage_of(mount), self._clock, self._entropy, self._work)
         assert mount.type == "kv"
-        return mounting.engine(
-            mount, self.storage_of(mount), self._clock, lambda: self._lifetimes(mount.storage).default_s
-        )
+        return mounting.engine(mount, self.storage_of(mount), self._clock, lambda: tuned().default_s)
 
     def _tuning_of(self, storage: str) -> Tuning:
         """The current limits of a mount."""
         return next((mount.tuning for mount in self.mounts.known if mount.storage == storage), Tuning())
-
-    def _lifetimes(self, storage: str) -> Lifetimes:
-        """The current lease lifetimes of a mount."""
-        config = next((mount.config for mount in self.mounts.known if mount.storage == storage), {})
-        return Lifetimes.of(config)
 
     async def _login_terms(self, token: Token) -> JSON:
         _, engine, _ = await self.route(token.path)

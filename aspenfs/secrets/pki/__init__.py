@@ -9,6 +9,5 @@ authority.py     issuers and keys, parsed        mount.py           the rows of 
 """
 
 from aspenfs.secrets.pki.engine import Pki
-from aspenfs.secrets.pki.mount import Lifetimes
 
-__all__ = ["Lifetimes", "Pki"]
+__all__ = ["Pki"]

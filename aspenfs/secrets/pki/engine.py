@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.seams import Clock, Entropy
+from aspenfs.secrets.mounts import Tuning
 from aspenfs.secrets.pki import (
     config,
     fetch,
@@ -24,7 +25,7 @@ from aspenfs.secrets.pki import (
     stored_keys,
     tidy,
 )
-from aspenfs.secrets.pki.mount import Lifetimes, Mount
+from aspenfs.secrets.pki.mount import Mount
 from aspenfs.secrets.pki.schemas import DEFAULT_ISSUER
 from aspenfs.secrets.request import Operation, Request, Response
 from aspenfs.secrets.schema import NONE, Fields, Route, Table, no_route
@@ -185,7 +186,7 @@ class Pki:
         clock: Clock,
         entropy: Entropy,
         work: Work = at_once,
-        tuned: Callable[[], Lifetimes] = Lifetimes,
+        tuned: Callable[[], Tuning] = Tuning,
     ) -> None:
         self._mount = Mount(storage, clock, entropy, work, tuned)
 

@@ -113,7 +113,7 @@ async def _generate_root(mount: Mount, data: Mapping[str, Any], exported: str, n
     own_name = subject(data, names)
     length = path_length(data)
     own = issuer_extensions(data, length)
-    lasting = validity(mount.now_s(), data, Limits(mount.tuned().default_s, 0, "", _back_s(data)), None)
+    lasting = validity(mount.now_s(), data, Limits.of_issuer(mount.tuned(), _back_s(data)), None)
     made = await _key(mount, data, exported)
     urls = (await mount.authority()).urls(None)
     identifier = x509.SubjectKeyIdentifier.from_public_key(made.private.public_key()).digest

@@ -115,7 +115,7 @@ def _validity(mount: Mount, data: Mapping[str, Any], authority: Authority, issue
         behavior = "truncate"
     until = lifetime.Issuer(expiry_s(authority.certificate(issuer)), behavior)
     back_s = fields.duration_s(data, "not_before_duration", 30)
-    lasting = validity(mount.now_s(), data, Limits(mount.tuned().default_s, 0, "", back_s), until)
+    lasting = validity(mount.now_s(), data, Limits.of_issuer(mount.tuned(), back_s), until)
     is_shortened = lasting.not_after_s == until.not_after_s and bool(data.get("ttl") or data.get("not_after"))
     if is_shortened:
         lasting.warnings.append(
@@ -141,6 +141,8 @@ async def sign_self_issued(mount: Mount, request: Request, reference: str = DEFA
     _check_algorithms(data, given, own)
     start_s = int(given.not_valid_before_utc.timestamp())
     end_s = expiry_s(given)
+    if bound_s := mount.tuned().bound_s:
+        end_s = min(end_s, mount.now_s() + bound_s)
     if issuer.leaf_not_after_behavior != "permit":
         end_s = min(end_s, expiry_s(own))
     signer = Signer(own.subject, authority.private_key(issuer), authority.extensions(issuer))

@@ -192,7 +192,11 @@ def _subject(role: Role, names: Names) -> x509.Name:
 def _validity(mount: Mount, data: Mapping[str, Any], place: Place) -> Validity:
     role, tuned = place.role, mount.tuned()
     limits = Limits(
-        role.ttl or tuned.default_s, role.max_ttl or tuned.max_s, role.not_after, role.not_before_duration
+        role.ttl or tuned.default_s,
+        role.max_ttl or tuned.max_s,
+        role.not_after,
+        role.not_before_duration,
+        tuned.bound_s,
     )
     end_s = expiry_s(place.authority.certificate(place.issuer))
     issuer = IssuerLifetime(end_s, place.issuer.leaf_not_after_behavior)

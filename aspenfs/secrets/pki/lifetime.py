@@ -6,8 +6,8 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.secrets import fields
+from aspenfs.secrets.mounts import LEASE_TTL_S, Tuning
 
-LEASE_TTL_S: Final = 2_764_800  # 768 h: what Vault takes where nobody has said anything
 _LAST_S: Final = 253_402_300_799  # RFC 5280 §4.1.2.5: 9999-12-31T23:59:59Z
 
 
@@ -20,6 +20,11 @@ class Limits(NamedTuple):
     until: str = ""
     back_s: int = 30  # for clocks that are late
     bound_s: int = 0
+
+    @classmethod
+    def of_issuer(cls, tuning: Tuning, back_s: int) -> "Limits":
+        """An issuer has no limit unless one was set for the mount."""
+        return cls(tuning.default_s, 0, "", back_s, tuning.bound_s)
 
 
 class Issuer(NamedTuple):

@@ -14,7 +14,7 @@ What is parsed is kept by the revision of its row: another node may have changed
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
@@ -23,10 +23,10 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from aspenfs import errors
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
+from aspenfs.secrets.mounts import Tuning
 from aspenfs.secrets.pki import keys, roles, state
 from aspenfs.secrets.pki.authority import Authority, expiry_s
 from aspenfs.secrets.pki.keys import KeyKind, PrivateKey
-from aspenfs.secrets.pki.lifetime import LEASE_TTL_S
 from aspenfs.secrets.pki.roles import Role
 from aspenfs.secrets.pki.state import State
 from aspenfs.secrets.storage import Storage
@@ -36,19 +36,6 @@ T = TypeVar("T")
 TRIES: Final = 100  # of a change that others are in the way of
 _ROLES_MAX: Final = 256  # parsed ones that are kept
 Rows = Mapping[str, bytes | None]
-
-
-class Lifetimes(NamedTuple):
-    """How long certificates live if neither a role nor a request says it, and at the most if no role does."""
-
-    default_s: int = LEASE_TTL_S
-    max_s: int = LEASE_TTL_S
-
-    @classmethod
-    def of(cls, config: Mapping[str, Any]) -> "Lifetimes":
-        """What a mount is tuned to."""
-        max_s = config.get("max_lease_ttl") or LEASE_TTL_S
-        return cls(config.get("default_lease_ttl") or min(LEASE_TTL_S, max_s), max_s)
 
 
 class Entries(NamedTuple):
@@ -74,7 +61,7 @@ class Mount:
         clock: Clock,
         entropy: Entropy,
         work: Work,
-        tuned: Callable[[], Lifetimes],
+        tuned: Callable[[], Tuning],
     ) -> None:
         self.storage, self.clock, self.entropy = storage, clock, entropy
         self.work, self.tuned = work, tuned
