@@ -13,7 +13,8 @@ from aspenfs.cli.kv import json_option
 from aspenfs.cli.output import EXIT_CODES_HELP, Failure, failures, json_bytes, local_time, print_json, shown
 from aspenfs.cli.table import aligned, print_table
 
-_REVISION: Final = click.IntRange(1, 2**63 - 1)
+_POSITIVE: Final = click.IntRange(1, 2**63 - 1)
+_WEBHOOK_FIELDS: Final = ("url_secret", "certificate_secret", "proxy", "proxy_secret", "dead_on", "pause_on")
 _READ_BYTES_MAX: Final = 1 << 20  # the daemon's limit is lower
 
 
@@ -40,6 +41,20 @@ def _line(text: str) -> str:
     return shown(text.encode(errors="backslashreplace"))
 
 
+def _statuses(ctx: click.Context, param: click.Parameter, given: str | None) -> list[int] | None:
+    try:
+        return None if given is None else [int(one) for one in given.replace(",", " ").split()]
+    except ValueError:
+        raise click.BadParameter("write HTTP statuses with commas, such as 404,410") from None
+
+
+def _pairs(option: str, given: Sequence[str], example: str) -> list[tuple[str, str]]:
+    """Splits NAME=VALUE; the names are quoted for TOML."""
+    if not all("=" in one for one in given):
+        raise click.BadParameter(f"write {example}", param_hint=option)
+    return [(_toml(one.partition("=")[0]), one.partition("=")[2]) for one in given]
+
+
 @click.group(epilog=EXIT_CODES_HELP)
 def hook() -> None:
     """Act on events: run a program, call a webhook, publish to a topic, or forward to another cluster.
@@ -64,13 +79,25 @@ Examples:
 @click.option("--where", multiple=True, metavar="FIELD=PATTERN", help="Only events with such a field.")
 @click.option("--shell", metavar="SCRIPT", help="Run /bin/sh -c SCRIPT.")
 @click.option("--webhook", metavar="URL", help="POST each event there, signed with --secret.")
-@click.option("--secret", metavar="SECRET", help="The path of the secret with the webhook's key.")
+@click.option("--url-secret", metavar="SECRET", help="In place of --webhook: the secret with the URL.")
+@click.option("--secret", multiple=True, metavar="SECRET",
+              help="The path of the secret with the webhook's key. Repeat it during a rotation.")  # fmt: skip
+@click.option("--header", multiple=True, metavar="NAME=VALUE", help="Of the webhook, stored in clear.")
+@click.option("--secret-header", multiple=True, metavar="NAME=SECRET",
+              help="A header, such as Authorization, whose value is in that secret.")  # fmt: skip
+@click.option("--certificate-secret", metavar="SECRET", help="The secret with a client certificate and key.")
+@click.option("--proxy", metavar="URL", help="Reach the webhook through this http://HOST:PORT.")
+@click.option("--proxy-secret", metavar="SECRET", help="The secret with a proxy's URL, user and password.")
+@click.option("--dead-on", metavar="STATUS,...", callback=_statuses,
+              help="Give an event up at once; '' for never.  [default: 400,410,413,415,422]")  # fmt: skip
+@click.option("--pause-on", metavar="STATUS,...", callback=_statuses, help="Pause the hook; usually 410.")
 @click.option("--topic", metavar="TOPIC", help="Publish each event to this topic.")
 @click.option("--forward", metavar="SECRET", help="The path of the secret with another cluster's ticket.")
 @click.option("--timeout", metavar="TIME", help="Of one attempt.  [default: 30s]")
 @click.option("--attempts", type=int, help="Then an event is a dead letter.  [default: 10]")
 @click.option("--delay", metavar="TIME", help="After the first failure; it doubles.  [default: 1s]")
 @click.option("--max-delay", metavar="TIME", help="The longest delay.  [default: 5m]")
+@click.option("--jitter", is_flag=True, default=None, help="Shorten each delay by chance, by up to half.")
 @click.pass_obj
 def put(settings: Settings, /, name: str, file: IO[bytes] | None, **options: Any) -> None:
     """Declare the hook NAME, or replace its declaration.
@@ -78,35 +105,48 @@ def put(settings: Settings, /, name: str, file: IO[bytes] | None, **options: Any
     A new hook begins with the next event; a replaced one keeps its cursor. A host runs COMMAND only if its
     own /etc/aspenfs/hooks.toml allows it.
     """
-    if any(options.values()) if file else not options["on"]:
+    if any(one not in (None, ()) for one in options.values()) if file else not options["on"]:
         raise click.UsageError("give either --file, or --on and a handler")
     text = _read(file) if file else _declaration(options)
     click.echo(f"{'declared' if _ask(settings, 'put', name=name, text=text).result else 'replaced'} {name}")
+    if "?" in (options["webhook"] or ""):
+        click.echo("The URL is stored in clear. If it has a token, use --url-secret.", err=True)
     if refusal := _ask(settings, "dry_run", text=text).result["refusal"]:
         click.echo(f"This host cannot run it: {_line(refusal)}", err=True)
 
 
 def _declaration(options: Mapping[str, Any]) -> str:
     where: dict[str, list[str]] = {}
-    for one in options["where"]:
-        field, has_pattern, pattern = one.partition("=")
-        if not has_pattern:
-            raise click.BadParameter("write FIELD=PATTERN, such as subject='*.conf'", param_hint="--where")
-        where.setdefault(_toml(field), []).append(pattern)
+    for field, pattern in _pairs("--where", options["where"], "FIELD=PATTERN, such as subject='*.conf'"):
+        where.setdefault(field, []).append(pattern)
+    keys = options["secret"]
     tables = {
         "": {"events": options["on"], "prefix": options["prefix"], "timeout": options["timeout"]},
         "where": where,
         "exec": {"command": options["command"] or None, "shell": options["shell"]},
-        "webhook": {"url": options["webhook"], "secret": options["secret"]},
+        "webhook": {
+            "url": options["webhook"],
+            "secret": keys[0] if len(keys) == 1 else keys or None,
+            **{name: options[name] for name in _WEBHOOK_FIELDS},
+        },
+        "webhook.headers": _headers("--header", options["header"], "NAME=VALUE"),
+        "webhook.secret_headers": _headers("--secret-header", options["secret_header"], "NAME=SECRET"),
         "topic": {"name": options["topic"]},
         "forward": {"secret": options["forward"]},
-        "retry": {name: options[name] for name in ("attempts", "delay", "max_delay")},
+        "retry": {name: options[name] for name in ("attempts", "delay", "max_delay", "jitter")},
     }
     parts = []
     for table, fields in tables.items():
         if lines := [f"{name} = {_toml(value)}\n" for name, value in fields.items() if value is not None]:
             parts.append("".join([table and f"[{table}]\n", *lines]))
     return "\n".join(parts)
+
+
+def _headers(option: str, given: Sequence[str], example: str) -> dict[str, str]:
+    headers = dict(_pairs(option, given, example))
+    if len(headers) < len(given):
+        raise click.BadParameter("give each header once", param_hint=option)
+    return headers
 
 
 def _toml(value: object) -> str:
@@ -167,7 +207,7 @@ def resume(settings: Settings, name: str) -> None:
 
 @hook.command()
 @click.argument("name")
-@click.option("--from-revision", "revision", type=_REVISION, required=True, metavar="REV", help="Inclusive.")
+@click.option("--from-revision", "revision", type=_POSITIVE, required=True, metavar="REV", help="Inclusive.")
 @click.pass_obj
 def replay(settings: Settings, name: str, revision: int) -> None:
     """Deliver events again from a revision, or skip ahead to it."""
@@ -177,8 +217,8 @@ def replay(settings: Settings, name: str, revision: int) -> None:
 @hook.command("dry-run")
 @click.argument("name", required=False)
 @click.option("--file", "-f", type=click.File("rb"), help="A declaration in place of the hook NAME.")
-@click.option("--from-revision", "revision", type=_REVISION, metavar="REV", help="Default: the oldest kept.")
-@click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Of events.")
+@click.option("--from-revision", "revision", type=_POSITIVE, metavar="REV", help="Default: the oldest kept.")
+@click.option("--limit", type=_POSITIVE, default=100, show_default=True, help="Of events.")
 @json_option
 @click.pass_obj
 def dry_run(

@@ -28,7 +28,7 @@ class Received(NamedTuple):
 class Receiver(HTTPServer):
     """Gives `answers` one after the other, then 204, each with `body`."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, has_tls: bool) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.answers: list[tuple[int, dict[str, str]]] = []
         self.body = b""
@@ -42,9 +42,10 @@ class Receiver(HTTPServer):
         )
         self.certificate.touch(0o600)
         self.certificate.write_bytes(ca.bundle_pem([builder.sign(key, hashes.SHA256())]) + pem)
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(self.certificate)
-        self.socket = context.wrap_socket(self.socket, server_side=True)
+        self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self.context.load_cert_chain(self.certificate)
+        if has_tls:
+            self.socket = self.context.wrap_socket(self.socket, server_side=True)
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -66,8 +67,8 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def receiving(directory: Path) -> Iterator[Receiver]:
-    with Receiver(directory) as receiver:
+def receiving(directory: Path, *, has_tls: bool = True) -> Iterator[Receiver]:
+    with Receiver(directory, has_tls) as receiver:
         thread = threading.Thread(target=receiver.serve_forever, args=(0.02,))
         thread.start()
         try:

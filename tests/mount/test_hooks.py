@@ -17,6 +17,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.cli.client import Client
+from aspenfs.events.hooks import declaration
 from aspenfs.events.hooks.declaration import FILE_BYTES_MAX
 from aspenfs.events.hooks.recording import Delivery
 from aspenfs.events.stream.envelope import Event
@@ -162,6 +163,18 @@ def test_webhooks_are_signed_and_retried_and_follow_no_redirect(host: Host, tmp_
         signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
         assert base64.b64decode(headers["webhook-signature"][3:]) == hmac.digest(key, signed, "sha256")
     assert host.sh(f"grep -rlsF -e '{key.decode()}' -e '{base64.b64encode(key).decode()}' {host.state}") == ""
+
+
+def test_the_options_of_a_webhook_become_its_declaration(host: Host) -> None:
+    options = (
+        "--url-secret s/url --secret s/new --secret s/old --header X-A=b=c --secret-header Cookie=s/c "
+        "--certificate-secret s/pem --proxy-secret s/proxy --dead-on= --pause-on 404,410 --jitter"
+    )
+    host.aspen("hook", "put", "h", "--on", "kv.*", *options.split())
+    hook = declaration.parse(host.ask("hook.get", name="h"))
+    headers = {"x-a": "b=c"}, {"cookie": "s/c"}
+    fields = "s/url", ("s/new", "s/old"), *headers, "s/pem", "s/proxy", (), (404, 410)
+    assert (hook.handler, hook.retry.has_jitter) == (declaration.Webhook(*fields), True)
 
 
 def test_events_wait_for_a_paused_hook_and_reach_its_topic_in_order(host: Host) -> None:

@@ -27,7 +27,7 @@ class Program:
 @dataclass(frozen=True, slots=True)
 class Allowance:
     programs: tuple[Program, ...] = ()
-    hosts: tuple[str, ...] = ()  # HOST or HOST:PORT of webhooks that may have any address
+    hosts: tuple[str, ...] = ()  # HOST or HOST:PORT of webhooks that may have any address, and need no TLS
     ca_file: str = ""
     listen: str = ""  # for forwards of other clusters
 
@@ -40,8 +40,11 @@ class Allowance:
 
     def may_connect(self, host: str, port: int, address: str) -> bool:
         """Whether a webhook for `host` may go to the numeric `address` to which that name resolves."""
+        return self.names(host, port) or _is_public(address)
+
+    def names(self, host: str, port: int) -> bool:
         name = f"[{host}]" if ":" in host else host
-        return name in self.hosts or f"{name}:{port}" in self.hosts or _is_public(address)
+        return name in self.hosts or f"{name}:{port}" in self.hosts
 
 
 def parse(text: str) -> Allowance:

@@ -1,32 +1,44 @@
 """A hook as its TOML file declares it: which events, which handler, how often (docs/events/hooks.md).
 
-A declaration is replicated in clear, so it names keys and tickets by the path of a secret.
+A declaration is replicated in clear, so it names keys, tokens and tickets by the path of a secret.
 """
 
+import dataclasses
 import json
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Final
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from aspenfs import errors
 from aspenfs.events.hooks.toml_table import Table
 from aspenfs.events.stream.envelope import GAP, Event
 from aspenfs.events.stream.selection import Selection
 from aspenfs.events.topics import model
+from aspenfs.kv import levels
 from aspenfs.limits import KIB
 
 FILE_BYTES_MAX: Final = 16 * KIB
 ATTEMPTS_MAX: Final = 1_000_000
 TIMEOUT_HOURS_MAX: Final = 24
-DELAY_HOURS_MAX: Final = 1  # also of Retry-After: later events wait meanwhile
+DELAY_HOURS_MAX: Final = 24
+KEYS_MAX: Final = 4  # that sign a webhook
+HEADERS_MAX: Final = 16  # that a webhook adds
+DEAD_ON: Final = (400, 410, 413, 415, 422)  # the event itself is refused
 SHELL: Final = ("/bin/sh", "-c")
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 _SECRET: Final = re.compile(r"[\w.@-]+(/[\w.@-]+)+")
 _AREAS: Final = ("kv/", "files/", "secrets/", "forge/", "cluster/", "leases/")
 _FIELD_DEPTH_MAX: Final = 8
+_HOUR_S: Final = 3600.0  # the longest delay of release 0.2.0
+_HEADER_NAME: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}")  # RFC 9110 §5.1
+_HEADER_VALUE: Final = re.compile(r"[!-~]([\t -~]*[!-~])?")
+_OWN_HEADERS: Final = re.compile(
+    "host|connection|content-(length|encoding)|transfer-encoding|te|trailer|upgrade|expect|proxy-.*|webhook-.*"
+)
+_CREDENTIALS: Final = re.compile("auth(?!or$)|cookie|token|secret|passw|credential|api.?key|-key$")
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,16 +47,31 @@ class Exec:
 
 
 @dataclass(frozen=True, slots=True)
-class Webhook:
+class Url:
     host: str
     port: int
-    target: str  # path and query
-    secret: str
+    target: str = "/"  # path and query
+    has_tls: bool = True
+    login: str = dataclasses.field(default="", repr=False)  # USER:PASSWORD, only from a secret
 
     @property
     def authority(self) -> str:
         host = f"[{self.host}]" if ":" in self.host else self.host
-        return host if self.port == 443 else f"{host}:{self.port}"
+        return host if self.port == (443 if self.has_tls else 80) else f"{host}:{self.port}"
+
+
+@dataclass(frozen=True, slots=True)
+class Webhook:
+    """A `str` in place of a URL, like every field with `secret` in its name, is the path of a secret."""
+
+    url: Url | str
+    secrets: tuple[str, ...]  # each key adds a signature
+    headers: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    secret_headers: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    certificate_secret: str = ""
+    proxy: Url | str = ""  # "": none
+    dead_on: tuple[int, ...] = DEAD_ON  # statuses that make the event a dead letter at once
+    pause_on: tuple[int, ...] = ()  # statuses that pause the hook; they win over `dead_on`
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,11 +92,17 @@ class Retry:
     attempts: int = 10
     delay_s: float = 1.0
     delay_s_max: float = 300.0
+    has_jitter: bool = False
 
-    def pause_s(self, failures: int, asked_s: float = 0.0) -> float:
-        """The pause after that many failures of one event; at least what the receiver asked for."""
+    def pause_s(self, failures: int, asked_s: float = 0.0, chance: float = 0.0) -> float:
+        """The pause after that many failures of one event. `chance`, from 0 to 1, takes up to half off it.
+
+        It is at least the receiver's `asked_s`, up to an hour or `delay_s_max`, whichever is longer.
+        """
         doubled = min(self.delay_s * 2.0 ** min(failures - 1, 32), max(self.delay_s_max, self.delay_s))
-        return max(doubled, min(asked_s, DELAY_HOURS_MAX * 3600))
+        if self.has_jitter:
+            doubled *= 1 - chance / 2
+        return max(doubled, min(asked_s, max(_HOUR_S, self.delay_s_max)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +112,7 @@ class Hook:
     handler: Handler
     timeout_s: float
     retry: Retry
+    level: int = levels.FIRST  # the feature level from which on every member can read its settings
 
     @property
     def kind(self) -> str:
@@ -112,17 +146,30 @@ def parse(text: str) -> Hook:
     kinds = [kind for kind in _HANDLERS if kind in table.values]
     if len(kinds) != 1:
         raise errors.InvalidArgument("a hook has exactly one handler: exec, webhook, topic or forward")
-    retry, usual = table.table("retry").only("attempts", "delay", "max_delay"), Retry()
+    given, usual = table.table("retry").only("attempts", "delay", "max_delay", "jitter"), Retry()
+    retry = Retry(
+        given.count("attempts", usual.attempts, ATTEMPTS_MAX),
+        given.seconds("delay", usual.delay_s, DELAY_HOURS_MAX),
+        given.seconds("max_delay", usual.delay_s_max, DELAY_HOURS_MAX),
+        given.flag("jitter"),
+    )
+    is_new = "jitter" in given.values or max(retry.delay_s, retry.delay_s_max) > _HOUR_S
     return Hook(
         _selection(table),
         dict(_filters(table.table("where"), "")),
         _HANDLERS[kinds[0]](table.table(kinds[0])),
         table.seconds("timeout", 30.0, TIMEOUT_HOURS_MAX),
-        Retry(
-            retry.count("attempts", usual.attempts, ATTEMPTS_MAX),
-            retry.seconds("delay", usual.delay_s, DELAY_HOURS_MAX),
-            retry.seconds("max_delay", usual.delay_s_max, DELAY_HOURS_MAX),
-        ),
+        retry,
+        levels.HOOK_SETTINGS if is_new or _is_new(table.table("webhook").values) else levels.FIRST,
+    )
+
+
+def _is_new(webhook: Mapping[str, object]) -> bool:
+    """Whether release 0.2.0 would refuse these fields of a webhook."""
+    return bool(
+        webhook.keys() - {"url", "secret"}
+        or isinstance(webhook.get("secret"), list)
+        or str(webhook.get("url")).startswith("http://")
     )
 
 
@@ -178,18 +225,99 @@ def _exec(table: Table) -> Handler:
 
 
 def _webhook(table: Table) -> Handler:
-    url = table.only("url", "secret").text("url", required=True)
+    table.only(
+        "url", "url_secret", "secret", "headers", "secret_headers", "certificate_secret", "proxy",
+        "proxy_secret", "dead_on", "pause_on",
+    )  # fmt: skip
+    if not (url := _url_or_secret(table, "url")):
+        raise table.refusal("url", "is missing")
+    if isinstance(proxy := _url_or_secret(table, "proxy"), Url) and not is_proxy(proxy):
+        raise table.refusal("proxy", "must be http://HOST:PORT")
+    keys = table.texts("secret") if isinstance(table.values.get("secret"), list) else (table.text("secret"),)
+    if not 0 < len(keys) <= KEYS_MAX:
+        raise table.refusal("secret", f"must be one path of a secret, or a list of up to {KEYS_MAX}")
+    certificate = _secret(table, "certificate_secret") if "certificate_secret" in table.values else ""
+    if certificate and isinstance(url, Url) and not url.has_tls:
+        raise table.refusal("certificate_secret", "needs a url with https://")
+    return Webhook(
+        url,
+        tuple(_checked_path(table, "secret", path) for path in keys),
+        *_headers(table),
+        certificate,
+        proxy,
+        _statuses(table, "dead_on", DEAD_ON),
+        _statuses(table, "pause_on", ()),
+    )
+
+
+def parse_url(text: str) -> Url:
+    """ValueError, whose message quotes nothing of the text, which may be a secret."""
     try:
-        parts = urlsplit(url)
-        host, port = parts.hostname or "", parts.port or 443
+        parts = urlsplit(text)
+        host, port = parts.hostname or "", parts.port
         host.encode("idna")  # as the resolver does, which refuses empty and long labels
+    except ValueError:
+        raise ValueError("has no valid host and port") from None
+    if not re.fullmatch(r"https?://[!-~]+", text) or not re.fullmatch(r"[a-z0-9_.:-]+", host):
+        raise ValueError("must be https://HOST/PATH or http://HOST/PATH, in ASCII and without spaces")
+    has_tls, target = parts.scheme == "https", (parts.path or "/") + (parts.query and f"?{parts.query}")
+    login = f"{unquote(parts.username or '')}:{unquote(parts.password or '')}" if "@" in parts.netloc else ""
+    return Url(host, port or (443 if has_tls else 80), target, has_tls, login)
+
+
+def is_proxy(url: Url) -> bool:
+    return not url.has_tls and url.target == "/"
+
+
+def is_header_value(text: str) -> bool:
+    return bool(_HEADER_VALUE.fullmatch(text))
+
+
+def _url_or_secret(table: Table, name: str) -> Url | str:
+    """Reads the field `name` or `name`_secret; "" if both are missing."""
+    hidden = f"{name}_secret"
+    if hidden in table.values:
+        if name in table.values:
+            raise table.refusal(name, f"contradicts {hidden}")
+        return _secret(table, hidden)
+    if name not in table.values:
+        return ""
+    try:
+        url = parse_url(table.text(name))
     except ValueError as error:
-        raise table.refusal("url", str(error)) from None
-    if not re.fullmatch(r"https://[!-~]+", url) or not re.fullmatch(r"[a-z0-9_.:-]+", host):
-        raise table.refusal("url", "must be https://HOST/PATH, in ASCII and without spaces")
-    if "@" in parts.netloc:
-        raise table.refusal("url", "must contain no user or password, because it is stored in clear")
-    return Webhook(host, port, (parts.path or "/") + (parts.query and f"?{parts.query}"), _secret(table))
+        raise table.refusal(name, str(error)) from None
+    if url.login:
+        raise table.refusal(name, f"is stored in clear, so it takes no user or password: use {hidden}")
+    return url
+
+
+def _headers(table: Table) -> tuple[dict[str, str], dict[str, str]]:
+    """Returns the values of `headers` and the paths of `secret_headers`, by names in lower case."""
+    clear, hidden = table.table("headers"), table.table("secret_headers")
+    seen: set[str] = set()
+    for headers in (clear, hidden):
+        for name in headers.values:
+            if not _HEADER_NAME.fullmatch(name) or _OWN_HEADERS.fullmatch(name.lower()):
+                raise headers.refusal(name, "is not the name of a header that a hook can set")
+            if name.lower() in seen or len(seen) == HEADERS_MAX:
+                raise headers.refusal(name, f"a hook sets up to {HEADERS_MAX} headers, each once")
+            seen.add(name.lower())
+    for name in clear.values:
+        if _CREDENTIALS.search(name.lower()):
+            raise clear.refusal(name, "would be stored in clear: name a secret in secret_headers")
+        if not is_header_value(clear.text(name)):
+            raise clear.refusal(name, "must be one line of ASCII, without spaces at its ends")
+    return (
+        {name.lower(): clear.text(name) for name in clear.values},
+        {name.lower(): _secret(hidden, name) for name in hidden.values},
+    )
+
+
+def _statuses(table: Table, name: str, default: tuple[int, ...]) -> tuple[int, ...]:
+    found = table.values.get(name, list(default))
+    if not isinstance(found, list) or not all(type(one) is int and 300 <= one <= 599 for one in found):
+        raise table.refusal(name, "must be a list of HTTP statuses from 300 to 599, such as [410]")
+    return tuple(found)
 
 
 def _topic(table: Table) -> Handler:
@@ -202,12 +330,13 @@ def _forward(table: Table) -> Handler:
     return Forward(_secret(table.only("secret")))
 
 
-def _secret(table: Table) -> str:
-    path = table.text("secret")
+def _secret(table: Table, name: str = "secret") -> str:
+    return _checked_path(table, name, table.text(name))
+
+
+def _checked_path(table: Table, name: str, path: str) -> str:
     if not _SECRET.fullmatch(path) or path.startswith("whsec_"):
-        raise table.refusal(
-            "secret", "must be the path of a secret, such as secret/hooks/ci, never its value"
-        )
+        raise table.refusal(name, "must be the path of a secret, such as secret/hooks/ci, never its value")
     return path
 
 

@@ -46,6 +46,7 @@ class Outcome:
     output: bytes = b""
     is_final: bool = False  # another attempt would fail too
     retry_after_s: float = 0.0
+    pauses: bool = False  # the receiver wants no more events; this one waits too
 
 
 class Recorder:
@@ -105,7 +106,7 @@ class Recorder:
         letter = rows.numbered(DEAD, name, delivery.letter)
         others = before.dead - (self._store.get(letter) is not None)
         gives_up = (outcome.is_final or delivery.attempt >= self._retry.attempts) and others < rows.DEAD_MAX
-        result = "delivered" if not error else "dead" if gives_up else "failed"
+        result = "delivered" if not error else "dead" if gives_up and not outcome.pauses else "failed"
         entry: dict[str, Any] = {
             "number": number, "time_ns": time_ns, "node": self._node, "id": event.id, "type": event.type,
             "subject": one_line(event.subject), "revision": event.revision, "attempt": delivery.attempt,
@@ -122,6 +123,8 @@ class Recorder:
             busy_ms=before.busy_ms + took_ms,
             error=error,
         )
+        if outcome.pauses:
+            after = replace(after, paused=True, is_refused=True)
         if result == "failed":
             return replace(after, failing=event.id, failures=delivery.attempt), then
         if delivery.letter:

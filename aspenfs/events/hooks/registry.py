@@ -61,7 +61,7 @@ class Registry:
         """Whether the hook is new; then it begins with the next event. Another keeps its cursor.
         InvalidArgument, TooLarge, NoSpace, UpgradeNeeded."""
         key = rows.key(DECLARATION, declaration.check_name(name))
-        declaration.parse(text)
+        await self.store.require_level(declaration.parse(text).level)
         written = put(key, text.encode(), attributes={"mtime": now_ns})
         await self.store.barrier()
         if self.store.get(key) is None:
@@ -104,7 +104,7 @@ class Registry:
         await self.store.committed(self.store.revision)
 
     async def pause(self, name: str, paused: bool) -> None:
-        await self._change(name, lambda now: replace(now, paused=paused))
+        await self._change(name, lambda now: replace(now, paused=paused, is_refused=False))
 
     async def replay(self, name: str, revision: int) -> None:
         """Moves the cursor, back or ahead. Compacted, FutureRevision."""

@@ -34,6 +34,7 @@ class Progress:
     failing: str = ""  # the id of the event that is being retried
     failures: int = 0  # of that event
     error: str = ""  # of the last attempt
+    is_refused: bool = False  # its receiver has paused it
 
     @property
     def attempts(self) -> int:

@@ -14,8 +14,9 @@ from typing import Final, TypeVar
 import trio
 
 from aspenfs import errors
+from aspenfs.events.hooks import declaration
 from aspenfs.events.hooks.allowance import Allowance
-from aspenfs.events.hooks.declaration import Exec, Forward, Hook, Topic, Webhook
+from aspenfs.events.hooks.declaration import Exec, Forward, Hook, Topic, Url, Webhook
 from aspenfs.events.hooks.recording import Delivery, Outcome
 from aspenfs.events.stream.envelope import GAP, Event
 from aspenfs.events.topics.model import KEY_BYTES_MAX, Message
@@ -23,6 +24,7 @@ from aspenfs.events.topics.service import Topics
 from aspenfs.runtime.hooks import host_file, program, webhook
 from aspenfs.runtime.hooks.forward import Link
 from aspenfs.secrets.core import Core, Credentials
+from aspenfs.secrets.kv.mounting import is_unversioned
 from aspenfs.secrets.request import Operation
 from aspenfs.views import Resources
 
@@ -63,23 +65,46 @@ class Handlers:
                 )
                 return partial(program.run, command, account, hook.timeout_s, self._mountpoint)
             case Webhook():
-                key, allowance = (
-                    webhook.signing_key(await self._secret(handler.secret)),
-                    await self.allowance(),
-                )
-                checked = await self._beside(
-                    self._lookups, handler.host, partial(webhook.resolve, handler, allowance, self._path)
-                )
-                context = await self._beside(
-                    self._threads, "ca_file", partial(webhook.trusting, allowance.ca_file)
-                )
-                return partial(_within, hook.timeout_s, partial(webhook.post, handler, checked, context, key))
+                return partial(_within, hook.timeout_s, partial(webhook.post, await self._endpoint(handler)))
             case Topic(name):
                 self.check_topic(name)
                 return partial(_within, hook.timeout_s, partial(self._to_topic, name))
             case Forward(secret):
                 link.use(await self._secret(secret))
                 return partial(_within, hook.timeout_s, link.send)
+
+    async def _endpoint(self, hook: Webhook) -> webhook.Endpoint:
+        keys = [webhook.signing_key(await self._secret(path)) for path in hook.secrets]
+        headers = dict(hook.headers)
+        for name, path in hook.secret_headers.items():
+            headers[name] = await self._secret(path)
+            if not declaration.is_header_value(headers[name]):
+                raise errors.NotPermitted(f"{path}: the value of a header must be one line of ASCII")
+        identity = await self._secret(hook.certificate_secret) if hook.certificate_secret else ""
+        allowance = await self.allowance()
+        route = await self._route(hook.url, allowance, by_proxy=bool(hook.proxy))
+        if identity and not route.url.has_tls:
+            raise errors.NotPermitted("certificate_secret needs a URL with https://")
+        proxy = await self._route(hook.proxy, allowance) if hook.proxy else None
+        if proxy and not declaration.is_proxy(proxy.url):
+            raise errors.NotPermitted(f"{hook.proxy}: a proxy is http://USER:PASSWORD@HOST:PORT")
+        context = await self._beside(
+            self._threads, "ca_file", partial(webhook.trusting, allowance.ca_file, identity)
+        )
+        sends_secrets = bool(hook.secret_headers or route.is_secret or (proxy and proxy.is_secret))
+        return webhook.Endpoint(
+            route, context, keys, headers, proxy, sends_secrets, hook.dead_on, hook.pause_on
+        )
+
+    async def _route(self, given: Url | str, allowance: Allowance, by_proxy: bool = False) -> webhook.Route:
+        """Takes a URL, or the path of a secret with one."""
+        try:
+            url = given if isinstance(given, Url) else declaration.parse_url(await self._secret(given))
+        except ValueError as error:
+            raise errors.NotPermitted(f"the URL in {given} {error}") from None
+        is_secret = isinstance(given, str)
+        resolve = partial(webhook.resolve, url, allowance, self._path, is_secret=is_secret, by_proxy=by_proxy)
+        return await self._beside(self._lookups, given if isinstance(given, str) else url.host, resolve)
 
     def check_topic(self, topic: str) -> None:
         """NotPermitted."""
@@ -109,12 +134,15 @@ class Handlers:
         """Its field `value`, read as the daemon's user; the audit trail records it."""
         daemon = Credentials(None, os.geteuid(), os.getegid(), os.getpid())
         try:
-            mount, _, below = await self._secrets.opened().route(path)
-            answer = await self._secrets.request(
-                daemon, Operation.READ, f"{mount.strip('/')}/data/{below}", {}
-            )
-            value = ((answer.data or {}).get("data") or {}).get("value")
+            if (found := await self._secrets.opened().mounts.find(path)) is None:
+                raise errors.NotFound(path)
+            mount, below = found
+            is_flat = is_unversioned(mount)
+            route = path if is_flat else f"{mount.path.strip('/')}/data/{below}"
+            data = (await self._secrets.request(daemon, Operation.READ, route, {})).data or {}
+            value = (data if is_flat else data.get("data") or {}).get("value")
         except errors.Sealed:
+            webhook.forget_identities()
             raise errors.NotPermitted("the secrets are not open: see `aspen secrets status`") from None
         except (errors.NotFound, errors.InvalidArgument, errors.NotSupported, errors.AccessDenied):
             value = None

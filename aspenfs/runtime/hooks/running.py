@@ -198,6 +198,9 @@ class Running:
             elif state == "blocked":
                 advice = f"mend its handler, then `aspen hook redrive {name}` or `aspen hook discard {name}`"
                 found.append(Problem(f"the hook {name} has no room for more dead letters", advice))
+            elif state == "paused" and (now := self.registry.progress(name)).is_refused:
+                advice = f"mend the receiver, then `aspen hook resume {name}`; or `aspen hook remove {name}`"
+                found.append(Problem(f"the hook {name} was paused by its receiver: {now.error}", advice))
         if self.inlet.trouble:
             advice = f"check forward.listen in {self._resources.hooks_file}"
             found.append(Problem(f"cannot listen for forwards: {self.inlet.trouble}", advice))

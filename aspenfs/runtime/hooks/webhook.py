@@ -1,7 +1,8 @@
-"""The webhook handler: one signed POST over HTTPS, with the headers of Standard Webhooks.
+"""The webhook handler: one signed POST, with the headers of Standard Webhooks.
 
-The name is resolved once for an attempt, and the connection goes to a numeric address that was checked.
-Redirects are not followed and proxies are not used, so nothing else is ever connected to.
+A name is resolved once for an attempt, and the connection goes to a numeric address that was checked. A proxy
+is given that address too, unless the host's file allows the name. Redirects are not followed, so nothing else
+is ever connected to. Outcomes are stored in clear, so they contain nothing that comes from a secret.
 """
 
 import base64
@@ -16,7 +17,8 @@ import re
 import socket
 import ssl
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import h11
@@ -24,15 +26,42 @@ import trio
 
 from aspenfs import errors
 from aspenfs.events.hooks.allowance import Allowance
-from aspenfs.events.hooks.declaration import Webhook
+from aspenfs.events.hooks.declaration import DEAD_ON, Url
 from aspenfs.events.hooks.recording import OUTPUT_BYTES_MAX, Delivery, Outcome
-from aspenfs.runtime.hooks import host_file
+from aspenfs.runtime.hooks import forward, host_file
 from aspenfs.runtime.peers import addresses
 
 _KEY_PREFIX: Final = "whsec_"
 _BODY_S: Final = 2.0  # for the text of a refusal
 _INTERIM_MAX: Final = 8  # answers with a status 1xx
-_FINAL: Final = (400, 410, 413, 415, 422)  # the event itself is refused
+_CONTEXTS_MAX: Final = 16  # each holds the host's CAs, about 1 MB
+_HIDDEN: Final = "the secret URL"
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Route:
+    """Where a connection goes: `addresses` are those of `url` that may be used. `is_secret`: the URL is."""
+
+    url: Url
+    addresses: Sequence[str]
+    is_secret: bool = False
+
+    def hide(self, text: str) -> str:
+        return _without_host(text, self.url) if self.is_secret else text
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Endpoint:
+    """A webhook with its secrets read and its names resolved."""
+
+    route: Route
+    context: ssl.SSLContext
+    keys: Sequence[bytes]
+    headers: Mapping[str, str] = field(default_factory=dict)
+    proxy: Route | None = None
+    sends_secrets: bool = False  # then an answer is not kept, because it may quote the request
+    dead_on: Sequence[int] = DEAD_ON
+    pause_on: Sequence[int] = ()
 
 
 def signing_key(secret: str) -> bytes:
@@ -51,57 +80,106 @@ def signature(key: bytes, identity: str, time_s: int, body: bytes) -> str:
     )
 
 
-def trusting(ca_file: str) -> ssl.SSLContext:
-    """The host's CAs, and those of the file. Blocks. NotPermitted."""
+def trusting(ca_file: str, identity: str = "") -> ssl.SSLContext:
+    """The host's CAs, those of the file, and a client's certificate and key in PEM. Blocks. NotPermitted."""
     try:
-        return _context(host_file.read(ca_file) if ca_file else "")
+        return _context(host_file.read(ca_file) if ca_file else "", identity)
     except (OSError, errors.InvalidArgument) as error:
         raise errors.NotPermitted(f"ca_file {ca_file}: {error}") from None
 
 
-@functools.lru_cache(maxsize=1)
-def _context(pem: str) -> ssl.SSLContext:
+def forget_identities() -> None:
+    """Drops the keys of clients from memory, for a node that was sealed."""
+    _context.cache_clear()
+
+
+@functools.lru_cache(_CONTEXTS_MAX)
+def _context(pem: str, identity: str) -> ssl.SSLContext:
     context = ssl.create_default_context()
     if pem:
         context.load_verify_locations(cadata=pem.encode("ascii", "replace").decode())
+    if identity:
+        try:
+            forward.load_identity(context, identity.encode())
+        except ssl.SSLError:
+            raise errors.NotPermitted(
+                "certificate_secret: its value must be a certificate and its key in PEM, without a password"
+            ) from None
     return context
 
 
-def resolve(webhook: Webhook, allowance: Allowance, path: str) -> list[str]:
-    """The numeric addresses that may be used. Blocks. NotPermitted, which names the file `path`."""
+def resolve(url: Url, allowance: Allowance, path: str, *, is_secret: bool, by_proxy: bool = False) -> Route:
+    """Finds the addresses that may be used. Blocks. NotPermitted, which names the host's file `path`."""
+    shown, is_named = _HIDDEN if is_secret else url.host, allowance.names(url.host, url.port)
+    if not url.has_tls and not is_named:
+        raise errors.NotPermitted(f"{shown} is reached without TLS, and is not in webhook.allow of {path}")
+    if by_proxy and is_named:
+        return Route(url, [url.host], is_secret)
     try:
-        found = socket.getaddrinfo(webhook.host.encode(), webhook.port, type=socket.SOCK_STREAM)
+        found = socket.getaddrinfo(url.host.encode(), url.port, type=socket.SOCK_STREAM)
     except OSError as error:
-        raise errors.NotPermitted(f"{webhook.host}: {error.strerror}") from None
+        advice = f"; the proxy resolves only the names in webhook.allow of {path}" if by_proxy else ""
+        raise errors.NotPermitted(f"{shown}: {error.strerror}{advice}") from None
     numeric = [str(one[4][0]) for one in found]
-    if allowed := [one for one in numeric if allowance.may_connect(webhook.host, webhook.port, one)]:
-        return allowed
-    raise errors.NotPermitted(f"{webhook.host} has no public address, and is not in webhook.allow of {path}")
+    if allowed := [one for one in numeric if allowance.may_connect(url.host, url.port, one)]:
+        return Route(url, allowed, is_secret)
+    raise errors.NotPermitted(f"{shown} has no public address, and is not in webhook.allow of {path}")
 
 
-async def post(
-    webhook: Webhook, checked: Sequence[str], context: ssl.SSLContext, key: bytes, delivery: Delivery
-) -> Outcome:
-    """PeerUnreachable."""
-    plain = await _connect(checked, webhook.port)
-    with plain.socket:
-        stream = trio.SSLStream(
-            plain, context, server_hostname=webhook.host.rstrip("."), https_compatible=True
-        )
-        peer, body = h11.Connection(h11.CLIENT), delivery.body
-        head = h11.Request(
-            method="POST", target=webhook.target, headers=_headers(webhook, key, delivery, body)
-        )
-        try:
-            await stream.send_all(peer.send(head) + peer.send(h11.Data(body)) + peer.send(h11.EndOfMessage()))
-            for _ in range(_INTERIM_MAX):
-                if isinstance(answer := await _next(stream, peer), h11.Response):
-                    return await _outcome(answer, stream, peer)
-        except trio.BrokenResourceError as error:
-            return Outcome(f"{webhook.authority}: {error.__cause__ or error}")
-        except h11.RemoteProtocolError:
-            pass
-        return Outcome(f"{webhook.authority} gave no answer in HTTP")
+async def post(endpoint: Endpoint, delivery: Delivery) -> Outcome:
+    first = endpoint.proxy or endpoint.route
+    try:
+        plain = await _connect(first.addresses, first.url.port)
+        with plain.socket:
+            outcome = await _post(endpoint, plain, delivery)
+    except errors.PeerUnreachable as error:
+        outcome = Outcome(str(error))
+    except trio.BrokenResourceError as error:
+        outcome = Outcome(f"{endpoint.route.url.authority}: {error.__cause__ or error}")
+    except h11.RemoteProtocolError:
+        outcome = Outcome(f"{endpoint.route.url.authority} gave no answer in HTTP")
+    output = b"" if endpoint.sends_secrets else outcome.output
+    return replace(outcome, error=first.hide(endpoint.route.hide(outcome.error)), output=output)
+
+
+async def _post(endpoint: Endpoint, plain: trio.SocketStream, delivery: Delivery) -> Outcome:
+    url, proxy, body = endpoint.route.url, endpoint.proxy, delivery.body
+    target, headers = url.target, _headers(endpoint, delivery, body)
+    stream: trio.abc.Stream = plain
+    if url.has_tls:
+        if proxy and (status := await _tunnel(plain, endpoint.route, proxy.url)) >= 300:
+            return Outcome(f"the proxy refuses the connection: HTTP {status}")
+        name = url.host.rstrip(".")
+        stream = trio.SSLStream(plain, endpoint.context, server_hostname=name, https_compatible=True)
+    elif proxy:  # RFC 9112 §3.2.2
+        target = f"http://{url.authority}{target}"
+        headers |= _basic("proxy-authorization", proxy.url)
+    peer = h11.Connection(h11.CLIENT)
+    head = h11.Request(method="POST", target=target, headers=list(headers.items()))
+    await stream.send_all(peer.send(head) + peer.send(h11.Data(body)) + peer.send(h11.EndOfMessage()))
+    return await _outcome(endpoint, await _answer(stream, peer), stream, peer)
+
+
+async def _tunnel(stream: trio.abc.Stream, route: Route, proxy: Url) -> int:
+    """Requests a tunnel (RFC 9110 §9.3.6); the proxy's status."""
+    host = min(route.addresses, key=lambda one: ":" in one)  # not every proxy has IPv6
+    place = f"[{host}]:{route.url.port}" if ":" in host else f"{host}:{route.url.port}"
+    peer, headers = h11.Connection(h11.CLIENT), {"host": place, **_basic("proxy-authorization", proxy)}
+    head = h11.Request(method="CONNECT", target=place, headers=list(headers.items()))
+    await stream.send_all(peer.send(head) + peer.send(h11.EndOfMessage()))
+    return (await _answer(stream, peer)).status_code
+
+
+async def _answer(stream: trio.abc.Stream, peer: h11.Connection) -> h11.Response:
+    for _ in range(_INTERIM_MAX):
+        if isinstance(answer := await _next(stream, peer), h11.Response):
+            return answer
+    raise h11.RemoteProtocolError("no final answer")
+
+
+def _without_host(text: str, url: Url) -> str:
+    """The name of a host can be the token."""
+    return re.sub(rf"(?<![\w.-]){re.escape(url.host.rstrip('.'))}\.?(?![\w-])", _HIDDEN, text)
 
 
 def retry_after_s(text: str, now_s: float) -> float:
@@ -125,19 +203,26 @@ async def _connect(checked: Sequence[str], port: int) -> trio.SocketStream:
     raise errors.PeerUnreachable("; ".join(causes))
 
 
-def _headers(webhook: Webhook, key: bytes, delivery: Delivery, body: bytes) -> list[tuple[str, str]]:
+def _basic(header: str, url: Url) -> dict[str, str]:
+    """Returns the header for the user and password of a URL, if it has them (RFC 7617)."""
+    return {header: f"Basic {base64.b64encode(url.login.encode()).decode()}"} if url.login else {}
+
+
+def _headers(endpoint: Endpoint, delivery: Delivery, body: bytes) -> dict[str, str]:
     named = f"{delivery.event.source} {delivery.series} {delivery.event.id}"
     identity, now_s = f"msg_{hashlib.sha256(named.encode()).hexdigest()[:32]}", int(time.time())
-    return [
-        ("host", webhook.authority),
-        ("user-agent", "aspenfs"),
-        ("connection", "close"),
-        ("content-type", "application/cloudevents+json"),
-        ("content-length", str(len(body))),
-        ("webhook-id", identity),
-        ("webhook-timestamp", str(now_s)),
-        ("webhook-signature", signature(key, identity, now_s, body)),
-    ]
+    return {
+        "host": endpoint.route.url.authority,
+        "user-agent": "aspenfs",
+        "connection": "close",
+        "content-type": "application/cloudevents+json",
+        "content-length": str(len(body)),
+        "webhook-id": identity,
+        "webhook-timestamp": str(now_s),
+        "webhook-signature": " ".join(signature(key, identity, now_s, body) for key in endpoint.keys),
+        **_basic("authorization", endpoint.route.url),
+        **endpoint.headers,
+    }
 
 
 async def _next(stream: trio.abc.ReceiveStream, peer: h11.Connection) -> object:
@@ -146,16 +231,18 @@ async def _next(stream: trio.abc.ReceiveStream, peer: h11.Connection) -> object:
     return event
 
 
-async def _outcome(answer: h11.Response, stream: trio.abc.ReceiveStream, peer: h11.Connection) -> Outcome:
+async def _outcome(
+    endpoint: Endpoint, answer: h11.Response, stream: trio.abc.ReceiveStream, peer: h11.Connection
+) -> Outcome:
     status, headers, text = answer.status_code, dict(answer.headers), b""
     if status < 300:
         return Outcome()
+    refusal = Outcome(f"HTTP {status}", b"", status in endpoint.dead_on, pauses=status in endpoint.pause_on)
     if status < 400:
-        return Outcome(
-            f"HTTP {status}: redirects are not followed, change the url", headers.get(b"location", b"")
-        )
+        error = f"{refusal.error}: redirects are not followed, change the url"
+        return replace(refusal, error=error, output=headers.get(b"location", b""))
     with trio.move_on_after(_BODY_S), contextlib.suppress(trio.BrokenResourceError, h11.RemoteProtocolError):
         while len(text) < OUTPUT_BYTES_MAX and isinstance(part := await _next(stream, peer), h11.Data):
             text += part.data
     asked_s = retry_after_s(headers.get(b"retry-after", b"").decode("latin-1"), time.time())
-    return Outcome(f"HTTP {status}", text[:OUTPUT_BYTES_MAX], status in _FINAL, asked_s)
+    return replace(refusal, output=text[:OUTPUT_BYTES_MAX], retry_after_s=asked_s)

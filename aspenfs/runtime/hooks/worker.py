@@ -1,6 +1,7 @@
 """One hook on the node that owns it: one event at a time, in order, each until it is settled."""
 
 import logging
+import random
 import time
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -65,7 +66,11 @@ class Worker:
                 outcome = Outcome(str(error) or type(error).__name__)
             if await self._record(delivery, outcome, round((trio.current_time() - began_s) * 1000)):
                 break
-            await trio.sleep(self._hook.retry.pause_s(delivery.attempt, outcome.retry_after_s))
+            if outcome.pauses:
+                log.warning("hook=%s is paused by its receiver: %s", self._name, one_line(outcome.error))
+                raise errors.Stale(f"the hook {self._name} is paused")
+            pause_s = self._hook.retry.pause_s(delivery.attempt, outcome.retry_after_s, random.random())
+            await trio.sleep(pause_s)
             delivery = self._recorder.delivery(delivery.event, delivery.letter)
         if outcome.error:
             log.info(

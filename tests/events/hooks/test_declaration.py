@@ -13,6 +13,7 @@ from aspenfs.events.stream.envelope import GAP, Event
 ON = 'events = ["kv.*"]\n'
 GOOD = ON + 'topic.name = "t"\n'
 HOOK = ON + 'webhook.secret = "secret/ci"\nwebhook.url = '
+CALL = HOOK + '"https://example.org/"\nwebhook.'
 
 
 @pytest.mark.parametrize(
@@ -35,7 +36,17 @@ HOOK = ON + 'webhook.secret = "secret/ci"\nwebhook.url = '
         (ON + 'exec.command = "/bin/true"', "list of texts"),
         (ON + 'exec.command = ["/bin/echo", "\\u0000"]', "list of texts"),
         (ON + 'forward.secret = "aspenforward1-abc"', "never its value"),
-        (HOOK + '"http://example.org/"', "https://"),
+        (HOOK + '"ftp://example.org/"', "https://"),
+        (CALL + 'url_secret = "secret/url"', "contradicts"),
+        (CALL + 'headers.Authorization = "Bearer a"', "secret_headers"),
+        (CALL + 'headers.X-Api-Key = "a"', "secret_headers"),
+        (CALL + 'secret_headers.Authorization = "Bearer a"', "never its value"),
+        (CALL + 'headers.Content-Length = "1"', "can set"),
+        (CALL + 'headers.A = "1\\r\\nB: 2"', "one line"),
+        (CALL + 'headers = {A = "1", a = "2"}', "each once"),
+        (CALL + 'proxy = "http://ann:word@proxy:3128"', "proxy_secret"),
+        (CALL + 'proxy = "https://proxy"', "http://HOST:PORT"),
+        (CALL + "pause_on = [200]", "300 to 599"),
         (HOOK + '"https://example.org/\\r\\nx:y"', "ASCII"),
         (HOOK + '"https://ann:word@example.org/"', "password"),
         (HOOK + '"https://example.org:99999/"', "webhook.url"),
@@ -63,6 +74,19 @@ def test_the_pause_doubles_and_honours_the_receiver_within_bounds() -> None:
     assert [Retry().pause_s(2, asked_s) for asked_s in (1, 600, float("inf"))] == [2, 600, 3600]
 
 
+def test_jitter_takes_up_to_half_off_a_pause_but_not_off_the_receivers() -> None:
+    retry = parse(GOOD + 'retry = {delay = "8h", max_delay = "24h", jitter = true}').retry
+    assert [retry.pause_s(3, 0, chance) / 3600 for chance in (0, 1)] == [24, 12]
+    assert (retry.pause_s(1, 30_000, 1), Retry().pause_s(1, 0, 1)) == (30_000, 1)
+
+
+def test_only_the_settings_that_the_previous_release_lacks_need_a_higher_level() -> None:
+    old = [GOOD + 'retry.max_delay = "1h"', HOOK + '"https://a/?b"']
+    new = [GOOD + 'retry.delay = "2h"', GOOD + "retry.jitter = false", HOOK + '"http://a"',
+           CALL + "dead_on = []", ON + 'webhook = {url = "https://a", secret = ["secret/a"]}']  # fmt: skip
+    assert [parse(text).level for text in old + new] == [1] * 2 + [4] * 5
+
+
 def test_the_host_file_of_the_docs_allows_what_it_names_and_no_more() -> None:
     page = (Path(__file__).parents[3] / "docs/events/hooks.md").read_text()
     allowed = allowance.parse(re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[0])
@@ -74,6 +98,13 @@ def test_the_host_file_of_the_docs_allows_what_it_names_and_no_more() -> None:
     assert allowed.may_connect("10.0.0.7", 8443, "10.0.0.7")
     assert not allowed.may_connect("10.0.0.7", 22, "10.0.0.7")
     assert not allowed.may_connect("other.ci.internal", 8443, "10.0.0.7")
+
+
+def test_the_patient_webhook_of_the_docs_retries_for_three_to_six_days() -> None:
+    page = (Path(__file__).parents[3] / "docs/events/hooks.md").read_text()
+    retry = parse(re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[1]).retry
+    totals_s = [sum(retry.pause_s(n, 0, chance) for n in range(1, retry.attempts)) for chance in (1, 0)]
+    assert [round(one / 86_400) for one in totals_s] == [3, 6]
 
 
 def test_a_program_needs_a_user_and_takes_no_arguments_by_default() -> None:

@@ -12,7 +12,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.events.hooks.allowance import Allowance
-from aspenfs.events.hooks.declaration import Webhook
+from aspenfs.events.hooks.declaration import Url
 from aspenfs.events.hooks.recording import OUTPUT_BYTES_MAX, Delivery, Outcome
 from aspenfs.events.stream.envelope import Event
 from aspenfs.runtime.hooks import host_file, program, webhook
@@ -88,10 +88,11 @@ def test_retry_after_is_seconds_or_a_date() -> None:
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.1", "2130706433", "0x7f000001"])
 def test_the_resolved_address_decides_however_it_is_spelled(host: str) -> None:
     """These are numeric, so not even a name server is asked."""
-    wanted = Webhook(host, 443, "/", "secret/ci")
+    wanted = Url(host, 443)
     with pytest.raises(errors.NotPermitted, match="no public address"):
-        webhook.resolve(wanted, Allowance(), "hooks.toml")
-    assert webhook.resolve(wanted, Allowance(hosts=(host,)), "hooks.toml") == ["127.0.0.1"]
+        webhook.resolve(wanted, Allowance(), "hooks.toml", is_secret=False)
+    route = webhook.resolve(wanted, Allowance(hosts=(host,)), "hooks.toml", is_secret=False)
+    assert route.addresses == ["127.0.0.1"]
 
 
 @pytest.mark.parametrize(
@@ -134,9 +135,10 @@ def test_what_a_host_lacks_is_refused_with_its_cause(tmp_path: Path) -> None:
 
 def test_a_webhook_reports_a_refusal_an_answer_that_is_not_http_and_a_closed_port(tmp_path: Path) -> None:
     def post(port: int) -> Outcome:
-        wanted, context = Webhook("127.0.0.1", port, "/", ""), webhook.trusting(str(receiver.certificate))
+        route = webhook.Route(Url("127.0.0.1", port), ["127.0.0.1"])
+        endpoint = webhook.Endpoint(route, webhook.trusting(str(receiver.certificate)), [b"key"])
         delivery = Delivery("h", Event("kv.write", "kv/a", {}, 7), 1, 1, "series")
-        return trio.run(webhook.post, wanted, [wanted.host], context, webhook.signing_key("key"), delivery)
+        return trio.run(webhook.post, endpoint, delivery)
 
     with receiving(tmp_path) as receiver, socket.socket() as closed:
         receiver.answers, receiver.body = [(422, {"content-length": "3"}), (42, {})], b"why"
@@ -144,5 +146,4 @@ def test_a_webhook_reports_a_refusal_an_answer_that_is_not_http_and_a_closed_por
         receiver.body = b""
         assert "no answer in HTTP" in post(receiver.server_port).error
         closed.bind(("127.0.0.1", 0))
-        with pytest.raises(errors.PeerUnreachable):
-            post(closed.getsockname()[1])
+        assert "refused" in post(closed.getsockname()[1]).error

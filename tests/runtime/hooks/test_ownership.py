@@ -403,3 +403,23 @@ def test_no_hook_starts_while_the_state_cannot_be_read() -> None:
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert store.range.call_count > 1
+
+
+@staged
+async def test_a_receiver_pauses_its_hook_and_the_event_waits_for_a_resume(scene: Scene) -> None:
+    registry, attempts = scene.registry, []
+
+    async def gone_once(delivery: Delivery) -> Outcome:
+        attempts.append(delivery.event.id)
+        return Outcome("HTTP 410", is_final=True, pauses=True) if len(attempts) == 1 else Outcome()
+
+    await registry.declare("h", TEXT + "retry.jitter = true", 0)
+    assert registry.store.level == 4
+    await registry.store.txn([], [put(b"k/a", b"1")])
+    running = scene.running(scene.members[0], gone_once)
+    with patch("aspenfs.runtime.hooks.worker.log"), trio.move_on_after(60):
+        await running.run()
+    assert (running.describe("h")["state"], registry.progress("h").dead, len(attempts)) == ("paused", 0, 1)
+    assert "paused by its receiver: HTTP 410" in str(running.problems())
+    await registry.pause("h", False)
+    assert [event.id for event in await scene.deliveries(60)] == attempts

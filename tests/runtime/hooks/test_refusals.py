@@ -52,7 +52,7 @@ def test_a_daemon_that_is_not_root_runs_no_program_as_another_user(monkeypatch: 
 def test_a_failed_lookup_names_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(webhook, "socket", Mock(getaddrinfo=Mock(side_effect=socket.gaierror(-2, "unknown"))))
     with pytest.raises(errors.NotPermitted, match="receiver: unknown"):
-        webhook.resolve(Mock(host="receiver"), Mock(), "hooks.toml")
+        webhook.resolve(Mock(host="receiver"), Mock(), "hooks.toml", is_secret=False)
 
 
 @pytest.mark.parametrize(
