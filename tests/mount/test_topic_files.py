@@ -2,9 +2,11 @@
 
 import errno
 import itertools
+import json
 import os
 import re
 import select
+import shutil
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
@@ -72,8 +74,10 @@ def test_a_line_counts_with_its_newline_and_never_in_part(topic: Path) -> None:
     with fails(errno.EINVAL):
         (topic / "publish-keyed").write_text("k\tv\nno key\n")
     (topic / "publish-keyed").write_text("k\tv\tw\n")
-    assert stored(topic) == [b"a", b"\xff\0\r", b"", b"bc", b"v\tw"]
-    assert call(topic, "read", offsets=[4])[0]["key"] == b"k"
+    for encoding in ("utf-8-sig", "utf-16"):
+        (topic / "publish-keyed").write_text("k\tü\r\n\r\n", encoding)
+    assert stored(topic) == [b"a", b"\xff\0\r", b"", b"bc", b"v\tw", "ü\r".encode(), "ü".encode()]
+    assert [one["key"] for one in call(topic, "read", offsets=[4], limit=9)] == [b"k"] * 3
 
 
 def test_a_file_is_one_message_when_it_is_moved_and_whole(topic: Path) -> None:
@@ -122,6 +126,59 @@ def test_only_verdicts_decide(topic: Path) -> None:
     assert (group / "lag").read_text() == "0\n"
 
 
+def test_receive_ends_in_time_and_gives_key_headers_attempt_and_gap(topic: Path) -> None:
+    group = topic / "groups/g"
+    assert (group / "receive-0").read_bytes() == b""
+    assert not any((group / name).exists() for name in ("receive-61", "receive-", "receive-01"))
+    with (group / "receive-60").open("rb", 0) as waiting:
+        assert not select.select([waiting], [], [], 0)[0]
+    message = {"payload": b"a\nb", "key": b"\xff", "headers": {"h": b"1\n2"}}
+    call(topic, "publish", messages=[message] * 3)
+    call(topic, "configure", max_messages=1)
+    assert wait_for(lambda: (group / "skipped").read_text() == "2\n", 60)
+    for attempt, gap in ((1, 2), (2, 0)):
+        delivery, line, payload = (group / "receive").read_bytes().split(b"\n", 2)
+        facts = json.loads(line)
+        assert (facts["attempt"], facts["gap"], facts["key"], payload) == (attempt, gap, "/w==", b"a\nb")
+        assert facts["headers"] == [{"name": "h", "value": "1\n2"}]
+        (group / "nack").write_bytes(delivery + b"\n")
+
+
+HANDLERS = {
+    "bash": 'handle() { echo "$@"; test "$1" = good; }',
+    "js": "function handle(...all) { console.log(all.join(' ')); if (all[0] != 'good') throw 1; }",
+    "sh": "handle() { :; }",
+}
+
+
+def recipe(language: str, group: Path) -> list[str]:
+    """The command that runs a worker of the manual."""
+    page = (Path(__file__).parents[2] / "docs/events/files.md").read_text()
+    text = re.findall(f"```{language}\n(.*?)```", page, re.DOTALL)[0]
+    script = f"{HANDLERS[language]}\n" + text.replace("/mnt/aspen/topics/jobs/groups/workers", str(group))
+    return ["node", "--input-type=module", "-e", script] if language == "js" else [language, "-c", script]
+
+
+@pytest.mark.parametrize(("language", "program"), [("bash", "jq"), ("js", "node")])
+def test_a_worker_of_the_manual_decides_and_ends_at_sigterm(topic: Path, language: str, program: str) -> None:
+    if shutil.which(program) is None:
+        pytest.skip(f"the recipe needs {program}")
+    (topic / "publish-keyed").write_text("k 1\tbad\nk 2\tgood\n")
+    with subprocess.Popen(recipe(language, topic / "groups/g"), stdout=subprocess.PIPE) as worker:
+        try:
+            assert wait_for(lambda: (topic / "groups/g/lag").read_text() == "1\n", 60)
+            worker.terminate()
+            assert worker.communicate(timeout=60)[0].startswith(b"bad k 1 1\ngood k 2 1\n")
+        finally:
+            worker.kill()
+    assert worker.returncode == 0
+    assert subprocess.call(recipe(language, topic / "groups/none"), timeout=60) == 1
+
+
+def test_the_loop_over_next_fails_when_it_cannot_read(tmp_path: Path) -> None:
+    assert subprocess.call(recipe("sh", tmp_path), timeout=60) == 1
+
+
 def test_waiting_reads_are_bounded_and_can_be_interrupted(topic: Path) -> None:
     assert subprocess.call(["timeout", "0.3", "cat", topic / "groups/g/next"], timeout=60) == 124
 
@@ -163,7 +220,8 @@ def test_open_files_do_not_reach_a_new_topic_of_the_same_name(topic: Path) -> No
 
 def test_users_do_what_the_lists_allow(topic: Path) -> None:
     publishing = ["echo x > publish", "echo y > tmp/y && mv tmp/y new/"]
-    consuming = ["cat 0/0", "cat stream", ": < groups/g/next", ": > groups/g/ack"]
+    consuming = ["cat 0/0", "cat stream", ": < groups/g/next", ": < groups/g/receive",
+                 ": > groups/g/ack"]
     never = ["mkdir ../other", "mkdir groups/h", "cat tmp/own", "mv tmp/own new/", "rm -f tmp/own"]
 
     def allowed(uid: int, *groups: int) -> list[str]:
