@@ -2,9 +2,12 @@
 
 import json
 from collections.abc import Sequence
+from itertools import product
+from typing import Any
 
 import pytest
 
+from aspenfs import errors
 from tests.mount.clusters import Cluster, Node
 
 KEYS: dict[int, Sequence[str]] = {}  # by the daemon that made them: the cluster is shared by all tests
@@ -65,3 +68,34 @@ def test_after_a_restart_a_node_is_sealed_until_there_are_enough_right_shares(op
     assert status(opened[3]) == "sealed"
     unseal(opened[3])
     assert opened[3].sh("cat secrets/secret/kept") == "kept"
+
+
+def test_a_disabled_method_and_a_removed_mount_end_at_once_on_every_node(opened: Cluster) -> None:
+    def ask(number: int, operation: str, path: str, token: str = "", **data: object) -> Any:
+        return opened[number].call("secrets.request", operation=operation, path=path, data=data, token=token)
+
+    def login(number: int, kind: str) -> str:
+        ask(number, "update", f"auth/ends/role/{kind}", role_id=kind, token_type=kind, token_policies="ends")
+        secret_id = ask(number, "update", f"auth/ends/role/{kind}/secret-id")["data"]["secret_id"]
+        return ask(number, "update", "auth/ends/login", role_id=kind, secret_id=secret_id)["auth"][
+            "client_token"
+        ]
+
+    ask(1, "update", "sys/policies/acl/ends", policy='path "ends/*" { capabilities = ["read"] }')
+    ask(1, "update", "sys/mounts/ends", type="kv")
+    ask(1, "update", "sys/auth/ends", type="approle")
+    ask(1, "update", "ends/data/a", data={"value": "x"})
+    for ending in (("update", "sys/leases/revoke-prefix/auth/ends"), ("delete", "sys/auth/ends")):
+        uses = list(product((1, 2, 3), (login(2, "service"), login(3, "batch"))))
+        for number, token in uses:  # which fills the caches
+            assert ask(number, "read", "ends/data/a", token)["data"]
+        ask(2, *ending)
+        for number, token in uses:
+            with pytest.raises(errors.AccessDenied):
+                ask(number, "read", "ends/data/a", token)
+    files = [node.mountpoint / "secrets/ends/a" for node in opened]
+    assert [file.read_text() for file in files] == ["x"] * 3
+    ask(2, "delete", "sys/mounts/ends")
+    for file in files:
+        with pytest.raises(FileNotFoundError):
+            file.read_text()
