@@ -433,6 +433,7 @@ class Members:
 
     async def run(self) -> None:
         """Promotes, as the leader, who shall be promoted and has caught up."""
+        causes: dict[int, str] = {}  # each is logged once
         while True:
             await trio.sleep(4 * TICK_MS / 1000)
             if not self._consensus.leading or not self.configuration.learners:
@@ -446,4 +447,6 @@ class Members:
                     await self.promote(node)
                     logger.info("node=%d name=%s promoted", node, member.name)
                 except errors.AspenError as error:
-                    logger.info("node=%d not promoted yet: %s", node, error)
+                    if causes.get(node) != str(error):
+                        logger.info("node=%d not promoted yet: %s", node, error)
+                    causes[node] = str(error)
