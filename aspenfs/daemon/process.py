@@ -17,6 +17,7 @@ from aspenfs.daemon.node import Node
 from aspenfs.daemon.options import MountOptions
 from aspenfs.daemon.paths import StateDirectory, state_directory
 from aspenfs.daemon.ready import (
+    ALIVE,
     EXIT_CONFIGURATION,
     OPTIONS_VARIABLE,
     Progress,
@@ -101,7 +102,7 @@ async def _show_life(period_s: float) -> None:
     nodes: a restart would not bring a majority back."""
     while True:
         await trio.sleep(period_s)
-        sd_notify("WATCHDOG=1")
+        sd_notify(ALIVE)
 
 
 def _first(error: BaseException) -> BaseException:

@@ -16,6 +16,7 @@ from typing import NamedTuple, TypedDict
 OPTIONS_VARIABLE = "ASPEN_MOUNT_OPTIONS"  # MountOptions as JSON
 READY_FD_VARIABLE = "ASPEN_READY_FD"  # the pipe's write end; unset in the foreground
 EXIT_CONFIGURATION = 78  # EX_CONFIG of sysexits.h: with --unit, a failed start that no restart mends
+ALIVE = "WATCHDOG=1"
 MEANWHILE_S = 0.2  # between two looks at how far a start is
 REPORT_BYTES_MAX = 64 * 1024  # far above any text of ours; bounds what a runaway child can make us hold
 
@@ -105,7 +106,9 @@ def sd_notify(state: str, environ: Mapping[str, str] = os.environ) -> None:
         address = "\0" + address[1:]
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as channel:
         try:
-            channel.sendto(state.encode(), address)
+            channel.sendto(state.encode(), socket.MSG_DONTWAIT if state == ALIVE else 0, address)
+        except BlockingIOError:
+            pass  # a busy manager must not hold up the mount; it has earlier signs of life to read
         except OSError as error:
             # A manager that does not listen must not cost anyone the mount.
             print(f"mount.aspen: NOTIFY_SOCKET: {error}", file=sys.stderr, flush=True)

@@ -295,3 +295,30 @@ def test_metrics_are_served_on_loopback_only() -> None:
 def test_the_last_of_wsync_and_nowsync_counts_and_sync_overrides_both() -> None:
     assert MountOptions.from_json(parse("wsync,nowsync").to_json()).nowsync
     assert not any(parse(words).nowsync for words in ("", "nowsync,wsync", "sync,nowsync", "nowsync,dirsync"))
+
+
+HTTPS = "http=*:8200,http_cert=/a.crt,http_key=/a.key"
+
+
+@pytest.mark.parametrize(
+    ("last", "now", "same"),
+    [
+        (f"{HTTPS},metrics=127.0.0.1:1,upload=through,cache_bytes=20G,hooks=/h,acl,ro,nowsync,uid=7", "sync",
+         f"{HTTPS},metrics=127.0.0.1:1,upload=through,cache_bytes=20G,hooks=/h,acl,sync"),
+        ('unseal="/a,b"', "", 'unseal="/a,b"'),
+        ("unseal=/a,hooks=/h,cache_bytes=20G", "unseal=/b,hooks=", "cache_bytes=20G,unseal=/b"),
+        ("", "metrics=127.0.0.1:1,metrics=,ro,rw", "rw"),
+        (HTTPS, "http=", ""),
+        (HTTPS, "http=127.0.0.1:1,http_cert=", "http=127.0.0.1:1"),
+        (HTTPS, "http_cert=/b.crt", "http=*:8200,http_key=/a.key,http_cert=/b.crt"),
+        ("acl", "noacl", "noacl"),
+    ],
+)  # fmt: skip
+def test_a_node_remembers_the_options_that_configure_it(last: str, now: str, same: str) -> None:
+    found = parse_mount("demo", "/mnt/aspen", [now], environ={}, uid=0, last_words=parse(last).words)
+    assert (found, found.words) == (parse(same), parse(same).words)
+
+
+def test_a_remembered_address_is_never_served_in_clear() -> None:
+    with pytest.raises(errors.InvalidArgument, match=r"in clear.*this node remembers http=\*:8200"):
+        parse_mount("demo", "/mnt/aspen", ["http_key="], environ={}, uid=0, last_words=parse(HTTPS).words)

@@ -14,7 +14,7 @@ DEADLINE_S = 60.0
 class Service:
     """`mount.aspen -f` on the directories of a `Mount` that is not started, as with systemd's Type=notify."""
 
-    def __init__(self, mount: Mount, options: str = "", spec: str = "demo") -> None:
+    def __init__(self, mount: Mount, options: str = "", spec: str = "demo", **variables: str) -> None:
         self.mount = mount
         path = str(mount.base / "notify")
         self.manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -24,7 +24,7 @@ class Service:
         command = [sys.executable, "-m", "aspenfs.cli.mount", "-f", spec, str(mount.mountpoint), "-o", chosen]
         self.process = subprocess.Popen(
             command,
-            env={**os.environ, **mount.environment, "NOTIFY_SOCKET": path},
+            env={**os.environ, **mount.environment, "NOTIFY_SOCKET": path, **variables},
             stderr=subprocess.PIPE,
             text=True,
         )

@@ -13,13 +13,16 @@ import socket
 import stat
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
+from aspenfs.runtime.peers.settings import host_name
 from tests.mount.copying import copy_file_range
 from tests.mount.mounting import BIN, ROOT, Mount, alive, wait_for
+from tests.mount.networks import free_port
 from tests.mount.processes import Service
 from tests.mount.torture import Torture
 
@@ -135,6 +138,26 @@ def test_systemd_is_told_ready_when_the_mount_answers_and_stopping_at_the_end(un
     service.process.send_signal(signal.SIGTERM)
     assert service.hear() == {"STOPPING": "1"}
     assert service.wait()[0] == 0
+
+
+def test_the_next_mount_has_the_options_of_the_node_and_feeds_the_watchdog(unmounted: Mount) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    unmounted.start(f"acl,metrics={address},noexec")
+    helper = unmounted.base / "umount.fuse.aspen"
+    helper.symlink_to(BIN / "mount.aspen")
+    subprocess.run([helper, unmounted.mountpoint, "-t", "fuse.aspen"], check=True, timeout=60)
+    assert "the daemon ends" in unmounted.new_log()
+    service = Service(unmounted, WATCHDOG_USEC="200000")
+    assert any("READY" in service.hear() for _ in range(2_000))
+    assert service.hear() == {"WATCHDOG": "1"}
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=60) as answer:
+        assert b"aspen_feature_level 4" in answer.read()
+    subprocess.run(["setfacl", "-m", "u:1000:r", unmounted.mountpoint / "files"], check=True)
+    assert not os.statvfs(unmounted.mountpoint).f_flag & os.ST_NOEXEC
+    assert f"this node is {host_name()}," in unmounted.aspen("status").decode()
+    service.manager.close()  # nobody reads it any more
+    assert f"this node remembers acl,metrics={address} " in service.end()[1]
+    assert "serving mountpoint" in unmounted.new_log()
 
 
 def test_a_failed_start_in_the_foreground_tells_systemd_and_stderr_why(

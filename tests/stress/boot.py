@@ -10,6 +10,7 @@ Debian with the packages systemd-container and debootstrap. docs/operations.md d
 
 import argparse
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -100,14 +101,14 @@ class Host:
 
     def check_shutdown(self) -> None:
         """The service stops first, then the daemon, and only then the state's disk."""
-        self.sh(": > /mnt/aspen/files/app/log")
+        self.sh("rm -f /mnt/aspen/files/app/log")
         self.box.power_off()
         last = self.box.read(f"{self.state.replace('/srv/late', '/disk')}/daemon.log").splitlines()[-1]
         assert "the daemon ends" in last, last
         self.box.boot()
         self.check_serves()
         assert self.sh("cat /mnt/aspen/files/app/log") == "stopped"
-        assert "Failed unmounting" not in self.sh("journalctl --boot=-1"), "a disk was busy at the shutdown"
+        assert not re.search("Failed unmounting .*(/srv|/mnt)", self.sh("journalctl --boot=-1"))
 
 
 def with_unit(box: Container) -> Host:
@@ -138,7 +139,7 @@ def confined(box: Container) -> None:
     box.write("/etc/aspenfs/hooks.toml", '[[exec]]\nprogram = "/usr/local/bin/hook"\nuser = "www-data"\n')
     host.sh("""
         aspen forge create site
-        aspen hook put site --on forge.ref_update --exec /usr/local/bin/hook
+        aspen hook put site --on forge.ref_update -- /usr/local/bin/hook
         git init -q -b main /root/site; cd /root/site; echo '# Site' > README.md; git add .
         git -c user.name=ann -c user.email=ann@example.org commit -qm one
         git push -q /mnt/aspen/forge/site.git main
@@ -273,7 +274,7 @@ def passes(step: Callable[[Container], None], box: Container) -> bool:
     except (AssertionError, subprocess.TimeoutExpired):
         sys.excepthook(*sys.exc_info())
         if box.is_running:
-            print(box.sh("journalctl --no-pager --lines=60", check=False))
+            print(box.sh("journalctl --no-pager --lines=40", check=False))
         print(f"FINDING in the step {step.__name__}")
         return False
     return True

@@ -73,6 +73,7 @@ class Container:
         self.write("/etc/hostname", "box\n")
         self.write("/etc/hosts", "127.0.0.1 localhost box\n")
         self.write("/etc/fstab", "")
+        self.write("/etc/tmpfiles.d/tmp.conf", "")  # the checkout may be below /tmp
         self.enter.write_text(ENTER.format(base=self.base, path=shlex.quote(PATH)))
         self.enter.chmod(0o755)
         if not Path("/run/systemd/system").exists():  # else systemd gives the container a scope

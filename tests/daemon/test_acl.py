@@ -1,0 +1,96 @@
+"""The option `acl` for the whole cluster: when it is recorded, and how other mounts learn of it."""
+
+from dataclasses import replace
+
+import pytest
+import trio
+import trio.testing
+
+from aspenfs import errors
+from aspenfs.daemon.acl import ClusterAcl
+from aspenfs.daemon.options import parse_mount
+from aspenfs.kv.levels import CLUSTER_ACL
+from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.limits import ACL_ANSWERS_S
+from tests.kv.subject import FakeClock, FakeEntropy
+
+OPTIONS = parse_mount("demo", "/mnt/aspen", [], environ={}, uid=0)
+
+
+class Member:
+    """A node with a store of its own. `others`: by id, a member or the error that a request to it raises."""
+
+    def __init__(self, acl=None, store=None, others=None, *, has_outdated=False, down=()):
+        self.store, self.others = store or MemoryStore(FakeClock(), FakeEntropy(), trio.Event), others or {}
+        options = replace(OPTIONS, acl=acl)
+        self.acl = ClusterAcl(options, self.store, self, lambda: has_outdated, lambda node: node in down)
+
+    def handle(self, kind, handler):
+        self.answer = handler
+
+    async def request(self, to, kind, body, *, timeout_s):
+        if isinstance(self.others[to], Exception):
+            raise self.others[to]
+        return await self.others[to].answer(0, body)
+
+    async def mounted(self, *, may_raise_level=True):
+        await self.acl.decide(self.others, may_raise_level=may_raise_level)
+        return self
+
+
+def run(main):
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_the_first_mount_with_acl_turns_it_on_for_later_ones_and_running_ones_are_named():
+    async def main():
+        running = await Member().mounted()
+        assert running.acl.problem(lambda: "b") is None
+        await Member(True, running.store).mounted()
+        assert running.store.level == CLUSTER_ACL
+        assert "/mnt/aspen on b is mounted without acl" in running.acl.problem(lambda: "b").cause
+        later = await Member(None, running.store).mounted()
+        assert (later.acl.is_on, later.acl.problem(str)) == (True, None)
+        refusing = await Member(False, running.store).mounted()
+        assert "without noacl" in refusing.acl.problem(str).advice
+
+    run(main)
+
+
+def test_it_is_recorded_only_when_the_level_has_risen():
+    async def main():
+        node = await Member(True).mounted(may_raise_level=False)
+        with trio.move_on_after(100):
+            await node.acl.run()
+        assert (node.store.level, node.acl.is_recorded) == (1, False)
+        await node.store.require_level(CLUSTER_ACL)
+        await node.acl.run()
+        assert node.acl.is_recorded
+
+    run(main)
+
+
+@pytest.mark.parametrize("has_outdated", [False, True])
+def test_a_node_that_lacks_the_row_asks_the_others(has_outdated):
+    async def main():
+        others = {1: errors.PeerUnreachable("silent"), 2: Member(True, has_outdated=has_outdated)}
+        assert (await Member(others=others).mounted()).acl.is_on == (not has_outdated)
+        assert trio.current_time() == 0
+
+    run(main)
+
+
+@pytest.mark.parametrize(
+    ("error", "down", "waits_s"),
+    [
+        (errors.PeerUnreachable("refused"), (1, 2), 0),
+        (errors.PeerUnreachable("silent"), (), ACL_ANSWERS_S),
+        (errors.NotSupported("an older release"), (), 0),
+    ],
+)
+def test_members_that_cannot_answer_hold_a_mount_up_briefly_at_most(error, down, waits_s):
+    async def main():
+        assert not (await Member(others={1: error, 2: error}, down=down).mounted()).acl.is_on
+        assert trio.current_time() == waits_s
+
+    run(main)
