@@ -5,7 +5,7 @@
     tools/stress boot --wait                  the same host without a shell; prints how to enter it
 
 The host is a container with a private network; this machine's system is not changed. Needs root, FUSE, and
-Debian with the packages systemd-container and debootstrap. docs/operations.md describes what is checked.
+Debian with the packages systemd-container and debootstrap. docs/stress.md is the manual.
 """
 
 import argparse
@@ -222,8 +222,78 @@ def minority(box: Container) -> None:
     assert "user:www-data:rw-" in host.sh("getfacl /mnt/second/files/closed")
 
 
+def disasters(box: Container) -> None:
+    """the procedures of docs/operations.md for a host, a majority, everything and the shares lost"""
+    host = with_unit(box)
+
+    def join(name: str, port: int) -> None:
+        own = f"--state-dir /srv/{name} --listen 127.0.0.1:{port} --name {name}"
+        host.sh(f"aspen ticket create -q | aspen join - /mnt/{name} {own} -o unseal=/etc/aspenfs/unseal.key")
+        assert host.sh(f"cat {SECRET.replace('/aspen/', f'/{name}/')}") == "hunter2"
+        host.wait_until("aspen status")
+
+    def lose(name: str) -> None:
+        host.sh(f"kill -KILL $(cat /srv/{name}/daemon.pid); umount -l /mnt/{name}; rm -r /srv/{name}")
+
+    join("b", 7421)
+    join("c", 7422)
+    lose("c")
+    host.wait_until("aspen member remove c")
+    join("d", 7423)
+
+    lose("b")
+    lose("d")
+    host.sh(f"systemctl stop {UNIT}")
+    assert "Its log ends with entry" in host.sh("aspen recover --force-new-cluster", check=False)
+    host.sh(f"aspen recover --force-new-cluster --yes; systemctl start {UNIT}; aspen check")
+    host.sh("systemctl start app")
+    host.check_serves()
+    join("e", 7424)
+
+    host.sh("aspen secrets opener add rescue /root/rescue.key; aspen backup /root/demo.aspen")
+    lose("e")
+    box.kill()
+    shutil.rmtree(box.root / "var/lib/aspenfs")
+    box.boot()
+    assert box.show(UNIT, "NRestarts") == "0"
+    host.sh(f"""
+        rm /root/shares /etc/aspenfs/unseal.key
+        aspen restore /root/demo.aspen
+        install -m 400 /root/rescue.key /etc/aspenfs/unseal.key
+        mount -t aspen -o http=127.0.0.1:8200,unseal=/etc/aspenfs/unseal.key demo /mnt/aspen
+        aspen check
+        aspen ticket create
+        umount /mnt/aspen
+        systemctl start {UNIT} app
+    """)
+    host.check_serves()
+    join("f", 7425)
+
+
+def full_disk(box: Container) -> None:
+    """the procedure for a full disk, with a restart of the daemon on that disk"""
+    box.sh("mkdir /var/lib/aspenfs; mount -t tmpfs -o size=500M,mode=700 small /var/lib/aspenfs")
+    host = with_unit(box)
+    host.sh("aspen trash keep 7d; ! dd if=/dev/urandom of=/mnt/aspen/files/big bs=1M count=600 conv=fsync")
+    assert "full" in host.sh("aspen status", check=False)
+    host.sh(f"systemctl restart {UNIT}; systemctl start app")
+    assert host.sh("cat /run/app/password") == "hunter2"
+    host.sh("rm /mnt/aspen/files/big; aspen trash empty --all; aspen kv compact")
+    host.wait_until("dd if=/dev/urandom of=/mnt/aspen/files/new bs=1M count=20 conv=fsync && aspen status")
+    host.sh(f"""
+        systemctl stop {UNIT}
+        cp -a /var/lib/aspenfs /srv/larger
+        echo ASPEN_STATE_DIR=/srv/larger > {CONFIGURATION}
+        systemctl daemon-reload
+        systemctl start {UNIT} app
+    """)
+    host.state = "/srv/larger"
+    host.check_serves()
+
+
 STEPS: dict[str, Callable[[Container], None]] = {
-    step.__name__: step for step in (unit, confined, watchdog, mistakes, late_unit, fstab, minority)
+    step.__name__: step
+    for step in (unit, confined, watchdog, mistakes, late_unit, fstab, minority, disasters, full_disk)
 }
 
 
