@@ -63,7 +63,12 @@ class _File:
     def of(cls, name: str, input_type: str | None, called: str | None = None) -> "_File":
         if name == "-" and not (input_type or called):
             raise click.UsageError("stdin has no name to tell its format from: use --input-type")
-        return cls(name, input_type or formats.of_file(called or name))
+        found = cls(name, input_type or formats.of_file(called or name))
+        former = formats.of_file((called or name).lower())  # release 0.2.0 encrypted app.YAML as YAML
+        if not input_type and former != found.format and name != "-" and os.path.isfile(name):
+            with failures():
+                return cls(name, former) if formats.is_encrypted_as(former, found.read()) else found
+        return found
 
     def read(self) -> bytes:
         with (

@@ -401,3 +401,17 @@ def test_gpg_gets_only_keys_of_its_own_kind(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setenv("SOPS_GPG_EXEC", "/bin/echo")
     assert unwrap(Mock(kind="pgp", wrapped=""))
     assert unwrap(Mock(kind="kms", wrapped="")) is None
+
+
+def test_the_case_of_an_ending_counts_as_in_sops_and_former_files_still_open(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SOPS_AGE_KEY", KEYS[0])
+    aspen = Aspen(tmp_path)
+    for name in ("app.YAML", "app.JSON"):
+        (path := tmp_path / name).write_text('{"a": 1}\n')
+        aspen(f"secrets sops encrypt -i --age {RECIPIENTS[0]} {path}")
+        assert original(path.read_bytes(), "decrypt", "binary") == b'{"a": 1}\n'
+        assert aspen(f"secrets sops decrypt {path}") == '{"a": 1}\n'
+    (path := tmp_path / "former.YAML").write_bytes(sealed(PLAIN))
+    assert aspen(f"secrets sops decrypt {path}") == PLAIN

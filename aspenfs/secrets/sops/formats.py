@@ -26,13 +26,23 @@ _ENDINGS: Final = {".yaml": "yaml", ".yml": "yaml", ".json": "json", ".env": "do
 
 
 def of_file(name: str) -> str:
-    """The format that a file's name stands for."""
-    return next((format for ending, format in _ENDINGS.items() if name.lower().endswith(ending)), BINARY)
+    """The format that a file's name stands for. Letter case counts, as in sops."""
+    return next((format for ending, format in _ENDINGS.items() if name.endswith(ending)), BINARY)
 
 
 def read_encrypted(format: str, data: bytes) -> Sheet:
     text = text_of(data).replace("\r\n", "\n")
     return _READERS[format](text if "\n" in text else text.replace("\r", "\n"))
+
+
+def is_encrypted_as(format: str, data: bytes) -> bool:
+    """Whether `data` is an encrypted file of that format, and no encrypted binary file."""
+    try:
+        sheet = read_encrypted(format, data)
+        is_binary = data.lstrip().startswith(b"{") and json.loads(data).keys() == {"data", METADATA}
+    except (errors.AspenError, ValueError):
+        return False
+    return sheet.metadata is not None and not is_binary
 
 
 def read_plain(format: str, data: bytes) -> Sheet:
