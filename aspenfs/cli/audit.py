@@ -63,7 +63,7 @@ def _api_paths(settings: Settings, path: str) -> Sequence[str]:
     path = path.strip("/")
     mount = ask(settings, "read", f"sys/internal/ui/mounts/{path}")["data"] if path[:4] != "sys/" else {}
     top, below = mount.get("path", ""), path[len(mount.get("path", "")) :]
-    if mount.get("type") != "kv" or not below:
+    if mount.get("type") != "kv" or mount["options"]["version"] == "1" or not below:
         return [path]
     of_secret = [f"{top}{kind}/{below}" for kind in _KINDS]
     # secret/data/db is a path of the API, but may also be the name of a secret.

@@ -3,8 +3,8 @@ secrets."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
 
 import click
 from click.shell_completion import CompletionItem, get_completion_class
@@ -96,12 +96,12 @@ class SecretPath(click.ParamType[str]):
 def _secrets(client: Client, typed: str) -> Iterable[str]:
     from aspenfs.errors import NotFound
 
-    def ask(operation: str, path: str, **data: object) -> dict[str, Sequence[str]]:
+    def ask(operation: str, path: str, **data: object) -> dict[str, Any]:
         answer = client.call("secrets.request", operation=operation, path=path, data=data).result
         return answer["data"] or {}
 
     for mount, about in ask("read", "sys/mounts").items():
-        if about["type"] != "kv":  # type: ignore[call-overload]
+        if about["type"] != "kv":
             continue
         if not typed.startswith(mount):
             if mount.startswith(typed):
@@ -111,8 +111,9 @@ def _secrets(client: Client, typed: str) -> Iterable[str]:
         # From the last text before `begun` on, so that a name that is typed completely is found, too.
         after = f"{begun[:-1]}{chr(max(ord(begun[-1]) - 1, 1))}\U0010ffff" if begun else ""
         above = typed[: len(typed) - len(begun)]
+        top = mount if about["options"]["version"] == "1" else f"{mount}metadata/"
         try:
-            names = ask("list", f"{mount}metadata/{directory}", after=after, limit=_KEYS_MAX)["keys"]
+            names = ask("list", f"{top}{directory}", after=after, limit=_KEYS_MAX)["keys"]
         except NotFound:
             continue
         yield from (above + name for name in names if name.startswith(begun))

@@ -15,7 +15,7 @@ from aspenfs.cli.completion import SecretPath
 from aspenfs.cli.kv import json_option
 from aspenfs.cli.output import Failure, failures, print_json
 from aspenfs.cli.secrets import ask
-from aspenfs.cli.secrets_kv import api_path
+from aspenfs.cli.secrets_kv import Secret
 from aspenfs.runtime.machine.system import SystemEntropy
 from aspenfs.secrets.age.keys import read_identities, secret_text
 from aspenfs.secrets.age.x25519 import Identity
@@ -73,8 +73,9 @@ def _rules(settings: Settings, path: str, writes: bool) -> list[str]:
     everything = "*" if path.endswith("/") else ""
     if path.split("/")[0] == "keys":
         return [f'path "{path}{everything}" {{ capabilities = [{capabilities}] }}']
-    places = [api_path(settings, kind, path).rstrip("/") + ("/" + everything if everything else "")
-              for kind in ("data", "metadata")]  # fmt: skip
+    secret = Secret.at(settings, path)
+    places = [secret.api_path(kind).rstrip("/") + ("/" + everything if everything else "")
+              for kind in (("data", "metadata") if secret.has_versions else ("data",))]  # fmt: skip
     return [f'path "{place}" {{ capabilities = [{capabilities}] }}' for place in places]
 
 

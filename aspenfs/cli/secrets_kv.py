@@ -1,8 +1,8 @@
-"""`aspen secrets get|put|ls|rm|undelete|destroy|history`: secrets with versions."""
+"""`aspen secrets get|put|ls|rm|undelete|destroy|history`: KV secrets, of version 1 or 2."""
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -15,15 +15,33 @@ from aspenfs.cli.secrets_api import read_fields, show
 from aspenfs.cli.table import print_table
 
 
-def api_path(settings: Settings, kind: str, path: str) -> str:
-    """`secret/app/db` as Vault's API has it: `secret/data/app/db`."""
-    path = path.strip("/")
-    found = ask(settings, "read", f"sys/internal/ui/mounts/{path}")["data"]
-    mount = found["path"].rstrip("/")
-    if found["type"] != "kv":
-        raise Failure(f"{mount} has no secrets with versions, it is {found['type']}",
-                      advice=f"`aspen secrets read {path}` asks any path")  # fmt: skip
-    return f"{mount}/{kind}/{path[len(mount) + 1 :]}"
+class Secret(NamedTuple):
+    """A path such as secret/app/db, split at the end of its KV mount."""
+
+    mount: str
+    name: str
+    has_versions: bool
+
+    @classmethod
+    def at(cls, settings: Settings, path: str) -> "Secret":
+        path = path.strip("/")
+        found = ask(settings, "read", f"sys/internal/ui/mounts/{path}")["data"]
+        mount = found["path"].rstrip("/")
+        if found["type"] != "kv":
+            raise Failure(f"{mount} has no secrets with versions, it is {found['type']}",
+                          advice=f"`aspen secrets read {path}` asks any path")  # fmt: skip
+        return cls(mount, path[len(mount) + 1 :], found["options"]["version"] != "1")
+
+    def api_path(self, kind: str) -> str:
+        """As Vault's API has it: secret/data/app/db. Version 1 has one path for each `kind`."""
+        return f"{self.mount}/{kind}/{self.name}" if self.has_versions else f"{self.mount}/{self.name}"
+
+    def require_versions(self) -> None:
+        if not self.has_versions:
+            raise Failure(
+                f"{self.mount} is KV version 1, which keeps no versions",
+                advice="get, put, ls and rm work there, without options that name a version",
+            )
 
 
 _versions = click.option(
@@ -40,8 +58,13 @@ _versions = click.option(
 def get(settings: Settings, path: str, version: int, field: str | None, as_json: bool) -> None:
     """Print the secret at PATH, such as secret/app/db."""
     missing = f"{path}: there is no version {version}" if version else f"{path}: no such secret"
-    response = ask(settings, "read", api_path(settings, "data", path), {"version": version}, missing=missing)
-    data = response["data"]
+    secret = Secret.at(settings, path)
+    if version:
+        secret.require_versions()
+    wanted = {"version": version} if secret.has_versions else {}
+    data = ask(settings, "read", secret.api_path("data"), wanted, missing=missing)["data"]
+    if not secret.has_versions:
+        data = {"data": data, "metadata": None}
     if data["data"] is None:
         deleted = "destroyed" if data["metadata"]["destroyed"] else "deleted"
         raise Failure(f"{path}: version {data['metadata']['version']} is {deleted}",
@@ -61,22 +84,22 @@ def get(settings: Settings, path: str, version: int, field: str | None, as_json:
 @json_option
 @click.pass_obj
 def put(settings: Settings, path: str, fields: Sequence[str], cas: int | None, as_json: bool) -> None:
-    """Write a new version of the secret at PATH.
+    """Write a new version of the secret at PATH; with KV version 1, replace its value.
 
     NAME=VALUE sends VALUE, NAME=@FILE a file's text, NAME=- standard input; NAME alone is asked for without
     showing what you type, so that nothing secret stands on the command line.
     """
-    options = {} if cas is None else {"cas": cas}
-    written = ask(
-        settings,
-        "update",
-        api_path(settings, "data", path),
-        {"data": read_fields(fields), "options": options},
-    )
+    secret = Secret.at(settings, path)
+    if cas is not None:
+        secret.require_versions()
+    data = read_fields(fields)
+    if secret.has_versions:
+        data = {"data": data, "options": {} if cas is None else {"cas": cas}}
+    written = ask(settings, "update", secret.api_path("data"), data)["data"]
     if as_json:
-        print_json(written["data"])
-    else:
-        click.echo(f"version {written['data']['version']}")
+        print_json(written or {})
+    elif written is not None:
+        click.echo(f"version {written['version']}")
 
 
 @click.command("ls")
@@ -86,7 +109,9 @@ def put(settings: Settings, path: str, fields: Sequence[str], cas: int | None, a
 def ls(settings: Settings, path: str, as_json: bool) -> None:
     """List the secrets below PATH."""
     missing = f"there are no secrets below {path}"
-    keys = ask(settings, "list", api_path(settings, "metadata", path), missing=missing)["data"]["keys"]
+    keys = ask(settings, "list", Secret.at(settings, path).api_path("metadata"), missing=missing)["data"][
+        "keys"
+    ]
     if as_json:
         print_json(keys)
     else:
@@ -99,12 +124,16 @@ def ls(settings: Settings, path: str, as_json: bool) -> None:
 @click.option("--all", "everything", is_flag=True, help="The secret with all versions, for good.")
 @click.pass_obj
 def rm(settings: Settings, path: str, versions: Sequence[int], everything: bool) -> None:
-    """Delete the newest version of a secret, or those that you name; `undelete` brings them back."""
+    """Delete the newest version of a secret, or those that you name; `undelete` brings them back.
+
+    With KV version 1, the secret is removed for good.
+    """
     if everything and versions:
         raise click.UsageError("--all removes every version for good: it does not go with --versions")
-    if everything:
-        _metadata(settings, path)  # fails if there is no such secret
-        ask(settings, "delete", api_path(settings, "metadata", path))
+    secret = Secret.at(settings, path)
+    if everything or not (secret.has_versions or versions):
+        ask(settings, "read", secret.api_path("metadata"), missing=f"{path}: no such secret")
+        ask(settings, "delete", secret.api_path("metadata"))
     else:
         _change(settings, "delete", path, versions)
 
@@ -130,7 +159,9 @@ def destroy(settings: Settings, path: str, versions: Sequence[int]) -> None:
 
 
 def _metadata(settings: Settings, path: str) -> Mapping[str, Any]:
-    found = ask(settings, "read", api_path(settings, "metadata", path), missing=f"{path}: no such secret")
+    secret = Secret.at(settings, path)
+    secret.require_versions()
+    found = ask(settings, "read", secret.api_path("metadata"), missing=f"{path}: no such secret")
     return dict(found["data"])
 
 
@@ -145,7 +176,7 @@ def _change(settings: Settings, kind: str, path: str, versions: Sequence[int]) -
             raise Failure(f"{path}: there is no version {number}", advice=advice, name="NotFound")
         if kind == "undelete" and version["destroyed"]:
             raise Failure(f"{path}: version {number} is destroyed", advice=advice)
-    ask(settings, "update", api_path(settings, kind, path), {"versions": list(versions)})
+    ask(settings, "update", Secret.at(settings, path).api_path(kind), {"versions": list(versions)})
 
 
 @click.command("history")

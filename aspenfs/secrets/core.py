@@ -6,7 +6,7 @@ Belongs here: the way of a request. Not here: the engines and what they share (`
 sys/ and auth/ (`routes.py`), their answers (`system.py`, `auth/`), keys (`seal.py`).
 """
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
@@ -19,7 +19,7 @@ from aspenfs.secrets.audit import Access, Audit, Entry, NoAudit, unrecorded
 from aspenfs.secrets.auth.policy import Acl
 from aspenfs.secrets.members import Members
 from aspenfs.secrets.opened import Opened
-from aspenfs.secrets.request import JSON, Identity, Operation, Request, Response
+from aspenfs.secrets.request import JSON, NO_DATA, Identity, Operation, Request, Response
 from aspenfs.secrets.seal import Keys, Seal
 from aspenfs.secrets.system import System
 from aspenfs.secrets.system_status import ALONE, Node, Status
@@ -186,6 +186,7 @@ class Core:
             identity,
             await opened.policies.acl(identity),
             lambda operation, path: self._entry(identity, operation, hashed(path)),
+            partial(self.request, caller, barrier=False),  # the VFS has waited for the store
         )
         return self._askers.keep(caller, asker, revision)
 
@@ -206,17 +207,30 @@ def anybody(caller: Credentials) -> Identity:
                     remote=caller.remote)  # fmt: skip
 
 
+async def _refuse(operation: Operation, path: str, data: JSON) -> Response:
+    raise errors.AccessDenied(f"permission denied: {operation.value} on {path}")
+
+
 class Asker:
-    """An identified caller with its policies, for checks of many paths. `with record(operation, path)` writes
-    an audit record of the enclosed work; `check` does that itself."""
+    """An identified caller with its policies. Files use `request` for each access to a value. The checks of
+    many paths are for what comes before: attributes, listings, and opening a file that has no content yet.
+    `with record(operation, path)` writes an audit record of the enclosed work."""
 
     def __init__(
-        self, identity: Identity, acl: Acl, entry: Callable[[Operation, str], Entry] = unrecorded
+        self,
+        identity: Identity,
+        acl: Acl,
+        entry: Callable[[Operation, str], Entry] = unrecorded,
+        send: Callable[[Operation, str, JSON], Awaitable[Response]] = _refuse,
     ) -> None:
-        self.identity, self._acl, self.record = identity, acl, entry
+        self.identity, self._acl, self.record, self._send = identity, acl, entry, send
 
-    def may(self, operation: Operation, path: str) -> bool:
-        return self._acl.allows(operation, path)
+    async def request(self, operation: Operation, path: str, data: JSON = NO_DATA) -> Response:
+        """`Core.request` for this caller, by the policies that it has now."""
+        return await self._send(operation, path, data)
+
+    def may(self, operation: Operation, path: str, data: JSON | None = None) -> bool:
+        return self._acl.allows(operation, path, _as_known(operation, data))
 
     def may_reach(self, path: str) -> bool:
         """Whether anything at a path, or below it, is allowed."""
@@ -228,15 +242,21 @@ class Asker:
             entry.add(result=errors.AccessDenied.__name__)
         return errors.NotFound(path)
 
-    async def check(self, operation: Operation, path: str, *, version: int = 0) -> None:
+    async def check(self, operation: Operation, path: str) -> None:
         """Before something is done: AccessDenied. Either way the audit trail has it then."""
-        with self.record(operation, path) as entry:
-            entry.add(version=version)
-            self.require(operation, path)
+        with self.record(operation, path):
+            self._acl.check(operation, path, _as_known(operation, None))
 
     def require(self, operation: Operation, path: str) -> None:
-        """`check` within a `record`: AccessDenied."""
-        self._acl.check(operation, path)
+        """As `check`, but only a refusal is recorded."""
+        if not self.may(operation, path):
+            with self.record(operation, path):
+                self._acl.check(operation, path, _as_known(operation, None))
+
+
+def _as_known(operation: Operation, data: JSON | None) -> JSON | None:
+    """The fields of a write are checked when they are known; other requests without fields have none."""
+    return NO_DATA if data is None and operation not in (Operation.CREATE, Operation.UPDATE) else data
 
 
 def clean(path: str) -> str:

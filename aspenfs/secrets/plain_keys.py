@@ -5,15 +5,23 @@ root, and opened by policy: `aspen secrets guard`. Policies name the key app/db 
 """
 
 from collections.abc import Sequence
+from typing import Final
 
 from aspenfs import errors, limits
 from aspenfs.kv.keys import KEYS
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Record, delete, put
 from aspenfs.secrets import fields
-from aspenfs.secrets.kv.rows import RAW, Value
+from aspenfs.secrets.kv.rows import RAW, StoredFields, Value
 from aspenfs.secrets.listing import names_below
-from aspenfs.secrets.request import DONE, Operation, Request, Response
+from aspenfs.secrets.request import DONE, JSON, Operation, Request, Response
+from aspenfs.secrets.schema import NONE, Fields, Route, Table
+
+_WRITE: Final = Fields("value encoding")
+ROUTES: Final = Table(
+    Route("{key*}", read=NONE, create=_WRITE, update=_WRITE, delete=NONE, list=NONE),
+    Route("", read=NONE, update=_WRITE, list=NONE),
+)
 
 
 class PlainKeys:
@@ -48,6 +56,9 @@ class PlainKeys:
     # --- Engine ---
 
     async def handle(self, request: Request) -> Response:
+        return await ROUTES.answer(request, self._handle)
+
+    async def _handle(self, request: Request) -> Response:
         path = request.path.rstrip("/")
         match request.operation:
             case Operation.LIST:
@@ -61,11 +72,9 @@ class PlainKeys:
                     raise errors.NotFound
                 return Response(data=Value(RAW, record.value).fields())
             case Operation.CREATE | Operation.UPDATE:
-                await self.write(path, fields.text(request.data, "value").encode())
+                await self.write(path, _value_in(request.data))
             case Operation.DELETE:
                 await self.delete(path)
-            case _:
-                raise errors.NotSupported("unsupported operation")
         return DONE
 
     async def exists(self, path: str) -> bool:
@@ -79,3 +88,13 @@ class PlainKeys:
 
     async def tidy(self, now_ns: int) -> None:
         pass
+
+
+def _value_in(data: JSON) -> bytes:
+    """Bytes that are no text come as they are read: in base64, with the field `encoding`."""
+    if isinstance(data, StoredFields):
+        return data.value.content
+    encoding = fields.text(data, "encoding", "")
+    if encoding not in ("", "base64"):
+        raise errors.InvalidArgument("encoding: can only be base64")
+    return fields.decoded(data, "value") if encoding else fields.text(data, "value").encode()

@@ -61,6 +61,7 @@ def _make(resources: Resources) -> SecretsTree:
                 trio.to_thread.run_sync, resources.uid, trail, node)  # fmt: skip
     areas = {
         ("", "kv"): KvArea,
+        ("", "kv-v1"): KvArea,
         ("", "transit"): TransitArea,
         ("", "pki"): PkiArea,
         ("", "keys"): PlainKeysArea,

@@ -134,13 +134,13 @@ def test_a_file_has_its_record_when_the_policies_have_answered() -> None:
         secrets, trail = await audited()
         trail.take()
         asker = await secrets.core.asker(Credentials(uid=0, gid=0, pid=7))
-        await asker.check(Operation.READ, "secret/data/a", version=3)
+        await asker.check(Operation.READ, "secret/data/a")
         assert asker.may(Operation.LIST, "secret/metadata/")  # looking is no access
         stranger = await secrets.core.asker(USER)
         with pytest.raises(errors.AccessDenied):
             await stranger.check(Operation.DELETE, "secret/data/a")
         assert [one.pid for one in trail.records] == [7, 4242]
-        assert trail.take() == [("read", "ok", 3), ("delete", "AccessDenied", 0)]
+        assert trail.take() == [("read", "ok", 0), ("delete", "AccessDenied", 0)]
 
     run(main)
 

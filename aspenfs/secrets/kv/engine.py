@@ -21,7 +21,7 @@ CUSTOM_NAME_MAX: Final = 128  # bytes of a name
 CUSTOM_VALUE_MAX: Final = 512  # and of a value
 DEPTH_MAX: Final = 100
 _SETTINGS: Final = Fields("max_versions cas_required delete_version_after")
-_METADATA: Final = _SETTINGS | Fields("custom_metadata", exclude_deleted=False)
+METADATA_FIELDS: Final = _SETTINGS | Fields("custom_metadata", exclude_deleted=False)
 _WRITE: Final = Fields("data", options=Fields("cas"), version=0)
 _LIST: Final = Fields("after limit", exclude_deleted=False)
 ROUTES: Final = Table(
@@ -30,7 +30,8 @@ ROUTES: Final = Table(
     Route("metadata", list=_LIST),
     Route(
         "metadata/{path*}",
-        read=NONE, create=_METADATA, update=_METADATA, patch=_METADATA, delete=NONE, list=_LIST,
+        read=NONE, delete=NONE, list=_LIST,
+        create=METADATA_FIELDS, update=METADATA_FIELDS, patch=METADATA_FIELDS,
     ),
     *(Route(f"{kind}/{{path*}}", update=Fields("versions")) for kind in ("delete", "undelete", "destroy")),
     Route("subkeys/{path*}", read=Fields("version depth")),

@@ -25,7 +25,7 @@ from aspenfs.secrets.kv.rows import (
     value_row,
 )
 from aspenfs.secrets.request import JSON, Response
-from aspenfs.secrets.storage import Entry, Stat, Storage
+from aspenfs.secrets.storage import Entry, Storage
 
 ATTEMPTS: Final = 100
 TIDIED_MAX: Final = 1_000  # versions by one call
@@ -79,8 +79,9 @@ class Versions:
         entry = await self.storage.get(row)
         return self._keep(path, entry) if entry is not None else None
 
-    async def load(self, paths: Sequence[str]) -> None:
+    async def load(self, directory: str, names: Sequence[str]) -> None:
         """Before `metadata` of many secrets: opens their rows by one request to the key process."""
+        paths = [f"{directory}/{name}" if directory else name for name in names]
         missing = [path for path in paths if path not in self._known]
         entries = await self.storage.get_many([METADATA + path for path in missing])
         for path, entry in zip(missing, entries, strict=True):
@@ -104,9 +105,10 @@ class Versions:
             raise errors.NotFound
         return Response(data={"keys": keys})
 
-    def stat(self, path: str, number: int) -> Stat | None:
-        """Of a version's value; the size counts one byte for its kind."""
-        return self.storage.stat(value_row(path, number))
+    def size(self, path: str, number: int) -> int:
+        """Of a version's file; 0 if its value is gone. Nothing is decrypted."""
+        stat = self.storage.stat(value_row(path, number))
+        return stat.size - 1 if stat is not None else 0
 
     async def read(self, path: str, number: int = 0) -> SecretVersion | None:
         """A version; 0: the newest. None: there is none of that number."""

@@ -1,4 +1,7 @@
-"""Secrets with versions as files: reading one gives its newest version, writing makes a new one.
+"""KV secrets as files: reading one gives its newest version, writing makes a new one.
+
+Values are read, written and deleted by requests to the core, which decides and audits them like those of any
+client. Names and attributes come from the engine's rows, as far as the policies show them.
 
 Written bytes become a version when the program that opened the file closes it. Not sooner: what a shell's
 child processes write one after the other into one redirection is one secret.
@@ -15,7 +18,7 @@ from aspenfs import errors
 from aspenfs.secrets.core import Asker
 from aspenfs.secrets.kv.engine import KvEngine
 from aspenfs.secrets.kv.rows import METADATA, Value
-from aspenfs.secrets.kv.versions import CAS_MISMATCH
+from aspenfs.secrets.kv.unversioned import UnversionedEngine
 from aspenfs.secrets.request import Operation
 from aspenfs.secrets.storage import VALUE_BYTES_MAX
 from aspenfs.vfs.tree import OpenFile
@@ -30,6 +33,8 @@ from aspenfs.views.secrets.places import (
     directory,
     fixed,
     same_process,
+    truncating,
+    value_file,
 )
 
 EMPTY_MAX: Final = 10_000  # directories, until the next mount
@@ -38,61 +43,87 @@ SECRET_BYTES_MAX: Final = VALUE_BYTES_MAX - 1
 
 
 class KvArea(Area):
-    """One mount of KV version 2."""
+    """One mount of KV, version 1 or 2."""
 
     def __init__(self, place: Place) -> None:
-        assert isinstance(place.engine, KvEngine)
-        self.mount, self.versions = place.mount, place.engine.versions
+        assert isinstance(place.engine, KvEngine | UnversionedEngine)
+        self._mount, self._versions = place.mount, place.engine.versions
+        self._is_versioned = isinstance(place.engine, KvEngine)
         self._empty: set[str] = set()  # directories that were made here and have nothing in them yet
         self._writers: dict[str, list[Writer]] = {}  # open files, by secret
         self._new: dict[str, Writer] = {}  # secrets that were made here and have no version yet
 
-    def data(self, path: str) -> str:
-        """The path by which policies know the secret."""
-        return f"{self.mount}/data/{path}"
+    def _data(self, secret: str) -> str:
+        """The path of a secret in the API, by which policies know it."""
+        return f"{self._mount}/data/{secret}" if self._is_versioned else f"{self._mount}/{secret}"
+
+    def _directory(self, path: str) -> str:
+        """The path at which a directory is listed."""
+        top = f"{self._mount}/metadata" if self._is_versioned else self._mount
+        return f"{top}/{path}".rstrip("/") + "/"
+
+    # --- requests ---
+
+    async def _read(self, who: Asker, secret: str) -> tuple[Value, int]:
+        """Returns the newest version and its number. NotFound."""
+        response = await who.request(Operation.READ, self._data(secret))
+        assert response.data is not None
+        found = response.data["data"] if self._is_versioned else response.data
+        if found is None:
+            raise errors.NotFound(secret)
+        return Value.of_fields(found), response.version
+
+    async def write(self, who: Asker, secret: str, value: Value, seen: int | None) -> int:
+        """Returns the number of the new version. Conflict unless `seen` is None or the newest one."""
+        fields = value.fields()
+        fields.cas = seen
+        options = {} if seen is None else {"options": {"cas": seen}}
+        data = {"data": fields, **options} if self._is_versioned else fields
+        try:
+            return (await who.request(Operation.UPDATE, self._data(secret), data)).version
+        except (errors.InvalidArgument, errors.AccessDenied):  # the latter if it may only be created
+            if seen in (None, await self._newest(secret)):
+                raise
+            raise errors.Conflict(f"{secret} has got another version since it was opened") from None
+
+    async def _newest(self, secret: str) -> int:
+        """The number of the newest version, deleted or not; 0 if there is none."""
+        metadata = await self._versions.metadata(secret)
+        return metadata.current if metadata is not None else 0
 
     # --- looking ---
 
     def _has_below(self, path: str) -> bool:
-        return not path or bool(self.versions.storage.names(f"{METADATA}{path}/", limit=1))
+        return not path or bool(self._versions.storage.names(f"{METADATA}{path}/", limit=1))
+
+    async def prepare(self, path: str, names: Sequence[str]) -> None:
+        await self._versions.load(path, names)
 
     async def find(self, who: Asker, path: str) -> Stat:
         field = await self._field(path)
         if field is not None:
             secret, name, fields = field
-            if not who.may(Operation.READ, self.data(secret)):
-                raise who.hide(self.data(secret))
+            if not who.may(Operation.READ, self._data(secret)):
+                raise who.hide(self._data(secret))
             return directory(listed=True) if not name else Stat(stat.S_IFREG | 0o400, len(fields[name]))
         if path in self._empty or self._has_below(path):
-            if not who.may_reach(self.data(path)) and not who.may_reach(f"{self.mount}/metadata/{path}"):
-                raise who.hide(self.data(path))
-            return directory(
-                listed=who.may(Operation.LIST, f"{self.mount}/metadata/{path}".rstrip("/") + "/")
-            )
+            if not who.may_reach(self._data(path)) and not who.may_reach(self._directory(path)):
+                raise who.hide(self._data(path))
+            return directory(listed=who.may(Operation.LIST, self._directory(path)))
         secret = secret_of(path)
-        reads, writes = (
-            who.may(Operation.READ, self.data(secret)),
-            who.may(Operation.UPDATE, self.data(secret)),
-        )
-        if (
-            not reads
-            and not writes
-            and not who.may(Operation.LIST, f"{self.mount}/metadata/{_parent(secret)}")
-            # The capability `create` alone shows a secret while its creator has it open.
-            and not any(writer.uid == who.identity.uid for writer in self._writers.get(secret, ()))
-        ):
-            raise who.hide(self.data(secret))
-        metadata = await self.versions.metadata(secret)
+        reads, writes = (who.may(one, self._data(secret)) for one in (Operation.READ, Operation.UPDATE))
+        # The capability `create` alone shows a secret while its creator has it open.
+        is_own = any(writer.uid == who.identity.uid for writer in self._writers.get(secret, ()))
+        if not (reads or writes or is_own or who.may(Operation.LIST, self._directory(_parent(secret)))):
+            raise who.hide(self._data(secret))
+        metadata, now_ns = await self._versions.metadata(secret), self._versions.clock.time_ns()
         newest = metadata.versions.get(metadata.current) if metadata is not None else None
-        if metadata is None or newest is None or not newest.is_readable(self.versions.clock.time_ns()):
-            if secret in self._new:
-                return Stat(
-                    stat.S_IFREG | 0o600, len(self._new[secret].buffer), self.versions.clock.time_ns()
-                )
+        if metadata is not None and newest is not None and newest.is_readable(now_ns):
+            size = self._versions.size(secret, metadata.current)
+            return value_file(size, newest.created_ns, reads=reads, writes=writes)
+        if (new := self._new.get(secret)) is None:
             raise errors.NotFound(path)
-        size = self.versions.stat(secret, metadata.current)
-        mode = stat.S_IFREG | (0o400 if reads else 0) | (0o200 if writes else 0)
-        return Stat(mode, size.size - 1 if size is not None else 0, newest.created_ns)
+        return Stat(stat.S_IFREG | 0o600, len(new.buffer) if new.uid == who.identity.uid else 0, now_ns)
 
     async def _field(self, path: str) -> tuple[str, str, Mapping[str, bytes]] | None:
         """The secret `a`, a name and all fields for the path a.d/NAME; None if it is another path, also if
@@ -101,34 +132,33 @@ class KvArea(Area):
             path.removesuffix(FIELDS_END), FIELDS_END, "")  # fmt: skip
         if not mark or not secret or "/" in name or self._has_below(secret + FIELDS_END):
             return None
-        found = await self.versions.read(secret)
+        found = await self._versions.read(secret)
         if found is None or found.value is None:
             return None
-        fields = {key: _content(value) for key, value in found.value.fields().items() if _is_name(key)}
+        fields = _files_of(found.value)
         return (secret, name, fields) if not name or name in fields else None
 
     async def names(self, who: Asker, path: str) -> Names:
         field = await self._field(path)
-        return fixed(sorted(field[2])) if field is not None else partial(self._listed, path)
+        if field is not None:
+            who.require(Operation.READ, self._data(field[0]))
+            return fixed(sorted(field[2]))
+        who.require(Operation.LIST, self._directory(path))
+        return partial(self._listed, path)
 
     def _listed(self, path: str, after: str, limit: int) -> tuple[Sequence[str], str | None]:
         below = f"{path}/" if path else ""
-        names = self.versions.storage.names(METADATA + below, after=after, limit=limit)
+        names = self._versions.storage.names(METADATA + below, after=after, limit=limit)
         # What is also a directory is listed as that alone.
         shown = [
             name.rstrip("/") for name in names if name.endswith("/") or not self._has_below(below + name)
         ]
         if not after:
-            if path and self.versions.storage.stat(METADATA + path) is not None:
+            if path and self._versions.storage.stat(METADATA + path) is not None:
                 shown = [VALUE_NAME, *shown]
             made = {name[len(below) :] for name in (*self._empty, *self._new) if _parent(name) == below}
             shown = [*(made - {name.rstrip("/") for name in names}), *shown]
         return shown, names[-1] if len(names) == limit else None
-
-    async def _write(self, secret: str) -> Operation:
-        """What writing it takes: as by Vault's API, one that was deleted is changed and not made."""
-        metadata = await self.versions.metadata(secret)
-        return Operation.UPDATE if metadata is not None and metadata.current else Operation.CREATE
 
     # --- open files ---
 
@@ -138,41 +168,41 @@ class KvArea(Area):
         if field is not None:
             if access != os.O_RDONLY:
                 raise errors.AccessDenied("a field is read-only: write the whole secret")
-            await who.check(Operation.READ, self.data(field[0]))
-            return Content(field[2][field[1]])
-        path, reads, writes = self.data(secret), access != os.O_WRONLY, access != os.O_RDONLY
-        with who.record(Operation.READ if reads else Operation.UPDATE, path) as entry:
-            if reads:
-                who.require(Operation.READ, path)
-            if writes:
-                who.require(Operation.UPDATE, path)
-            for writer in list(self._writers.get(secret, ())):
-                await writer.commit_if_emptied()
-                if not writes and (content := writer.unsettled) is not None:
-                    return Content(content)
-            if not reads and flags & os.O_TRUNC:
-                return Writer(self, secret, who, b"", None)
-            if secret in self._new:
-                return Writer(self, secret, who, b"", None) if writes else Content(b"")
-            found = await self.versions.read(secret)
-            if found is None or found.value is None:
+            files = _files_of((await self._read(who, field[0]))[0])
+            if field[1] not in files:
                 raise errors.NotFound(path)
-            entry.add(version=found.number)
+            return Content(files[field[1]])
+        path, writes = self._data(secret), access != os.O_RDONLY
+        # Whoever keeps a part of the value could find out its length, and test guesses against a policy.
+        reads = access != os.O_WRONLY or not (flags & os.O_TRUNC or secret in self._new)
+        if reads:
+            who.require(Operation.READ, path)
+        if writes:
+            who.require(Operation.UPDATE, path)
+        for writer in list(self._writers.get(secret, ())):
+            await writer.commit_if_emptied()
+            if not writes and (content := writer.unsettled) is not None:
+                await who.check(Operation.READ, path)
+                return Content(content)
+        if not reads or secret in self._new:
+            await who.check(Operation.READ if reads else Operation.UPDATE, path)
+            return Writer(self, secret, who, b"", None) if writes else Content(b"")
+        value, number = await self._read(who, secret)
         if not writes:
-            return Content(found.value.content)
-        content = b"" if flags & os.O_TRUNC else found.value.content
-        return Writer(self, secret, who, content, None if flags & os.O_TRUNC else found.number)
+            return Content(value.content)
+        if flags & os.O_TRUNC:
+            return Writer(self, secret, who, b"", None)
+        return Writer(self, secret, who, value.content, number)
 
     async def create(self, who: Asker, path: str, flags: int) -> OpenFile:
         """The new secret is there once something was written and closed; until then it is seen here only."""
         secret = secret_of(path)
         if secret == path and self._has_below(path):
             raise errors.IsADirectory(path)
-        await who.check(await self._write(secret), self.data(secret))
-        metadata = await self.versions.metadata(secret)
-        overwrites = not flags & os.O_EXCL and who.may(Operation.UPDATE, self.data(secret))
-        seen = None if overwrites else metadata.current if metadata is not None else 0
-        writer = Writer(self, secret, who, b"", seen)
+        newest = await self._newest(secret)  # as by Vault's API, one that was deleted is changed and not made
+        await who.check(Operation.UPDATE if newest else Operation.CREATE, self._data(secret))
+        overwrites = not flags & os.O_EXCL and who.may(Operation.UPDATE, self._data(secret))
+        writer = Writer(self, secret, who, b"", None if overwrites else newest)
         self._new[secret] = writer
         self._empty.discard(_parent(secret).rstrip("/"))
         return writer
@@ -183,7 +213,7 @@ class KvArea(Area):
             if open_writer.uid == who.identity.uid:
                 open_writer.resize(size)
                 return
-        writer = await self.open(who, path, os.O_RDWR)
+        writer = await self.open(who, path, truncating(who, self._data(secret_of(path)), size))
         assert isinstance(writer, Writer)
         try:
             writer.resize(size)
@@ -206,7 +236,7 @@ class KvArea(Area):
     # --- names ---
 
     async def make_directory(self, who: Asker, path: str) -> None:
-        await who.check(Operation.CREATE, self.data(path))
+        await who.check(Operation.CREATE, self._data(path))
         if len(self._empty) >= EMPTY_MAX:
             raise errors.NoSpace(f"{EMPTY_MAX} directories of secrets are empty: write something into them")
         self._empty.add(path)
@@ -216,14 +246,14 @@ class KvArea(Area):
             raise errors.DirectoryNotEmpty(path)
         if path not in self._empty:
             raise errors.NotFound(path)
+        if not who.may(Operation.CREATE, self._data(path)):
+            who.require(Operation.DELETE, self._data(path))
         self._empty.discard(path)
 
     async def remove(self, who: Asker, path: str) -> None:
-        secret = secret_of(path)
-        await who.check(Operation.DELETE, self.data(secret))
         if await self._field(path) is not None:
             raise errors.AccessDenied("a field is read-only: write the whole secret")
-        await self.versions.delete(secret)
+        await who.request(Operation.DELETE, self._data(secret_of(path)))
 
     async def rename(self, who: Asker, path: str, new_path: str, flags: int) -> None:
         """As programs that save a file do it: the new name gets a new version with these bytes."""
@@ -232,15 +262,10 @@ class KvArea(Area):
         secret, target = secret_of(path), secret_of(new_path)
         if self._has_below(path) or self._has_below(new_path):
             raise errors.NotSupported("directories of secrets cannot be renamed")
-        wanted = ((Operation.READ, secret), (Operation.DELETE, secret), (await self._write(target), target))
-        for operation, name in wanted:
-            await who.check(operation, self.data(name))
-        found = await self.versions.read(secret)
-        if found is None or found.value is None:
-            raise errors.NotFound(path)
-        value = found.value
-        await self.versions.write(target, lambda: value)
-        await self.versions.delete(secret)
+        who.require(Operation.DELETE, self._data(secret))
+        value, _ = await self._read(who, secret)
+        await self.write(who, target, value, None)
+        await who.request(Operation.DELETE, self._data(secret))
 
 
 class Writer(BufferedFile):
@@ -259,15 +284,8 @@ class Writer(BufferedFile):
     async def store(self, content: bytes) -> None:
         """Conflict; then the bytes are lost with this open file, and no others."""
         self._emptied, self._committing = False, True
-        value = Value.of_file(content)
         try:
-            with self._who.record(Operation.UPDATE, self._area.data(self._secret)) as entry:
-                number, _ = await self._area.versions.write(self._secret, lambda: value, self._seen)
-                entry.add(version=number)
-        except errors.InvalidArgument as refused:
-            if str(refused) != CAS_MISMATCH:
-                raise
-            raise errors.Conflict(f"{self._secret} has got another version since it was opened") from None
+            number = await self._area.write(self._who, self._secret, Value.of_file(content), self._seen)
         finally:
             self._committing = False
         if self._seen is not None:
@@ -298,6 +316,10 @@ class Writer(BufferedFile):
             await self.commit()
         finally:
             self._area.closed(self._secret, self)
+
+
+def _files_of(value: Value) -> Mapping[str, bytes]:
+    return {name: _content(field) for name, field in value.fields().items() if _is_name(name)}
 
 
 def _content(value: object) -> bytes:

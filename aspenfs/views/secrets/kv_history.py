@@ -6,19 +6,20 @@
 
 import json
 import os
-import stat
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.secrets.core import Asker
-from aspenfs.secrets.kv.engine import KvEngine
-from aspenfs.secrets.kv.rows import METADATA
-from aspenfs.secrets.request import Operation, Request
+from aspenfs.secrets.kv.engine import METADATA_FIELDS, KvEngine
+from aspenfs.secrets.kv.rows import METADATA, Value
+from aspenfs.secrets.request import Operation, Request, Response
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.views.secrets.exchange import Submission
-from aspenfs.views.secrets.places import Area, Content, Names, Place, Stat, directory
+from aspenfs.views.secrets.places import Area, Content, Names, Place, Stat, directory, value_file
+
+_SHOWN_ONLY: Final = ("created_time", "updated_time", "current_version", "oldest_version", "versions")
 
 
 class _Beside(Area):
@@ -31,11 +32,16 @@ class _Beside(Area):
     def is_directory(self, path: str) -> bool:
         return not path or bool(self.versions.storage.names(f"{METADATA}{path}/", limit=1))
 
+    async def prepare(self, path: str, names: Sequence[str]) -> None:
+        await self.versions.load(path, names)
+
+    def listed_at(self, path: str) -> str:
+        return f"{self.mount}/metadata/{path}".rstrip("/") + "/"
+
     def directory(self, who: Asker, path: str) -> Stat:
-        below = f"{self.mount}/metadata/{path}"
-        if not who.may_reach(below):
+        if not who.may_reach(self.listed_at(path)):
             raise errors.NotFound(path)
-        return directory(listed=who.may(Operation.LIST, below.rstrip("/") + "/"))
+        return directory(listed=who.may(Operation.LIST, self.listed_at(path)))
 
     def names_in(self, path: str, after: str, limit: int) -> tuple[Sequence[str], str | None]:
         below = f"{path}/" if path else ""
@@ -56,15 +62,19 @@ class VersionsArea(_Beside):
             found = await self.versions.metadata(secret)
             version = found.versions.get(int(number)) if found is not None else None
             if version is not None and version.is_readable(self.versions.clock.time_ns()):
-                reads = who.may(Operation.READ, f"{self.mount}/data/{secret}")
-                size = self.versions.stat(secret, int(number))
-                mode = stat.S_IFREG | (0o400 if reads else 0)
-                return Stat(mode, size.size - 1 if size is not None else 0, version.created_ns)
+                data = f"{self.mount}/data/{secret}"
+                reads = who.may(Operation.READ, data, {"version": int(number)})
+                deletes = who.may(Operation.UPDATE, f"{self.mount}/delete/{secret}")
+                if not (reads or deletes or who.may(Operation.LIST, self.listed_at(secret))):
+                    raise who.hide(data)
+                size = self.versions.size(secret, int(number))
+                return value_file(size, version.created_ns, reads=reads, writes=False)
         if self.is_directory(path) or await self.versions.metadata(path) is not None:
             return self.directory(who, path)
         raise errors.NotFound(path)
 
     async def names(self, who: Asker, path: str) -> Names:
+        who.require(Operation.LIST, self.listed_at(path))
         metadata = await self.versions.metadata(path) if path else None
         numbers = [str(number) for number in metadata.versions] if metadata is not None else []
 
@@ -78,24 +88,18 @@ class VersionsArea(_Beside):
         if flags & os.O_ACCMODE != os.O_RDONLY:
             raise errors.AccessDenied("a version is read-only")
         secret, _, number = path.rpartition("/")
-        await who.check(Operation.READ, f"{self.mount}/data/{secret}", version=int(number))
-        found = await self.versions.read(secret, int(number))
-        if found is None or found.value is None:
+        found = await who.request(Operation.READ, f"{self.mount}/data/{secret}", {"version": int(number)})
+        if found.data is None or found.data["data"] is None:
             raise errors.NotFound(path)
-        return Content(found.value.content)
+        return Content(Value.of_fields(found.data["data"]).content)
 
     async def remove(self, who: Asker, path: str) -> None:
         secret, _, number = path.rpartition("/")
-        await who.check(Operation.UPDATE, f"{self.mount}/delete/{secret}")
-        await self.versions.delete(secret, [int(number)])
+        await who.request(Operation.UPDATE, f"{self.mount}/delete/{secret}", {"versions": [number]})
 
 
 class MetadataArea(_Beside):
     """A secret is a file here; what also has others below it is a directory alone."""
-
-    async def _content(self, who: Asker, path: str) -> bytes:
-        shown = await self.engine.handle(Request(Operation.READ, f"metadata/{path}", {}, who.identity))
-        return json.dumps(shown.data, indent=2, ensure_ascii=False).encode() + b"\n"
 
     async def find(self, who: Asker, path: str) -> Stat:
         if self.is_directory(path):
@@ -105,18 +109,17 @@ class MetadataArea(_Beside):
         metadata = await self.versions.metadata(path)
         if metadata is None or not (reads or writes):
             raise errors.NotFound(path)
-        mode = stat.S_IFREG | (0o400 if reads else 0) | (0o200 if writes else 0)
-        size = len(await self._content(who, path)) if reads else 0
-        return Stat(mode, size, metadata.updated_ns)
+        shown = await self.engine.handle(Request(Operation.READ, f"metadata/{path}"))
+        return value_file(len(_text(shown)), metadata.updated_ns, reads=reads, writes=writes)
 
     async def names(self, who: Asker, path: str) -> Names:
+        who.require(Operation.LIST, self.listed_at(path))
         return partial(self.names_in, path)
 
     async def open(self, who: Asker, path: str, flags: int) -> OpenFile:
         policy_path = f"{self.mount}/metadata/{path}"
         if flags & os.O_ACCMODE == os.O_RDONLY:
-            await who.check(Operation.READ, policy_path)
-            return Content(await self._content(who, path))
+            return Content(_text(await who.request(Operation.READ, policy_path)))
         await who.check(Operation.UPDATE, policy_path)
         return Submission(partial(self._change_settings, who, path))
 
@@ -125,11 +128,18 @@ class MetadataArea(_Beside):
 
     async def remove(self, who: Asker, path: str) -> None:
         """The secret with all its versions."""
-        await who.check(Operation.DELETE, f"{self.mount}/metadata/{path}")
-        await self.versions.remove(path)
+        await who.request(Operation.DELETE, f"{self.mount}/metadata/{path}")
 
     async def _change_settings(self, who: Asker, path: str, text: bytes) -> None:
-        await self.engine.handle(Request(Operation.UPDATE, f"metadata/{path}", _object(text), who.identity))
+        """A file has no answer that could carry a warning, so a field that is unknown is refused."""
+        data = {name: value for name, value in _object(text).items() if name not in _SHOWN_ONLY}
+        if unknown := [name for name in data if name not in METADATA_FIELDS]:
+            raise errors.InvalidArgument(f"{unknown[0][:80]!r} is no setting of a secret")
+        await who.request(Operation.UPDATE, f"{self.mount}/metadata/{path}", data)
+
+
+def _text(shown: Response) -> bytes:
+    return json.dumps(shown.data, indent=2, ensure_ascii=False).encode() + b"\n"
 
 
 def _object(text: bytes) -> Mapping[str, Any]:

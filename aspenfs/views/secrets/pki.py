@@ -37,9 +37,7 @@ class PkiArea(Area):
         self._mount, self._engine, self._storage, self._clock = place
 
     async def _ask(self, who: Asker, operation: Operation, path: str, data: Mapping[str, Any]) -> Response:
-        if not self._engine.is_open(path, operation):
-            await who.check(operation, f"{self._mount}/{path}")
-        response = await self._engine.handle(Request(operation, path, data, who.identity))
+        response = await who.request(operation, f"{self._mount}/{path}", data)
         assert not response.errors  # only the paths of single issuers and keys return errors; others raise
         return response
 
@@ -53,7 +51,8 @@ class PkiArea(Area):
             case [""]:
                 return directory(listed=True)
             case [name] if name in PUBLIC:
-                return Stat(stat.S_IFREG | 0o444, len(await self._public(who, name)))
+                shown = await self._engine.handle(Request(Operation.READ, PUBLIC[name]))
+                return Stat(stat.S_IFREG | 0o444, len(_public(name, shown)))
             case ["roles"]:
                 return directory(listed=who.may(Operation.LIST, f"{self._mount}/roles/"))
             case ["roles", role] if self._may_use(who, role) and self._storage.stat(f"role/{role}"):
@@ -75,11 +74,6 @@ class PkiArea(Area):
 
     def _may_use(self, who: Asker, role: str) -> bool:
         return any(who.may(Operation.UPDATE, f"{self._mount}/{kind}/{role}") for kind in ("issue", "sign"))
-
-    async def _public(self, who: Asker, name: str) -> bytes:
-        response = await self._ask(who, Operation.READ, PUBLIC[name], {})
-        body = response.body or b""
-        return body + b"\n" if name.endswith(".pem") and body and not body.endswith(b"\n") else body
 
     async def _issued(self, who: Asker, role: str, name: str, kind: str = "") -> dict[str, Any]:
         entry = await self._storage.get(self._row(who, role, kind + name))
@@ -162,7 +156,7 @@ class PkiArea(Area):
             return await self.create(who, path, flags)
         match path.split("/"):
             case [name] if name in PUBLIC:
-                return Content(await self._public(who, name))
+                return Content(_public(name, await self._ask(who, Operation.READ, PUBLIC[name], {})))
             case ["roles", role, "csr", file]:
                 return Content(
                     _file(await self._issued(who, role, file.removesuffix(".pem"), "signed/"), "full.pem")
@@ -182,6 +176,11 @@ class PkiArea(Area):
         data = {"csr": request.decode(errors="replace")}
         signed = await self._ask(who, Operation.UPDATE, f"sign/{role}", data)
         await self._keep(self._row(who, role, f"signed/{name}"), signed)
+
+
+def _public(name: str, response: Response) -> bytes:
+    body = response.body or b""
+    return body + b"\n" if name.endswith(".pem") and body and not body.endswith(b"\n") else body
 
 
 def _file(issued: Mapping[str, Any], name: str) -> bytes:

@@ -1,9 +1,10 @@
 """What may lie at a path below secrets/: the port between the tree and the areas of it.
 
 An area is one mount of an engine, or sys/. It gets the rest of a path as text, "" for its own top, and an
-`Asker` that answers what the policies allow. Errors are those of `aspenfs.errors`.
+`Asker`, which takes its requests and says what the policies allow. Errors are those of `aspenfs.errors`.
 """
 
+import os
 import re
 import stat
 from abc import ABC, abstractmethod
@@ -14,7 +15,7 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from aspenfs.seams import Clock
 from aspenfs.secrets.core import Asker
-from aspenfs.secrets.request import Engine
+from aspenfs.secrets.request import Engine, Operation
 from aspenfs.secrets.storage import Storage
 from aspenfs.vfs.tree import OpenFile
 
@@ -51,6 +52,17 @@ def directory(*, listed: bool) -> Stat:
     return Stat(stat.S_IFDIR | (0o700 if listed else 0o300))
 
 
+def value_file(size: int, time_ns: int, *, reads: bool, writes: bool) -> Stat:
+    """The attributes of a value. Only a caller who may read it sees its size and its time."""
+    mode = stat.S_IFREG | (0o400 if reads else 0) | (0o200 if writes else 0)
+    return Stat(mode, size, time_ns) if reads else Stat(mode)
+
+
+def truncating(who: Asker, path: str, size: int) -> int:
+    """The flags to open a value with for truncate(2). Emptying it needs no right to read `path`."""
+    return os.O_RDWR if size or who.may(Operation.READ, path) else os.O_WRONLY | os.O_TRUNC
+
+
 class Area(ABC):
     """The defaults are those of a place where nothing can be made or removed."""
 
@@ -61,6 +73,9 @@ class Area(ABC):
     @abstractmethod
     async def names(self, who: Asker, path: str) -> Names:
         """What gives the names in a directory."""
+
+    async def prepare(self, path: str, names: Sequence[str]) -> None:  # noqa: B027 – most need nothing
+        """Before `find` of many names in a directory: fetches together what each would wait for."""
 
     @abstractmethod
     async def open(self, who: Asker, path: str, flags: int) -> OpenFile:

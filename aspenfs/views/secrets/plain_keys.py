@@ -1,10 +1,10 @@
 """secrets/keys/: the keys of kv/ as files, for those whom a policy allows."""
 
 import os
-import stat
 
 from aspenfs import errors, limits
 from aspenfs.secrets.core import Asker
+from aspenfs.secrets.kv.rows import RAW, Value
 from aspenfs.secrets.plain_keys import PlainKeys
 from aspenfs.secrets.request import Operation
 from aspenfs.vfs.tree import OpenFile
@@ -18,6 +18,8 @@ from aspenfs.views.secrets.places import (
     Stat,
     directory,
     same_process,
+    truncating,
+    value_file,
 )
 
 
@@ -42,12 +44,13 @@ class PlainKeysArea(Area):
         writes = who.may(Operation.UPDATE, self._policy_path(key))
         # The capability `create` alone shows a key while its creator has it open.
         is_open = any((writer.key, writer.uid) == (key, who.identity.uid) for writer in self.writers)
-        if record is None or not (reads or writes or is_open):
+        if not is_open and (record is None or not (reads or writes)):
             raise errors.NotFound(path)
-        return Stat(stat.S_IFREG | (0o400 if reads else 0) | (0o200 if writes else 0), len(record.value))
+        return value_file(len(record.value) if record is not None else 0, 0, reads=reads, writes=writes)
 
     async def names(self, who: Asker, path: str) -> Names:
         below = f"{path}/" if path else ""
+        who.require(Operation.LIST, self._policy_path(below))
 
         def listed(after: str, limit: int) -> tuple[list[str], str | None]:
             names = self.keys.names(path, after, limit)
@@ -64,39 +67,43 @@ class PlainKeysArea(Area):
 
     async def open(self, who: Asker, path: str, flags: int) -> OpenFile:
         key, access = path.removesuffix(f"/{VALUE_NAME}"), flags & os.O_ACCMODE
-        if access != os.O_WRONLY:
-            await who.check(Operation.READ, self._policy_path(key))
-        record = self.keys.get(key)
-        if record is None:
-            raise errors.NotFound(path)
+        value = b""
+        if access != os.O_RDONLY:
+            await who.check(Operation.UPDATE, self._policy_path(key))
+        if access != os.O_WRONLY or not flags & os.O_TRUNC:
+            found = await who.request(Operation.READ, self._policy_path(key))
+            value = Value.of_fields(found.data or {}).content
         if access == os.O_RDONLY:
-            return Content(record.value)
-        await who.check(Operation.UPDATE, self._policy_path(key))
-        return KeyWriter(self, who, key, b"" if flags & os.O_TRUNC else record.value)
+            return Content(value)
+        return KeyWriter(self, who, key, b"" if flags & os.O_TRUNC else value)
 
     async def create(self, who: Asker, path: str, flags: int) -> OpenFile:
+        """The key is there at once, empty, unless the policies allow its first write only."""
         key = path.removesuffix(f"/{VALUE_NAME}")
-        await who.check(Operation.CREATE, self._policy_path(key))
-        if self.keys.get(key) is None:
-            await self.keys.write(key, b"")
-        elif flags & os.O_EXCL:
+        exists, empty = self.keys.get(key) is not None, Value(RAW, b"").fields()
+        if exists and flags & os.O_EXCL:
+            who.require(Operation.CREATE, self._policy_path(key))
             raise errors.AlreadyExists(path)
+        if not exists and who.may(Operation.UPDATE, self._policy_path(key), empty):
+            await self.write(who, key, b"")
         else:
-            await who.check(Operation.UPDATE, self._policy_path(key))
+            await who.check(Operation.UPDATE if exists else Operation.CREATE, self._policy_path(key))
         return KeyWriter(self, who, key, b"")
 
+    async def write(self, who: Asker, key: str, value: bytes) -> None:
+        await who.request(Operation.UPDATE, self._policy_path(key), Value(RAW, value).fields())
+
     async def remove(self, who: Asker, path: str) -> None:
-        key = path.removesuffix(f"/{VALUE_NAME}")
-        await who.check(Operation.DELETE, self._policy_path(key))
-        await self.keys.delete(key)
+        await who.request(Operation.DELETE, self._policy_path(path.removesuffix(f"/{VALUE_NAME}")))
 
     async def truncate(self, who: Asker, path: str, size: int) -> None:
         """Of the caller's open file, if there is one: ftruncate(2) comes without saying which it is."""
+        key = path.removesuffix(f"/{VALUE_NAME}")
         for writer in reversed(self.writers):
-            if writer.is_of(who, path.removesuffix(f"/{VALUE_NAME}")):
+            if writer.is_of(who, key):
                 writer.resize(size)
                 return
-        file = await self.open(who, path, os.O_RDWR)
+        file = await self.open(who, path, truncating(who, self._policy_path(key), size))
         assert isinstance(file, KeyWriter)
         try:
             file.resize(size)
@@ -120,7 +127,7 @@ class KeyWriter(BufferedFile):
 
     async def store(self, content: bytes) -> None:
         self._emptied = False
-        await self._area.keys.write(self.key, content)
+        await self._area.write(self._who, self.key, content)
 
     async def flush(self, thread: int = 0) -> None:
         if same_process(thread, self._who.identity.pid or 0):

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.secrets.core import Asker
-from aspenfs.secrets.request import Operation, Request
+from aspenfs.secrets.request import Operation
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.views.secrets.exchange import Exchange
 from aspenfs.views.secrets.places import Area, Content, Names, Place, Stat, directory, fixed
@@ -46,8 +46,7 @@ class TransitArea(Area):
         self._mount, self._engine = place.mount, place.engine
 
     async def _ask(self, who: Asker, operation: Operation, path: str, data: Mapping[str, Any]) -> Any:
-        await who.check(operation, f"{self._mount}/{path}")
-        response = await self._engine.handle(Request(operation, path, data, who.identity))
+        response = await who.request(operation, f"{self._mount}/{path}", data)
         assert not response.errors  # only backup and restore return errors; other paths raise
         return response.data
 
@@ -85,7 +84,7 @@ class TransitArea(Area):
             raise errors.AccessDenied(path)
         if await self._engine.exists(f"encrypt/{path}"):
             raise errors.AlreadyExists(path)
-        await self._ask(who, Operation.CREATE, f"keys/{path}", {})
+        await self._ask(who, Operation.UPDATE, f"keys/{path}", {})
 
     async def remove_directory(self, who: Asker, path: str) -> None:
         await self._ask(who, Operation.DELETE, f"keys/{path}", {})

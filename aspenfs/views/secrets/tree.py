@@ -17,6 +17,7 @@ from aspenfs import errors
 from aspenfs.kv.types import Event
 from aspenfs.secrets.auth.policy import Acl
 from aspenfs.secrets.core import Asker, Core, Credentials
+from aspenfs.secrets.kv.mounting import kind_of
 from aspenfs.secrets.request import Identity
 from aspenfs.secrets.until_change import UntilChange
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
@@ -33,7 +34,7 @@ MakeArea = Callable[[areas.Place], Area]
 
 class SecretsTree(Tree):
     """`makes`: what shows an engine as files, by the directory above its mounts, "" for secrets/ itself, and
-    its type."""
+    its type; that of KV version 1 is `kv-v1`."""
 
     name = "secrets"
     root = ROOT
@@ -48,7 +49,7 @@ class SecretsTree(Tree):
         self.core, self._makes, self._usage = core, makes, usage
         self._nodes = Nodes()
         self._groups = {beside for beside, _ in makes if beside}
-        self._areas: dict[tuple[str, str, str], Area] = {}  # by directory above, storage and path of a mount
+        self._areas: dict[tuple[str, ...], Area] = {}  # by directory above, storage, path and type of a mount
         self._routes: UntilChange[str, tuple[Area, str]] = UntilChange(core.store)
         self._system = SystemArea(core)
         self._listings: dict[int, areas.Names] = {}  # of directories that are read
@@ -90,13 +91,13 @@ class SecretsTree(Tree):
         beside, _, rest = path.partition("/")
         beside, rest = (beside, rest) if beside in self._groups else ("", path)
         found = await opened.mounts.find(rest)
-        if found is None or (beside, found[0].type) not in self._makes:
+        if found is None or (beside, kind_of(found[0])) not in self._makes:
             raise errors.NotFound(path)
         mount, below = found
-        key = beside, mount.storage, mount.path  # policies name the path, which sys/remount changes
+        key = beside, mount.storage, mount.path, kind_of(mount)  # sys/remount and tuning change the last two
         area = self._areas.get(key)
         if area is None:
-            area = self._makes[beside, mount.type](areas.Place(
+            area = self._makes[beside, kind_of(mount)](areas.Place(
                 mount.path, opened.mounts.engine(mount), opened.storage(bytes.fromhex(mount.storage)),
                 self.core.clock))  # fmt: skip
             self._areas[key] = area
@@ -111,7 +112,7 @@ class SecretsTree(Tree):
             return ()
         known = self.core.opened().mounts.known
         return [f"{beside}/{mount.path}" if beside else mount.path
-                for beside, kind in self._makes for mount in known if mount.type == kind]  # fmt: skip
+                for beside, kind in self._makes for mount in known if kind_of(mount) == kind]  # fmt: skip
 
     async def _find(self, place: Place, pid: int = 0) -> Stat:
         if not place.path:
@@ -139,6 +140,13 @@ class SecretsTree(Tree):
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         return await self.lookup_by(parent, name, None)
+
+    async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
+        path = self._place(ino).path
+        if path and not self._is_above_mounts(path):
+            area, below = await self._area(path)
+            await area.prepare(below, [name.decode() for name in names])
+        return await super().lookup_all(ino, names)
 
     async def getattr(self, ino: int) -> Attr:
         place = self._place(ino)

@@ -19,7 +19,8 @@ from tests.secrets.cores import Secrets
 from tests.secrets.engines import run
 
 AREAS = {("", "kv"): KvArea, ("", "transit"): TransitArea, ("", "pki"): PkiArea, ("", "keys"): PlainKeysArea,
-         (".versions", "kv"): VersionsArea, (".metadata", "kv"): MetadataArea}  # fmt: skip
+         ("", "kv-v1"): KvArea, (".versions", "kv"): VersionsArea,
+         (".metadata", "kv"): MetadataArea}  # fmt: skip
 REPLACE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 
 
