@@ -1,4 +1,4 @@
-"""What `aspen secrets import` does with each secret, key and policy: compares, and takes what is not here.
+"""What `aspen secrets import` does with each mount, secret and key: compares, and takes what is not here.
 
 Everything is decided by what there is on both sides, so an import can end anywhere and be started again.
 """
@@ -6,13 +6,16 @@ Everything is decided by what there is on both sides, so an import can end anywh
 import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.cli.client import Client
 from aspenfs.cli.secrets_source import Refused, Source
 from aspenfs.secrets import fields
+from aspenfs.secrets.kv.rows import check_path
 from aspenfs.secrets.transit.backup import write_backup
 from aspenfs.secrets.transit.exported import export_kind, read_export
 from aspenfs.secrets.transit.keys import Key, Version
@@ -22,11 +25,29 @@ PART_VERSIONS_MAX: Final = 50
 IMPORTED, OVERWRITTEN, UNCHANGED = "imported", "overwritten", "unchanged"
 DIFFERS, LEFT_OUT, FAILED = "differs", "left out", "failed"
 OUTCOMES: Final = (IMPORTED, OVERWRITTEN, UNCHANGED, DIFFERS, LEFT_OUT, FAILED)
+_DEFAULT_TTL_S: Final = 2_764_800  # 768 h, which Vault shows for a mount without a limit of its own
 
 
 class Result(NamedTuple):
+    """`left_behind`: what has not come over of something that has."""
+
     outcome: str
     reason: str = ""
+    left_behind: str = ""
+
+
+class Place(NamedTuple):
+    """The path of a mount there, and here."""
+
+    there: str
+    here: str
+
+
+def kind_of(mount: Mapping[str, Any]) -> str:
+    """The type of a mount as sys/mounts shows it; for KV, `kv-v1` or `kv-v2`."""
+    if mount.get("type") not in ("kv", "generic"):
+        return str(mount.get("type"))
+    return "kv-v2" if str((mount.get("options") or {}).get("version")) == "2" else "kv-v1"
 
 
 class Here:
@@ -65,20 +86,50 @@ class Here:
         except errors.NotFound:
             return None
 
+    def names(self, path: str, **data: Any) -> Sequence[str]:
+        try:
+            return list(self("list", path, data).get("keys") or ())
+        except errors.NotFound:
+            return []
+
+    def policies(self) -> Mapping[str, str]:
+        """Their texts by name."""
+        names = [name for name in self.names("sys/policies/acl") if name != "root"]
+        return {name: self.read(f"sys/policies/acl/{name}")["policy"] for name in names}
+
+    def holders(self) -> Mapping[str, str]:
+        """For each name of a policy that is in use, one user, role or token that holds it."""
+        found: dict[str, str] = {}
+        for accessor in self.names("auth/token/accessors"):
+            with suppress(errors.AccessDenied, errors.InvalidArgument, errors.NotFound):  # it has just ended
+                token = self("update", "auth/token/lookup-accessor", {"accessor": accessor})
+                found.update(dict.fromkeys(token["policies"], "a token"))
+        lists = [("auth/token/roles", "allowed_policies"), ("auth/unix/users", "policies")]
+        for path, method in self.read("sys/auth").items():
+            if method["type"] == "approle":
+                lists.append((f"auth/{path}role", "token_policies"))
+        for path, field in lists:
+            for name in self.names(path):
+                found.update(
+                    dict.fromkeys((self.find(f"{path}/{name}") or {}).get(field) or (), f"{path}/{name}")
+                )
+        return found
+
 
 class Taking:
     """`overwrites`: what differs here, too. `looks_only`: nothing is written."""
 
     def __init__(self, there: Source, here: Here, *, overwrites: bool, looks_only: bool) -> None:
         self._there, self._here = there, here
-        self._overwrites, self._looks_only = overwrites, looks_only
+        self.overwrites, self._looks_only = overwrites, looks_only
         self._mounts = here("read", "sys/mounts")
+        self._unmade: set[str] = set()  # mounts that an import which only looks would have made
 
     def _decide(self, differs: str, write: Callable[[], object], *, absent: bool = False) -> Result:
         """The rule for all: what is absent is written, what differs only if that is wanted."""
         if not absent and not differs:
             return Result(UNCHANGED)
-        if not absent and not self._overwrites:
+        if not absent and not self.overwrites:
             return Result(DIFFERS, differs)
         if not self._looks_only:
             write()
@@ -86,48 +137,96 @@ class Taking:
 
     # --- mounts ---
 
-    def mount(self, path: str, kind: str, description: str) -> Result:
-        known = self._mounts.get(f"{path}/")
-        if known is not None and known["type"] != kind:
-            return Result(FAILED, f"it is of type {known['type']} here")
-        data = {"type": kind, "description": description}
-        return self._decide(
-            "", lambda: self._here("update", f"sys/mounts/{path}", data), absent=known is None
-        )
+    def obstacle(self, path: str, kind: str) -> str:
+        """Why the path of a mount there means something else here; "" if it does not."""
+        for taken, known in self._mounts.items():
+            if taken == f"{path}/" and kind_of(known) != kind:
+                return f"is of type {kind_of(known)} here and {kind} there"
+            if taken != f"{path}/" and (taken.startswith(f"{path}/") or path.startswith(taken)):
+                return f"overlaps the mount {taken} here"
+        return ""
 
-    def _is_new(self, mount: str) -> bool:
-        """Nobody has made it here: an import that only looks does not."""
-        return self._looks_only and f"{mount}/" not in self._mounts
+    def is_unused(self, path: str) -> bool:
+        """Whether a mount of KV version 2 is there, with neither secrets nor settings."""
+        return kind_of(self._mounts.get(f"{path}/", {})) == "kv-v2" and self._is_empty(path)
 
-    def settings(self, mount: str) -> Result:
+    def _is_empty(self, path: str) -> bool:
+        has_settings = _settings(self._here.read(f"{path}/config")) != _settings({})
+        return not has_settings and not self._here.names(f"{path}/metadata", limit=1)
+
+    def mount(self, path: str, theirs: Mapping[str, Any], *, replaces: bool = False) -> Result:
+        """`replaces`: an unused mount of that path gives way."""
+        kind, config = kind_of(theirs), theirs.get("config") or {}
+        if not replaces and (obstacle := self.obstacle(path, kind)):
+            return Result(FAILED, f"it {obstacle}; --rename {path}=NAME imports it under another name")
+        if not replaces and f"{path}/" in self._mounts:
+            return Result(UNCHANGED)
+        limits = {name: fields.duration_s(config, name) for name in ("default_lease_ttl", "max_lease_ttl")}
+        data = {
+            "type": kind,
+            "description": str(theirs.get("description") or ""),
+            "config": {name: limit for name, limit in limits.items() if limit not in (0, _DEFAULT_TTL_S)},
+        }
+        if self._looks_only:
+            self._unmade.add(path)
+        elif replaces:
+            self._replace(path, data)
+        else:
+            self._here("update", f"sys/mounts/{path}", data)
+        shown = {"type": "kv", "options": {"version": kind[-1]}} if kind.startswith("kv-") else {"type": kind}
+        self._mounts = {**self._mounts, f"{path}/": shown}
+        return Result(IMPORTED)
+
+    def _replace(self, path: str, data: Mapping[str, Any]) -> None:
+        """Moves the former mount aside first, so that a secret written meanwhile is not removed with it."""
+        aside = f"{path}-before-import"
+        self._here("update", "sys/remount", {"from": path, "to": aside})
+        try:
+            if not self._is_empty(aside):
+                raise errors.Conflict("a secret was written to it here meanwhile")
+            self._here("update", f"sys/mounts/{path}", data)
+        except errors.AspenError:
+            self._here("update", "sys/remount", {"from": aside, "to": path})
+            raise
+        self._here("delete", f"sys/mounts/{aside}")
+
+    def _is_new(self, mount: Place) -> bool:
+        return mount.here in self._unmade
+
+    def settings(self, mount: Place) -> Result:
         """Of a mount of KV version 2."""
-        theirs = _settings(self._there.object(f"{mount}/config"))
-        ours = _settings({} if self._is_new(mount) else self._here("read", f"{mount}/config"))
+        theirs = _settings(self._there.object(f"{mount.there}/config"))
+        ours = _settings({} if self._is_new(mount) else self._here("read", f"{mount.here}/config"))
         differs = "its settings are others here" if ours != theirs else ""
-        return self._decide(differs, lambda: self._here("update", f"{mount}/config", theirs),
+        return self._decide(differs, lambda: self._here("update", f"{mount.here}/config", theirs),
                             absent=bool(differs) and ours == _settings({}))  # fmt: skip
 
     # --- secrets ---
 
-    def secret(self, mount: str, path: str) -> Result:
+    def has(self, mount: Place, path: str) -> bool:
+        """Whether something can be read at a path of the API here."""
+        return not self._is_new(mount) and self._here.find(path) is not None
+
+    def secret(self, mount: Place, path: str) -> Result:
         """With all its versions."""
-        metadata = self._there.object(f"{mount}/metadata/{path}")
+        metadata = self._there.object(f"{mount.there}/metadata/{check_path(path)}")
+        deleted = _deleted(metadata)
+        lost = f"the values of its deleted versions: {', '.join(deleted)}" if deleted else ""
         if self._is_new(mount):
-            return Result(IMPORTED)
-        request = {"metadata": metadata, "overwrite": self._overwrites, "dry_run": self._looks_only}
-        answer = self._here("update", f"{mount}/import/{path}", request)
+            return Result(IMPORTED, left_behind=lost)
+        request = {"metadata": metadata, "overwrite": self.overwrites, "dry_run": self._looks_only}
+        send = partial(self._here, "update", f"{mount.here}/import/{path}")
+        answer = send(request)
         differs, changed = "; ".join(answer["differs"]), answer["changed"]
-        if differs and not self._overwrites:
+        if differs and not self.overwrites:
             return Result(DIFFERS, differs)
         missing = answer["missing"]
         if not self._looks_only:
-            for part in self._parts(mount, path, missing):
-                changed |= self._here("update", f"{mount}/import/{path}", {**request, "data": part})[
-                    "changed"
-                ]
+            for part in self._parts(mount.there, path, missing):
+                changed |= send({**request, "data": part})["changed"]
         if differs:
-            return Result(OVERWRITTEN, differs)
-        return Result(IMPORTED if changed or missing else UNCHANGED)
+            return Result(OVERWRITTEN, differs, lost)
+        return Result(IMPORTED if changed or missing else UNCHANGED, left_behind=lost)
 
     def _parts(self, mount: str, path: str, numbers: Sequence[int]) -> Iterator[Mapping[str, Any]]:
         """The values of versions, as many together as one request takes."""
@@ -146,41 +245,31 @@ class Taking:
         if part:
             yield part
 
-    def plain_secret(self, mount: str, path: str) -> Result:
-        """Of KV version 1: it becomes version 1, and one that differs gets a new version."""
-        data = self._there.object(f"{mount}/{path}")
-        found = None if self._is_new(mount) else self._here.find(f"{mount}/data/{path}")
-        differs = "its value is another one here" if found is not None and found["data"] != data else ""
-        cas = found["metadata"]["version"] if found is not None else 0
-        return self._decide(
-            differs,
-            lambda: self._here("update", f"{mount}/data/{path}", {"data": data, "options": {"cas": cas}}),
-            absent=found is None,
-        )
+    def plain_secret(self, mount: Place, path: str) -> Result:
+        """Of KV version 1."""
+        data, target = self._there.object(f"{mount.there}/{check_path(path)}"), f"{mount.here}/{path}"
+        found = None if self._is_new(mount) else self._here.find(target)
+        differs = "its value is another one here" if found is not None and found != data else ""
+        return self._decide(differs, lambda: self._here("update", target, data), absent=found is None)
 
     # --- policies and keys ---
 
-    def policy(self, name: str) -> Result:
-        path = f"sys/policies/acl/{name}"
-        text = self._there.object(path).get("policy")
-        ours = self._here.find(path)
-        differs = "its text is another one here" if ours is not None and ours["policy"] != text else ""
-        return self._decide(
-            differs, lambda: self._here("update", path, {"policy": text}), absent=ours is None
-        )
+    def policy(self, name: str, text: str) -> None:
+        if not self._looks_only:
+            self._here("update", f"sys/policies/acl/{name}", {"policy": text})
 
-    def key(self, mount: str, name: str) -> Result:
+    def key(self, mount: Place, name: str) -> Result:
         """Of transit, with all versions that may still decrypt."""
-        shown = self._there.object(f"{mount}/keys/{name}")
+        shown = self._there.object(f"{mount.there}/keys/{name}")
         if not shown.get("exportable"):
             return Result(LEFT_OUT, "it may not be exported")
-        key, versions = read_export(*_export(self._there.object, mount, shown), time.time_ns())
-        ours = None if self._is_new(mount) else self._here.find(f"{mount}/keys/{name}")
+        key, versions = read_export(*_export(self._there.object, mount.there, shown), time.time_ns())
+        ours = None if self._is_new(mount) else self._here.find(f"{mount.here}/keys/{name}")
         differs, is_older = "", False
         if ours is not None and not ours["exportable"]:
             differs = "it may not be exported here"
         elif ours is not None:
-            own_key, own = read_export(*_export(self._here.read, mount, ours), time.time_ns())
+            own_key, own = read_export(*_export(self._here.read, mount.here, ours), time.time_ns())
             secrets, own_secrets = _secrets(versions), _secrets(own)
             if own_secrets != secrets:
                 differs = "it has other versions here"
@@ -192,7 +281,7 @@ class Taking:
 
         def restore() -> None:
             data = {"backup": write_backup(key, versions), "force": ours is not None}
-            self._here("update", f"{mount}/restore/{name}", data)
+            self._here("update", f"{mount.here}/restore/{name}", data)
 
         return self._decide(differs, restore, absent=ours is None or is_older)
 
@@ -203,6 +292,15 @@ def _settings(data: Mapping[str, Any]) -> Mapping[str, Any]:
         "cas_required": fields.boolean(data, "cas_required"),
         "delete_version_after": fields.duration_s(data, "delete_version_after"),
     }
+
+
+def _deleted(metadata: Mapping[str, Any]) -> Sequence[str]:
+    """The numbers of the versions that can be undeleted there, but not read."""
+    return [
+        str(number)
+        for number, version in (metadata.get("versions") or {}).items()
+        if 0 < fields.time_ns(version, "deletion_time") <= time.time_ns() and not version.get("destroyed")
+    ]
 
 
 def _secrets(versions: Mapping[int, Version]) -> Mapping[int, tuple[bytes, bytes]]:

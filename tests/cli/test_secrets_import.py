@@ -11,14 +11,14 @@ from aspenfs import errors
 from aspenfs.cli.output import Failure
 from aspenfs.cli.secrets_import import Import
 from aspenfs.cli.secrets_source import Refused, Source
-from aspenfs.cli.secrets_taking import DIFFERS, FAILED, Here, Result, Taking
+from aspenfs.cli.secrets_taking import DIFFERS, FAILED, Here, Place, Result, Taking
 from tests.secrets.transit.api import Api
 
 
 def importing(failure: Any) -> Any:
     """The notes of an import whose mount cannot be made."""
-    run = Import(Mock(spec=[]), Mock(mount=Mock(side_effect=failure)), Mock())
-    run._mount("app", {"type": "kv"})
+    run = Import(Mock(spec=[]), Mock(), Mock(mount=Mock(side_effect=failure)), Mock(), {})
+    run._make("app", {"type": "transit"}, {})
     assert run.counts == {"mounts": {FAILED: 1}}
     return str(run.notes)
 
@@ -47,7 +47,7 @@ def test_a_mount_of_another_type_and_a_deleted_version_are_not_taken() -> None:
     answer = {"errors": [], "data": {"app/": {"type": "pki"}}}
     here = Here(lambda: Mock(call=Mock(return_value=Mock(result=answer))))
     taking = Taking(Mock(object=Mock(return_value={"data": None})), here, overwrites=True, looks_only=False)
-    assert taking.mount("app", "kv", "").outcome == FAILED
+    assert taking.mount("app", {"type": "kv"}).outcome == FAILED
     with pytest.raises(Refused, match="deleted there meanwhile"):
         list(taking._parts("app", "a", [1]))
     answer["errors"] = ["refused here"]
@@ -60,6 +60,6 @@ def test_a_key_that_cannot_be_compared_is_reported_and_kept() -> None:
     trio.run(partial(api, "keys/k", exportable=True))
     there = Mock(object=lambda path: trio.run(api.read, path.removeprefix("transit/")))
     here = Mock(find=lambda _: {"exportable": False})
-    result = Taking(there, here, overwrites=False, looks_only=False).key("transit", "k")
+    result = Taking(there, here, overwrites=False, looks_only=False).key(Place("transit", "transit"), "k")
     assert result == Result(DIFFERS, "it may not be exported here")
     here.assert_called_once_with("read", "sys/mounts")

@@ -81,6 +81,10 @@ def test_everything_comes_over_and_a_second_run_changes_nothing(there: Api, here
     assert {note["path"]: note["reason"] for note in first["notes"]} == {
         "pki": "of type pki", "transit/closed": "it may not be exported"}  # fmt: skip
 
+    left = {one["path"]: one["reason"] for one in first["left_behind"]}
+    assert left.keys() >= {"auth/token", "auth/unix", "keys"}
+    assert left["team/kv/app/db"] == "the values of its deleted versions: 3"
+
     theirs = kv.read_secret_metadata("app/db", mount_point="team/kv")["data"]
     theirs["versions"]["3"]["destroyed"] = True  # its value could not be read
     assert ask(here, "read", "team/kv/metadata/app/db") == theirs
@@ -200,7 +204,7 @@ class OldVault(BaseHTTPRequestHandler):
         pass
 
 
-def test_secrets_without_versions_become_version_1(here: Mount, tmp_path: Path) -> None:
+def test_a_mount_of_version_1_stays_one_for_commands_and_files(here: Mount, tmp_path: Path) -> None:
     make(tmp_path / "a", "localhost")
     secured = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     secured.load_cert_chain(tmp_path / "a.crt", tmp_path / "a.key")
@@ -218,8 +222,26 @@ def test_secrets_without_versions_become_version_1(here: Mount, tmp_path: Path) 
             here.aspen(*command, "--overwrite", stdin=b"x")
         finally:
             server.shutdown()
-    assert ask(here, "get", "old/a")["metadata"]["version"] == 3
-    assert ask(here, "get", "old/a/b")["data"] == {"x": 5, "y": None}
+    assert ask(here, "get", "old/a") == {"data": {"value": "1"}, "metadata": None}
+    assert ask(here, "read", "old/a/b") == {"x": 5, "y": None}
+    assert (here.mountpoint / "secrets/old/a/b.d/x").read_text() == "5"
+    aspen = Aspen(here.state)
+    for line in (
+        "get old/a --version 1",
+        "put old/a a=b --cas 1",
+        "history old/a",
+        "rm old/a -v 1",
+        "undelete old/a",
+    ):
+        assert "keeps no versions" in aspen(f"secrets {line}", REFUSED)
+    assert aspen("secrets ls old") == "a\na/\n"
+    aspen("secrets allow 65534 old/a/")
+    assert aspen("secrets policy show user-65534").startswith(
+        'path "old/a/*" { capabilities = ["read", "list"] }\n'
+    )
+    aspen("secrets rm old/a")
+    assert "no such secret" in aspen("secrets rm old/a", REFUSED)
+    assert '"delete"' in aspen("audit tail --path old/a")
 
 
 @pytest.mark.parametrize(

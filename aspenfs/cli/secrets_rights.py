@@ -1,0 +1,372 @@
+"""Which policies `aspen secrets import` may write, so that nobody ends up with more rights than before.
+
+A token holds several policies, and only the most specific rule for a path counts. So a rule that does not
+come over, be it a deny, a narrower rule or a limit on parameters, widens the other policies. Therefore:
+
+- In place of a policy that cannot come over, a *stand-in* denies all paths that it names.
+- Where its name is taken or cannot be stored, the policies that it restricts there do not come over either.
+- Nor does a policy with rights on a path that means something else here.
+
+Belongs here: these decisions, without any request. Not here: reading and writing (`secrets_import.py`).
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.cli.secrets_taking import DIFFERS, FAILED, IMPORTED, LEFT_OUT, OVERWRITTEN, UNCHANGED, Result
+from aspenfs.secrets.auth import hcl, rules
+from aspenfs.secrets.auth.policies import NAME_BYTES_MAX
+from aspenfs.secrets.auth.policy import Acl, Policy
+from aspenfs.secrets.auth.rules import CAPABILITIES, DENY, Rule
+from aspenfs.secrets.request import Operation
+
+DEFAULT: Final = "default"
+_STAND_IN: Final = "# A stand-in by `aspen secrets import`: replace it by the real policy. Checksum: "
+_ONLY_HERE: Final = ("keys/", "auth/unix/", "sys/openers")  # paths that Vault does not have
+_STOCK: Final = re.compile(  # the paths of the policy `default` as Vault ships it
+    r"auth/token/(lookup|renew|revoke)-self|cubbyhole/\*|identity/(entity/(id|name)|oidc/provider)/.*"
+    r"|sys/(capabilities-self|internal/ui/.*|renew|leases/(renew|lookup)|wrapping/.*|tools/.*|control-group/.*)"
+)
+_BELOW: Final = ("/", "/*", "/+")  # ends of paths that match the listing of their directory
+_READS_ALL: Final = Policy("", [Rule(path="*", allows=CAPABILITIES["read"])])
+
+
+class Step(NamedTuple):
+    """What becomes of one policy. `text` is to be written, unless it is None."""
+
+    name: str
+    result: Result
+    text: str | None = None
+
+
+class Foreign(NamedTuple):
+    """A policy of the other system. `refusal`: why it cannot be used here; then `rules` deny all that it may
+    name."""
+
+    text: str
+    rules: Sequence[Rule]
+    refusal: str = ""
+
+    @classmethod
+    def read(cls, text: str) -> "Foreign":
+        text = rules.as_formerly_read(text)  # as in Vault, a comment does not end at a bare CR
+        try:
+            found = rules.read(text)
+        except errors.InvalidArgument as error:
+            return cls(text, [Rule(path=path, allows=DENY) for path in _named_paths(text)], str(error))
+        if any(rule.allows & DENY and "{{" in rule.path for rule in found):
+            return cls(text, found, "it denies by a template, and identities do not come over")
+        return cls(text, found)
+
+    @classmethod
+    def unread(cls, refusal: str) -> "Foreign":
+        return cls("", [Rule(path="{{any}}", allows=DENY)], refusal)
+
+
+class Rights:
+    """`ours`: the texts of the policies here. `holders` gives, by the name of a policy, somebody who holds
+    it here. `unlike`: the paths of mounts that mean something else here, each with the cause."""
+
+    def __init__(
+        self,
+        theirs: Mapping[str, Foreign],
+        ours: Mapping[str, str],
+        holders: Callable[[], Mapping[str, str]],
+        unlike: Mapping[str, str],
+        *,
+        overwrites: bool,
+        is_from_aspenfs: bool = False,
+    ) -> None:
+        self._theirs, self._texts, self._holders = theirs, ours, holders
+        self._unlike, self._overwrites = unlike, overwrites
+        self._only_here = () if is_from_aspenfs else _ONLY_HERE
+        self._ours = {name: _rules_here(text) for name, text in ours.items()}
+        self._kept: dict[str, Result] = {}  # policies that stay as they are here, and unlike there
+        self._withheld: dict[str, str] = {}  # those that get a stand-in, with the cause
+        self._decide()
+        self._pairs = [
+            [(Acl([Policy("", found), *more]), Acl([Policy("", own), *more])) for more in ([], [_READS_ALL])]
+            for found, own in ((theirs[name].rules, self._ours.get(name, ())) for name in self._compared())
+        ]
+        self._each_here = [Acl([Policy("", found)]) for found in self._ours.values()] if self._pairs else []
+
+    def _is_same(self, name: str) -> bool:
+        return self._texts.get(name) == self._theirs[name].text
+
+    def _is_taken(self, name: str) -> bool:
+        return name in self._texts and not _is_stand_in(self._texts[name])
+
+    def _compared(self) -> Sequence[str]:
+        return [name for name in self._kept if not self._theirs[name].refusal]
+
+    # --- deciding ---
+
+    def _decide(self) -> None:
+        pending = {name: policy for name, policy in self._theirs.items() if not self._is_same(name)}
+        wanted: list[str] = []
+        for name, policy in pending.items():
+            if name == DEFAULT:  # everybody here holds it, so it is never written
+                self._kept[name] = self._default(policy)
+            elif "/" in name or len(name.encode()) > NAME_BYTES_MAX:
+                self._kept[name] = Result(FAILED, f"a name here has no / and {NAME_BYTES_MAX} bytes at most")
+            elif self._is_taken(name) and not self._overwrites:
+                self._kept[name] = Result(DIFFERS, "its text is another one here")
+            elif cause := policy.refusal or self._misplaced(policy):
+                self._withhold(name, cause)
+            elif not self._overwrites and (holder := self._holders().get(name)):
+                self._kept[name] = Result(DIFFERS, f"{holder} here would gain its rights")
+            else:
+                wanted.append(name)
+        checked: set[str] = set()
+        while unchecked := sorted(self._kept.keys() - checked):  # withholding may keep further ones
+            for name in unchecked:
+                checked.add(name)
+                self._withhold_restricted(name, wanted)
+
+    def _withhold_restricted(self, name: str, wanted: Sequence[str]) -> None:
+        lost = self._lost(name)
+        for other in wanted:
+            if other in self._withheld or other in self._kept:
+                continue
+            granted = self._theirs[other].rules
+            if path := next((one.path for one in lost for rule in granted if _restricts(one, rule)), None):
+                self._withhold(other, f"the policy {name} restricts it at {path} there, but would not here")
+
+    def _withhold(self, name: str, cause: str) -> None:
+        """A stand-in neither replaces a policy nor takes rights from somebody who holds its name."""
+        if self._is_taken(name) or (name not in self._texts and name in self._holders()):
+            self._kept[name] = Result(FAILED, f"{cause}; nothing was changed under this name")
+        else:
+            self._withheld[name] = cause
+
+    def _lost(self, name: str) -> Sequence[Rule]:
+        """The rules of a policy there for which the policy here has nothing as strict."""
+        own = self._ours.get(name, ())
+        return [
+            rule
+            for rule in self._theirs[name].rules
+            if not (name == DEFAULT and _is_stock(rule))
+            and not any(mine.path == rule.path and _is_as_strict(mine, rule) for mine in own)
+        ]
+
+    def _default(self, policy: Foreign) -> Result:
+        lost, there = self._lost(DEFAULT), {rule.path for rule in policy.rules}
+        advice = "edit the policy `default` here"
+        if any(rule.allows & DENY or _has_limits(rule) for rule in lost):
+            return Result(DIFFERS, f"it has restrictions that are missing here: {advice}")
+        if lost:
+            return Result(LEFT_OUT, f"it has rules of its own, such as for {lost[0].path}: {advice}")
+        if more := [
+            rule.path for rule in self._ours.get(DEFAULT, ()) if _grants(rule) and rule.path not in there
+        ]:
+            return Result(LEFT_OUT, f"it has a rule for {more[0]} here, and none there: {advice}")
+        return Result(UNCHANGED)
+
+    def _misplaced(self, policy: Foreign) -> str:
+        for rule in filter(_grants, policy.rules):
+            for mount, cause in self._unlike.items():
+                if _overlap(rule.path, f"{mount}/*"):
+                    return f"it has rights on {mount}/, which {cause}"
+            if rule.path.startswith(self._only_here):
+                return f"it has rights on {rule.path}, which means something else here"
+        return ""
+
+    # --- the outcome ---
+
+    def steps(self) -> Sequence[Step]:
+        """In the order of writing: those that deny come first, in case the import is interrupted."""
+        steps = [self._step(name) for name in self._theirs]
+        steps.sort(key=lambda step: not self._denies(step.name))
+        return [step for step in steps if (step.name, step.result.outcome) != (DEFAULT, UNCHANGED)]
+
+    def _denies(self, name: str) -> bool:
+        return name in self._withheld or not all(map(_grants, self._theirs[name].rules))
+
+    def _step(self, name: str) -> Step:
+        if name in self._kept:
+            return Step(name, self._kept[name])
+        if name in self._withheld:
+            text = self._stand_in(name)
+            result = Result(FAILED, f"{self._withheld[name]}; a stand-in denies its paths")
+            return Step(name, result, text if text != self._texts.get(name) else None)
+        if self._is_same(name):
+            return Step(name, Result(UNCHANGED))
+        if self._is_taken(name):
+            return Step(name, Result(OVERWRITTEN, "its text is another one here"), self._theirs[name].text)
+        return Step(name, Result(IMPORTED), self._theirs[name].text)
+
+    def _stand_in(self, name: str) -> str:
+        """A path that is not known exactly is denied by its prefix. More specific rules of other policies
+        would win over that, so their paths are denied too."""
+        others = [
+            policy.rules for other, policy in self._theirs.items() if other != name and not policy.refusal
+        ]
+        others += [found for other, found in self._ours.items() if other != name]
+        denied = set()
+        for rule in self._theirs[name].rules:
+            if _is_exact(rule.path):
+                denied.add(rule.path)
+                continue
+            prefix = _literal(rule.path) + "*"
+            denied.add(prefix)
+            denied.update(
+                other.path
+                for found in others
+                for other in found
+                if _grants(other) and not _is_outranked(other.path, prefix) and _overlap(other.path, prefix)
+            )
+        body = "".join(_deny(path) for path in sorted(denied))
+        return f"{_STAND_IN}{_checksum(body)}\n{body}"
+
+    def exposer(self, path: str) -> str:
+        """The name of a policy that stays as it is here, and would let somebody read `path` here whom the
+        policy of that name does not let read it there; "" if there is none."""
+
+        def gains(there: Acl, here: Acl) -> bool:
+            return here.allows(Operation.READ, path) and not there.allows(Operation.READ, path)
+
+        for name, (alone, with_others) in zip(self._compared(), self._pairs, strict=True):
+            if gains(*alone) or (
+                gains(*with_others) and any(acl.allows(Operation.READ, path) for acl in self._each_here)
+            ):
+                return name
+        return ""
+
+
+def _rules_here(text: str) -> Sequence[Rule]:
+    try:
+        return rules.read(text)
+    except errors.InvalidArgument:  # release 0.2.0 has stored it
+        return rules.read(rules.as_formerly_read(text))
+
+
+def names_mount(text: str, mount: str) -> bool:
+    """Whether a policy was written with this mount in mind."""
+    return any(rule.path.startswith(f"{mount}/") for rule in _rules_here(text))
+
+
+def reaches_by_wildcard(text: str, mount: str) -> bool:
+    """Whether a policy has rights on a mount that it does not name."""
+    return any(
+        _grants(rule) and not rule.path.startswith(f"{mount}/") and _overlap(rule.path, f"{mount}/*")
+        for rule in _rules_here(text)
+    )
+
+
+# --- stand-ins ---
+
+
+def _deny(path: str) -> str:
+    return f'path {json.dumps(path, ensure_ascii=False)} {{ capabilities = ["deny"] }}\n'
+
+
+def _checksum(body: str) -> str:
+    return hashlib.sha256(body.encode()).hexdigest()[:16]
+
+
+def _is_stand_in(text: str) -> bool:
+    """One that somebody has edited is a policy like any other."""
+    first, _, body = text.partition("\n")
+    return first == _STAND_IN + _checksum(body)
+
+
+def _named_paths(text: str) -> Iterable[str]:
+    """The paths of a policy whose rules are refused; a template for all paths if even they are unreadable."""
+
+    def inside(value: hcl.Value) -> Iterator[str]:
+        for body in value if isinstance(value, list) else [value]:
+            yield from (item.keys[0] for item in body.items) if isinstance(body, hcl.Body) else ["{{any}}"]
+
+    try:
+        items = [item for item in hcl.parse(text).items if item.keys[0].lower() == "path"]
+    except errors.InvalidArgument:
+        return ["{{any}}"]
+    return [path.removeprefix("/") for item in items for path in item.keys[1:2] or inside(item.value)]
+
+
+# --- rules and their paths ---
+
+
+def _grants(rule: Rule) -> bool:
+    return bool(rule.allows) and not rule.allows & DENY
+
+
+def _has_limits(rule: Rule) -> bool:
+    return rule != Rule(path=rule.path, allows=rule.allows)
+
+
+def _is_stock(rule: Rule) -> bool:
+    return _grants(rule) and not _has_limits(rule) and _STOCK.fullmatch(rule.path) is not None
+
+
+def _is_as_strict(mine: Rule, rule: Rule) -> bool:
+    if mine.allows & DENY or rule.allows & DENY:
+        return bool(mine.allows & DENY)
+    return not mine.allows & ~rule.allows and (
+        not _has_limits(rule) or replace(mine, allows=rule.allows) == rule
+    )
+
+
+def _restricts(rule: Rule, other: Rule) -> bool:
+    """Whether somebody with `other` can lose a right by holding `rule` too."""
+    if not _grants(other):
+        return False
+    is_strict = rule.allows & DENY or _has_limits(rule)
+    if not is_strict and (rule.path == other.path or not other.allows & ~rule.allows):
+        return False
+    # A listing has two paths, with and without '/', so the less specific rule may count too.
+    takes_listing = other.allows & ~rule.allows & CAPABILITIES["list"]
+    if not _overlap(rule.path, other.path):
+        return False
+    return bool(takes_listing) or not (_is_exact(rule.path) and _is_outranked(rule.path, other.path))
+
+
+def _is_outranked(path: str, other: str) -> bool:
+    """Whether `other` surely wins where both match: the first wildcard of `path` stands further left."""
+    first = re.search(r"(?<![^/])\+(?![^/])|\*$", path)
+    return first is not None and "{{" not in path[: first.start()] and first.start() < len(_literal(other))
+
+
+def _is_exact(path: str) -> bool:
+    """Whether a rule with this path can be written here, and means the same."""
+    try:
+        return "{{" not in path and [rule.path for rule in rules.read(_deny(path))] == [path]
+    except errors.InvalidArgument:
+        return False
+
+
+def _literal(path: str) -> str:
+    """What all paths that a rule matches begin with."""
+    ends = (at for at, character in enumerate(path) if character in "{*+" or not character.isprintable())
+    return path[: next(ends, len(path))]
+
+
+def _overlap(one: str, other: str) -> bool:
+    """Whether a request may match both paths. A directory is listed by its name with and without '/'."""
+    start, other_start = _literal(one).rstrip("/"), _literal(other).rstrip("/")
+    if not start.startswith(other_start) and not other_start.startswith(start):
+        return False
+    return any(_meet(a.split("/"), b.split("/")) for a in _forms(one) for b in _forms(other))
+
+
+def _forms(path: str) -> set[str]:
+    if "{{" in path or "*" in path[:-1]:
+        path = _literal(path) + "*"
+    return {path, path.rpartition("/")[0] if path.endswith(_BELOW) else path}
+
+
+def _meet(one: Sequence[str], other: Sequence[str]) -> bool:
+    for a, b in zip(one, other, strict=False):
+        if a.endswith("*") or b.endswith("*"):
+            begins = any(
+                x.endswith("*") and y.removesuffix("*").startswith(x[:-1]) for x, y in ((a, b), (b, a))
+            )
+            return begins or "+" in (a, b)
+        if a != b and "+" not in (a, b):
+            return False
+    return len(one) == len(other)
