@@ -21,13 +21,17 @@ Options = Mapping[str, str]
 _ALIASES: Final = {"kv-v1": "1", "generic": "1", "kv-v2": "2"}
 
 
+def is_unversioned(mount: Mount) -> bool:
+    return mount.type == "kv" and mount.options.get("version") == "1"
+
+
 def kind_of(mount: Mount) -> str:
     """The type of a mount, but `kv-v1` for KV version 1."""
-    return "kv-v1" if mount.type == "kv" and mount.options.get("version") == "1" else mount.type
+    return "kv-v1" if is_unversioned(mount) else mount.type
 
 
 def engine(mount: Mount, storage: Storage, clock: Clock, default_ttl_s: Callable[[], int]) -> Engine:
-    if kind_of(mount) == "kv-v1":
+    if is_unversioned(mount):
         return UnversionedEngine(storage, clock, default_ttl_s)
     return KvEngine(storage, clock)
 
