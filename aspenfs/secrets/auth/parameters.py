@@ -41,7 +41,7 @@ def _is_allowed(value: object, patterns: Sequence[str], *, may_be_empty: bool) -
         return True
     items = list(_items(value))
     if not items:
-        return may_be_empty
+        return may_be_empty and value == []  # an empty text would also mean false, or no limit
     return all(any(_is_like(item, pattern) for pattern in patterns) for item in items)
 
 

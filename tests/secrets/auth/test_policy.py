@@ -263,8 +263,8 @@ def test_a_denied_value_is_denied_in_every_spelling(values: str, refused: list, 
     [
         (
             '["web", "db"]',
-            [["web", "admin"], "web,admin", "Web", {"web": 1}, None],
-            [["web"], ["db", "web"], "web, db", [], ""],
+            [["web", "admin"], "web,admin", "Web", {"web": 1}, None, "", ","],
+            [["web"], ["db", "web"], "web, db", []],
         ),
         ('["web-*"]', ["web-1,admin", ["web-1,admin"]], ["web-1,web-2", ["web-1"]]),
         ('["*web*"]', [["web", "admin"]], [["a-web"]]),
