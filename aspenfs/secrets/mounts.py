@@ -7,6 +7,7 @@ mount of the same path finds nothing of the former one.
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
@@ -106,6 +107,12 @@ class Mounts:
             if mount is not None:
                 return mount, "/".join(parts[count:])
         return None
+
+    async def has(self, mount: Mount) -> bool:
+        """Whether the mount still exists, at whatever path."""
+        table = await self.table()
+        same = table.get(mount.path)
+        return any(one.storage == mount.storage for one in chain([same] if same else [], table.values()))
 
     async def is_free(self, path: str) -> bool:
         """Whether a mount could be added at `path`. InvalidArgument if it is no path of a mount."""

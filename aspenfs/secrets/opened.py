@@ -42,6 +42,25 @@ LEASES: Final = Mount("sys/leases", "leases", "0000000000000004")
 KEYS: Final = Mount("keys", "keys", "0000000000000005", "the keys of kv/, by policy")
 
 
+class _WhileMounted(SealedStorage):
+    """The rows of a mount that can be removed. A request that was under way at the removal fails, and leaves
+    no row behind."""
+
+    def __init__(self, store: Store, seal: Seal, entropy: Entropy, realm: bytes, mount: Mount,
+                 mounts: Mounts) -> None:  # fmt: skip
+        super().__init__(store, seal, entropy, realm, bytes.fromhex(mount.storage))
+        self._mount, self._mounts = mount, mounts
+
+    async def commit(
+        self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None
+    ) -> int:
+        revision = await super().commit(changes, expected)
+        if not await self._mounts.has(self._mount):  # a later removal finds these rows itself
+            await super().commit(dict.fromkeys(changes))
+            raise errors.NotFound(f"{self._mount.path}/ has been removed")
+        return revision
+
+
 class Opened:
     """`system_engine` answers the paths below sys/."""
 
@@ -84,14 +103,15 @@ class Opened:
         if mount.path in self._fixed:
             return self._fixed[mount.path]
         tuned = partial(self._tuning_of, mount.storage)
+        storage = _WhileMounted(self._store, self._seal, self._entropy, self._realm, mount, self.mounts)
         if mount.type == "pki":
-            return Pki(self.storage_of(mount), self._clock, self._entropy, self._work, tuned)
+            return Pki(storage, self._clock, self._entropy, self._work, tuned)
         if mount.type == "approle":
-            return AppRoles(self.storage_of(mount), self._clock, self._entropy, tuned)
+            return AppRoles(storage, self._clock, self._entropy, tuned)
         if mount.type == "transit":
-            return Transit(self.storage_of(mount), self._clock, self._entropy, self._work)
+            return Transit(storage, self._clock, self._entropy, self._work)
         assert mount.type == "kv"
-        return mounting.engine(mount, self.storage_of(mount), self._clock, lambda: tuned().default_s)
+        return mounting.engine(mount, storage, self._clock, lambda: tuned().default_s)
 
     def _tuning_of(self, storage: str) -> Tuning:
         """The current limits of a mount."""

@@ -12,6 +12,7 @@ from aspenfs.secrets.opened import LEASES, TOKENS
 from aspenfs.secrets.upkeep import Upkeep
 from tests.forge.hosted import in_trio
 from tests.secrets.cores import Secrets
+from tests.secrets.engines import ask
 
 HOUR_S = 3600
 MAKER = """
@@ -192,6 +193,19 @@ async def test_a_lease_ends_by_its_whole_id_as_a_prefix_and_with_its_mount() -> 
     assert [await is_revoked(secrets, issued) for issued in (one, other)] == [True, False]
     await secrets("delete", "sys/mounts/pki")
     assert rows(secrets, LEASES) == []
+
+
+@in_trio
+async def test_a_write_that_was_under_way_survives_a_move_but_not_a_removal_of_its_mount() -> None:
+    secrets = await Secrets().init()
+    mount = (await secrets.core.opened().mounts.table())["secret"]
+    engine = secrets.core.opened().mounts.engine(mount)
+    await secrets("update", "sys/remount", {"from": "secret", "to": "moved"})
+    await ask(engine, "update", "data/a", {"data": {}})
+    await secrets("delete", "sys/mounts/moved")
+    with pytest.raises(errors.NotFound, match="removed"):
+        await ask(engine, "update", "data/a", {"data": {}})
+    assert rows(secrets, mount) == []
 
 
 @in_trio
