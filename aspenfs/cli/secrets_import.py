@@ -136,21 +136,19 @@ class Import:
     # --- policies ---
 
     def _read_policies(self) -> Mapping[str, Foreign]:
-        def read(name: str) -> Foreign:
+        def read(name: str) -> Foreign | None:
             try:
                 return Foreign.read(str(self._there.object(f"sys/policies/acl/{name}")["policy"]))
             except Refused as refused:
-                return Foreign.unread(f"there: {refused}")
+                return Foreign.unread(f"there: {refused}") if refused.status != 404 else None
             except KeyError:
                 return Foreign.unread("the answer has no text")
 
         names = [name for name in self._there.names("sys/policies/acl") if name != "root"]
         self._reporter.say("policies")
         with ThreadPoolExecutor(CONNECTIONS_MAX) as pool:
-            return {
-                name.strip().lower(): policy
-                for name, policy in zip(names, pool.map(read, names), strict=True)
-            }
+            found = zip(names, pool.map(read, names), strict=True)
+            return {name.strip().lower(): policy for name, policy in found if policy is not None}
 
     def _write_policies(self, theirs: Mapping[str, Foreign], mounts: Mapping[str, Any]) -> None:
         unlike = {path: self._taking.obstacle(path, kind_of(mount)) for path, mount in mounts.items()}

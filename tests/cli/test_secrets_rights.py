@@ -92,7 +92,7 @@ def outcomes(run: Import) -> dict[str, str]:
 @pytest.mark.parametrize("mount", ["old", "secret"])
 def test_version_1_stays_as_it_is_with_its_policies(mount: str) -> None:
     here = Node()
-    there = Vault({"most": (WIDE + GUARD).replace("old", mount)}, mount)
+    there = Vault({"most": (WIDE + GUARD).replace("old", mount), "removed meanwhile": None}, mount)
     revision = here.secrets.store.revision
     looked = here.take(there, looks_only=True)
     assert here.secrets.store.revision == revision

@@ -142,11 +142,20 @@ class SecretsTree(Tree):
         return await self.lookup_by(parent, name, None)
 
     async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
-        path = self._place(ino).path
-        if path and not self._is_above_mounts(path):
-            area, below = await self._area(path)
-            await area.prepare(below, [name.decode() for name in names])
-        return await super().lookup_all(ino, names)
+        """Finds the area and the user's policies once for all names."""
+        above = self._place(ino)
+        if not above.path or self._is_above_mounts(above.path):
+            return await super().lookup_all(ino, names)
+        area, who, below = await self._at(above)
+        await area.prepare(below, [name.decode() for name in names])
+        found: list[Attr | None] = []
+        for name in names:
+            try:
+                shown = await area.find(who, _below(below, name))
+                found.append(self._attr(self._child(ino, name, None), shown))
+            except errors.NotFound:
+                found.append(None)
+        return found
 
     async def getattr(self, ino: int) -> Attr:
         place = self._place(ino)
