@@ -9,7 +9,7 @@ from aspenfs.cli.output import size
 
 # On the first screen already, or meant for programs.
 _NOT_SHOWN: Final = ("health", "problems", "metrics", "losses", "figures", "members", "events", "upgrade",
-                     "chunks")  # fmt: skip
+                     "chunks", "warnings")  # fmt: skip
 _NAMES: Final = {"state": "own state"}  # "ok" also while the cluster has no quorum
 
 

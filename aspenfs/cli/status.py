@@ -1,7 +1,8 @@
 """`aspen status`: is it healthy, and if not, what to do. Answers also when no daemon runs.
 
 Belongs here: the verdict, and the first screen. Not here: the figures (`figures.py`), why no daemon
-answers (`unanswered.py`). What the daemon may send is described in `docs/design/control-socket.md`.
+answers (`unanswered.py`), damage of a stopped node (`stopped_state.py`). What the daemon may send is
+described in `docs/design/control-socket.md`.
 """
 
 import os
@@ -49,8 +50,12 @@ Examples:
   aspen status --json | jq .problems
 
 \b
-With --json: {{"running", "healthy", "problems": [{{"cause", "advice"}}], "state_directory", "daemon"}};
-"daemon" is what the daemon tells about itself, null if none answers.
+With --json: {{"running", "healthy", "problems", "warnings", "state_directory", "daemon"}}.
+Each problem and warning is {{"cause", "advice"}}; "daemon" is what the daemon tells about itself,
+null if none answers.
+
+A problem (!) makes the node not healthy. A warning (*), such as sealed secrets or dead letters,
+changes neither the verdict nor the exit code.
 
 {EXIT_CODES_HELP}
 Here 1 means: it runs, and there is a problem.
@@ -72,14 +77,20 @@ def status(context: click.Context, verbose: bool, as_json: bool) -> None:
                 serving = str(client.greeting.get("release", ""))
         except errors.Unreachable:
             problems, running = [explain(directory)], is_locked(directory)
+            if not running:
+                from aspenfs.cli.stopped_state import damage  # here, for it imports LMDB
+
+                problems += damage(directory)
         else:
             problems, running = _problems(directory, daemon), True
+    warnings = _listed(daemon or {}, "warnings")
     if as_json:
         print_json({"running": running, "healthy": not problems,
                     "problems": [problem._asdict() for problem in problems],
+                    "warnings": [warning._asdict() for warning in warnings],
                     "state_directory": str(directory.path), "daemon": daemon})  # fmt: skip
     else:
-        _print_verdict(running, problems)
+        _print_verdict(running, problems, warnings)
         if daemon is not None:
             _print_node(daemon, serving)
             _print_losses(daemon.get("losses", ()), verbose)
@@ -93,10 +104,13 @@ def status(context: click.Context, verbose: bool, as_json: bool) -> None:
         sys.exit(EXIT_REFUSED if daemon is not None else EXIT_UNREACHABLE)
 
 
+def _listed(daemon: Mapping[str, Any], field: str) -> list[Problem]:
+    return [Problem(str(one.get("cause")), str(one.get("advice", ""))) for one in daemon.get(field, [])]
+
+
 def _problems(directory: StateDirectory, daemon: Mapping[str, Any]) -> list[Problem]:
     """What the daemon complains about, and what it cannot see itself."""
-    problems = [Problem(str(one.get("cause")), str(one.get("advice", "")))
-                for one in daemon.get("problems", [])]  # fmt: skip
+    problems = _listed(daemon, "problems")
     if mountpoint := daemon.get("mountpoint"):
         match mounts.probe(mountpoint):
             case mounts.State.ABSENT:
@@ -119,16 +133,17 @@ def _problems(directory: StateDirectory, daemon: Mapping[str, Any]) -> list[Prob
     return problems
 
 
-def _print_verdict(running: bool, problems: Sequence[Problem]) -> None:
+def _print_verdict(running: bool, problems: Sequence[Problem], warnings: Sequence[Problem]) -> None:
     """Scripts read these lines: the first one, and those that begin with "  ! "."""
     if not running:
         click.echo("not running")
     else:
         click.echo("healthy" if not problems else "not healthy")
-    for cause, advice in problems:
-        click.echo(f"  ! {cause}")
-        if advice:
-            click.echo(f"    {advice}")
+    for mark, found in ("!", problems), ("*", warnings):
+        for cause, advice in found:
+            click.echo(f"  {mark} {cause}")
+            if advice:
+                click.echo(f"    {advice}")
 
 
 def _print_node(daemon: Mapping[str, Any], serving: str) -> None:

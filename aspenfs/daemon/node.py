@@ -28,6 +28,7 @@ from aspenfs.daemon.damaged import DamagedRows
 from aspenfs.daemon.events import Events
 from aspenfs.daemon.garbage import GarbageCollection
 from aspenfs.daemon.losses import Losses
+from aspenfs.daemon.metrics import Metrics, exposed
 from aspenfs.daemon.options import MountOptions
 from aspenfs.daemon.paths import StateDirectory
 from aspenfs.daemon.ready import Progress
@@ -156,6 +157,7 @@ class Node:
                 volume=self.volume,
                 clock=clock,
                 status=self.status,
+                metrics=self.metrics,
                 node_names=lambda: {node: member.name for node, member in self.members.table().items()},
                 peers=self.peers,
                 unseal=options.unseal,
@@ -300,9 +302,13 @@ class Node:
             self.notifier,
             self._cluster_facts(),
             {**self.trees.figures(), **self.objects.figures(), **self.front.figures()},
+            [*self.trees.warnings(), *self.objects.warnings(), *self.front.warnings()],
         )
         losses = self.losses.rows(with_paths=with_paths)
         return {**status, **self.chunks.summary(), "losses": losses, "events": self.events.for_status()}
+
+    def metrics(self) -> Metrics:
+        return exposed({**self.status()["figures"], **self.trees.series()})
 
     def _cluster_facts(self) -> ClusterFacts:
         return ClusterFacts(self.store.node_id, self.members, self.lags, self.store.consensus, self.peering,
@@ -389,7 +395,8 @@ class Node:
                 if options.subtree != "/":
                     await self.filesystem.inodes.use_subtree(os.fsencode(options.subtree))
                 if options.metrics is not None:
-                    await nursery.start(metrics.serve, options.metrics, lambda: metrics_text(self.status()))
+                    await nursery.start(metrics.serve, options.metrics,
+                                        lambda: metrics_text({"metrics": self.metrics()}))  # fmt: skip
                 await self.front.start(nursery, str(self.directory.http_socket), options.http,
                                        options.http_cert, options.http_key)  # fmt: skip
                 nursery.start_soon(self.acl.run)

@@ -6,23 +6,23 @@ The keys that `views/cluster.py` and `cli/status.py` know, and below `metrics` t
 import os
 import resource
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.blobs.store import BlobStore
-from aspenfs.daemon import installed
+from aspenfs.daemon import metrics
 from aspenfs.daemon.cluster_status import ClusterFacts, Told, describe_cluster
 from aspenfs.daemon.options import MountOptions
 from aspenfs.filesystem.volume import Volume
 from aspenfs.fuse.notifier import Notifier
+from aspenfs.runtime.membership.cluster_view import Problem
 from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.vfs.filesystem import FileSystem
 
 _IDS: Final = ("node", "leader")  # of nodes: no figures
 NOTHING: Final[Mapping[str, int]] = {}
-_COUNTERS: Final = {"revision", "committed", "applied", "durable", "syncs", "applied_batches"}
 
 
 def describe(
@@ -34,8 +34,12 @@ def describe(
     notifier: Notifier,
     cluster: ClusterFacts | None = None,
     trees: Mapping[str, int] = NOTHING,
+    warnings: Sequence[Problem] = (),
 ) -> Mapping[str, Any]:
-    """The state of a node with one mount, as plain values. `trees`: figures of the trees."""
+    """The state of a node with one mount, as plain values. `trees`: figures of the trees.
+
+    `warnings` need attention, but leave the node healthy: a load balancer or a rolling upgrade need not stop
+    for one application's dead letters."""
     figures = dict(store.status())
     chunks, notified = blobs.stats(), notifier.statistics()
     others = describe_cluster(cluster, time.time_ns()) if cluster is not None else Told({}, [], {})
@@ -54,6 +58,7 @@ def describe(
         "invalidations": notified.calls,
         "invalidations_pending": notified.pending,
         "problems": len(problems),
+        "warnings": len(warnings),
         **_disk(options.state_dir),
         "peak_memory_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
         **trees,
@@ -68,18 +73,13 @@ def describe(
         "wsync": not options.nowsync,
         "health": {"ok": not problems, **(problems[0] if problems else {})},
         "problems": problems,
+        "warnings": [warning._asdict() for warning in warnings],
         "state": state,
         **others.fields,
         "revision": figures["revision"],
         "figures": numbers,
-        "metrics": {f"aspen_{key}": {"type": _type(key), "value": value} for key, value in numbers.items()}
-        | {"aspen_build_info": {"type": "gauge", "labels": {"release": installed.release()}, "value": 1}},
+        "metrics": metrics.typed(numbers),
     }
-
-
-def _type(figure: str) -> str:
-    """The name of a tree's figure may end in labels: `failed_total{hook="site"}`."""
-    return "counter" if figure in _COUNTERS or figure.partition("{")[0].endswith("_total") else "gauge"
 
 
 def _disk(state_dir: str) -> dict[str, int]:

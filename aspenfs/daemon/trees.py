@@ -12,7 +12,7 @@ from aspenfs import errors
 from aspenfs.runtime.control.command import Command
 from aspenfs.runtime.membership.cluster_view import Problem
 from aspenfs.trees import TreeRecord, records
-from aspenfs.trees.record import Startup
+from aspenfs.trees.record import Monitor, Startup
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Tree
 from aspenfs.views import Resources
@@ -30,6 +30,7 @@ class Trees:
         self._resources = resources
         self._made: dict[str, Tree] = {}
         self._parts: list[tuple[TreeRecord, Resources, Any]] = []
+        self._monitors: dict[str, Monitor] = {}
         self._startups: dict[str, Startup] = {}
         self._runs = trio.CancelScope()
         self._ended = trio.Event()
@@ -41,6 +42,8 @@ class Trees:
         resources = replace(self._resources, mount=mount, trees=self._made)
         tree = self._made[record.name] = record.make(resources)
         self._parts.append((record, resources, tree))
+        if record.monitor is not None:
+            self._monitors[record.name] = record.monitor(resources, tree)
         if record.startup is not None and (startup := record.startup(resources, tree)) is not None:
             self._startups[record.name] = startup
         return tree
@@ -80,6 +83,16 @@ class Trees:
             if record.problems is not None
             for problem in record.problems(tree)
         ]
+
+    def warnings(self) -> Sequence[Problem]:
+        return [warning for monitor in self._monitors.values() for warning in monitor.warnings()]
+
+    def series(self) -> Mapping[str, float]:
+        return {
+            f"{tree}_{name}": value
+            for tree, monitor in self._monitors.items()
+            for name, value in monitor.series().items()
+        }
 
     # --- around the mount ---
 

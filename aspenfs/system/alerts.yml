@@ -51,6 +51,80 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Syncs of the log take {{ $labels.instance }} more than half a second"
+      - alert: AspenUnsealFailed
+        expr: aspen_secrets_unseal_failed == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "unseal= has failed on {{ $labels.instance }}: nobody can read secrets there"
+      - alert: AspenSealed
+        expr: aspen_secrets_sealed == 1 unless aspen_secrets_unseal_failed == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The secrets are sealed on {{ $labels.instance }}"
+      - alert: AspenUploadsStalled
+        expr: aspen_objects_upload_stalled_seconds > 600
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has uploaded no object for {{ $value | humanizeDuration }}, and chunks wait"
+      # Every node serves the same series of topics and hooks, so these rules drop the label "instance".
+      - alert: AspenGroupDeadLetters
+        expr: max without (instance) (aspen_topics_group_dead_letters) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The group {{ $labels.group }} of the topic {{ $labels.topic }} has {{ $value }} dead letters"
+      # Not increase(): it misses a loss before the first scrape of a new series.
+      - alert: AspenGroupLostMessages
+        expr: >-
+          max without (instance) (aspen_topics_group_skipped_total)
+          - (max without (instance) (last_over_time(aspen_topics_group_skipped_total[1d] offset 1h))
+             or 0 * max without (instance) (aspen_topics_group_skipped_total)) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Retention took {{ $value }} messages of {{ $labels.topic }} from the group {{ $labels.group }}"
+      - alert: AspenGroupLagging
+        expr: min without (instance) (aspen_topics_group_oldest_message_age_seconds) > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The group {{ $labels.group }} of {{ $labels.topic }} is {{ $value | humanizeDuration }} behind"
+      - alert: AspenHookDeadLetters
+        expr: max without (instance) (aspen_cluster_hook_dead_letters) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The hook {{ $labels.hook }} has {{ $value }} dead letters"
+      - alert: AspenHookLostEvents
+        expr: >-
+          max without (instance) (aspen_cluster_hook_gaps_total)
+          - (max without (instance) (last_over_time(aspen_cluster_hook_gaps_total[1d] offset 1h))
+             or 0 * max without (instance) (aspen_cluster_hook_gaps_total)) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Events left the journal before the hook {{ $labels.hook }} had them"
+      - alert: AspenHookLagging
+        expr: min without (instance) (aspen_cluster_hook_lag_seconds) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The hook {{ $labels.hook }} is {{ $value | humanizeDuration }} behind"
+      - alert: AspenHookNoStandby
+        expr: >-
+          max without (instance) (
+            aspen_cluster_hook_standbys and aspen_cluster_hook_active == 1 and ignoring (hook) aspen_members > 1
+          ) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "No other node could take the hook {{ $labels.hook }} over"
+      - alert: AspenHttpClientsWait
+        expr: increase(aspen_http_waits_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "HTTP clients wait at the {{ $labels.address }} address of {{ $labels.instance }}"
       - alert: AspenProblem
         expr: aspen_problems > 0
         for: 10m

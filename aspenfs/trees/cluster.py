@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from aspenfs.trees.record import TreeRecord
+from aspenfs.trees.record import Monitor, TreeRecord
 
 if TYPE_CHECKING:
     from aspenfs.runtime.control.command import Command
@@ -58,6 +58,12 @@ def _figures(tree: ServedClusterTree) -> Mapping[str, int]:
     return {**cluster_stream.figures(tree.stream), **tree.hooks.figures()}
 
 
+def _monitor(resources: Resources, tree: ServedClusterTree) -> Monitor:
+    from aspenfs.trees.hooks_monitor import HooksMonitor
+
+    return HooksMonitor(tree.hooks.described, resources.clock)
+
+
 TREE: Final = TreeRecord(
     name="cluster",
     make=_make,
@@ -71,4 +77,5 @@ TREE: Final = TreeRecord(
     end=lambda resources, tree: tree.hooks.end(),
     problems=lambda tree: tree.hooks.problems(),
     figures=_figures,
+    monitor=_monitor,
 )

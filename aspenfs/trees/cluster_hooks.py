@@ -17,5 +17,6 @@ class ServedClusterTree(HookedClusterTree):
     ) -> None:
         registry = Registry(resources.store, stream)
         shown = resources.clock.time_ns, resources.uid, resources.gid
-        super().__init__(HookFiles(registry, *shown), resources.status, *shown, locks, stream)
+        super().__init__(HookFiles(registry, *shown), resources.status, *shown, locks, stream,
+                         resources.metrics)  # fmt: skip
         self.hooks = Service(resources, registry)

@@ -33,6 +33,16 @@ class Startup(Protocol):
         """As `TreeRecord.figures`."""
 
 
+class Monitor(Protocol):
+    """What a tree reports only on request, because that may take a walk over its rows."""
+
+    def warnings(self) -> Sequence[NodeProblem]:
+        """What needs attention although the node is healthy, for `aspen status`: a few, however many rows."""
+
+    def series(self) -> Mapping[str, float]:
+        """Metrics whose names end in labels. They are not in the status, so their number has no bound."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TreeRecord:
     """`name` is that of its directory in the mount, and of its part in findings and figures.
@@ -53,6 +63,7 @@ class TreeRecord:
     `end`: work that is left then. `startup`: work that the mount waits for, if this mount has any.
     `check`: what is wrong in a state that stands still. `problems`: what is wrong with the tree on this node,
     and what to do, for `aspen status`. `figures`: for `aspen status --verbose` and metrics.
+    `monitor`: warnings, and metrics with labels.
     `events`: turns changes of its rows into events; the tree must come before cluster/ in the list.
     """
 
@@ -66,6 +77,7 @@ class TreeRecord:
     begin: Callable[[Resources, Any], Awaitable[None]] | None = None
     run: Callable[[Resources, Any], Awaitable[None]] | None = None
     end: Callable[[Resources, Any], Awaitable[None]] | None = None
+    monitor: Callable[[Resources, Any], Monitor] | None = None
     startup: Callable[[Resources, Any], Startup | None] | None = None
     check: Callable[[Scannable], Iterable[Problem]] | None = None
     problems: Callable[[Any], Sequence[NodeProblem]] | None = None

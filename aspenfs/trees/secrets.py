@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
-from aspenfs.trees.record import Startup, TreeRecord
+from aspenfs.trees.record import Monitor, Startup, TreeRecord
 
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
@@ -94,9 +93,15 @@ async def _check(tree: SecretsTree, call: Call) -> Mapping[str, int]:
 
 
 def _figures(tree: SecretsTree) -> Mapping[str, int]:
-    with suppress(errors.Corrupt, errors.Diverged):
-        return {"resealing": int(tree.core.seal.is_resealing)}
-    return {}
+    from aspenfs.trees.secrets_monitor import figures
+
+    return figures(tree.core.seal)
+
+
+def _monitor(resources: Resources, tree: SecretsTree) -> Monitor:
+    from aspenfs.trees.secrets_monitor import SecretsMonitor
+
+    return SecretsMonitor(tree.core.seal)
 
 
 def _trail(tree: SecretsTree) -> AuditTrail:
@@ -161,5 +166,6 @@ TREE: Final = TreeRecord(
     run=_run,
     problems=_problems,
     figures=_figures,
+    monitor=_monitor,
     routes=_routes,
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aspenfs.trees.record import TreeRecord
+from aspenfs.trees.record import Monitor, TreeRecord
 
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
@@ -99,6 +99,12 @@ def _figures(tree: TopicsTree) -> Mapping[str, int]:
         return {}
 
 
+def _monitor(resources: Resources, tree: TopicsTree) -> Monitor:
+    from aspenfs.trees.topics_monitor import TopicsMonitor
+
+    return TopicsMonitor(tree.topics, resources.clock)
+
+
 TREE: Final = TreeRecord(
     name="topics",
     make=_make,
@@ -110,4 +116,5 @@ TREE: Final = TreeRecord(
     routes=_routes,
     check=_check,
     figures=_figures,
+    monitor=_monitor,
 )

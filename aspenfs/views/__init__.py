@@ -25,6 +25,7 @@ class Resources:
     directory: Path  # of the state: for a tree that keeps files of this node alone
     mount: Mount = field(default_factory=Mount)  # what the kernel has cached of the tree, and how to drop it
     trees: Mapping[str, Tree] = field(default_factory=dict)  # those made before this one, by name
+    metrics: Callable[[], Mapping[str, Any]] | None = None  # more than the status has
     atime: bool = True  # reads move access times
     sync: bool = False  # -o sync: each call returns after its change is committed
     uid: int = 0  # owns what has no other owner

@@ -103,9 +103,9 @@ def metrics(status: Status) -> str:
     for name, metric in (status.get("metrics") or {}).items():
         labels = ""
         if isinstance(metric, Mapping):
-            if metric.get("help"):
-                lines.append(f"# HELP {name} {_escaped(metric['help'], quotes=False)}")
             if (plain := name.partition("{")[0]) != family:
+                if metric.get("help"):
+                    lines.append(f"# HELP {plain} {_escaped(metric['help'], quotes=False)}")
                 lines.append(f"# TYPE {plain} {metric.get('type', 'untyped')}")
             family = plain
             if metric.get("labels"):
@@ -127,13 +127,14 @@ def events(status: Status) -> str:
 
 
 LOCKS: Final = b"locks"  # made of a call of its own: there may be thousands
+METRICS: Final = b"metrics"  # likewise
 FILES: Final[Mapping[bytes, Callable[[Status], str]]] = {
     b"events": events,
     b"health": health,
     b"leader": leader,
     LOCKS: lambda status: as_table(status.get("locks") or []),
     b"members": members,
-    b"metrics": metrics,
+    METRICS: metrics,
     b"revision": revision,
     b"status": as_text,
     b"status.json": as_json,
@@ -165,8 +166,10 @@ class ClusterTree(Tree):
 
     def __init__(self, status: Callable[[], Status], time_ns: Callable[[], int], uid: int = 0, gid: int = 0,
                  locks: Callable[[], Sequence[Mapping[str, Any]]] = tuple,
-                 stream: Stream | None = None) -> None:
-        self._stream = stream
+                 stream: Stream | None = None,
+                 metrics: Callable[[], Mapping[str, Any]] | None = None) -> None:
+        """`metrics` gives what is served in place of those of the status."""
+        self._stream, self._metrics = stream, metrics
         self.status, self.locks, self._time_ns = status, locks, time_ns
         self._uid, self._gid = uid, gid
         self._began_ns = time_ns()
@@ -206,10 +209,15 @@ class ClusterTree(Tree):
         if before is not None and not anew and 0 <= now_ns - before.made_ns < _KEPT_NS:
             return before
         name = _NAMES[ino - ROOT - 1]
-        content = FILES[name]({"locks": self.locks()} if name == LOCKS else self.status()).encode()
+        content = FILES[name](self._source(name)).encode()
         same = before is not None and before.content == content
         made = self._made[ino] = _Made(content, before.changed_ns if before and same else now_ns, now_ns)
         return made
+
+    def _source(self, name: bytes) -> Status:
+        if name == METRICS and self._metrics is not None:
+            return {"metrics": self._metrics()}
+        return {"locks": self.locks()} if name == LOCKS else self.status()
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         if ino == ROOT:

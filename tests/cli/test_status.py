@@ -6,6 +6,7 @@ import os
 import shlex
 import socket
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +19,11 @@ from aspenfs.cli.unanswered import running_nodes
 from aspenfs.daemon import installed
 from aspenfs.daemon.lock import StateLock
 from aspenfs.daemon.paths import StateDirectory
+from aspenfs.kv.types import Record
 from aspenfs.runtime.machine import identity
 from aspenfs.runtime.machine.system import SystemEntropy
+from aspenfs.runtime.state import quarantine
+from aspenfs.runtime.state.database import StateDb
 from tests.runtime.controlled import Daemon, short_directory
 
 HEALTHY, NOT_HEALTHY, NOT_RUNNING = 0, 1, 4
@@ -94,6 +98,16 @@ def test_a_daemon_without_problems_is_healthy(directory: Path) -> None:
     assert body["healthy"] is True
     assert body["problems"] == []
     assert body["daemon"]["figures"]["blob_bytes"] == 5 << 20
+
+
+def test_a_warning_follows_the_verdict_and_does_not_change_it(directory: Path) -> None:
+    warnings = [{"cause": "the secrets are sealed", "advice": "unseal them"}]
+    with Daemon(directory / "ctl.sock", lambda: {"warnings": warnings}):
+        output = status(directory, "--verbose", code=HEALTHY).output
+        body = json.loads(status(directory, "--json", code=HEALTHY).output)
+    assert output.startswith("healthy\n  * the secrets are sealed\n    unseal them\n")
+    assert output.count("sealed") == 1
+    assert (body["healthy"], body["warnings"]) == (True, warnings)
 
 
 def test_the_verdict_and_members_in_trouble_fit_on_a_terminal(directory: Path) -> None:
@@ -183,6 +197,31 @@ def test_a_stopped_node_is_not_running(directory: Path) -> None:
     assert body["daemon"] is None
     assert "no daemon runs" in body["problems"][0]["cause"]
     assert f"-o state_dir={directory} demo MOUNTPOINT" in body["problems"][0]["advice"]
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        (lambda data: data, None),
+        (lambda data: data.replace(b"a value", b"a valve"), "the state has damaged rows: 1"),
+        (lambda data: data[:8192], "the state is damaged: "),
+        (lambda data: b"", "its file is empty"),
+    ],
+    ids=["sound", "row", "cut off", "empty"],
+)
+def test_damage_in_the_state_of_a_stopped_node_is_named(directory: Path, change: Any, words: Any) -> None:
+    with closing(StateDb(directory / "state")) as state:
+        state.apply([(b"k/a", Record(b"a value", 1, 1, 1, 0, 0, {}))], 1)
+    file = directory / "state/data.mdb"
+    file.write_bytes(data := change(file.read_bytes()))
+    problems = json.loads(status(directory, "--json", code=NOT_RUNNING).output)["problems"]
+    assert [words in one["cause"] for one in problems[1:]] == ([True] if words else [])
+    assert file.read_bytes() == data
+
+
+def test_a_stopped_node_in_quarantine_says_so(directory: Path) -> None:
+    quarantine.write(directory, quarantine.Quarantine(7, b"", b"", (2,)))
+    assert "  ! the state database of this node is damaged\n" in status(directory, code=NOT_RUNNING).output
 
 
 def test_a_killed_daemon_is_told_from_a_stopped_one(directory: Path) -> None:

@@ -5,20 +5,15 @@ from contextlib import closing
 from http.client import HTTPConnection
 from typing import Final
 
+from aspenfs.cli.client import Client
 from aspenfs.cli.install_system import SYSTEM_FILES
-from tests.mount.mounting import ROOT, Mount
+from aspenfs.daemon.metric_help import HELP
+from aspenfs.daemon.metrics import SUCCESSORS
+from tests.mount.mounting import ROOT, Mount, wait_for
 from tests.mount.networks import free_port
 
 RULES: Final = (SYSTEM_FILES / "alerts.yml").read_text(encoding="utf-8")
 PAGE: Final = (ROOT / "docs/operations.md").read_text(encoding="utf-8")
-
-
-def test_every_metric_of_the_alert_rules_is_served(mount: Mount) -> None:
-    served = (mount.mountpoint / "cluster/metrics").read_text()
-    expressions = "\n".join(re.findall(r"^ +expr: (.+)$", RULES, re.MULTILINE))
-    needed = set(re.findall(r"\baspen_\w+", expressions))
-    assert needed
-    assert needed <= set(re.findall(r"^aspen_\w+", served, re.MULTILINE))
 
 
 def test_every_alert_is_explained() -> None:
@@ -26,12 +21,29 @@ def test_every_alert_is_explained() -> None:
     assert alerts == re.findall(r"^\| (Aspen\w+) \|", PAGE, re.MULTILINE)
 
 
-def test_the_mount_option_serves_the_metrics_to_a_scraper() -> None:
+def test_a_scraper_gets_every_metric_of_the_alert_rules_and_help_for_all() -> None:
+    """Those of an object store are in tests/runtime/objects/test_writing.py."""
     address = f"127.0.0.1:{free_port()}"
     with (
         closing(Mount(f"metrics={address}")) as node,
         closing(HTTPConnection(address, timeout=90)) as scraper,
     ):
         node.start()
+        with Client(str(node.state / "ctl.sock"), timeout_s=60) as client:
+            client.call("topic.create", topic="t", max_messages=1)
+            client.call("topic.create_group", topic="t", group="g")
+            client.call("topic.publish", topic="t", messages=[{"payload": b""}] * 3)
+            client.call("hook.put", name="h", text='events = ["forge.*"]\ntopic.name = "t"')
+            client.call("hook.list")
+            assert wait_for(lambda: "t/g (2)" in str(client.call("status").result["warnings"]), 60)
+            assert 'group="g"' not in str(client.call("status").result), "a message has a largest size"
         scraper.request("GET", "/metrics")
-        assert b"has_leader 1\n" in scraper.getresponse().read()
+        text = scraper.getresponse().read().decode()
+        for served in text, (node.mountpoint / "cluster/metrics").read_text():
+            assert '\naspen_topics_group_skipped_total{topic="t",group="g"} 2\n' in served
+    names = set(re.findall(r"^aspen_(\w+)", text, re.MULTILINE))
+    assert names <= {*HELP, *SUCCESSORS}, "each needs a line in daemon/metric_help.py"
+    assert sorted(re.findall(r"^# HELP aspen_(\w+) .", text, re.MULTILINE)) == sorted(names)
+    needed = set(re.findall(r"\baspen_(\w+)", RULES))
+    assert needed
+    assert needed <= names | {name for name in HELP if name.startswith("objects")}

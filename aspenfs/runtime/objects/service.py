@@ -20,6 +20,7 @@ from aspenfs.runtime.bucket import settings
 from aspenfs.runtime.bucket.buckets import Buckets
 from aspenfs.runtime.chunks.replicator import ChunkReplicator
 from aspenfs.runtime.machine.repeating import repeat
+from aspenfs.runtime.membership.cluster_view import Problem
 from aspenfs.runtime.objects import rows
 from aspenfs.seams import Clock, Entropy, PeerRequests
 from aspenfs.vfs.tree import Usage
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 ESSENTIAL: Final = (rows.KEYSPACE, BLOB_PREFIX)  # written on a full disk too: uploads are what frees it
 FREE_BYTES: Final = 1 << 50  # for df: an object store reports no capacity
 _RELEASE_S: Final = 2.0
+_STALLED_S: Final = 30.0
 
 
 class Progress(NamedTuple):
@@ -102,6 +104,16 @@ class Objects:
         of_upkeep = tier.collector.failure or tier.generations.failure
         return tier.uploader.failure or tier.reader.failure or of_upkeep
 
+    def warnings(self) -> list[Problem]:
+        if self.tier is None:
+            return []
+        uploader = self.tier.uploader
+        stalled_s = int(uploader.stalled_s)
+        if uploader.failure is None and stalled_s < _STALLED_S:
+            return []
+        cause = f"{uploader.waiting_bytes:,} bytes wait, and no upload has succeeded for {stalled_s:,} s"
+        return [Problem(cause, "they stay on the nodes' disks; check the object store and the link to it")]
+
     def figures(self) -> dict[str, int]:
         """Names that end in _total count since the start of this process."""
         if (tier := self.tier) is None:
@@ -112,6 +124,10 @@ class Objects:
             "objects_bytes": size,
             "objects_pending_chunks": len(tier.backlog),
             "objects_queued_bytes": tier.uploader.queued_bytes,
+            "objects_waiting_bytes": tier.uploader.waiting_bytes,
+            "objects_upload_failing": int(tier.uploader.failure is not None),
+            "objects_upload_failures_total": tier.uploader.failures,
+            "objects_upload_stalled_seconds": int(tier.uploader.stalled_s),
             "objects_cache_bytes": self._replicator.chunk_store.total_bytes,
             "objects_cache_limit_bytes": tier.cache.limit_bytes,
             "objects_cache_waits_total": tier.waits,

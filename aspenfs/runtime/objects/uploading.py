@@ -47,8 +47,9 @@ class Uploader:
         self._held_bytes = 0
         self._secured_ns: OrderedDict[bytes, int] = OrderedDict()  # when a chunk's grace period began
         self._wake, self._ended = trio.Event(), trio.Event()
-        self._succeeded_at = -math.inf
-        self.queued_bytes = 0
+        self._succeeded_at = self._busy_since = -math.inf
+        self.queued_bytes = self._sending_bytes = 0
+        self.failures = 0
         self.failure: errors.AspenError | None = None  # of the latest upload
 
     def __contains__(self, digest: bytes) -> bool:
@@ -57,6 +58,15 @@ class Uploader:
     @property
     def is_idle(self) -> bool:
         return not self._queue and not self._sending
+
+    @property
+    def waiting_bytes(self) -> int:
+        return self.queued_bytes + self._sending_bytes
+
+    @property
+    def stalled_s(self) -> float:
+        """For how long chunks have waited without an upload succeeding."""
+        return 0.0 if self.is_idle else trio.current_time() - max(self._busy_since, self._succeeded_at)
 
     @property
     def is_congested(self) -> bool:
@@ -84,6 +94,8 @@ class Uploader:
             self._held_bytes += len(data)
 
     def _enqueue(self, digest: bytes, length: int) -> None:
+        if self.is_idle:
+            self._busy_since = trio.current_time()
         self._queue[digest] = length, trio.current_time() + LINGER_S
         self.queued_bytes += length
         if len(self._queue) == 1 or self._is_due():
@@ -186,6 +198,7 @@ class Uploader:
             batch[digest] = length
             size += length
         self.queued_bytes -= size
+        self._sending_bytes += size
         self._sending.update(batch)
         urgent = self._urgent.intersection(batch)
         self._urgent -= urgent
@@ -205,14 +218,16 @@ class Uploader:
             if self.failure is None:
                 logger.info("uploads wait: %s", error)
             self.failure = error.with_traceback(None)
+            self.failures += 1
             await trio.sleep(RETRY_S)
-        self._sending.difference_update(batch)
         if is_done:
             self._again.difference_update(batch)
         else:
             for digest in reversed(batch):
                 self._enqueue(digest, batch[digest])
                 self._queue.move_to_end(digest, last=False)
+        self._sending.difference_update(batch)  # only now, or `_enqueue` would take it for idle
+        self._sending_bytes -= sum(batch.values())
         if self.is_idle:
             self.failure = None
         slots.release()

@@ -6,6 +6,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.blobs.format import digest_of
+from aspenfs.daemon.metric_help import HELP
 from aspenfs.filesystem.layout import BLOB_PREFIX
 from aspenfs.kv.types import add, merge
 from aspenfs.limits import KIB, MIB, OBJECT_CHUNKS_MAX, OBJECT_WAIT_S
@@ -65,6 +66,23 @@ async def test_small_disks_take_in_more_than_they_hold_while_the_store_restarts(
         await trio.sleep(3)
         assert await s[voters].read(b"f") == b"".join(LARGE)
         assert not any(node.replicator.status().missing or node.objects.failure for node in s)
+
+
+@virtual
+async def test_chunks_that_cannot_be_uploaded_show_until_they_are():
+    async with site() as s:
+        objects, s.bucket.failure = s[1].objects, GONE
+        await s[1].create(b"f", *LARGE[:2])
+        await trio.sleep(60)
+        figures, [warning] = objects.figures(), objects.warnings()
+        assert warning.cause.startswith("131,072 bytes wait, and no upload has succeeded for ")
+        assert figures["objects_upload_failing"] == 1 < figures["objects_upload_failures_total"]
+        assert 55 <= figures["objects_upload_stalled_seconds"] <= 60
+        assert figures.keys() <= HELP.keys()
+        s.bucket.failure = None
+        await trio.sleep(5)
+        gauges = "waiting_bytes", "upload_failing", "upload_stalled_seconds"
+        assert not any([objects.warnings(), *(objects.figures()[f"objects_{name}"] for name in gauges)])
 
 
 @virtual

@@ -1,0 +1,94 @@
+# For `promtool test rules`; `tools/stress monitoring` runs it. Samples are a minute apart.
+rule_files: [../../aspenfs/system/alerts.yml]
+tests:
+  - name: a failed unseal is one alert, and a node that is opened in time has none
+    interval: 1m
+    input_series:
+      - {series: 'aspen_secrets_sealed{instance="failed"}', values: 1x10}
+      - {series: 'aspen_secrets_unseal_failed{instance="failed"}', values: 1x10}
+      - {series: 'aspen_secrets_sealed{instance="sealed"}', values: 1x10}
+      - {series: 'aspen_secrets_unseal_failed{instance="sealed"}', values: 0x10}
+      - {series: 'aspen_secrets_sealed{instance="opened"}', values: 1x3 0x6}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="AspenUnsealFailed", instance="failed"}', value: 1}
+          - {labels: '{alertname="AspenSealed", instance="sealed"}', value: 1}
+
+  - name: a loss fires for an hour, also before the first scrape, and not again after an outage
+    interval: 1m
+    input_series:
+      - {series: 'aspen_topics_group_skipped_total{instance="a", topic="t", group="late"}', values: 0x99 90x200}
+      - {series: 'aspen_topics_group_skipped_total{instance="b", topic="t", group="late"}', values: 0x99 90x200}
+      - {series: 'aspen_topics_group_skipped_total{instance="a", topic="t", group="new"}', values: _x100 7x200}
+      - {series: 'aspen_topics_group_skipped_total{instance="a", topic="t", group="old"}', values: 5x20 _x70 5x200}
+      - {series: 'aspen_cluster_hook_gaps_total{instance="a", hook="h"}', values: 0x99 1x200}
+    alert_rule_test:
+      - alertname: AspenGroupLostMessages
+        eval_time: 110m
+        exp_alerts:
+          - exp_labels: {severity: critical, topic: t, group: late}
+            exp_annotations: {summary: Retention took 90 messages of t from the group late}
+          - exp_labels: {severity: critical, topic: t, group: new}
+            exp_annotations: {summary: Retention took 7 messages of t from the group new}
+      - alertname: AspenHookLostEvents
+        eval_time: 110m
+        exp_alerts:
+          - exp_labels: {severity: critical, hook: h}
+            exp_annotations: {summary: Events left the journal before the hook h had them}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 165m, exp_samples: []}
+
+  - name: dead letters and lag fire once for the cluster, and not for one node's old copy
+    interval: 1m
+    input_series:
+      - {series: 'aspen_topics_group_dead_letters{instance="a", topic="t", group="g"}', values: 3x10}
+      - {series: 'aspen_topics_group_dead_letters{instance="b", topic="t", group="g"}', values: 3x10}
+      - {series: 'aspen_topics_group_dead_letters{instance="a", topic="t", group="fine"}', values: 0x10}
+      - {series: 'aspen_topics_group_oldest_message_age_seconds{instance="a", topic="t", group="g"}', values: 4000+60x10}
+      - {series: 'aspen_cluster_hook_dead_letters{instance="a", hook="h"}', values: 1x10}
+      - {series: 'aspen_cluster_hook_lag_seconds{instance="a", hook="h"}', values: 700+60x10}
+      - {series: 'aspen_cluster_hook_lag_seconds{instance="a", hook="fine"}', values: 0x10}
+      - {series: 'aspen_cluster_hook_lag_seconds{instance="cut off", hook="fine"}', values: 700+60x10}
+    promql_expr_test:
+      - expr: count by (alertname, group, hook) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="AspenGroupDeadLetters", group="g"}', value: 1}
+          - {labels: '{alertname="AspenGroupLagging", group="g"}', value: 1}
+          - {labels: '{alertname="AspenHookDeadLetters", hook="h"}', value: 1}
+          - {labels: '{alertname="AspenHookLagging", hook="h"}', value: 1}
+
+  - name: only a running hook in a cluster of several needs a standby
+    interval: 1m
+    input_series:
+      - {series: 'aspen_members{instance="a"}', values: 3x20}
+      - {series: 'aspen_members{instance="alone"}', values: 1x20}
+      - {series: 'aspen_cluster_hook_standbys{instance="a", hook="h"}', values: 0x20}
+      - {series: 'aspen_cluster_hook_active{instance="a", hook="h"}', values: 1x20}
+      - {series: 'aspen_cluster_hook_standbys{instance="a", hook="fine"}', values: 2x20}
+      - {series: 'aspen_cluster_hook_active{instance="a", hook="fine"}', values: 1x20}
+      - {series: 'aspen_cluster_hook_standbys{instance="a", hook="paused"}', values: 0x20}
+      - {series: 'aspen_cluster_hook_active{instance="a", hook="paused"}', values: 0x20}
+      - {series: 'aspen_cluster_hook_standbys{instance="alone", hook="single"}', values: 0x20}
+      - {series: 'aspen_cluster_hook_active{instance="alone", hook="single"}', values: 1x20}
+    promql_expr_test:
+      - expr: count by (alertname, hook) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AspenHookNoStandby", hook="h"}', value: 1}
+
+  - name: stalled uploads and lasting crowds fire, and one burst does not
+    interval: 1m
+    input_series:
+      - {series: 'aspen_objects_upload_stalled_seconds{instance="a"}', values: 0+60x20}
+      - {series: 'aspen_objects_upload_stalled_seconds{instance="b"}', values: 90x20}
+      - {series: 'aspen_http_waits_total{instance="a", address="tcp"}', values: 0+5x20}
+      - {series: 'aspen_http_waits_total{instance="b", address="tcp"}', values: 0x16 900x3}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AspenUploadsStalled", instance="a"}', value: 1}
+          - {labels: '{alertname="AspenHttpClientsWait", instance="a"}', value: 1}
