@@ -17,7 +17,6 @@ from aspenfs.daemon.cluster_status import ClusterFacts, Told, describe_cluster
 from aspenfs.daemon.options import MountOptions
 from aspenfs.filesystem.volume import Volume
 from aspenfs.fuse.notifier import Notifier
-from aspenfs.runtime.membership.cluster_view import Problem
 from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.vfs.filesystem import FileSystem
 
@@ -34,7 +33,7 @@ def describe(
     notifier: Notifier,
     cluster: ClusterFacts | None = None,
     trees: Mapping[str, int] = NOTHING,
-    warnings: Sequence[Problem] = (),
+    warnings: Sequence[tuple[str, str]] = (),
 ) -> Mapping[str, Any]:
     """The state of a node with one mount, as plain values. `trees`: figures of the trees.
 
@@ -73,7 +72,7 @@ def describe(
         "wsync": not options.nowsync,
         "health": {"ok": not problems, **(problems[0] if problems else {})},
         "problems": problems,
-        "warnings": [warning._asdict() for warning in warnings],
+        "warnings": [{"cause": cause, "advice": advice} for cause, advice in warnings],
         "state": state,
         **others.fields,
         "revision": figures["revision"],

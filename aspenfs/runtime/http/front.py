@@ -26,7 +26,6 @@ from aspenfs.runtime.http.certificate import Certificate
 from aspenfs.runtime.http.client import Client, Peer
 from aspenfs.runtime.http.connections import Connections
 from aspenfs.runtime.machine import descriptors
-from aspenfs.runtime.membership.cluster_view import Problem
 from aspenfs.runtime.peers import addresses
 
 if TYPE_CHECKING:
@@ -100,7 +99,8 @@ class Front:
             for name, figure in address.figures().items()
         }
 
-    def warnings(self) -> list[Problem]:
+    def warnings(self) -> list[tuple[str, str]]:
+        """Each with its advice, for `aspen status`."""
         found = []
         for address in self._addresses:
             if address.was_crowded:
@@ -108,7 +108,7 @@ class Front:
                 if address.limit < HTTP_CONNECTIONS_MAX:
                     advice = (f"the limit on open files allows only {address.limit} connections: raise it "
                               "(ulimit -Hn, LimitNOFILE=) and mount again")  # fmt: skip
-                found.append(Problem(f"HTTP clients have had to wait at the {address.name} address", advice))
+                found.append((f"HTTP clients have had to wait at the {address.name} address", advice))
         return found
 
     async def _serve(

@@ -20,7 +20,6 @@ from aspenfs.runtime.bucket import settings
 from aspenfs.runtime.bucket.buckets import Buckets
 from aspenfs.runtime.chunks.replicator import ChunkReplicator
 from aspenfs.runtime.machine.repeating import repeat
-from aspenfs.runtime.membership.cluster_view import Problem
 from aspenfs.runtime.objects import rows
 from aspenfs.seams import Clock, Entropy, PeerRequests
 from aspenfs.vfs.tree import Usage
@@ -104,7 +103,8 @@ class Objects:
         of_upkeep = tier.collector.failure or tier.generations.failure
         return tier.uploader.failure or tier.reader.failure or of_upkeep
 
-    def warnings(self) -> list[Problem]:
+    def warnings(self) -> list[tuple[str, str]]:
+        """Each with its advice, for `aspen status`."""
         if self.tier is None:
             return []
         uploader = self.tier.uploader
@@ -112,7 +112,7 @@ class Objects:
         if uploader.failure is None and stalled_s < _STALLED_S:
             return []
         cause = f"{uploader.waiting_bytes:,} bytes wait, and no upload has succeeded for {stalled_s:,} s"
-        return [Problem(cause, "they stay on the nodes' disks; check the object store and the link to it")]
+        return [(cause, "they stay on the nodes' disks; check the object store and the link to it")]
 
     def figures(self) -> dict[str, int]:
         """Names that end in _total count since the start of this process."""

@@ -110,7 +110,7 @@ def test_a_new_client_waits_for_a_transfer_whose_answer_then_ends_its_connection
         upload, new = await scene.connect(head(body=2) + b"a"), await scene.connect(head())
         await scene.elapse(2 * HTTP_SILENT_S)
         assert [scene.figure(name) for name in ("connections", "requests", "waits_total")] == [1, 1, 1]
-        assert "have had to wait" in scene.front.warnings()[0].cause
+        assert "have had to wait" in scene.front.warnings()[0][0]
         await upload.send_all(b"b")
         assert b"connection: close" in (await answer(upload)).lower()
         await upload.aclose()
