@@ -135,6 +135,11 @@ class Acl:
             return True
         return operation in (Operation.LIST, Operation.DELETE) or parameters.satisfy(data, rule)
 
+    def has_capitals(self, path: str) -> bool:
+        """Whether the rule that counts for `path` is itself written with capital letters."""
+        rule = self._find(path, listing=False)
+        return rule is not None and rule.path != rule.path.lower()
+
     def reaches(self, path: str) -> bool:
         """Whether a rule allows anything at `path` or below it: then one may pass through that directory."""
         segments = path.rstrip("/").split("/")
