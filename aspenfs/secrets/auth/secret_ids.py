@@ -227,12 +227,12 @@ def _needed(data: JSON, name: str) -> str:
 def _metadata(data: JSON) -> dict[str, str]:
     """An object, or a text with JSON or with "a=b,c=d", as Vault's clients send it."""
     given = data.get("metadata") or {}
-    if isinstance(given, str):
+    if isinstance(text := given, str):
         try:
-            given = json.loads(given) if len(given) <= TEXT_MAX else None
+            given = json.loads(text) if len(text) <= TEXT_MAX else None
         except (ValueError, RecursionError):
             pairs = [pair.partition("=") for pair in fields.texts(data, "metadata")]
-            is_list = all(name and value for name, _, value in pairs) and not given.lstrip().startswith("{")
+            is_list = all(name and value for name, _, value in pairs) and not text.lstrip().startswith("{")
             given = {name.strip(): value.strip() for name, _, value in pairs} if is_list else None
     if not isinstance(given, dict) or any(not isinstance(value, str) for value in given.values()):
         raise errors.InvalidArgument('metadata: needs names with texts, such as {"host": "web-1"}')
