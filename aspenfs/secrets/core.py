@@ -111,12 +111,12 @@ class Core:
             await self.seal.prepare()
             shown = (await self.opened().path_hashes.load())(path)
         elif operation is Operation.READ:
-            return await self._answer_sealed(caller, operation, path, data)
+            return await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
         else:
             shown = path
         with self._entry(caller, operation, shown) as entry:
             if path in _SEALED:
-                response = await self._answer_sealed(caller, operation, path, data)
+                response = await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
             else:
                 response = await self._answer(entry, caller, operation, path, data, wrap_ttl_s)
             entry.answered(response)
@@ -127,12 +127,12 @@ class Core:
         return Entry(self.audit, lambda: self.store.revision, access)
 
     async def _answer_sealed(
-        self, caller: Credentials, operation: Operation, path: str, data: JSON
+        self, caller: Credentials, operation: Operation, path: str, data: JSON, wrap_ttl_s: int
     ) -> Response:
         is_root = caller.token is None and caller.uid in (0, self.owner)
         request = Request(operation, path.removeprefix("sys/"), data, anybody(caller))
         handler = partial(self._system().handle_sealed, is_host_root=is_root)
-        return await _SEALED[path].fields(operation).answer(request, handler)
+        return _unwrapped(await _SEALED[path].fields(operation).answer(request, handler), wrap_ttl_s)
 
     async def _answer(
         self,
@@ -152,16 +152,17 @@ class Core:
             entry.add(token=identity.token)
             if operation is Operation.UPDATE and await target.creates():
                 operation = Operation.CREATE
-            if not target.is_preflight:
-                acl = await opened.policies.acl(identity)
-                acl.check(operation, path, data, sudo=target.needs_sudo, wrap_ttl_s=wrap_ttl_s)
+            target.check(await opened.policies.acl(identity), operation, data, wrap_ttl_s)
         response = await target.handle(operation, data, identity)
         mount = target.mount.path
         if response.auth is not None and "client_token" not in response.auth:
             response = await opened.tokens.login(response, path)
         response = await opened.leases.begin(response, mount, path, identity)
-        response = await opened.wrapping.cover(response, wrap_ttl_s, path)
-        return replace(response, mount_type=target.mount_type)
+        if not target.can_be_wrapped:
+            return _unwrapped(response, wrap_ttl_s)
+        covered = await opened.wrapping.cover(response, wrap_ttl_s, path)
+        warnings = response.warnings if covered is response else [*response.warnings, *covered.warnings]
+        return replace(covered, warnings=warnings, mount_type=target.mount_type)
 
     async def _identify(self, opened: Opened, caller: Credentials, *, is_use: bool = True) -> Identity:
         if caller.token is not None:
@@ -199,6 +200,13 @@ class Core:
             identity = await self._identify(opened, caller)
             entry.add(token=identity.token)
             return Asker(identity, await opened.policies.acl(identity))
+
+
+def _unwrapped(response: Response, wrap_ttl_s: int) -> Response:
+    """An answer that cannot be wrapped, with a warning if the caller wanted that."""
+    if not wrap_ttl_s:
+        return response
+    return replace(response, warnings=[*response.warnings, "answers of this path cannot be wrapped"])
 
 
 def anybody(caller: Credentials) -> Identity:

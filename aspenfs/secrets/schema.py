@@ -52,7 +52,7 @@ class Fields:
         kept = self._sort({name: data[name] for name in data if name not in repeated}, "", unknown)
         differing = [name for name in repeated if not _is_default(data[name], in_path[name])]
         return kept, [
-            f"{text}: {_listed(names)}"
+            f"{text}: {listed(names)}"
             for text, names in (
                 ("these fields are unknown and were ignored", unknown),
                 ("these fields were ignored, because the path gives their values", differing),
@@ -112,7 +112,8 @@ def _is_default(value: Any, default: Any) -> bool:
         return False
 
 
-def _listed(names: Sequence[str]) -> str:
+def listed(names: Sequence[str]) -> str:
+    """Names that a client has sent, for a warning: of bounded length, and safe for a terminal."""
     shown = [name[:80] if name.isprintable() else ascii(name[:80]) for name in sorted(set(names))]
     more = len(shown) - _NAMES_SHOWN_MAX
     return ", ".join(shown[:_NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")

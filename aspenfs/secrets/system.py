@@ -173,8 +173,8 @@ async def _policy(opened: Opened, request: Request, name: str) -> Response:
         await policies.delete(name)
         return DONE
     text, older = fields.text(request.data, "policy", ""), fields.text(request.data, "rules", "")
-    if request.data.get("policy") is None and request.data.get("rules") is None:
-        raise errors.InvalidArgument("missing policy")
+    if not text and request.data.get("rules") is None:
+        raise errors.InvalidArgument("missing policy: send its text, or delete it")
     await policies.write(name, _plain(text or older))
     if text and older and text != older:
         return Response(warnings=["rules was ignored: it is the older name of policy, which was given too"])

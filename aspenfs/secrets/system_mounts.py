@@ -39,10 +39,10 @@ async def handle_mount(store: Store, opened: Opened, request: Request, prefix: s
         raise errors.InvalidArgument(f"{path}/ is the place of an auth method: use sys/{path}")
     if request.operation is not Operation.DELETE:
         await opened.mount(await _new_mount(store, path, request.data))
+    elif name.endswith("/tune") and path not in await opened.mounts.table():
+        raise errors.NotSupported("unsupported operation: this path has read, update")
     elif (removed := await opened.mounts.remove(path)) is not None:
         await opened.drop(removed)
-    elif name.endswith("/tune"):
-        raise errors.NotSupported("unsupported operation: this path has read, update")
     return DONE
 
 

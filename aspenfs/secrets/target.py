@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from aspenfs import errors
 from aspenfs.secrets import routes
+from aspenfs.secrets.auth.policy import Acl
 from aspenfs.secrets.mounts import Mount, Mounts
 from aspenfs.secrets.request import JSON, Identity, Operation, Request, Response
 from aspenfs.secrets.schema import no_route
@@ -25,14 +26,25 @@ class Target:
         self._path, self._engine = path, mounts.engine(self.mount) if found else None
         self._has_table = self.mount.type in routes.PLACES
         self._match = routes.find(self.mount.type, self._below, operation) if self._has_table else None
-        self.is_open = self.needs_sudo = self.is_preflight = False
+        self.is_open = self._needs_sudo = self.is_preflight = False
         if self._match is not None:
             route = self._match.route
-            self.is_open, self.needs_sudo = route.is_open, route.sudo
+            self.is_open, self._needs_sudo = route.is_open, route.sudo
             self.is_preflight = route in routes.PREFLIGHT
         elif self._engine is not None and not self._has_table:
             self.is_open = self._engine.is_open(self._below, operation)
-            self.needs_sudo = self._engine.needs_sudo(self._below)
+            self._needs_sudo = self._engine.needs_sudo(self._below)
+
+    def check(self, acl: Acl, operation: Operation, data: JSON, wrap_ttl_s: int) -> None:
+        """AccessDenied unless the policies allow the request."""
+        if self.is_preflight:
+            return
+        acl.check(operation, self._path, data, sudo=self._needs_sudo, wrap_ttl_s=wrap_ttl_s)
+
+    @property
+    def can_be_wrapped(self) -> bool:
+        """Vault's clients expect no wrapped answer from a ceremony, and would lose the new shares."""
+        return self._match is None or self._match.route not in routes.CEREMONIES
 
     @property
     def mount_type(self) -> str:

@@ -57,7 +57,8 @@ def of_response(operation: Operation, path: str, response: Response) -> HTTPResp
     if response.errors:
         return _json(response.status or 400, {"errors": list(response.errors)})
     if response.body is not None:
-        return HTTPResponse(response.body, response.status or 200, _HEADERS, response.content_type)
+        warned = {"x-aspen-warnings": json.dumps(list(response.warnings))} if response.warnings else {}
+        return HTTPResponse(response.body, response.status or 200, _HEADERS | warned, response.content_type)
     if response.status in (0, 204) and _is_empty(operation, response):
         if operation in (Operation.READ, Operation.LIST):
             return of_refusal(404)
@@ -65,7 +66,7 @@ def of_response(operation: Operation, path: str, response: Response) -> HTTPResp
             return HTTPResponse(None, 204, _HEADERS)
     data, status = response.data or {}, 200 if response.status in (0, 204) else response.status
     area, _, below = path.partition("/")
-    section = below.partition("/")[0] if area == "sys" else ""
+    section = below.partition("/")[0] if area == "sys" and not below.startswith("remount/") else ""
     if section in _BARE:
         return _json(status, {**data, "warnings": list(response.warnings)} if response.warnings else data)
     return _json(status, {**(data if section in _REPEATED else {}), **_envelope(response)})

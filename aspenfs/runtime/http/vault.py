@@ -6,6 +6,7 @@ is `secrets/core.py`.
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from typing import Any, Final, Protocol
 from urllib.parse import parse_qsl, unquote_to_bytes
 
@@ -23,6 +24,7 @@ from aspenfs.runtime.http.worker import Receive, Scope, Send, client_of
 from aspenfs.secrets import fields
 from aspenfs.secrets.core import Credentials
 from aspenfs.secrets.request import JSON, Operation, Response
+from aspenfs.secrets.schema import listed
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +40,7 @@ _OPERATIONS: Final = {
 }
 _WRITES: Final = (Operation.UPDATE, Operation.PATCH)
 _WITH_SHARES: Final = ("sys/init", "sys/rekey/update")  # their answers have the only copy
+_CANCEL_REKEY: Final = (Operation.DELETE, "sys/rekey/init")  # the only DELETE whose body Vault reads
 _MERGE_PATCH: Final = "application/merge-patch+json"
 _OCSP: Final = "application/ocsp-request"
 _OCSP_CHARS_MIN: Final = 64  # of a request in base64; what is shorter is a path
@@ -79,11 +82,14 @@ class Vault:
         body = await self._bodies.receive(receive)  # also where none belongs: else the connection has to end
         headers = Headers(scope=scope)
         operation, path, data = _question(scope, headers, body)
+        misplaced = _misplaced(scope, operation, path, body)
 
         async def answer() -> HTTPResponse:
             response = await self._core.request(
                 _credentials(scope, headers), operation, path, data, wrap_ttl_s=_wrap_ttl_s(headers)
             )
+            if misplaced:
+                response = replace(response, warnings=[*response.warnings, misplaced])
             return envelope.of_response(operation, path, response)
 
         hands_out_shares = operation in _WRITES and path in _WITH_SHARES
@@ -123,10 +129,26 @@ def _question(scope: Scope, headers: Headers, body: bytes) -> tuple[Operation, s
         if method == "PATCH" and kind != _MERGE_PATCH:
             raise HTTPException(415, f"PATCH takes a body of the type {_MERGE_PATCH}")
         return operation, path, {"body": body} if kind == _OCSP else parse(body)
+    if (operation, path) == _CANCEL_REKEY:
+        return operation, path, {**_query(scope["query_string"]), **parse(body)}
     query = _query(scope["query_string"])
     if method == "GET" and fields.boolean(query, "list"):
         operation = Operation.LIST
     return operation, path, {name: value for name, value in query.items() if name != "list"}
+
+
+def _misplaced(scope: Scope, operation: Operation, path: str, body: bytes) -> str:
+    """A warning about fields in the query of a write or in the body of another request; else ""."""
+    writes = operation in _WRITES
+    if not (scope["query_string"] if writes else body) or (operation, path) == _CANCEL_REKEY:
+        return ""
+    try:
+        given = _query(scope["query_string"]) if writes else parse(body)
+    except AspenError:
+        return ""  # no fields at all
+    names = [name for name, value in given.items() if value is not None]
+    place = "body" if writes else "query"
+    return f"these fields were ignored, because they belong in the {place}: {listed(names)}" if names else ""
 
 
 def _check_headers(headers: Headers) -> None:

@@ -50,6 +50,7 @@ def test_a_minority_refuses_writes_and_fresh_reads_and_stale_mounts_go_on_readin
     assert status is not None
     assert status["problems"][0]["cause"] == "no quorum: 2 of 3 voters unreachable: n1, n2"
     assert "not ok" in third.sh("cat cluster/health")
+    assert third.aspen("secrets", "read", "sys/leader", "--field", "is_self") == b"false\n"
     third.kill()
     cluster.mend()
     third.start("")

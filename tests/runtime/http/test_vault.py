@@ -74,6 +74,14 @@ def test_a_query_is_the_data_of_a_read_and_can_make_a_list_of_it() -> None:
     assert asked("GET", "/v1/a?list=false")[0] is Operation.READ
 
 
+def test_fields_in_the_wrong_place_get_a_warning() -> None:
+    with vault(Echo(Response(data={}))) as server:
+        assert server.ask("POST", "/v1/a?ttl=5m", {})[1]["warnings"][0].endswith("in the body: ttl")
+        assert server.ask("GET", "/v1/a", {"version": 1})[1]["warnings"][0].endswith("in the query: version")
+        assert server.ask("GET", "/v1/a", {"version": None})[1]["warnings"] is None
+    assert asked("DELETE", "/v1/sys/rekey/init", {"nonce": "n"})[2] == {"nonce": "n"}
+
+
 def test_a_body_is_the_data_of_a_write_whatever_its_type_is_called() -> None:
     for kind in ("application/json", "application/x-www-form-urlencoded", "text/plain"):
         assert asked("POST", "/v1/a", {"b": [1]}, Content_Type=kind)[2] == {"b": [1]}
@@ -247,6 +255,15 @@ def test_an_answer_comes_in_the_envelope() -> None:
         {"lease_id": "", "renewable": False, "lease_duration": 0, "data": {"a": 1}, "wrap_info": None,
          "warnings": ["old"], "auth": None, "mount_type": "kv"},
     )  # fmt: skip
+
+
+def test_every_shape_of_answer_carries_its_warnings() -> None:
+    assert answered(Response(warnings=["w"]), "POST")[1]["warnings"] == ["w"]
+    bare = answered(Response(data={"a": 1}, warnings=["w"]), path="/v1/sys/init")
+    assert bare == (200, {"a": 1, "warnings": ["w"]})
+    with vault(Echo(Response(body=b"DER", warnings=["ä"]))) as server:
+        answer = server.raw(b"GET /v1/pki/ca HTTP/1.1\r\nHost: x\r\n\r\n")
+    assert b'x-aspen-warnings: ["\\u00e4"]\r\n' in answer
 
 
 def test_a_lease_is_in_the_envelope() -> None:
