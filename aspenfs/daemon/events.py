@@ -35,6 +35,7 @@ class View(NamedTuple):
     members: Mapping[int, Member]  # by id: names need not be unique
     problems: frozenset[str]
     feature_level: int
+    has_network: bool = False
 
 
 class Events:
@@ -75,9 +76,10 @@ class Events:
 def _view(status: Mapping[str, Any]) -> View:
     members = {int(row["id"]): Member(str(row["name"]), role.replace("leader", "voter"), str(row["state"]))
                for row in status.get("members", ()) if (role := str(row["role"])) != "none"}  # fmt: skip
+    has_network = any(row["state"] == "here" and row.get("addresses") for row in status.get("members", ()))
     problems = frozenset(str(problem["cause"]) for problem in status.get("problems", ()))
     return View(str(status.get("leader") or ""), int(status.get("term") or 0), members, problems,
-                int(status.get("feature_level") or 0))  # fmt: skip
+                int(status.get("feature_level") or 0), has_network)  # fmt: skip
 
 
 def differences(before: View, now: View) -> Iterator[str]:
@@ -91,7 +93,8 @@ def differences(before: View, now: View) -> Iterator[str]:
     for node, (name, role, state) in sorted(members.items(), key=lambda item: (item[1].name, item[0])):
         label = name if names[name] == 1 else f"{name} ({node})"
         old = before.members.get(node)
-        if old is None or old.name != name:  # a node that was alone gets its name with its network
+        is_introduced = state == "here" and now.has_network and not before.has_network  # it was alone
+        if old is None or old.name != name or is_introduced:
             yield f"{label} joined as a {role}"
         elif node not in now.members:
             yield f"{label} is no member any more"
