@@ -36,7 +36,7 @@ class Warden:
             group = os.getpgrp()  # 0: its leader is outside this pid namespace, so it cannot be joined
             self._process = subprocess.Popen(
                 [*descendants.python_command(__name__), str(group)],
-                stdin=other_end,
+                stdin=other_end.fileno(),
                 process_group=0 if group else None,
             )
 
@@ -83,23 +83,17 @@ def _in_memory(content: bytes) -> BinaryIO:
     return file
 
 
-def _start(order: int, stdin: int, group: int) -> int:
-    """Starts the command that the file `order` holds; its pid. OSError."""
+def _start(order: int, stdin: int, group: int) -> "subprocess.Popen[bytes]":
+    """Starts the command that the file `order` holds. OSError."""
     with open(order, "rb") as file, open(stdin, "rb"):
         command, environment = marshal.loads(file.read())
-        return os.posix_spawn(
-            "/bin/sh",
-            ["/bin/sh", "-c", command],
-            environment,
-            file_actions=[(os.POSIX_SPAWN_DUP2, stdin, 0)],
-            setsigdef=(signal.SIGPIPE, signal.SIGXFSZ),  # Python ignores them
-            **({"setpgroup": group} if group else {}),
-        )
+        shell = ["/bin/sh", "-c", command]
+        return subprocess.Popen(shell, stdin=stdin, env=environment, process_group=group or None)
 
 
 def _serve(line: socket.socket, group: int) -> bool:
     """Runs commands until the consumer is gone; whether one is still running."""
-    running: dict[int, int] = {}  # the pipe for its answer, by pid
+    running: dict[int, tuple[subprocess.Popen[bytes], int]] = {}  # with the pipe for its answer, by pid
     received: set[int] = set()
     woken, waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(waker, warn_on_full_buffer=False)
@@ -111,20 +105,21 @@ def _serve(line: socket.socket, group: int) -> bool:
             file.write(b"%d %d" % (code, bool(received - {signal.SIGCHLD})))
 
     while True:
-        ready, _, _ = select.select([line, woken], [], [])
+        ready, _, _ = select.select([line.fileno(), woken], [], [])
         if woken in ready:
             os.read(woken, 4096)
         for pid, code in descendants.reap().items():
             if pid in running:
-                answer(running.pop(pid), code)
-        if line in ready:
+                process, pipe = running.pop(pid)
+                process.returncode = code
+                answer(pipe, code)
+        if line.fileno() in ready:
             _, files, _, _ = socket.recv_fds(line, 1, 3)
             if not files:
                 return bool(running)
-            for file in files:
-                os.set_inheritable(file, False)
             try:
-                running[_start(files[0], files[1], group)] = files[2]
+                process = _start(files[0], files[1], group)
+                running[process.pid] = process, files[2]
             except OSError:
                 answer(files[2], _CANNOT_EXECUTE)
 
