@@ -36,8 +36,10 @@ def deliver(directory: Path, fields: str, allow: str = "127.0.0.1", **values: st
 
     async def main() -> Outcome:
         secrets = await Secrets().init()
-        for name, value in {"key": "new", "old": "old", **values}.items():
+        for name, value in {"key": "new", **values}.items():
             await secrets("update", f"secret/data/{name}", {"data": {"value": value}})
+        await secrets("update", "sys/mounts/flat", {"type": "kv", "options": {"version": "1"}})
+        await secrets("update", "flat/key", {"value": "old"})
         resources = Mock(hooks_file=str(host_file), status=lambda: {"mountpoint": "/m"})
         hook = parse(f'events = ["kv.*"]\n[webhook]\n{fields}')
         send = await Handlers(resources, secrets.core, Mock()).prepare(hook, Link())
@@ -88,7 +90,7 @@ def proxying() -> Iterator[Any]:
 def test_each_key_signs_and_headers_come_from_the_hook_and_from_secrets(tmp_path: Path) -> None:
     with receiving(tmp_path, has_tls=False) as receiver:
         fields = (
-            f'url = "http://127.0.0.1:{receiver.server_port}/in"\nsecret = ["secret/key", "secret/old"]\n'
+            f'url = "http://127.0.0.1:{receiver.server_port}/in"\nsecret = ["secret/key", "flat/key"]\n'
             'headers.Content-Type = "application/json"\nsecret_headers.Authorization = "secret/bearer"'
         )
         assert deliver(tmp_path, fields, bearer="Bearer abc\r\n") == Outcome()
