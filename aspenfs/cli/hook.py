@@ -177,6 +177,9 @@ def list_hooks(settings: Settings, as_json: bool) -> None:
     for one in hooks:
         for node, cause in sorted(one["refusals"].items()):
             click.echo(f"{one['name']} cannot run on {node}: {cause}")
+        if not one.get("standbys"):  # a daemon of release 0.2.0 sends neither field
+            for node, cause in sorted(one.get("no_standbys", {}).items()):
+                click.echo(f"{one['name']} has no standby on {node}: {cause}")
         if one["error"]:
             click.echo(f"{one['name']} failed last time: {one['error']}")
 

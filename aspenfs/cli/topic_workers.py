@@ -21,7 +21,7 @@ from aspenfs.cli.topic_messages import PASSING, Link, Received, note
 from aspenfs.cli.topic_warden import Warden
 from aspenfs.events.topics import model
 
-WORKERS_MAX: Final = 64  # half of the connections of the control socket
+WORKERS_MAX: Final = 64  # each is a thread with a connection to the control socket
 _PRINTED_AT_ONCE: Final = 100
 _RENEW_S_MAX: Final = 10.0
 _BACKOFF_MAX: Final = 64  # times the first delay

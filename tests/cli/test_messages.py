@@ -41,6 +41,7 @@ def answering(method: str = "none", items: Any = (), result: Any = None, store: 
     ("line", "answer", "code", "printed"),
     [
         ("hook list", ("hook.list", [], [HOOK]), 0, "h failed last time: exit code 3"),
+        ("hook list", ("hook.list", [], [HOOK | {"no_standbys": {"n2": "sealed"}}]), 0, "on n2: sealed"),
         ("ticket revoke ab --json", ("ticket.revoke", [], {"id": "abcd"}), 0, '"abcd"}'),
         ("patch diff r 1", ("tracker.diff", [b"half"], {"cut": True}), REFUSED, "refs/patches/1/head"),
         ("topic lag t", ("topic.groups", [{"group": "g", "partitions": [], "redriven": 2}]), 0, "left: 2"),
