@@ -13,7 +13,7 @@ Belongs here: these decisions, without any request. Not here: reading and writin
 import hashlib
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -32,6 +32,7 @@ _STOCK: Final = re.compile(  # the paths of the policy `default` as Vault ships 
     r"auth/token/(lookup|renew|revoke)-self|cubbyhole/\*|identity/(entity/(id|name)|oidc/provider)/.*"
     r"|sys/(capabilities-self|internal/ui/.*|renew|leases/(renew|lookup)|wrapping/.*|tools/.*|control-group/.*)"
 )
+_ANY_PATH: Final = "{{any}}"
 _BELOW: Final = ("/", "/*", "/+")  # ends of paths that match the listing of their directory
 _READS_ALL: Final = Policy("", [Rule(path="*", allows=CAPABILITIES["read"])])
 
@@ -58,14 +59,22 @@ class Foreign(NamedTuple):
         try:
             found = rules.read(text)
         except errors.InvalidArgument as error:
-            return cls(text, [Rule(path=path, allows=DENY) for path in _named_paths(text)], str(error))
+            return cls(text, [Rule(path=path, allows=DENY) for path, _ in _named_paths(text)], str(error))
         if any(rule.allows & DENY and "{{" in rule.path for rule in found):
             return cls(text, found, "it denies by a template, and identities do not come over")
         return cls(text, found)
 
+    def at_most(self) -> Sequence[Rule]:
+        """Its rules. Of a refused policy only the denies are known, so all else counts as readable."""
+        if not self.refusal:
+            return self.rules
+        denied = [path for path, block in _named_paths(self.text) if _says_deny(block)]
+        paths = [path if _is_exact(path) else _literal(path) + "*" for path in denied]
+        return [*_READS_ALL.rules, *(Rule(path=path, allows=DENY) for path in paths)]
+
     @classmethod
     def unread(cls, refusal: str) -> "Foreign":
-        return cls("", [Rule(path="{{any}}", allows=DENY)], refusal)
+        return cls("", [Rule(path=_ANY_PATH, allows=DENY)], refusal)
 
 
 class Rights:
@@ -91,7 +100,7 @@ class Rights:
         self._decide()
         self._pairs = [
             [(Acl([Policy("", found), *more]), Acl([Policy("", own), *more])) for more in ([], [_READS_ALL])]
-            for found, own in ((theirs[name].rules, self._ours.get(name, ())) for name in self._compared())
+            for found, own in ((theirs[name].at_most(), self._ours.get(name, ())) for name in self._kept)
         ]
         self._each_here = [Acl([Policy("", found)]) for found in self._ours.values()] if self._pairs else []
 
@@ -100,9 +109,6 @@ class Rights:
 
     def _is_taken(self, name: str) -> bool:
         return name in self._texts and not _is_stand_in(self._texts[name])
-
-    def _compared(self) -> Sequence[str]:
-        return [name for name in self._kept if not self._theirs[name].refusal]
 
     # --- deciding ---
 
@@ -230,7 +236,7 @@ class Rights:
         def gains(there: Acl, here: Acl) -> bool:
             return here.allows(Operation.READ, path) and not there.allows(Operation.READ, path)
 
-        for name, (alone, with_others) in zip(self._compared(), self._pairs, strict=True):
+        for name, (alone, with_others) in zip(self._kept, self._pairs, strict=True):
             if gains(*alone) or (
                 gains(*with_others) and any(acl.allows(Operation.READ, path) for acl in self._each_here)
             ):
@@ -275,18 +281,29 @@ def _is_stand_in(text: str) -> bool:
     return first == _STAND_IN + _checksum(body)
 
 
-def _named_paths(text: str) -> Iterable[str]:
-    """The paths of a policy whose rules are refused; a template for all paths if even they are unreadable."""
+def _named_paths(text: str) -> Sequence[tuple[str, hcl.Value]]:
+    """The paths of a policy whose rules are refused, each with its block. If even they are unreadable, a
+    template stands for all paths."""
 
-    def inside(value: hcl.Value) -> Iterator[str]:
+    def inside(value: hcl.Value) -> Iterator[tuple[str, hcl.Value]]:
         for body in value if isinstance(value, list) else [value]:
-            yield from (item.keys[0] for item in body.items) if isinstance(body, hcl.Body) else ["{{any}}"]
+            if isinstance(body, hcl.Body):
+                yield from ((item.keys[0], item.value) for item in body.items)
+            else:
+                yield _ANY_PATH, None
 
     try:
         items = [item for item in hcl.parse(text).items if item.keys[0].lower() == "path"]
     except errors.InvalidArgument:
-        return ["{{any}}"]
-    return [path.removeprefix("/") for item in items for path in item.keys[1:2] or inside(item.value)]
+        return [(_ANY_PATH, None)]
+    found = [[(item.keys[1], item.value)] if item.keys[1:] else inside(item.value) for item in items]
+    return [(path.removeprefix("/"), block) for blocks in found for path, block in blocks]
+
+
+def _says_deny(value: hcl.Value) -> bool:
+    if isinstance(value, hcl.Body):
+        return any(_says_deny(item.value) for item in value.items)
+    return any(map(_says_deny, value)) if isinstance(value, list) else value == "deny"
 
 
 # --- rules and their paths ---

@@ -145,7 +145,8 @@ def test_a_policy_of_the_same_name_without_the_deny_exposes_no_imported_secret()
     here = Node()
     here.write_policy("most", WIDE)
     token, there = here.token("most"), Vault({"most": WIDE + GUARD})
-    assert outcomes(here.take(there)) == {"most": "differs", "old/admin": "failed"}
+    for source in (there, Vault({"most": WIDE + GUARD + UNKNOWN})):
+        assert outcomes(here.take(source)) == {"most": "differs", "old/admin": "failed"}
     assert (here.reads(token, "old/app"), here.reads(token, "old/admin")) == (True, False)
     assert here.take(there, overwrites=True).is_complete
     assert (here.reads(here.token("root"), "old/admin"), here.reads(token, "old/admin")) == (True, False)
