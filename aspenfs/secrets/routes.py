@@ -242,6 +242,8 @@ ROUTES: Final = Table(
     Route("auth/approle/tidy", update=NONE),
     Route("auth/approle/tidy/secret-id", update=NONE),
 )
+# Names on these paths are stored in lower case and without white space around them.
+FOLDED: Final = ("sys/policies/acl/{name*}", "sys/policy/{name*}", _AN_APPROLE)
 
 
 def find(mount_type: str, below: str, operation: Operation) -> Match | None:

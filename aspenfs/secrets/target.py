@@ -40,6 +40,11 @@ class Target:
         if self.is_preflight:
             return
         acl.check(operation, self._path, data, sudo=self._needs_sudo, wrap_ttl_s=wrap_ttl_s)
+        if self._match is not None and self._match.route.path.startswith(routes.FOLDED):
+            # role/ADMIN is the role admin, so a rule for role/* must not lead past one for role/admin.
+            folded = "/".join([self.mount.path, *(part.strip() for part in self._below.lower().split("/"))])
+            if folded != self._path and not acl.has_capitals(self._path):
+                acl.check(operation, folded, data, wrap_ttl_s=wrap_ttl_s)
 
     @property
     def can_be_wrapped(self) -> bool:

@@ -240,6 +240,24 @@ def test_the_right_to_other_kinds_of_policies_is_no_right_to_acl_policies(kind):
     run(main)
 
 
+def test_another_spelling_of_a_name_does_not_pass_a_narrower_rule():
+    async def main():
+        secrets = await prepared()
+        wide = rule("sys/policies/acl/*", "update") + rule("auth/approle/role/*", "read")
+        token = await secrets.token(
+            wide + rule("sys/policies/acl/admin", "read") + rule("auth/approle/role/r/*", "deny")
+        )
+        for verb, path in (("update", "sys/policies/acl/ADMIN"), ("update", "sys/policies/acl/admin "),
+                           ("read", "auth/approle/role/R/role-id")):  # fmt: skip
+            with pytest.raises(errors.AccessDenied):
+                await secrets(verb, path, {"policy": rule("a", "read")}, token=token)
+        await secrets("update", "sys/policies/acl/Other", {"policy": rule("a", "read")}, token=token)
+        as_written = await secrets.token(rule("auth/approle/role/R/role-id", "read"))
+        assert (await secrets("read", "auth/approle/role/R/role-id", token=as_written)).data["role_id"]
+
+    run(main)
+
+
 def test_auth_methods_cannot_be_added_or_removed_as_secrets_engines():
     async def main():
         secrets = await prepared()
