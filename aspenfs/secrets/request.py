@@ -111,11 +111,5 @@ class Engine(Protocol):
     async def exists(self, path: str) -> bool:
         """Whether a write to `path` changes something (UPDATE), or makes it (CREATE)."""
 
-    def is_open(self, path: str, operation: Operation) -> bool:
-        """Whether anybody may ask this, without a token: a CRL, a login."""
-
-    def needs_sudo(self, path: str) -> bool:
-        """Whether the capability `sudo` is needed besides."""
-
     async def tidy(self, now_ns: int) -> None:
         """Removes what has expired. About once a minute, on one unsealed node of the cluster."""

@@ -152,12 +152,6 @@ class System:
     async def exists(self, path: str) -> bool:
         return True
 
-    def is_open(self, path: str, operation: Operation) -> bool:
-        return False
-
-    def needs_sudo(self, path: str) -> bool:
-        return False
-
     async def tidy(self, now_ns: int) -> None:
         pass
 

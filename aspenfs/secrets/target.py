@@ -1,8 +1,8 @@
 """Target: where a request leads, and what it takes to get there.
 
-For sys/ and auth/ the table in `routes.py` decides; the other engines decide for their own paths. A path that
-leads nowhere fails only in `handle`, after the policies have been asked, so that a caller without a right to
-the path does not learn whether anything is mounted there.
+For sys/ and auth/ the table in `routes.py` decides. Of the other engines, only PKI has paths that need no
+token, or `sudo`. A path that leads nowhere fails only in `handle`, after the policies have been checked, so
+that a caller without a right to the path does not learn whether anything is mounted there.
 """
 
 from dataclasses import replace
@@ -11,6 +11,7 @@ from aspenfs import errors
 from aspenfs.secrets import routes
 from aspenfs.secrets.auth.policy import Acl
 from aspenfs.secrets.mounts import Mount, Mounts
+from aspenfs.secrets.pki import Pki
 from aspenfs.secrets.request import JSON, Identity, Operation, Request, Response
 from aspenfs.secrets.schema import no_route
 
@@ -31,7 +32,7 @@ class Target:
             route = self._match.route
             self.is_open, self._needs_sudo = route.is_open, route.sudo
             self.is_preflight = route in routes.PREFLIGHT
-        elif self._engine is not None and not self._has_table:
+        elif isinstance(self._engine, Pki):
             self.is_open = self._engine.is_open(self._below, operation)
             self._needs_sudo = self._engine.needs_sudo(self._below)
 
