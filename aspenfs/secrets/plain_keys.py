@@ -80,12 +80,6 @@ class PlainKeys:
     async def exists(self, path: str) -> bool:
         return self.get(path) is not None
 
-    def is_open(self, path: str, operation: Operation) -> bool:
-        return False
-
-    def needs_sudo(self, path: str) -> bool:
-        return False
-
     async def tidy(self, now_ns: int) -> None:
         pass
 

@@ -104,12 +104,6 @@ class KvEngine:
         metadata = await self.versions.metadata(secret)
         return metadata is not None and (kind == "metadata" or metadata.current > 0)
 
-    def is_open(self, path: str, operation: Operation) -> bool:
-        return False
-
-    def needs_sudo(self, path: str) -> bool:
-        return False
-
     async def tidy(self, now_ns: int) -> None:
         await self.versions.tidy(now_ns)
 

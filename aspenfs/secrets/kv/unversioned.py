@@ -65,11 +65,5 @@ class UnversionedEngine:
     async def exists(self, path: str) -> bool:
         return not path or self.versions.has(path)
 
-    def is_open(self, path: str, operation: Operation) -> bool:
-        return False
-
-    def needs_sudo(self, path: str) -> bool:
-        return False
-
     async def tidy(self, now_ns: int) -> None:
         """Nothing expires."""
