@@ -13,6 +13,7 @@ from typing import Final
 
 import trio
 
+from aspenfs import errors
 from aspenfs.filesystem.orphans import BATCH
 from aspenfs.runtime.machine.repeating import PASSING, repeat
 from aspenfs.views import Resources
@@ -28,6 +29,7 @@ ATIMES_S: Final = 2.0
 TIDY_S: Final = 10.0  # locks of nodes that are gone
 CARE_S: Final = 5.0  # expired items of the trash, abandoned walks of quotas
 BEGIN_MAX_S: Final = 10.0  # that a mount waits for its session before it serves
+BEGIN_AGAIN_S: Final = 0.1
 STEP_MAX_S: Final = 5.0  # for each step of the end
 
 
@@ -37,14 +39,23 @@ async def begin(resources: Resources, tree: FilesTree) -> None:
     tree.volume.delegations.recalls.on_force.append(forced)
     with trio.move_on_after(BEGIN_MAX_S) as waiting:
         try:
-            await tree.orphans.round()
-            await tree.locks.begin(by_kernel=not resources.has_network)
-            await tree.volume.delegations.round()
+            await _begin_session(resources, tree)
         except PASSING as error:
             log.warning("served without a session yet: %s", error)
     if waiting.cancelled_caught:
         log.warning("served without a session yet: no answer within %g s", BEGIN_MAX_S)
     log.info("left by the last mount: orphans=%d", tree.orphans.recover())
+
+
+async def _begin_session(resources: Resources, tree: FilesTree) -> None:
+    """A node that was away may fetch a whole state just now, which leaves the outcome of a step unknown."""
+    while True:
+        try:
+            await tree.orphans.round()
+            await tree.locks.begin(by_kernel=not resources.has_network)
+            return await tree.volume.delegations.round()
+        except errors.OutcomeUnknown:
+            await trio.sleep(BEGIN_AGAIN_S)
 
 
 async def run(resources: Resources, tree: FilesTree) -> None:

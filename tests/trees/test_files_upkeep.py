@@ -106,6 +106,21 @@ def test_a_mount_without_a_session_yet_is_served(error: type[Exception]) -> None
     run(test)
 
 
+def test_a_mount_gets_its_session_although_a_state_transfer_has_cut_the_first_attempt_short(caplog):
+    async def main():
+        setup = Setup()
+        await setup.volume.format()
+        with (
+            patch.object(setup.tree.orphans, "round", side_effect=[errors.OutcomeUnknown("transfer"), None]),
+            patch.object(setup.tree.locks, "begin") as begin,
+        ):
+            await files_upkeep.begin(resources(setup, has_network=True), setup.tree)
+        assert begin.await_count == 1
+        assert "served without" not in caplog.text
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
 def test_a_mount_begins_and_ends_without_a_majority(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         setup = Setup()
