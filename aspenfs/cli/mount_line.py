@@ -19,7 +19,7 @@ HELPER: Final = Path("/sbin/mount.aspen")  # where mount(8) looks
 FSTAB: Final = Path("/etc/fstab")
 SOMEWHERE: Final = "MOUNTPOINT"
 _TIMEOUT: Final = "x-systemd.mount-timeout"
-_PLAIN_PATH: Final = re.compile(r"""(/[^/\s,"'\\]+(?=/|$))*""")  # systemd takes other ones apart
+_PLAIN_PATH: Final = re.compile(r"""(/[^/\t\n,"'\\]+(?=/|$))*""")  # systemd takes other ones apart
 
 
 def mount_line(cluster: str, directory: StateDirectory, mountpoint: str | None = None,
@@ -54,7 +54,8 @@ def at_boot(options: MountOptions) -> str:
 
 
 def _needed_paths(options: MountOptions) -> Iterator[str]:
-    """Those whose disks must be mounted first: the state's, and other disks with files that options name."""
+    """Those whose disks must be mounted first: the state's, and other disks with files that options name.
+    As systemd reads them."""
     files = filter(None, (options.unseal, options.http_cert, options.http_key, options.hooks))
     for path in (options.state_dir, *files):
         if Path(path).is_relative_to(options.mountpoint):
@@ -62,7 +63,7 @@ def _needed_paths(options: MountOptions) -> Iterator[str]:
         for form in (path, os.path.realpath(path)):
             is_needed = path == options.state_dir or any(map(os.path.ismount, Path(form).parents[:-1]))
             if is_needed and (found := _PLAIN_PATH.match(form)):
-                yield found[0] or "/"
+                yield f'"{found[0]}"' if " " in found[0] else found[0] or "/"
 
 
 def _spec(cluster: str, subtree: str) -> str:

@@ -1,7 +1,8 @@
-"""`umount.fuse.aspen DIR [-flnrv] [-N NAMESPACE] [-t TYPE]`: umount(8) runs it for a mount of aspenfs.
+"""`umount.fuse.aspen DIR [-flnrv] [-N NAMESPACE] [-t TYPE]`: umount(8) runs it for a mount with `_netdev`.
 
 It unmounts, and returns when the daemon has ended. Without it systemd would go on to stop the network and
 unmount the state's disk while the daemon commits what is left and hands leadership over.
+For other mounts umount(8) may not look up the subtype, and then runs no helper.
 The program is a link to `mount.aspen`, which looks at the name that it was called by.
 """
 
@@ -40,7 +41,15 @@ def main(arguments: Sequence[str]) -> int:
 def wait_for_end(directory: StateDirectory, pid: int) -> None:
     """Does not wait for a daemon that goes on serving, for instance a bind mount."""
     begun_s = time.monotonic()
-    while os.path.exists(f"/proc/{pid}") and holder_pid(directory) == pid:
+    while _has_files(pid):  # its log is open for a moment after it has given up the lock
         if time.monotonic() - begun_s > (NOTICING_S if is_serving(directory) else ENDING_S):
             return
         time.sleep(_LOOK_S)
+
+
+def _has_files(pid: int) -> bool:
+    """False for a zombie too."""
+    try:
+        return bool(os.listdir(f"/proc/{pid}/fd"))
+    except OSError:
+        return False

@@ -53,6 +53,8 @@ def main() -> int:
     def mounted() -> None:
         mount = mounts.find_mount(options.mountpoint)
         lock.serves(None if mount is None else mount.minor)
+        if options.unseal is not None:
+            sd_notify("STATUS=waiting for a majority, to open the secrets")
 
     def ready(message: Report) -> None:
         nonlocal reported

@@ -70,12 +70,12 @@ ALL = 'acl,ro,nowsync,metrics=127.0.0.1:9420,unseal="/etc/a, b.key",advertise=a:
 
 
 def test_the_line_for_fstab_repeats_the_mount_and_waits_for_the_disk_of_the_state(tmp_path: Path) -> None:
-    (tmp_path / "link").symlink_to("/srv/disk/state")
+    (tmp_path / "link").symlink_to("/srv/my disk/state")
     directory = StateDirectory(tmp_path / "link")
     line = at_boot(given(directory, f"create,{ALL}", "demo:/files")).partition("fstab: ")[2]
     spec, mountpoint, _, options, *_ = (field.replace("\\040", " ") for field in line.split())
     assert parse_mount(spec, mountpoint, [options], environ={}, uid=0) == given(directory, ALL, "demo:/files")
-    for path in (directory.path, "/srv/disk/state"):
+    for path in (directory.path, '"/srv/my disk/state"'):
         assert f"x-systemd.requires-mounts-for={path}" in options.split(",")
 
 

@@ -1,5 +1,6 @@
 """aspenfs@.service and its generator, as systemd would run them."""
 
+import glob
 import os
 import re
 import subprocess
@@ -68,8 +69,11 @@ def test_the_watchdog_of_another_process_is_not_fed():
     ],
 )
 def test_the_generator_makes_a_unit_wait_for_its_state(tmp_path, text, paths):
-    (tmp_path / "mnt-a.conf").write_text(text)
+    file = tmp_path / "a\\x2db.conf"  # for /a-b
+    file.write_text(text)
     environ = {"PATH": os.environ["PATH"], "ASPEN_CONFIGURATION_DIR": str(tmp_path)}
     subprocess.run(["sh", SYSTEM_FILES / "aspenfs-generator", tmp_path], env=environ, check=True)
-    made = "".join(path.read_text() for path in tmp_path.glob("aspenfs@mnt-a.service.d/*"))
+    made = "".join(path.read_text() for path in tmp_path.glob("aspenfs@a?x2db.service.d/*"))
     assert re.findall('RequiresMountsFor="(.*)"', made) == paths
+    (pattern,) = re.findall(r"EnvironmentFile=-([^\\\n]*)\n", made)
+    assert glob.glob(pattern) == [str(file)]

@@ -108,7 +108,8 @@ class Host:
         self.box.boot()
         self.check_serves()
         assert self.sh("cat /mnt/aspen/files/app/log") == "stopped"
-        assert not re.search("Failed unmounting .*(/srv|/mnt)", self.sh("journalctl --boot=-1"))
+        journal = self.sh("journalctl --boot=-1 | grep -E 'umount|/srv|/mnt'")
+        assert not re.search("Failed unmounting .*(/srv|/mnt)", journal), journal
 
 
 def with_unit(box: Container) -> Host:
@@ -150,7 +151,7 @@ def confined(box: Container) -> None:
     """)
     host.wait_until("grep -qx www-data /mnt/aspen/files/app/hooked")
     host.check_serves()
-    assert not host.sh(f"grep -E ' (WARNING|ERROR) ' {host.state}/daemon.log | tail -n +2", check=False)
+    host.sh(f"! grep -E ' (WARNING|ERROR) ' {host.state}/daemon.log | grep -v unseal.key")
     print(f"    {host.sh(f'systemd-analyze security {UNIT} | tail -n 1')}")
 
 
@@ -180,6 +181,10 @@ def mistakes(box: Container) -> None:
         assert cause in box.show(UNIT, "StatusText"), line
     host.sh(f"rm {CONFIGURATION}; systemctl reset-failed; systemctl start app")
     host.check_serves()  # no mistake was remembered
+    other = "aspenfs@mnt-a\\x2db.service"  # its configuration must be found too
+    box.write("/etc/aspenfs/mnt-a\\x2db.conf", "ASPEN_STATE_DIR=/srv/empty\n")
+    host.sh(f"mkdir /mnt/a-b; systemctl daemon-reload; ! systemctl start '{other}'")
+    assert "/srv/empty: holds no cluster" in box.show(other, "StatusText")
 
 
 def late_unit(box: Container) -> None:
@@ -203,6 +208,7 @@ def fstab(box: Container) -> None:
     host.sh(f"kill -KILL $(cat {host.state}/daemon.pid)")
     host.wait_until("{ aspen status || true; } | grep -q 'start one: mount /mnt/aspen$'")
     assert host.sh(f"mount /mnt/aspen 2>/dev/null; cat {SECRET}") == "hunter2"
+    assert "busy" in host.sh("cd /mnt/aspen/files; ! umount /mnt/aspen")
     host.sh(f"umount /mnt/aspen; [ ! -e {host.state}/daemon.pid ]")
     assert "http=" not in host.sh("mount -o http= /mnt/aspen").partition("(")[0]
     host.sh("! curl -s 127.0.0.1:8200")
