@@ -99,6 +99,11 @@ async def write_cluster(mount: Mount, request: Request) -> Response:
     return await read_cluster(mount, request)
 
 
+async def read_acme(mount: Mount, request: Request) -> Response:
+    """There is no ACME. `vault pki health-check` takes a server without this path for an outdated one."""
+    return Response(data={"enabled": False})
+
+
 # --- crl ---
 
 

@@ -154,6 +154,7 @@ ROUTES: Final = Table(
         delete=stored_keys.delete_key,
     ),
     # settings
+    _Path("config/acme", read=config.read_acme),
     _Path("config/ca", update=(imports.import_bundle, schemas.BUNDLE)),
     _Path("config/issuers", read=issuers.read_default, update=(issuers.write_default, schemas.DEFAULT)),
     _Path(

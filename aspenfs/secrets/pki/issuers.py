@@ -70,11 +70,6 @@ def missing(error: errors.NotFound) -> Response:
     return Response(status=500, errors=[str(error)])
 
 
-def already_deleted(error: errors.NotFound) -> Response:
-    """A repeated DELETE succeeds, as with Vault."""
-    return Response(status=200, data={}, warnings=[str(error)])
-
-
 async def list_issuers(mount: Mount, request: Request) -> Response:
     authority = await mount.authority()
     found = authority.state.issuers
@@ -203,8 +198,8 @@ async def delete_issuer(mount: Mount, request: Request, reference: str) -> Respo
 
     try:
         was_default = await mount.change(decide)
-    except errors.NotFound as error:
-        return already_deleted(error)
+    except errors.NotFound as error:  # a repeated DELETE succeeds, as with Vault
+        return Response(status=200, data={}, warnings=[str(error)])
     if not was_default:
         return DONE
     warning = f"issuer {reference} was the default: choose another one in config/issuers"

@@ -1,5 +1,6 @@
 """Requests about the private keys of a mount. One leaves it only when it is made, if that is asked."""
 
+from contextlib import suppress
 from dataclasses import replace
 
 from cryptography import x509
@@ -62,10 +63,8 @@ async def delete_key(mount: Mount, request: Request, reference: str) -> Response
         default = "" if id == present.default_key else present.default_key
         return replace(present, keys=keys, default_key=default), None
 
-    try:
+    with suppress(errors.NotFound):  # a repeated DELETE succeeds, as with Vault
         await mount.change(decide)
-    except errors.NotFound as error:
-        return issuers.already_deleted(error)
     return DONE
 
 

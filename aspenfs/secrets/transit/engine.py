@@ -74,12 +74,6 @@ class Transit:
         kind, _, name = path.partition("/")
         return kind != "encrypt" or not is_name(name) or self._storage.stat(KEYS + name) is not None
 
-    def is_open(self, path: str, operation: Operation) -> bool:
-        return False
-
-    def needs_sudo(self, path: str) -> bool:
-        return False
-
     async def tidy(self, now_ns: int) -> None:
         """Rotates the keys whose time has come, and removes what was left of former versions."""
 

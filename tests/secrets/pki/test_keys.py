@@ -21,7 +21,8 @@ async def test_a_renamed_key_is_found_by_its_new_name_only() -> None:
     await place.ask("create", "key/old", key_name="new")
     assert (await place.read("key/new"))["key_id"] == made["key_id"]
     assert (await place.ask("update", "key/old", key_name="other")).errors
-    assert "unable to find" in (await place.ask("delete", "key/old")).warnings[0]
+    assert not (await place.ask("delete", "key/old")).errors
+    assert (await place.read("key/new"))["key_id"] == made["key_id"]
 
 
 @in_trio
