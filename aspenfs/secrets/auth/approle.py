@@ -101,12 +101,6 @@ class AppRoles:
         kind, _, rest = path.partition("/")
         return kind != "role" or "/" in rest or self._storage.stat(f"role/{rest.lower()}") is not None
 
-    def is_open(self, path: str, operation: Operation) -> bool:
-        return path == "login"
-
-    def needs_sudo(self, path: str) -> bool:
-        return False
-
     async def tidy(self, now_ns: int) -> None:
         await self._secrets.tidy()
 

@@ -172,13 +172,6 @@ class Leases:
     async def exists(self, path: str) -> bool:
         return True
 
-    def is_open(self, path: str, operation: Operation) -> bool:
-        return False
-
-    def needs_sudo(self, path: str) -> bool:
-        first, _, rest = path.partition("/")
-        return first in ("revoke-prefix", "revoke-force", "tidy") or (first == "lookup" and bool(rest))
-
     async def _find(self, id_: str) -> tuple[Held, int] | None:
         entry = await self._storage.get(f"lease/{id_}")
         return (Held(**json.loads(entry.value)), entry.revision) if entry is not None else None

@@ -220,12 +220,6 @@ class Tokens:
         kind, _, name = path.partition("/")
         return kind != "roles" or self._roles.exists(name)
 
-    def is_open(self, path: str, operation: Operation) -> bool:
-        return False
-
-    def needs_sudo(self, path: str) -> bool:
-        return path.split("/")[0] in ("accessors", "revoke-orphan")
-
     async def tidy(self, now_ns: int) -> None:
         await self._rows.tidy(now_ns)
 

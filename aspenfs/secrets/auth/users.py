@@ -150,12 +150,6 @@ class Users:
         name = path.partition("/")[2]
         return name == "root" or self._storage.stat(f"user/{name}") is not None
 
-    def is_open(self, path: str, operation: Operation) -> bool:
-        return False
-
-    def needs_sudo(self, path: str) -> bool:
-        return False
-
     async def tidy(self, now_ns: int) -> None:
         pass
 

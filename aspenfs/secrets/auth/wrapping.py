@@ -108,12 +108,6 @@ class Wrapping:
     async def exists(self, path: str) -> bool:
         return True
 
-    def is_open(self, path: str, operation: Operation) -> bool:
-        return path in _OPEN
-
-    def needs_sudo(self, path: str) -> bool:
-        return False
-
     async def tidy(self, now_ns: int) -> None:
         """`forget` does it."""
 

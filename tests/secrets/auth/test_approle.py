@@ -45,8 +45,6 @@ def test_a_login_needs_both_ids_and_makes_a_token_of_the_roles_kind() -> None:
     async def main() -> None:
         at = await subject(token_policies="web,db", token_ttl="20m", token_num_uses=5)
         secret_id = (await at.secret(metadata='{"host": "web-1"}'))["secret_id"]
-        assert at.roles.is_open("login", "update")  # type: ignore[arg-type]
-        assert not at.roles.is_open("role/app", "update")  # type: ignore[arg-type]
         for wrong in ("", "x", secret_id[:-1]):
             assert await at.login(wrong) is None
         assert await at.login(secret_id, role_id="x") is None

@@ -195,12 +195,3 @@ def test_a_lease_whose_engine_is_gone_ends_quietly() -> None:
         assert place.storage.names() == []
 
     run(main)
-
-
-def test_sudo_is_for_what_concerns_the_leases_of_others() -> None:
-    leases = subject().leases
-    needs = {
-        path: leases.needs_sudo(path)
-        for path in ("renew", "revoke", "lookup", "lookup/db", "revoke-force/db")
-    }
-    assert [path for path, sudo in needs.items() if sudo] == ["lookup/db", "revoke-force/db"]

@@ -86,7 +86,6 @@ def test_the_token_may_be_shown_in_place_of_the_callers_own() -> None:
     async def main() -> None:
         at = subject()
         token = (await at.wrap())["token"]
-        assert at.wrapping.is_open("unwrap", "update")  # type: ignore[arg-type]
         assert (await at.ask("unwrap", caller=Identity(name="nobody", shown=token))).data == ANSWER.data
 
     run(main)
