@@ -20,12 +20,13 @@ from aspenfs.kv import commands, history, journal, keys, leases, levels, writers
 from aspenfs.kv.apply import evaluate
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.history_size import HISTORY_BYTES_MAX, HistorySize
+from aspenfs.kv.leases import Lease
 from aspenfs.kv.log_clock import LogClock
 from aspenfs.kv.overlay import Overlay
 from aspenfs.kv.state import Effect, Outcome, State
 from aspenfs.kv.types import Batch, Compare, Event, Operation, Record
 from aspenfs.kv.watch import Hub, Signal, Watcher
-from aspenfs.limits import LEASE_EXPIRE_MAX, LEASE_TTL_MS_MAX
+from aspenfs.limits import LEASE_EXPIRE_MAX, LEASE_TIME_WRITE_MS, LEASE_TTL_MS_MAX
 from aspenfs.seams import Clock, Entropy
 
 Dedup = tuple[bytes, int]  # (client id of 16 bytes, sequence number from 1)
@@ -67,6 +68,7 @@ class Engine:
         self._concerned: dict[frozenset[bytes], list[Observer]] = {}  # a cache, by an entry's keyspaces
         self._waiters: list[tuple[int, int, Signal]] = []  # a heap; the number keeps order among equals
         self._waited = 0
+        self._compacted_at = _NEVER  # the entry of a compaction that watchers have yet to learn of
         self._closed: errors.AspenError | None = None
         self.level = levels.FIRST  # in force, as local reads see it
         self.level_changed: list[Callable[[], object]] = []
@@ -114,6 +116,15 @@ class Engine:
         """Ends leases whose time is over, LEASE_EXPIRE_MAX at a time; None if there are none. Cheap."""
         due = self.expired_leases()[:LEASE_EXPIRE_MAX]
         return self._command(commands.LEASE_EXPIRE, *due) if due else None
+
+    def time_command(self) -> Command | None:
+        """Writes log time down, if a crash would otherwise give a lease much of its time back; else None.
+
+        For a node alone, after `expire_command`. In a cluster the sessions of mounts write it often."""
+        now = self.log_clock.now_ns()
+        period_ns = max(LEASE_TIME_WRITE_MS * _NS_PER_MS, (self._expiry_ns - now) // 100)
+        is_due = self._expiry_ns != _NEVER and now - leases.log_time(self.overlay) >= period_ns
+        return self._command(commands.LEASE_EXPIRE) if is_due else None
 
     def compact_command(self, revision: int) -> Command:
         """To be repeated while the outcome's result is 1: each entry forgets a bounded part."""
@@ -197,6 +208,9 @@ class Engine:
         while uncommitted and uncommitted[0][0] <= index:
             batches.append(uncommitted.popleft())
         self._hub.publish(index, batches)
+        if index >= self._compacted_at:
+            self._compacted_at = _NEVER
+            self._hub.report_compaction()
         self._wake_waiters(index)
 
     def _wake_waiters(self, index: int) -> None:
@@ -265,10 +279,12 @@ class Engine:
             elif kind == keys.VERSION_OF:
                 if record is not None:
                     self._history.note_version(key, record)
-            elif kind == keys.LEASE:
-                self._expiry_ns = 0
+            elif kind == keys.LEASE:  # a renewal must not cost a walk through all leases
+                self._expiry_ns = min(self._expiry_ns, leases.deadline_of(record)) if record else 0
             elif kind == keys.LOG_TIME:
                 self.log_clock.now_ns()  # which continues it from here on
+            elif kind == keys.COMPACTED:
+                self._compacted_at = self._last
             elif kind == keys.LEVEL:
                 self._note_level()
 
@@ -375,19 +391,37 @@ class Engine:
         """(id, ttl_ms, remaining_ms) by id."""
         now = self.log_clock.now_ns()
         return [
-            (lease.lease, lease.ttl_ms, max(0, lease.deadline_ns - now) // _NS_PER_MS)
+            (lease.lease, lease.ttl_ms, max(0, self._end_ns(lease) - now) // _NS_PER_MS)
             for lease in leases.everyone(self.overlay)
         ]
 
     def expired_leases(self) -> list[int]:
-        """The leases whose deadline has passed."""
+        """The leases whose time is over."""
         now = self.log_clock.now_ns()
         if now < self._expiry_ns:
             return []
         due = []
         self._expiry_ns = _NEVER
         for lease in leases.everyone(self.overlay):
-            if lease.deadline_ns <= now:
+            end_ns = self._end_ns(lease)
+            if end_ns <= now:
                 due.append(lease.lease)
-            self._expiry_ns = min(self._expiry_ns, lease.deadline_ns)
+            self._expiry_ns = min(self._expiry_ns, end_ns)
         return due
+
+    def _end_ns(self, lease: Lease) -> int:
+        """Its deadline, for a user's lease later by the outages since its renewal."""
+        end_ns = self.log_clock.outages.prolonged(lease.renewed_ns, lease.deadline_ns)
+        is_prolonged = end_ns != lease.deadline_ns and leases.is_of_user(self.overlay, lease.lease)
+        return end_ns if is_prolonged else lease.deadline_ns
+
+    def forget_outages(self, since_ns: int) -> None:
+        """The cluster has had a leader since then, although this node saw none."""
+        self.log_clock.outages.keep_between(0, since_ns)
+        self._expiry_ns = 0
+
+    def oldest_renewal_ns(self) -> int:
+        """Of all users' leases; far in the future if there is none."""
+        state = self.overlay
+        of_users = (one for one in leases.everyone(state) if leases.is_of_user(state, one.lease))
+        return min((lease.renewed_ns for lease in of_users), default=_NEVER)

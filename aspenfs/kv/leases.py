@@ -15,7 +15,7 @@ from typing import NamedTuple
 from aspenfs import errors
 from aspenfs.kv import keys
 from aspenfs.kv.state import Effect, State, internal
-from aspenfs.kv.types import prefix_end
+from aspenfs.kv.types import Record, prefix_end
 
 _ROW = Struct("<QQ")
 _TIME = Struct("<Q")
@@ -27,6 +27,10 @@ class Lease(NamedTuple):
     lease: int
     ttl_ms: int
     deadline_ns: int
+
+    @property
+    def renewed_ns(self) -> int:
+        return self.deadline_ns - self.ttl_ms * 1_000_000
 
 
 def log_time(state: State) -> int:
@@ -66,6 +70,18 @@ def attached(state: State, lease: int) -> Iterator[bytes]:
     prefix = keys.attached_prefix(lease)
     for key, _ in state.items(prefix, prefix_end(prefix)):
         yield key[len(prefix) :]
+
+
+def is_of_user(state: State, lease: int) -> bool:
+    """False for a lease of a daemon, which holds a key outside `k/`."""
+    prefix = keys.attached_prefix(lease)
+    outside = (prefix, prefix + keys.KEYS), (prefix + prefix_end(keys.KEYS), prefix_end(prefix))
+    return all(next(iter(state.items(start, end)), None) is None for start, end in outside)
+
+
+def deadline_of(row: Record) -> int:
+    deadline_ns: int = _ROW.unpack(row.value)[1]
+    return deadline_ns
 
 
 def written(index: int, lease: Lease) -> Effect:

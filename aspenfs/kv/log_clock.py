@@ -5,11 +5,12 @@ one that is a year ahead for a minute would end every lease of the cluster at on
 back, no lease would end in the year that follows. So a node continues the latest log time in its state by
 its boot-time clock. Nodes of release 0.1.0 stamp their wall clock; what they write is continued likewise.
 
-Time in which no node runs does not count, as for the leases of etcd; a node that is alone counts it with
-`count_downtime`.
+Log time stands still while no node runs. A node that is alone catches up with `count_downtime`, so that the
+events of its leases bear the time of day. Users' leases lose nothing by that (`outages.py`).
 """
 
 from aspenfs.kv import leases
+from aspenfs.kv.outages import Outages
 from aspenfs.kv.state import State
 from aspenfs.seams import Clock
 
@@ -21,6 +22,17 @@ class LogClock:
         """`state`: where log time is written down."""
         self._clock, self._state = clock, state
         self._known_ns = self._known_at_ns = 0  # log time, and the boot time at which it was that
+        self.outages = Outages()
+        self.downtime_ns = 0  # the log time at which the downtime began, if one was counted
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the state has a log time."""
+        return leases.log_time(self._state) > 0
+
+    def boot_ns(self) -> int:
+        """The clock that continues log time."""
+        return self._clock.monotonic_ns()
 
     def now_ns(self) -> int:
         """Log time as of now. Cheap."""
@@ -35,6 +47,7 @@ class LogClock:
 
     def count_downtime(self) -> None:
         """Takes the wall clock for log time, if it is ahead: at the start of a node that is alone."""
+        self.downtime_ns = leases.log_time(self._state)
         ahead_ns = self._clock.time_ns() - self.now_ns()
         if ahead_ns > 0:
             self._known_ns += ahead_ns

@@ -42,7 +42,8 @@ def _bytes(events: Iterable[Event]) -> int:
 class _Reader:
     """How far a watcher has read. It holds no batches: they are in the ring, or in stored history."""
 
-    __slots__ = ("end", "error", "idle", "is_exact", "next_revision", "replaying", "signal", "start")
+    __slots__ = ("end", "error", "heeds_compaction", "idle", "is_exact", "next_revision", "replaying",
+                 "signal", "start")  # fmt: skip
 
     def __init__(self, start: bytes, end: bytes, next_revision: int) -> None:
         self.start, self.end = start, end
@@ -51,6 +52,7 @@ class _Reader:
         self.next_revision = next_revision  # events below are not wanted, or were read
         self.idle = False  # has read all there is for it
         self.replaying = False  # began in the past, or fell behind the ring, and has not caught up yet
+        self.heeds_compaction = False  # is to be woken by the next one
         self.error: errors.AspenError | None = None
         self.signal: Signal | None = None
 
@@ -153,6 +155,13 @@ class Hub:
             self._ring_from = oldest.revision + 1
         self.committed = committed
 
+    def report_compaction(self) -> None:
+        """Ends the waits of `Watcher.next_or_compaction`."""
+        for reader in self._readers:
+            if reader.heeds_compaction:
+                reader.heeds_compaction = False
+                reader.wake()
+
     def rebase(self, committed: int) -> None:
         """The state has leapt to `committed`: the batches in between are in its history at best."""
         leap = self.committed + 1
@@ -252,7 +261,18 @@ class Watcher(AsyncIterator[Batch]):
         self._ended = False
 
     async def __anext__(self) -> Batch:
+        batch = await self._next(heeds_compaction=False)
+        assert batch is not None
+        return batch
+
+    async def next_or_compaction(self) -> Batch | None:
+        """The next batch, or None once history has been compacted: a position that was handed out earlier
+        may be too old to watch from by then, and `next_revision` replaces it."""
+        return await self._next(heeds_compaction=True)
+
+    async def _next(self, *, heeds_compaction: bool) -> Batch | None:
         reader = self._reader
+        reader.heeds_compaction = heeds_compaction
         self._turns += 1
         if self._turns % _TURNS == 0:
             await self._yield()
@@ -265,6 +285,8 @@ class Watcher(AsyncIterator[Batch]):
                 raise
             if batch is not None:
                 return batch
+            if heeds_compaction and not reader.heeds_compaction:
+                return None
             if reader.idle:
                 reader.signal = signal = self._signals()
                 await signal.wait()

@@ -7,6 +7,7 @@ of former members and compacts history. So does, for history, a follower whose s
 
 import logging
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -19,6 +20,7 @@ from aspenfs.limits import SYNC_INTERVAL_MS
 from aspenfs.runtime.store.compaction import Compaction
 from aspenfs.runtime.store.disk_space import DiskSpace
 from aspenfs.runtime.store.health import Health
+from aspenfs.runtime.store.outage_watch import OutageWatch, Sight
 from aspenfs.runtime.store.pipeline import Pipeline
 from aspenfs.runtime.store.writer import CommandWriter
 
@@ -30,17 +32,20 @@ _TOLERATED_ALONE: Final = (errors.NoSpace, errors.Compacted, errors.Corrupt, err
 
 class Chores:
     def __init__(self, engine: Engine, pipeline: Pipeline, writer: CommandWriter, health: Health,
-                 space: DiskSpace, ahead: Ahead) -> None:  # fmt: skip
+                 space: DiskSpace, ahead: Ahead, directory: Path) -> None:  # fmt: skip
         self._engine, self._pipeline, self._writer, self._ahead = engine, pipeline, writer, ahead
         self._consensus, self._health, self._space = pipeline.consensus, health, space
         self._compaction = Compaction(engine, writer, space, pipeline.applier.state.free_bytes)
+        self._outages = OutageWatch(engine, directory)
         self._is_writing = False
 
     async def run(self) -> None:
         """Until cancelled."""
         async with trio.open_nursery() as nursery:
+            self._look_for_outage()
             while True:
                 await trio.sleep(SYNC_INTERVAL_MS / 1000)
+                self._look_for_outage()
                 self._pipeline.advance()
                 self._space.refill_reserve()
                 has_work = self._consensus.leading or self._space.stall is not None
@@ -51,8 +56,22 @@ class Chores:
     async def expire_leases(self) -> None:
         """Ends the leases whose time is over."""
         command = self._engine.expire_command()
+        if self._consensus.replica.alone:
+            command = command or self._engine.time_command()
+        elif command is not None:
+            # A leader that has just lost its majority must not end what the outage keeps from being renewed.
+            await self._consensus.read_index()
+            self._look_for_outage()
+            command = self._engine.expire_command() if self._consensus.leading else None
         if command is not None:
             await self._writer.execute(command)
+
+    def _look_for_outage(self) -> None:
+        raft, leads = self._consensus.replica.raft, self._consensus.leading
+        sight = Sight(int(trio.current_time() * 1e9), raft.term, bool(raft.leader), leads, bool(raft.vote))
+        if self._health.is_sound:
+            with suppress(errors.Corrupt):  # a row about leases is damaged: only leases are unusable
+                self._outages.look(sight)
 
     async def _end_lives(self) -> None:
         """Ends the lives of nodes that are no members any more, and that of a node that is left alone."""

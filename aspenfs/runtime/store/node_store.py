@@ -82,7 +82,7 @@ class NodeStore:
         # Groups carry no compares, so work that was evaluated on a bad state must not reach other nodes.
         self.suspended.append(lambda: self.ahead.abandon(errors.Lost("this node's state was bad")))
         health.stopped.append(self.ahead.abandon)
-        self.chores = Chores(engine, pipeline, writer, health, space, self.ahead)
+        self.chores = Chores(engine, pipeline, writer, health, space, self.ahead, storage.directory)
         # Each returns the names of the members whose release lacks a feature level.
         self.level_checks: list[Callable[[int], Sequence[str]]] = []
         space.refill_reserve()
