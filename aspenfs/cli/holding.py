@@ -1,20 +1,22 @@
 """Waiting for a claim, and running a command for as long as it holds.
 
 Signals are blocked and taken by sigtimedwait(2), so none interrupts a step. The command stays in the caller's
-process group and keeps the terminal. This process adopts its orphans, so that all of them can be ended.
+process group and keeps the terminal. Its parent is a *warden*, a fork of this process that adopts its
+orphans, and ends them when the command ends or this process is killed. If the warden is killed, this process
+ends them.
 """
 
 import contextlib
-import ctypes
+import math
 import os
 import signal
 import subprocess
 import sys
 import threading
-from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from pathlib import Path
-from typing import Final
+import time
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NoReturn
 
 import click
 
@@ -22,12 +24,17 @@ from aspenfs import errors
 from aspenfs.cli.claims import Claim, now_s
 from aspenfs.cli.client import Record
 from aspenfs.cli.output import Failure, shown
+from aspenfs.runtime.machine import descendants
 
 EXIT_TIMEOUT, EXIT_LOST, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 124, 125, 126, 127  # as timeout(1)
 _SIGNALLED: Final = 128
 # Parts of a lease without a renewal. The command must be gone before the next holder can start.
 _START_BEFORE, _TERMINATE_AT, _KILL_AT = 0.5, 0.8, 0.95
-_TICK_S: Final = 0.05
+_LOOK_S: Final = 0.05  # between two looks at processes that are ending
+_SLEEP_S_MAX: Final = 2.0  # the timer of sigtimedwait(2) stands still while the host is suspended
+_LINGER_S: Final = 1.0  # for what a command leaves running to end by itself, such as the `tee` of its output
+_GRACE_S: Final = 2.0  # from SIGTERM to SIGKILL for those
+_STOPPING: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
 _FIRST_ANSWER_S: Final = 10.0  # even the shortest timeout waits so long to learn whether the lock is free
 _PASSED_ON: Final = (
     signal.SIGHUP,
@@ -38,7 +45,6 @@ _PASSED_ON: Final = (
     signal.SIGUSR2,
 )
 _SI_KERNEL: Final = 0x80
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 
 
 class Holding:
@@ -89,34 +95,83 @@ class Holding:
             if announces and not patience_s:
                 announces = False
                 click.echo(f"aspen: waiting for {self._title}: {cause}", err=True)
-            if (received := self._wait()) is not None:
+            left_s = math.inf if timeout_s is None else begun_s + max(timeout_s, patience_s) - now_s()
+            if (received := self._wait(left_s)) is not None:
                 sys.exit(_SIGNALLED + received.si_signo)
 
     def keep(self) -> None:
         """Returns at the first signal."""
-        while self._wait() is None:
+        while self._wait(self._safe_s()) is None:
             if (loss := self._loss()) is not None:
                 raise loss
 
     def run(self, command: Sequence[str], environment: Mapping[str, str]) -> int:
         """The command's exit code, as a shell reports it."""
-        process = self._spawn(command, environment)
+        inherited, holder = descendants.find(), os.getpid()  # a shell may have left children to this process
+        descendants.adopt()
+        if not (warden := os.fork()):
+            self._be_warden(holder, command, environment)
         while (loss := self._loss()) is None:
-            if (code := _reap().get(process.pid)) is not None:
-                process.returncode = code
-                return code if code >= 0 else _SIGNALLED - code
-            received = self._wait()
+            if (code := descendants.reap().get(warden)) is not None:
+                if code < 0:
+                    descendants.end(spared=inherited)
+                return _as_in_a_shell(code)
+            received = self._wait(self._safe_s())
             # The terminal sends Ctrl-C and Ctrl-\ to the command too.
             if received is not None and (
                 received.si_code != _SI_KERNEL or received.si_signo == signal.SIGHUP
             ):
-                with contextlib.suppress(PermissionError):
-                    os.kill(process.pid, received.si_signo)
-        self._end_descendants()
+                os.kill(warden, received.si_signo)
+        claim = self._claim
+        grace_s = (_KILL_AT - max(claim.spent, _TERMINATE_AT)) * claim.ttl_s
+        _terminate(lambda: [pid for pid in descendants.find(inherited) if pid != warden], grace_s)
+        descendants.end(spared=inherited)
         raise loss
 
-    def _wait(self) -> signal.struct_siginfo | None:
-        received = signal.sigtimedwait(self._signals, _TICK_S)
+    def _be_warden(self, holder: int, command: Sequence[str], environment: Mapping[str, str]) -> NoReturn:
+        """Never returns into the code of the holder, which would release the claim."""
+        code = EXIT_LOST
+        try:
+            descendants.adopt()
+            descendants.signal_at_death_of_parent(signal.SIGCHLD)
+            if os.getppid() == holder:
+                process = self._spawn(command, environment)
+                os.setpgid(0, 0)  # so it survives a SIGKILL to the whole job
+                code = self._supervise(holder, process.pid)
+        except Failure as failure:
+            failure.show()
+            code = failure.exit_code
+        except BaseException:
+            traceback.print_exc()
+            descendants.end()
+        finally:
+            os._exit(code)
+
+    def _supervise(self, holder: int, command: int) -> int:
+        """Passes signals on until the command has ended, then ends what it has left; its exit code."""
+        is_stopped = False
+        while (code := descendants.reap().get(command)) is None:
+            if os.getppid() != holder:
+                descendants.end()
+                return EXIT_LOST
+            if (number := signal.sigwait(self._signals)) != signal.SIGCHLD:
+                is_stopped |= number in _STOPPING
+                descendants.send([command], number)
+        if is_stopped or code < 0:
+            _terminate(descendants.find, _GRACE_S)
+        else:
+            # A daemon that the command has started on purpose has a session of its own.
+            _wait_until_gone(_in_session, _LINGER_S)
+            _terminate(_in_session, _GRACE_S)
+        return _as_in_a_shell(code)
+
+    def _safe_s(self) -> float:
+        """The time until the claim must count as lost, unless it is renewed."""
+        return (_TERMINATE_AT - self._claim.spent) * self._claim.ttl_s
+
+    def _wait(self, seconds: float) -> signal.struct_siginfo | None:
+        """Sleeps until a signal to pass on comes, a child ends, or the claim changes; `seconds` at most."""
+        received = signal.sigtimedwait(self._signals, min(max(seconds, 0), _SLEEP_S_MAX))
         # After SIGSTOP and SIGCONT beyond the timeout, Python returns an unfilled siginfo instead of None.
         if received is None or received.si_signo not in self._signals - {signal.SIGCHLD}:
             return None
@@ -130,13 +185,10 @@ class Holding:
         return Failure(f"lost {self._title}: {cause}", advice=advice, exit_code=EXIT_LOST, name="LockLost")
 
     def _spawn(self, command: Sequence[str], environment: Mapping[str, str]) -> "subprocess.Popen[bytes]":
-        prctl, parent = ctypes.CDLL(None).prctl, os.getpid()
-        prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+        parent = os.getpid()
 
         def prepare() -> None:
-            prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-            if os.getppid() != parent:
-                os._exit(EXIT_LOST)
+            descendants.die_with_parent(parent)
             signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
 
         try:
@@ -149,44 +201,34 @@ class Holding:
                 f"cannot run {shown(os.fsencode(command[0]))}: {error.strerror}", exit_code=code
             ) from None
 
-    def _end_descendants(self) -> None:
-        claim = self._claim
-        deadline_s = now_s() + (_KILL_AT - max(claim.spent, _TERMINATE_AT)) * claim.ttl_s
-        _send(_descendants(), signal.SIGTERM)
-        while now_s() < deadline_s and _descendants():
-            self._wait()
-            _reap()
-        killed: set[int] = set()
-        while left := [pid for pid in _descendants() if pid not in killed]:  # some may fork meanwhile
-            _send(left, signal.SIGKILL)
-            killed.update(left)
+
+def _as_in_a_shell(code: int) -> int:
+    return code if code >= 0 else _SIGNALLED - code
 
 
-def _reap() -> dict[int, int]:
-    """Exit codes by pid of the children that have ended, adopted ones included."""
-    codes = {}
-    with contextlib.suppress(ChildProcessError):
-        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            codes[ended[0]] = os.waitstatus_to_exitcode(ended[1])
-    return codes
-
-
-def _descendants() -> list[int]:
-    """Parents first: a shell whose child ends before it would start its next command."""
-    children = defaultdict(list)
-    for pid in filter(str.isdigit, os.listdir("/proc")):
-        with contextlib.suppress(OSError, IndexError):
-            parent = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1]
-            children[int(parent)].append(int(pid))
-    found, unvisited = [], [os.getpid()]
-    while unvisited:
-        below = children.pop(unvisited.pop(), [])
-        found += below
-        unvisited += below
+def _in_session() -> list[int]:
+    """The descendants that are in this process's session."""
+    found = []
+    for pid in descendants.find():
+        with contextlib.suppress(ProcessLookupError):
+            if os.getsid(pid) == os.getsid(0):
+                found.append(pid)
     return found
 
 
-def _send(pids: Sequence[int], number: int) -> None:
-    for pid in pids:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.kill(pid, number)
+def _wait_until_gone(find: Callable[[], list[int]], seconds: float) -> None:
+    deadline_s = now_s() + seconds
+    while find() and (left_s := deadline_s - now_s()) > 0:
+        time.sleep(min(left_s, _LOOK_S))
+
+
+def _terminate(find: Callable[[], list[int]], grace_s: float) -> None:
+    """Sends SIGTERM to the processes that `find` returns, and SIGKILL to those that outlast `grace_s`."""
+    if not (found := find()):
+        return
+    descendants.send(found, signal.SIGTERM)
+    _wait_until_gone(find, grace_s)
+    killed: set[int] = set()
+    while left := [pid for pid in find() if pid not in killed]:  # some may fork meanwhile
+        descendants.send(left, signal.SIGKILL)
+        killed.update(left)

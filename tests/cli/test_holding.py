@@ -1,8 +1,12 @@
 """`aspen lock` when its claim fails, or has to wait."""
 
 import json
+import os
+import signal
 import subprocess
 import sys
+import time
+from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock, Mock
 
@@ -12,6 +16,8 @@ from aspenfs import errors
 from aspenfs.cli import lock
 from aspenfs.cli.holding import EXIT_LOST, Holding
 from aspenfs.cli.output import Failure
+from aspenfs.runtime.machine import descendants
+from tests.runtime.controlled import DEADLINE_SECONDS
 
 
 class Scripted(Holding):
@@ -19,7 +25,7 @@ class Scripted(Holding):
 
     def __init__(self, failure: Any) -> None:
         holder = Mock(key=b"other", value=b"ann")
-        self.claim: Any = Mock(failure=None, key=b"own", spent=0, holder=holder)
+        self.claim: Any = Mock(failure=None, key=b"own", spent=0, ttl_s=15, holder=holder)
         self._failures = [failure, None, None]
         super().__init__(self.claim, "the lock a")
 
@@ -56,7 +62,7 @@ with Holding(Mock(), "the lock a") as holding:
 
 def test_a_command_does_not_start_if_the_holder_has_died_since_the_fork() -> None:
     done = subprocess.run([sys.executable, "-c", ORPHANED], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (EXIT_LOST, ""), done.stderr
+    assert (done.returncode, done.stdout) == (256 - signal.SIGKILL, ""), done.stderr
 
 
 def test_a_holder_without_a_command_prints_its_token_as_json(capsys: pytest.CaptureFixture[str]) -> None:
@@ -64,3 +70,62 @@ def test_a_holder_without_a_command_prints_its_token_as_json(capsys: pytest.Capt
     lock._hold(holding, [], None, as_json=True)
     assert json.loads(capsys.readouterr().out) == {"key": "a/7", "value": "ann", "token": 9, "lease": 7}
     holding.keep.assert_called_once()
+
+
+HOLDER = """
+import sys
+from unittest.mock import Mock
+from aspenfs.cli import holding
+
+holding._LINGER_S = holding._GRACE_S = 0.05
+with holding.Holding(Mock(failure=None, spent=0, ttl_s=600), "the lock a") as held:
+    sys.exit(held.run(["sh", "-c", sys.argv[1]], {}))
+"""
+# Each child prints its pid once it ignores SIGTERM.
+CHILD = "sh -c 'trap \"\" TERM; echo $$; exec sleep 600 >&-'"
+FAMILY = f"{CHILD} & read go; (setsid {CHILD} &); read go; echo $PPID; read go; exit 7"
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] != b"Z"
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
+@pytest.mark.parametrize(
+    ("victim", "number", "code"),
+    [
+        ("holder", signal.SIGKILL, -signal.SIGKILL),
+        ("job", signal.SIGKILL, -signal.SIGKILL),
+        ("warden", signal.SIGKILL, 128 + signal.SIGKILL),
+        ("holder", signal.SIGTERM, 128 + signal.SIGTERM),
+        ("nobody", 0, 7),
+    ],
+)
+def test_no_child_outlives_the_holder_but_a_daemon_of_a_command_that_ends_by_itself(
+    victim: str, number: int, code: int
+) -> None:
+    pipes: Any = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    command = [sys.executable, "-c", HOLDER, FAMILY]
+    with subprocess.Popen(command, bufsize=0, start_new_session=True, **pipes) as holder:
+        assert holder.stdin
+        assert holder.stdout
+        pids = [int(holder.stdout.readline())]
+        for _ in range(2):
+            holder.stdin.write(b"\n")
+            pids.append(int(holder.stdout.readline()))
+        child, daemon, warden = pids
+        try:
+            if number:
+                os.kill({"holder": holder.pid, "job": -holder.pid, "warden": warden}[victim], number)
+            else:
+                holder.stdin.write(b"\n")
+            assert holder.wait(DEADLINE_SECONDS) == code
+            deadline = time.monotonic() + DEADLINE_SECONDS
+            while is_running(child) or (number and is_running(daemon)):
+                assert time.monotonic() < deadline
+                time.sleep(0.01)
+            assert number or is_running(daemon)
+        finally:
+            descendants.send(filter(is_running, (child, daemon)), signal.SIGKILL)

@@ -29,9 +29,14 @@ def adopt() -> None:
     _prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
+def signal_at_death_of_parent(number: int) -> None:
+    """This process gets the signal when the thread that started it ends, unless it has ended already."""
+    _prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
+
+
 def die_with_parent(parent: int) -> None:
     """For a child before its exec: it gets SIGKILL when the thread that started it ends."""
-    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    signal_at_death_of_parent(signal.SIGKILL)
     if os.getppid() != parent:
         os.kill(os.getpid(), signal.SIGKILL)
 
