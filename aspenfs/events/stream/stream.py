@@ -22,6 +22,7 @@ from aspenfs.kv import journal
 from aspenfs.kv.journal import HEAD, Entry
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Compare, Operation, absent, delete, exists, get, prefix_end, put
+from aspenfs.lru import Lru
 from aspenfs.seams import Clock
 
 FOLLOWERS: Final = b"j/f"
@@ -60,8 +61,7 @@ class Stream:
         self._decoders, self._yield_to_loop = decoders, yield_to_loop
         self._renewed_ns: int | None = None
         self._read_ns = clock.monotonic_ns()
-        self._decoded: dict[int, list[Event]] = {}  # by revision, so that followers share the work
-        self._decoded_count = 0
+        self._decoded = Lru[int, list[Event]](_CACHED_EVENTS_MAX)  # by revision: followers share the work
 
     # --- reading ---
 
@@ -108,21 +108,19 @@ class Stream:
 
     async def _events(self, entry: Entry) -> list[Event]:
         """Those of all decoders: ordinals must not depend on a selection."""
-        if entry.revision in self._decoded:
-            return self._decoded[entry.revision]
+        if (cached := self._decoded.get(entry.revision)) is not None:
+            return cached
         found: list[Event] = []
         for decoder in self._decoders:
             if changes := [change for change in entry.changes if change.key.startswith(decoder.rows)]:
                 found += await decoder.decode(entry._replace(changes=changes))
-        if self._decoded_count > _CACHED_EVENTS_MAX:
-            self._decoded, self._decoded_count = {}, 0
-        self._decoded_count += len(found) or 1
-        events = self._decoded[entry.revision] = [
+        events = [
             replace(event, revision=entry.revision, ordinal=ordinal, time_ns=entry.time_ns,
                     source=self.source, is_last=ordinal == len(found) - 1)
             for ordinal, event in enumerate(found)
         ]  # fmt: skip
-        return events
+        # A revision with more events than the cache holds is read in many pages, so it is kept all the same.
+        return self._decoded.keep(entry.revision, events, min(len(events) or 1, _CACHED_EVENTS_MAX))
 
     async def wait(self, position: Position) -> None:
         """Returns when `read` would get beyond `position`, or would find it trimmed."""
@@ -239,6 +237,6 @@ class Stream:
         if self.guest_count:
             await self._renew()
         elif self._decoded and self.clock.monotonic_ns() - self._read_ns > _IDLE_NS:
-            self._decoded, self._decoded_count = {}, 0
+            self._decoded.clear()
             for decoder in self._decoders:
                 decoder.forget()
