@@ -9,18 +9,18 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Final
 
 from aspenfs import errors
 from aspenfs.cli.aspen import Settings
-from aspenfs.cli.client import Client, Record
+from aspenfs.cli.client import TRANSIENT, Client, Record
 from aspenfs.kv.types import prefix_end
 
 RENEWALS_PER_TTL: Final = 5
 _RETRY_S: Final = 0.2
 _RELEASE_S: Final = 5.0
 _LEASE_BYTES: Final = 6
-_TRANSIENT: Final = (errors.ClusterError, errors.Unreachable, errors.Overloaded, errors.Closed)
 
 
 def now_s() -> float:
@@ -34,27 +34,31 @@ def in_order(prefix: bytes, records: Iterable[Record]) -> list[Record]:
     return sorted(claims, key=lambda record: record.create_revision)
 
 
-def follow(client: Client, prefix: bytes) -> Iterator[list[Record]]:
-    """The claims now and after each change, for ever. Once it has answered, it waits through outages."""
-    end, has_answered = prefix_end(prefix), False
+def follow(client: Client, prefix: bytes, *, is_patient: bool = False) -> Iterator[list[Record]]:
+    """The claims now and after each change, for ever.
+
+    It waits through outages once it has answered, and with `is_patient` from the start."""
+    end = prefix_end(prefix)
     while True:
         try:
             revision = client.call("kv.range", start=prefix, end=end, limit=1).result["revision"]
             records = {record.key: record for record in client.range(prefix, end, revision=revision)}
-            has_answered = True
+            is_patient = True
             yield in_order(prefix, records.values())
-            for _, events in client.watch(prefix, end, from_revision=revision + 1):
+            # Progress would wake every holder; reading the queue again after Compacted is cheaper.
+            for _, events in client.watch(prefix, end, from_revision=revision + 1, progress=False):
                 for key, record in events:
                     if record is None:
                         records.pop(key, None)
                     else:
                         records[key] = record
                 yield in_order(prefix, records.values())
-        except (*_TRANSIENT, errors.Compacted):
-            if not has_answered:
-                raise
-            client.close()
+        except errors.Compacted:
             time.sleep(_RETRY_S)
+        except TRANSIENT as error:
+            if not is_patient:
+                raise
+            client.pause(error)
 
 
 class Claim:
@@ -76,6 +80,8 @@ class Claim:
         return (now_s() - self._renewed_s) / self.ttl_s
 
     def start(self, changed: Callable[[], None]) -> None:
+        """Enters the queue. `changed` is called, in another thread, after a change or a late renewal."""
+
         def run(work: Callable[[], None]) -> None:
             try:
                 work()
@@ -86,8 +92,9 @@ class Claim:
         def queue() -> None:
             with self._settings.client() as client:
                 self._enter(client)
-                threading.Thread(target=run, args=[self._renew], daemon=True).start()
-                for claims in follow(client, self._prefix):
+                renew = partial(self._renew, client, changed)
+                threading.Thread(target=run, args=[renew], daemon=True).start()
+                for claims in follow(client, self._prefix, is_patient=True):
                     if all(claim.key != self.key for claim in claims):
                         raise errors.LockLost("its key was deleted, or its lease has ended")
                     self.holder = claims[0]
@@ -120,17 +127,22 @@ class Claim:
                 self._is_granted = True
                 client.txn([], [{"op": "put", "key": self.key, "value": self._value, "lease": self.lease}])
                 return
-            except (errors.OutcomeUnknown, errors.NotLeader, errors.LeaseNotFound):
+            except (errors.OutcomeUnknown, errors.NotLeader, errors.LeaseNotFound, errors.Overloaded):
                 if now_s() > deadline_s:
                     raise
                 is_repeated = True
                 time.sleep(_RETRY_S)
 
-    def _renew(self) -> None:
+    def _renew(self, watching: Client, changed: Callable[[], None]) -> None:
         while True:
             time.sleep(max(_RETRY_S, (1 / RENEWALS_PER_TTL - self.spent) * self.ttl_s))
             sent_s = now_s()
-            # A new connection each time: the daemon reserves some for short requests.
-            with contextlib.suppress(*_TRANSIENT, errors.NoSpace), self._settings.client() as client:
-                client.call("lease.keepalive", lease=self.lease)
-                self._renewed_s = sent_s
+            with contextlib.suppress(*TRANSIENT):
+                try:
+                    watching.call_beside("lease.keepalive", lease=self.lease)
+                except errors.Unreachable:  # the daemon reserves some connections for short requests
+                    with self._settings.client() as client:
+                        client.call("lease.keepalive", lease=self.lease)
+                was_late, self._renewed_s = self.spent > 2 / RENEWALS_PER_TTL, sent_s
+                if was_late and self.holder is not None:
+                    changed()

@@ -10,8 +10,10 @@ again: the store applies it once and gives the first answer.
 
 import contextlib
 import itertools
+import math
 import os
 import socket
+import threading
 import time
 from collections.abc import Callable, Generator, Iterator
 from typing import Any, NamedTuple
@@ -23,6 +25,9 @@ TIMEOUT_SECONDS = 30.0
 _READS = frozenset({"status", "kv.range", "kv.watch", "lease.list", "ticket.list", "member.list", "backup",
                     "state.digest", "state.compare", "events.watch"})  # fmt: skip
 _PAUSE_SECONDS_MIN, _PAUSE_SECONDS_MAX = 0.05, 1.0
+_CROWDED_SECONDS_MAX = 10.0  # between two attempts to watch on a node that is at its bound of connections
+# Errors after which the same request may succeed.
+TRANSIENT = (errors.ClusterError, errors.Unreachable, errors.Overloaded, errors.Closed, errors.NoSpace)
 
 
 class Record(NamedTuple):
@@ -67,17 +72,27 @@ class Client:
     """One connection to the daemon, opened at the first call and opened again when it was lost.
 
     Unreachable: no daemon, or none that answers within `timeout_s`. Any other error is the daemon's.
+    A watch calls `on_lost` once for each interruption; `interruption` has the cause. `on_leader` is called
+    during a request when the node has lost its leader, or has one again; what it raises ends the request.
     """
 
     def __init__(self, path: str, *, timeout_s: float = TIMEOUT_SECONDS,
-                 on_lost: Callable[[], None] = lambda: None) -> None:
-        self.path, self.timeout_s, self._on_lost = path, timeout_s, on_lost
+                 on_lost: Callable[[], None] = lambda: None,
+                 on_leader: Callable[[bool], None] | None = None) -> None:
+        self.path, self.timeout_s, self._on_lost, self._on_leader = path, timeout_s, on_lost, on_leader
         self.repeated = False  # whether a request had to be sent again
         self._id = os.urandom(protocol.CLIENT_ID_BYTES)
         self._numbers, self._sequences = itertools.count(1), itertools.count(1)
         self._socket: socket.socket | None = None
         self._changes = False  # whether a request that changes something was sent
         self.greeting: protocol.Message = {}
+        self.interruption = ""
+        self._failure_count = 0  # of attempts to watch, since the last one that lasted
+        self._watching_since = math.inf
+        # These two are shared with the thread that calls `call_beside`, under the lock.
+        self._lock = threading.Lock()
+        self._watching: socket.socket | None = None
+        self._beside: dict[int, Callable[[protocol.Message | None], None]] = {}
 
     def __enter__(self) -> "Client":
         return self
@@ -116,6 +131,23 @@ class Client:
             return stop.value
         except _Lost:
             raise errors.Unreachable("the daemon went away before it answered: ask again") from None
+
+    def call_beside(self, method: str, **params: Any) -> Any:
+        """The result of a request that a second thread sends on the connection of a running watch.
+
+        Sent once. Unreachable: no watch is running, or it has ended before the answer came."""
+        from queue import Empty, SimpleQueue  # here: `aspen kv get` starts without it
+
+        answers, number = SimpleQueue[protocol.Message | None](), next(self._numbers)
+        with contextlib.suppress(_Lost, Empty):
+            with self._lock:
+                if self._watching is None:
+                    raise _Lost
+                self._beside[number] = answers.put
+                self._send(self._watching, {"id": number, "method": method, "params": params})
+            if (message := answers.get(timeout=self.timeout_s)) is not None:
+                return _result(message)
+        raise errors.Unreachable("no watch is connected to the daemon")
 
     def write(self, method: str, **params: Any) -> Answer:
         """As `call`, for what changes keys: however often it is sent, it is applied once."""
@@ -159,15 +191,17 @@ class Client:
                 if limit and not left:
                     return {"revision": revision, "more": True, "snapshot": True}
 
-    def watch(self, start: bytes, end: bytes, *, from_revision: int = 0) -> Iterator[tuple[int, list[Event]]]:
+    def watch(self, start: bytes, end: bytes, *, from_revision: int = 0,
+              progress: bool = True) -> Iterator[tuple[int, list[Event]]]:
         """(revision, its events), for ever; the first has none and tells where the watch begins.
 
-        Survives restarts of the daemon and never skips a revision: Compacted if it would have to.
+        Once begun, it outlasts restarts and outages, and never skips a revision: Compacted if it would have
+        to. Without `progress` that happens to a quiet watch too, but the daemon sends it nothing meanwhile.
         """
         following, begun = from_revision, False
         while True:
             events: list[Event] = []
-            params = {"start": start, "end": end, "from_revision": following}
+            params = {"start": start, "end": end, "from_revision": following, "progress": progress}
             try:
                 for item in self._exchange("kv.watch", params, patient=True):
                     events += [Event(fields[0], record(fields) if len(fields) > 1 else None)
@@ -181,9 +215,10 @@ class Client:
                         events = []
             except errors.Lagged:
                 continue  # read again from the history
-            except (_Lost, errors.Closed):
-                self._on_lost()
-                self._reconnect(None)
+            except (_Lost, *TRANSIENT) as error:
+                if not (begun or self._failure_count or isinstance(error, _Lost | errors.Closed)):
+                    raise
+                self.pause(error)
 
     def events(self, prefix: str, types: list[str], position: tuple[int, int] | None) -> Iterator[Any]:
         """The items of `events.watch`, for ever. Once begun, it outlasts restarts and a lost majority."""
@@ -193,19 +228,31 @@ class Client:
                 for item in self._exchange("events.watch", params, patient=True):
                     params["position"], begun = item["position"], True
                     yield item
-            except (_Lost, errors.Closed, errors.ClusterError) as error:
-                if isinstance(error, errors.ClusterError):
-                    if not begun:
-                        raise
-                    time.sleep(_PAUSE_SECONDS_MAX)
-                self._on_lost()
-                self._reconnect(None)
+            except (_Lost, *TRANSIENT) as error:
+                if not (begun or self._failure_count or isinstance(error, _Lost | errors.Closed)):
+                    raise
+                self.pause(error)
+
+    def pause(self, error: Exception) -> None:
+        """Waits, without a connection, before the next attempt to watch: longer after each failed one."""
+        self.close()
+        if time.monotonic() - self._watching_since > _PAUSE_SECONDS_MAX:
+            self._failure_count = 0
+        self._watching_since = math.inf
+        if not self._failure_count:
+            is_gone = isinstance(error, _Lost | errors.Closed | errors.Unreachable)
+            self.interruption = "the daemon went away" if is_gone else f"the node is unavailable: {error}"
+            self._on_lost()
+        longest = _CROWDED_SECONDS_MAX if isinstance(error, errors.Overloaded) else _PAUSE_SECONDS_MAX
+        pause = min(_PAUSE_SECONDS_MIN * 2 ** min(self._failure_count, 16), longest)
+        self._failure_count += 1
+        time.sleep(pause * (1 - os.urandom(1)[0] / 1024))  # clients that failed together come back apart
 
     # --- connection ---
 
     def _exchange(self, method: str, params: dict[str, Any], *,
                   patient: bool = False) -> Generator[Any, None, Any]:
-        """Yields the items of one request, returns its result. `patient` waits without a time limit."""
+        """Yields the items of one request, returns its result. `patient`: a watch, without a time limit."""
         number = next(self._numbers)
         complete = False
         try:
@@ -215,20 +262,34 @@ class Client:
             self._send(connection, {"id": number, "method": method, "params": params})
             if patient:
                 connection.settimeout(None)
-            while True:
-                message = self._receive(connection)
-                if message.get("id") != number:
-                    raise errors.ProtocolError("the daemon answered what was not asked")
-                if "item" in message:
-                    yield message["item"]
-                    continue
-                complete = True
-                if "error" in message:
-                    raise protocol.decode_error(message["error"])
-                return message.get("result")
+            while "item" in (message := self._answer(connection, number)):
+                if patient and self._watching is None:
+                    self._watching, self._watching_since = connection, time.monotonic()
+                yield message["item"]
+            complete = True
+            return _result(message)
         finally:
-            if not complete:  # what is left of the answer must not be taken for the next one
+            with self._lock:
+                self._watching, waiting, self._beside = None, self._beside, {}
+            for answer in waiting.values():
+                answer(None)
+            if waiting or not complete:  # what is left of an answer must not be taken for the next one
                 self.close()
+
+    def _answer(self, connection: socket.socket, number: int) -> protocol.Message:
+        """The next message about that request. Passes on the others that come before it."""
+        while (message := self._receive(connection)).get("id") != number:
+            with self._lock:
+                answer = self._beside.pop(message.get("id", -1), None)
+            if answer is not None:
+                answer(message)
+            elif "notice" in message and self._on_leader is not None:
+                self._on_leader(message["notice"]["has_leader"])
+            elif "error" in message and "id" not in message:  # the daemon ends the connection, and says why
+                raise protocol.decode_error(message["error"])
+            else:
+                raise errors.ProtocolError("the daemon answered what was not asked")
+        return message
 
     def _connected(self) -> socket.socket:
         if self._socket is None:
@@ -251,7 +312,8 @@ class Client:
             except OSError as error:
                 raise errors.Unreachable(f"{self.path}: {error.strerror or error}") from None
             with contextlib.suppress(_Lost):  # a daemon that refuses says so and closes, without reading
-                self._send(connection, protocol.hello(self._id))
+                features = [protocol.PARTS, *([protocol.NOTICES] if self._on_leader else [])]
+                self._send(connection, protocol.hello(self._id, features))
             self.greeting = self._receive(connection)
             if "error" in self.greeting:
                 raise protocol.decode_error(self.greeting["error"])
@@ -262,8 +324,8 @@ class Client:
             raise
         return connection
 
-    def _reconnect(self, deadline: float | None) -> None:
-        """Tries until `deadline` (None: for ever), with pauses that grow; Unreachable when it has passed."""
+    def _reconnect(self, deadline: float) -> None:
+        """Tries until `deadline`, with pauses that grow; Unreachable when it has passed."""
         self.close()
         self.repeated = True
         pause = _PAUSE_SECONDS_MIN
@@ -271,8 +333,8 @@ class Client:
             try:
                 self._socket = self._connect()
                 return
-            except (errors.Unreachable, _Lost):
-                if deadline is not None and time.monotonic() + pause > deadline:
+            except (errors.Unreachable, errors.Overloaded, _Lost):
+                if time.monotonic() + pause > deadline:
                     raise errors.Unreachable("the daemon went away before it answered; what was asked for "
                                              "may or may not have been done") from None
             time.sleep(pause)
@@ -292,13 +354,31 @@ class Client:
             raise _Lost from error
 
     def _receive(self, connection: socket.socket) -> protocol.Message:
+        """The next message, whole if it comes in parts."""
         try:
-            size = protocol.payload_size(_exactly(connection, protocol.HEADER_BYTES))
-            return protocol.decode(_exactly(connection, size))
+            message = _frame(connection)
+            if "part" not in message:
+                return message
+            payload = bytearray(message["part"])
+            while not message["last"]:
+                message = _frame(connection)
+                payload += message["part"]
+            return protocol.decode(payload, len(payload))
         except TimeoutError:
             raise self._silent() from None
         except OSError as error:
             raise _Lost from error
+
+
+def _result(message: protocol.Message) -> Any:
+    if "error" in message:
+        raise protocol.decode_error(message["error"])
+    return message.get("result")
+
+
+def _frame(connection: socket.socket) -> protocol.Message:
+    size = protocol.payload_size(_exactly(connection, protocol.HEADER_BYTES))
+    return protocol.decode(_exactly(connection, size), size)
 
 
 def _exactly(connection: socket.socket, size: int) -> bytes:

@@ -32,10 +32,24 @@ from aspenfs.cli.output import (
 from aspenfs.cli.reporter import Reporter
 from aspenfs.kv.types import prefix_end
 from aspenfs.limits import CONTROL_DELETE_KEYS, TXN_OPS_MAX, VALUE_BYTES_MAX
+from aspenfs.runtime.control.protocol import NUMBER_MAX
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 _FLUSH_KEYS = 512
+
+
+class _Number(click.IntRange):
+    """A revision, lease or count. The help leaves out its upper bound, which nobody reaches on purpose."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        number = super().convert(value, param, ctx)
+        if number > NUMBER_MAX:
+            self.fail(f"it is too large: the most is {NUMBER_MAX}", param, ctx)
+        return number
+
+
+NATURAL, POSITIVE = _Number(min=0), _Number(min=1)
 
 _HERE = "aspenfs.cli.kv"
 COMMANDS = {
@@ -137,7 +151,7 @@ Examples:
   aspen kv get app/db/host --json | jq .version
 """)
 @click.argument("key", type=Key())
-@click.option("--revision", type=click.IntRange(min=0), default=0, help="As it was at this revision.")
+@click.option("--revision", type=NATURAL, default=0, help="As it was at this revision.")
 @click.option("--output", "-o", metavar="FILE", default="-", help="Write the value to FILE; - is stdout.")
 @json_option
 @base64_option
@@ -178,7 +192,7 @@ Examples:
 @click.argument("key", type=Key())
 @click.argument("value", required=False)
 @click.option("--file", metavar="FILE", help="Read the value from FILE.")
-@click.option("--lease", type=click.IntRange(min=0), default=0, help="The key goes when this lease ends.")
+@click.option("--lease", type=NATURAL, default=0, help="The key goes when this lease ends.")
 @json_option
 @base64_option
 @click.pass_obj
@@ -272,9 +286,9 @@ Examples:
 @click.argument("key", type=Key())
 @click.argument("values", nargs=-1, required=True, metavar="[OLD] NEW")
 @click.option("--absent", is_flag=True, help="Instead of OLD: only if KEY is not there.")
-@click.option("--revision", type=click.IntRange(min=0), default=0,
+@click.option("--revision", type=NATURAL, default=0,
               help="Instead of OLD: only if KEY was last changed at this revision (mod_revision).")
-@click.option("--lease", type=click.IntRange(min=0), default=0, help="The key goes when this lease ends.")
+@click.option("--lease", type=NATURAL, default=0, help="The key goes when this lease ends.")
 @json_option
 @base64_option
 @click.pass_obj
@@ -326,8 +340,8 @@ Examples:
   aspen kv ls --null app/ | xargs -0 -n 100 aspen kv delete
 """)
 @click.argument("prefix", required=False, default="", type=Key())
-@click.option("--limit", type=click.IntRange(min=0), default=0, help="Stop after this many keys.")
-@click.option("--revision", type=click.IntRange(min=0), default=0, help="As it was at this revision.")
+@click.option("--limit", type=NATURAL, default=0, help="Stop after this many keys.")
+@click.option("--revision", type=NATURAL, default=0, help="As it was at this revision.")
 @click.option("--keys-only", is_flag=True, help="With --json: without values, which is faster.")
 @click.option("--long", "-l", "long_", is_flag=True, help="With revision, version, lease, size and time.")
 @click.option("--null", "-0", is_flag=True, help="End each key with NUL, for xargs -0.")
@@ -364,7 +378,7 @@ Examples:
   aspen kv compact             all history
   aspen kv compact 1207        what is older than revision 1207
 """)
-@click.argument("revision", type=click.IntRange(1, 2**63 - 1), required=False)
+@click.argument("revision", type=POSITIVE, required=False)
 @json_option
 @click.pass_obj
 def compact(settings: Settings, revision: int | None, as_json: bool) -> None:

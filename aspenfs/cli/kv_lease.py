@@ -7,12 +7,15 @@ import time
 import click
 
 from aspenfs.cli.aspen import Settings
-from aspenfs.cli.client import Client
-from aspenfs.cli.kv import json_option
+from aspenfs.cli.client import TRANSIENT, Client
+from aspenfs.cli.kv import POSITIVE, json_option
 from aspenfs.cli.output import failures, flush, print_bytes, print_json
-from aspenfs.errors import AlreadyExists, LeaseNotFound
+from aspenfs.errors import AlreadyExists, LeaseNotFound, Unreachable
+from aspenfs.limits import LEASE_TTL_MS_MAX
+from aspenfs.runtime.control.protocol import NUMBER_MAX
 
 _UNITS_MS = {"ms": 1, "": 1_000, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+_RETRY_S = 0.25
 _ID_BITS = 48  # short enough to read aloud; a clash is noticed and another id is drawn
 
 
@@ -21,11 +24,17 @@ class Ttl(click.ParamType[int]):
 
     name = "ttl"
 
+    def __init__(self, ms_max: int = NUMBER_MAX) -> None:
+        self._ms_max = ms_max
+
     def convert(self, value: str | int, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        match = re.fullmatch(r"(\d+)(ms|s|m|h|d|)", str(value))
-        if match is None or not int(match[1]):
+        match = re.fullmatch(r"0*([1-9][0-9]*)(ms|s|m|h|d|)", str(value).strip())
+        if match is None:
             self.fail(f"{value!r} is not a time like 30s, 500ms, 5m, 1h or 7d", param, ctx)
-        return int(match[1]) * _UNITS_MS[match[2]]
+        time_ms = int(match[1][:20]) * _UNITS_MS[match[2]]  # 20 digits are too many in any unit
+        if time_ms > self._ms_max:
+            self.fail(f"it is too long: the most is {self._ms_max // _UNITS_MS['d']}d", param, ctx)
+        return time_ms
 
 
 @click.group(epilog="""\b
@@ -37,7 +46,8 @@ Try:
 def lease() -> None:
     """Keys that go away by themselves: they are deleted when their lease ends.
 
-    A lease ends when its time has passed without a keepalive, or when it is revoked.
+    A lease ends when its time has passed without a keepalive, or when it is revoked. Time in which the
+    cluster has no leader does not count.
     """
 
 
@@ -46,8 +56,8 @@ Examples:
   aspen kv lease grant 30s
   aspen kv lease grant 7d --id 4711
 """)
-@click.argument("ttl", type=Ttl())
-@click.option("--id", "lease_id", type=click.IntRange(min=1), help="Choose the id.  [default: a random one]")
+@click.argument("ttl", type=Ttl(LEASE_TTL_MS_MAX))
+@click.option("--id", "lease_id", type=POSITIVE, help="Choose the id.  [default: a random one]")
 @json_option
 @click.pass_obj
 def grant(settings: Settings, ttl: int, lease_id: int | None, as_json: bool) -> None:
@@ -77,7 +87,7 @@ def _grant(client: Client, ttl_ms: int, lease_id: int | None) -> int:
 
 
 @lease.command()
-@click.argument("lease_id", metavar="ID", type=click.IntRange(min=1))
+@click.argument("lease_id", metavar="ID", type=POSITIVE)
 @json_option
 @click.pass_obj
 def revoke(settings: Settings, lease_id: int, as_json: bool) -> None:
@@ -98,15 +108,18 @@ Examples:
   aspen kv lease keepalive 4711             until interrupted
   aspen kv lease keepalive --once 4711
 """)
-@click.argument("lease_id", metavar="ID", type=click.IntRange(min=1))
+@click.argument("lease_id", metavar="ID", type=POSITIVE)
 @click.option("--once", is_flag=True, help="Restart the lease's time once and end.")
 @json_option
 @click.pass_obj
 def keepalive(settings: Settings, lease_id: int, once: bool, as_json: bool) -> None:
-    """Keep the lease ID alive: its time starts anew, three times per TTL, until interrupted."""
+    """Keep the lease ID alive: its time starts anew, three times per TTL, until interrupted.
+
+    Without --once it waits through outages and restarts of the daemon. Exit code 1: the lease has ended.
+    """
     with failures(), settings.client() as client:
         while True:
-            ttl_ms = client.call("lease.keepalive", lease=lease_id).result["ttl_ms"]
+            ttl_ms = _renew(client, lease_id, is_patient=not once)
             if as_json:
                 print_json({"lease": lease_id, "ttl_ms": ttl_ms})
             else:
@@ -115,6 +128,24 @@ def keepalive(settings: Settings, lease_id: int, once: bool, as_json: bool) -> N
             if once:
                 return
             time.sleep(ttl_ms / 3000)
+
+
+def _renew(client: Client, lease_id: int, *, is_patient: bool) -> int:
+    """Returns the lease's TTL in ms. Only a daemon that has never answered is not waited for."""
+    is_reported = False
+    while True:
+        try:
+            ttl_ms: int = client.call("lease.keepalive", lease=lease_id).result["ttl_ms"]
+            return ttl_ms
+        except TRANSIENT as error:
+            if not is_patient or (isinstance(error, Unreachable) and not client.greeting):
+                raise
+            if not is_reported:
+                cause = "the daemon does not answer" if isinstance(error, Unreachable) else error
+                click.echo(f"aspen: lease {lease_id} is not renewed: {cause}; trying again", err=True)
+            is_reported = True
+            client.close()
+            time.sleep(_RETRY_S)
 
 
 @lease.command("list")

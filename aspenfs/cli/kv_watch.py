@@ -8,8 +8,9 @@ import click
 from aspenfs.cli.aspen import Settings
 from aspenfs.cli.client import Event
 from aspenfs.cli.completion import Key
-from aspenfs.cli.kv import base64_option, json_option, key_bytes, record_json
+from aspenfs.cli.kv import NATURAL, base64_option, json_option, key_bytes, record_json
 from aspenfs.cli.output import Failure, failures, flush, json_bytes, print_bytes, print_json, shown
+from aspenfs.cli.watch_client import require_leader_option, watching_client
 from aspenfs.errors import Compacted
 from aspenfs.kv.types import prefix_end
 
@@ -31,28 +32,25 @@ start {"type": "watching", "after_revision"}: from there on nothing is missed.
 """)
 @click.argument("prefix", required=False, default="", type=Key())
 @click.option("--exact", is_flag=True, help="PREFIX is one key, not the beginning of keys.")
-@click.option("--from-revision", type=click.IntRange(min=0), default=0,
+@click.option("--from-revision", type=NATURAL, metavar="REV", default=0,
               help="Begin with what changed at this revision.")
+@require_leader_option
 @json_option
 @base64_option
 @click.pass_obj
-def watch(settings: Settings, prefix: str, exact: bool, from_revision: int, as_json: bool,
-          key_base64: bool) -> None:
+def watch(settings: Settings, prefix: str, exact: bool, from_revision: int, require_leader: bool,
+          as_json: bool, key_base64: bool) -> None:
     """Print each change of the keys that begin with PREFIX, until interrupted.
 
-    Changes come in order, once they are committed, and none is left out: when the daemon restarts,
-    the watch waits for it and goes on where it was.
+    Changes come in order, once they are committed, and none is left out: when the daemon restarts
+    or the node is cut off from the majority, the watch waits and goes on where it was.
     """
     start = key_bytes(prefix, key_base64)
     if exact and not start:
         raise click.UsageError("--exact needs a key.")
     end = start + b"\0" if exact else prefix_end(start)
-
-    def lost() -> None:
-        click.echo("aspen: the daemon went away; waiting for it (Ctrl-C ends)", err=True)
-
     seen = from_revision - 1
-    with failures(), settings.client(on_lost=lost) as client:
+    with failures(), watching_client(settings, require_leader) as client:
         try:
             for revision, events in client.watch(start, end, from_revision=from_revision):
                 if as_json:
@@ -66,7 +64,7 @@ def watch(settings: Settings, prefix: str, exact: bool, from_revision: int, as_j
         except Compacted as error:
             raise Failure(f"what changed after revision {max(seen, 0)} is compacted; "
                           f"the oldest revision left is {error.oldest}",
-                          advice="list the keys (`aspen kv ls`) and watch anew: changes were missed",
+                          advice="list the keys (`aspen kv ls`) and watch anew: changes may have been missed",
                           name="Compacted") from None
 
 

@@ -14,7 +14,8 @@ from aspenfs.cli.holding import Holding
 from aspenfs.cli.kv import json_option
 from aspenfs.cli.kv_lease import Ttl
 from aspenfs.cli.output import Failure, failures, flush, json_bytes, print_bytes, print_json, shown
-from aspenfs.limits import NAME_BYTES_MAX
+from aspenfs.cli.watch_client import require_leader_option, watching_client
+from aspenfs.limits import LEASE_TTL_MS_MAX, NAME_BYTES_MAX
 
 LOCKS, ELECTIONS = b"locks/", b"elections/"
 _TTL_MS_MIN: Final = 2_000  # a shorter lease would not outlast a change of leader
@@ -23,6 +24,9 @@ _HOLDING_HELP: Final = """\b
 COMMAND's environment:
   ASPEN_LOCK_TOKEN  the fencing token: greater for each later holder
   ASPEN_LOCK_KEY    the holder's key; the token is its create revision
+
+Processes that COMMAND leaves running are ended before the release. Only a daemon with a session of its own
+(setsid) stays, and only if COMMAND exits by itself.
 
 \b
 Exit codes: that of COMMAND (128 + N if signal N ended it), or
@@ -56,7 +60,7 @@ _command_argument = click.argument("command", nargs=-1, metavar="[-- COMMAND...]
 _ttl_option = click.option(
     "--ttl",
     "ttl_ms",
-    type=Ttl(),
+    type=Ttl(LEASE_TTL_MS_MAX),
     default="15s",
     show_default=True,
     callback=_ttl,
@@ -163,14 +167,15 @@ def leader(settings: Settings, name: bytes, as_json: bool) -> None:
 
 @election.command()
 @_name_argument
+@require_leader_option
 @json_option
 @click.pass_obj
-def observe(settings: Settings, name: bytes, as_json: bool) -> None:
+def observe(settings: Settings, name: bytes, require_leader: bool, as_json: bool) -> None:
     """Print the value of each leader of NAME, until interrupted.
 
     An empty line (null with --json) means that there is no leader.
     """
-    with failures(), settings.client() as client:
+    with failures(), watching_client(settings, require_leader) as client:
         printed = None
         for claims in follow(client, ELECTIONS + name + b"/"):
             if claims[:1] != printed:

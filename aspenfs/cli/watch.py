@@ -8,6 +8,7 @@ import click
 
 from aspenfs.cli.aspen import Settings
 from aspenfs.cli.output import Failure, failures, flush, print_bytes, print_json, shown, to_json
+from aspenfs.cli.watch_client import require_leader_option, watching_client
 from aspenfs.errors import Compacted
 from aspenfs.events.stream.envelope import Event, Position, from_envelope, subject_of
 
@@ -34,10 +35,11 @@ Lines:  ID TYPE SUBJECT FIELD=VALUE...      ID is REVISION.ORDINAL
 @click.option("--from-revision", metavar="REV", type=click.IntRange(0, 2**63 - 1), help="Begin with it.")
 @click.option("--after", metavar="ID", help="Begin after the event with this id.")
 @click.option("--count", metavar="N", type=click.IntRange(min=1), help="End after this many events.")
+@require_leader_option
 @click.option("--json", "as_json", is_flag=True, help="One CloudEvent on each line.")
 @click.pass_obj
 def watch(settings: Settings, prefix: str, types: tuple[str, ...], from_revision: int | None,
-          after: str | None, count: int | None, as_json: bool) -> None:  # fmt: skip
+          after: str | None, count: int | None, require_leader: bool, as_json: bool) -> None:  # fmt: skip
     """Print the events of all hosts whose subject begins with PREFIX, a path below the mount.
 
     Events come in order once they are committed. None is left out or repeated, even if the daemon restarts.
@@ -47,11 +49,8 @@ def watch(settings: Settings, prefix: str, types: tuple[str, ...], from_revision
     if not any(area.startswith(prefix) or prefix.startswith(area) for area in _AREAS):
         raise click.UsageError(f"PREFIX is a path below the mount: begin it with one of {', '.join(_AREAS)}")
 
-    def lost() -> None:
-        click.echo("aspen: the daemon or its cluster is unavailable; waiting (Ctrl-C ends)", err=True)
-
     printed = 0
-    with failures(), settings.client(on_lost=lost) as client:
+    with failures(), watching_client(settings, require_leader) as client:
         try:
             for place, item in enumerate(client.events(prefix, list(map(_text, types)), start)):
                 if not place and not as_json:

@@ -102,6 +102,7 @@ class Node:
 
     def __init__(self, options: MountOptions, directory: StateDirectory) -> None:
         self.options, self.directory = options, directory
+        self._control: ControlServer | None = None
         descriptors.raise_limit()
         self.clock = clock = SystemClock()
         disk = RealDisk(directory.path)
@@ -301,7 +302,8 @@ class Node:
             self.filesystem,
             self.notifier,
             self._cluster_facts(),
-            {**self.trees.figures(), **self.objects.figures(), **self.front.figures()},
+            {**self.trees.figures(), **self.objects.figures(), **self.front.figures(),
+             **(self._control.figures() if self._control else {})},
             [*self.trees.warnings(), *self.objects.warnings(), *self.front.warnings()],
         )
         losses = self.losses.rows(with_paths=with_paths)
@@ -379,11 +381,12 @@ class Node:
                             "state.digest": self._digest, "state.compare": self._compare,
                             "chunks.check": patient(objects_check.handle),
                             **cluster.handlers, **self.chunks.handlers}  # fmt: skip
-                control = ControlServer(
+                self._control = control = ControlServer(
                     partial(self.status, with_paths=True),
                     {method: ControlCommand(handler) for method, handler in handlers.items()},
                     *self.trees.control(),
                     release=installed.release(),
+                    has_leader=lambda: bool(self.store.consensus.replica.raft.leader),
                 )
                 await nursery.start(partial(control.serve, str(self.directory.control_socket)))
                 is_new = await self._formatted()

@@ -32,8 +32,10 @@ class Daemon:
         extra: Mapping[str, Handler] | None = None,
         store: type[MemoryStore] = MemoryStore,
         release: str = "",
+        has_leader: Callable[[], bool] = lambda: True,
     ) -> None:
         self.path, self._status, self._extra, self._release = path, status, extra, release
+        self._has_leader = has_leader
         self.store = store(SystemClock(), SystemEntropy(), trio.Event)
         self._thread: threading.Thread | None = None
 
@@ -67,6 +69,7 @@ class Daemon:
                 kv_commands(self.store, SystemClock()),
                 {method: Command(handler) for method, handler in (self._extra or {}).items()},
                 release=self._release,
+                has_leader=self._has_leader,
             )
             async with trio.open_nursery() as nursery:
                 await nursery.start(self.server.serve, str(self.path))

@@ -180,6 +180,7 @@ class Followers:
         """Whether the page was full."""
         await self._outbox.wait_room()
         await self._feeds.wait_turn()
+        await self._outbox.wait_to_produce()
         self._withdraw(group)
         page = await self._feeds.page(group, start, self._waiting)
         if page.items:

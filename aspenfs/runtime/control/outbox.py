@@ -1,68 +1,124 @@
 """The sending half of a control connection. It buffers the rest of one write, and later senders wait.
 
-A task of its own sends that rest, so a request that is cancelled never leaves half a frame behind.
+A task of its own sends that rest, so a request that is cancelled never leaves half a frame behind. The rest
+and the messages of waiting senders count against the node's budget (`budget.py`).
 """
 
 import os
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import trio
 
 from aspenfs.runtime.control import protocol
+from aspenfs.runtime.control.budget import Budget
 
 
 class Outbox:
-    """`was_slow`: a sender has had to wait for the client."""
+    """`was_slow`: a sender has had to wait for the client. `in_parts`: the client has the feature PARTS."""
 
-    def __init__(self, stream: trio.SocketStream) -> None:
-        self._stream = stream
-        self._rest = b""
+    def __init__(self, stream: trio.SocketStream, budget: Budget | None = None, *,
+                 in_parts: bool = False) -> None:  # fmt: skip
+        self._stream, self._budget = stream, budget or Budget()
+        self._encode = protocol.encode_in_parts if in_parts else protocol.encode
+        self._frames, self._done = b"", 0  # of the last write, if the socket took only so many bytes of it
         self._filled, self._drained = trio.Event(), trio.Event()
-        self._queue = trio.StrictFIFOLock()
+        self._queue, self._producers = trio.StrictFIFOLock(), trio.StrictFIFOLock()
+        self._scope = trio.CancelScope()
+        self._progress_at = 0.0
+        self.unread_bytes = self.sent_bytes = 0
         self.was_slow = False
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._rest) or self._queue.locked()
+        return bool(self._frames) or self._queue.locked()
 
     @property
     def waiting_count(self) -> int:
         """The senders that are queued behind the next one."""
         return self._queue.statistics().tasks_waiting if self._queue.locked() else 0
 
+    @property
+    def stalled_s(self) -> float:
+        is_waiting = self._frames and not self._scope.cancel_called
+        return trio.current_time() - self._progress_at if is_waiting else 0
+
+    def abort(self) -> None:
+        self._scope.cancel()
+
     async def send(self, message: Mapping[str, Any]) -> None:
-        """Encodes only after waiting: frames can be large, and requests many."""
-        await self.wait_room()
-        self.write(protocol.encode(message))
+        """Keeps no frame while it waits: the caller holds the message anyway, and frames can be large."""
+        if self.is_busy:
+            with self.holding(len(protocol.pack(message))):
+                await self.wait_room()
+        self.write(self._encode(message))
+
+    @contextmanager
+    def holding(self, size: int) -> Generator[None, None, None]:
+        """Counts memory that an answer occupies until the block has sent it."""
+        self._count(size)
+        try:
+            yield
+        finally:
+            self._count(-size)
+
+    def _count(self, size: int) -> None:
+        self.unread_bytes += size
+        self._budget.add(self, size)
 
     async def wait_room(self) -> None:
         """Entitles the caller to one `write` before its next await."""
         if self.is_busy:
             self.was_slow = True
             async with self._queue:
-                if self._rest:
+                if self._frames:
                     await self._drained.wait()
 
+    async def wait_to_produce(self) -> None:
+        """Waits until the client has read its answers and the node's budget has room.
+
+        The caller must not be `holding` anything: the budget might wait for those very bytes."""
+        if self.is_busy or self._budget.is_spent or self._producers.locked():
+            async with self._producers:
+                await self.wait_room()
+                await self._budget.wait()
+
     def write(self, frames: bytes) -> None:
-        assert not self._rest
+        assert not self._frames
         try:
             sent = os.write(self._stream.socket.fileno(), frames)
         except BlockingIOError:
             sent = 0
         except OSError:
             return  # the client has gone: the connection ends once its requests are read
+        self.sent_bytes += sent
         if sent < len(frames):
-            self._rest, self._drained = frames[sent:], trio.Event()
+            self._frames, self._done, self._drained = frames, sent, trio.Event()
+            self._progress_at = trio.current_time()
+            self._count(len(frames))
             self._filled.set()
 
     async def run(self) -> None:
-        """Returns when the client has gone."""
-        while True:
-            await self._filled.wait()
-            try:
-                await self._stream.send_all(self._rest)
-            except trio.BrokenResourceError:
-                return
-            self._rest, self._filled = b"", trio.Event()
-            self._drained.set()
+        """Returns when the client has gone, or after `abort`."""
+        with self._scope:
+            while True:
+                await self._filled.wait()
+                try:
+                    await self._send_rest()
+                except OSError:
+                    return
+                self._count(-len(self._frames))
+                self._frames, self._filled = b"", trio.Event()
+                self._drained.set()
+
+    async def _send_rest(self) -> None:
+        while self._done < len(self._frames):
+            sent = await self._stream.socket.send(memoryview(self._frames)[self._done :])
+            self._done += sent
+            self.sent_bytes += sent
+            self._progress_at = trio.current_time()
+
+    def close(self) -> None:
+        """Returns the rest of the last write to the budget. Every sender must have ended."""
+        self._count(-self.unread_bytes)

@@ -7,12 +7,15 @@ is the same in prose.
 A frame is a big-endian u32 length and that many bytes of msgpack: always one map with text keys.
 
     client                                   daemon
-    {hello, versions, client}        ->
+    {hello, versions, client,        ->
+     features}
                                      <-      {hello, version, release, pid}  or  {error}, end
     {id, method, params}             ->
                                      <-      {id, item}   none, one or many
                                      <-      {id, result} or {id, error}     the last word on `id`
     {cancel: id}                     ->                                      (that request ends with an error)
+                                     <-      {part, last}   a piece of a long message, with the feature PARTS
+                                     <-      {notice}       at any time, with the feature NOTICES
 """
 
 from collections.abc import Mapping, Sequence
@@ -21,13 +24,15 @@ from typing import Any, NamedTuple
 import msgpack
 
 from aspenfs import errors
-from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_ITEMS_MAX
+from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_ITEMS_MAX, CONTROL_PAGE_BYTES
 from aspenfs.runtime.encoding import refusals
 
 GREETING = "aspen-control"
 VERSION = 1
+PARTS, NOTICES = "parts", "notices"  # features that a client may ask for in its greeting
 HEADER_BYTES = 4
 CLIENT_ID_BYTES = 16
+NUMBER_MAX = (1 << 63) - 1  # of revisions, leases and counts
 SOCKET_PATH_BYTES_MAX = 107  # sun_path of Linux is 108 bytes with its closing NUL
 _BEFORE_ID, _BEFORE_ITEM = b"\x82\xa2id", b"\xa4item"  # msgpack: a map of two, and its keys
 
@@ -46,7 +51,11 @@ def pack(value: object) -> bytes:
         packer = msgpack.Packer()
     try:
         packed: bytes = packer.pack(value)
-    except (TypeError, ValueError, OverflowError) as error:
+    except OverflowError:
+        raise errors.InvalidArgument(f"a number is too large: the most is {NUMBER_MAX}") from None
+    except UnicodeEncodeError as error:
+        raise errors.InvalidArgument(f"{error.object!r:.80} is not valid UTF-8") from None
+    except (TypeError, ValueError) as error:
         raise errors.InvalidArgument(f"a message cannot be packed: {error}") from None
     if len(packed) <= _REUSE_BYTES_MAX:
         _idle_packers.append(packer)
@@ -57,6 +66,17 @@ def encode(message: Mapping[str, Any]) -> bytes:
     """The frame of `message`. TooLarge, InvalidArgument."""
     payload = pack(message)
     return _header(len(payload)) + payload
+
+
+def encode_in_parts(message: Mapping[str, Any]) -> bytes:
+    """The frame of `message`, or, if it has more than a frame holds, frames {part, last} of a page each."""
+    payload = pack(message)
+    if len(payload) <= CONTROL_FRAME_BYTES_MAX:
+        return _header(len(payload)) + payload
+    ends = range(CONTROL_PAGE_BYTES, len(payload) + CONTROL_PAGE_BYTES, CONTROL_PAGE_BYTES)
+    return b"".join(
+        encode({"part": payload[end - CONTROL_PAGE_BYTES : end], "last": end >= len(payload)}) for end in ends
+    )
 
 
 def _header(size: int) -> bytes:
@@ -94,15 +114,15 @@ def payload_size(header: bytes | bytearray) -> int:
     return size
 
 
-def decode(payload: bytes | bytearray) -> Message:
+def decode(payload: bytes | bytearray, items_max: int = CONTROL_ITEMS_MAX) -> Message:
     """The map in `payload`; ProtocolError for anything else.
 
-    The bounds on arrays and maps keep a short message from announcing, level within level, arrays
-    that would fill the memory before the first element is read.
+    The bound on arrays and maps keeps a short message from announcing, level within level, arrays
+    that would fill the memory before the first element is read. A client trusts its daemon, and lifts it.
     """
     try:
-        message = msgpack.unpackb(payload, raw=False, strict_map_key=True, max_array_len=CONTROL_ITEMS_MAX,
-                                  max_map_len=CONTROL_ITEMS_MAX, max_ext_len=0)
+        message = msgpack.unpackb(payload, raw=False, strict_map_key=True, max_array_len=items_max,
+                                  max_map_len=items_max, max_ext_len=0)
     except (ValueError, msgpack.exceptions.UnpackException) as error:  # UnicodeDecodeError is a ValueError
         raise errors.ProtocolError(f"not msgpack that is allowed here: {error}") from None
     if not isinstance(message, dict) or not set(map(type, message)) <= {str}:
@@ -113,13 +133,14 @@ def decode(payload: bytes | bytearray) -> Message:
 # --- greeting ---
 
 
-def hello(client: bytes) -> Message:
-    return {"hello": GREETING, "versions": [VERSION], "client": client}
+def hello(client: bytes, features: Sequence[str] = ()) -> Message:
+    return {"hello": GREETING, "versions": [VERSION], "client": client, "features": features}
 
 
 class Hello(NamedTuple):
     version: int
     client: bytes
+    features: Sequence[object]
 
 
 def read_hello(message: Message) -> Hello:
@@ -134,7 +155,10 @@ def read_hello(message: Message) -> Hello:
     if VERSION not in versions:
         raise errors.NotSupported(f"the daemon speaks version {VERSION} of the control protocol, the client "
                                   f"{versions}: use the aspen command that came with the daemon")
-    return Hello(VERSION, client)
+    features = message.get("features", [])
+    if not isinstance(features, list):
+        raise errors.ProtocolError("features must be a list of names")
+    return Hello(VERSION, client, features)
 
 
 class Request(NamedTuple):

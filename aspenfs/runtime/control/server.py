@@ -11,11 +11,12 @@ client's sequence numbers only mean something in order.
 import contextlib
 import errno
 import logging
+import math
 import os
 import socket
 import stat
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -30,16 +31,19 @@ from aspenfs.limits import (
     CONTROL_SPARE_SECONDS_MAX,
 )
 from aspenfs.runtime.control import protocol
+from aspenfs.runtime.control.budget import Budget
 from aspenfs.runtime.control.command import Call, Command, Follower
 from aspenfs.runtime.control.followers import Feeds, Followers
+from aspenfs.runtime.control.notices import Notices
 from aspenfs.runtime.control.outbox import Outbox
 from aspenfs.runtime.control.shortcuts import Shortcuts
-from aspenfs.runtime.machine import free_memory
+from aspenfs.runtime.machine import descriptors, free_memory
 
 log = logging.getLogger(__name__)
 
 _RECEIVE_BYTES = 64 * 1024
 _FAREWELL_SECONDS = 1
+_WARNING_SECONDS = 60  # between two lines in the log about refusals
 _LEAVING_SECONDS = 1  # clients tend to leave together
 
 
@@ -47,19 +51,28 @@ class ControlServer:
     """Serves the status, and the commands of the daemon and of its trees, on one unix socket."""
 
     def __init__(self, status: Callable[[], Mapping[str, Any]], *commands: Mapping[str, Command],
-                 release: str = "") -> None:
+                 release: str = "", has_leader: Callable[[], bool] = lambda: True) -> None:
         async def answer_status(call: Call) -> Mapping[str, Any]:
             return status()
 
-        self.commands: dict[str, Command] = {"status": Command(answer_status)}
+        self.commands: dict[str, Command] = {"status": Command(answer_status, small=True)}
         for some in commands:
             if taken := self.commands.keys() & some.keys():
                 raise ValueError(f"control methods are taken: {', '.join(sorted(taken))}")
             self.commands.update(some)
         self.release = release
-        self._connections = 0
-        self._feeds = Feeds()
+        self._admission = _Admission()
+        self._feeds, self._budget, self._notices = Feeds(), Budget(), Notices(has_leader)
         self._slow_one_left = trio.Event()
+
+    def figures(self) -> dict[str, int]:
+        return {
+            "control_connections": self._admission.count,
+            "control_connections_limit": self._admission.count_max,
+            "control_refused_total": self._admission.refused_count,
+            "control_unread_bytes": self._budget.unread_bytes,
+            "control_disconnected_total": self._budget.disconnected_count,
+        }
 
     async def serve(
         self, path: str, *,
@@ -74,6 +87,7 @@ class ControlServer:
             listener = trio.SocketListener(trio.socket.from_stdlib_socket(listening))
             async with listener, trio.open_nursery() as nursery:
                 nursery.start_soon(self._give_back)
+                nursery.start_soon(self._notices.run)
                 task_status.started()
                 await trio.serve_listeners(self._serve_connection, [listener])
         finally:
@@ -88,7 +102,6 @@ class ControlServer:
             await trio.to_thread.run_sync(free_memory.give_back)
 
     async def _serve_connection(self, stream: trio.SocketStream) -> None:
-        self._connections += 1
         try:
             async with stream:
                 await self._greet(stream)
@@ -96,33 +109,85 @@ class ControlServer:
             pass  # the client went away
         except Exception:
             log.exception("control: a connection failed")
-        finally:
-            self._connections -= 1
 
     async def _greet(self, stream: trio.SocketStream) -> None:
-        frames = _Frames(stream)
         try:
             peer = _peer(stream)
-            spare = self._connections > CONTROL_CONNECTIONS_MAX
-            if self._connections > CONTROL_CONNECTIONS_MAX + CONTROL_SPARE_CONNECTIONS:
-                raise errors.Overloaded(f"{self._connections - 1} clients are connected, more may not be")
-            with trio.move_on_after(CONTROL_HELLO_SECONDS_MAX) as waiting:
-                first = await frames.receive()
-            if waiting.cancelled_caught or first is None:
-                return
-            hello = protocol.read_hello(first)
-            await stream.send_all(protocol.encode({
-                "hello": protocol.GREETING, "version": hello.version, "release": self.release,
-                "pid": os.getpid()}))
-            connection = _Connection(stream, frames, self.commands, hello.client, peer, spare=spare)
-            try:
-                await connection.run(self._feeds)
-            finally:
-                if connection.outbox.was_slow:
-                    self._slow_one_left.set()
+            with self._admission.admit() as place:
+                await self._converse(stream, peer, place)
         except errors.AspenError as error:
             with trio.move_on_after(_FAREWELL_SECONDS):
                 await stream.send_all(protocol.encode({"error": protocol.encode_error(error)}))
+
+    async def _converse(self, stream: trio.SocketStream, peer: "_Peer", place: "_Place") -> None:
+        frames = _Frames(stream)
+        with trio.move_on_after(CONTROL_HELLO_SECONDS_MAX) as waiting:
+            first = await frames.receive()
+        if waiting.cancelled_caught or first is None:
+            return
+        hello = protocol.read_hello(first)
+        await stream.send_all(protocol.encode({
+            "hello": protocol.GREETING, "version": hello.version, "release": self.release,
+            "pid": os.getpid()}))
+        connection = _Connection(stream, frames, self.commands, hello, peer, self._budget, place)
+        try:
+            await connection.run(self._feeds, self._notices)
+        finally:
+            connection.outbox.close()
+            if connection.outbox.was_slow:
+                self._slow_one_left.set()
+
+
+class _Admission:
+    """Counts the connections. `count_max` of them may stay and watch; some more are for short requests."""
+
+    def __init__(self) -> None:
+        self.count_max = descriptors.connections_max(CONTROL_CONNECTIONS_MAX)
+        self.count = self.regular_count = self.refused_count = 0
+        self._warned_at = -math.inf
+
+    @contextlib.contextmanager
+    def admit(self) -> Generator["_Place", None, None]:
+        """Overloaded."""
+        if self.count >= self.count_max + CONTROL_SPARE_CONNECTIONS:
+            raise self.refuse(f"{self.count} clients are connected to this node, and it admits no more")
+        place = _Place(self)
+        self.count += 1
+        try:
+            yield place
+        finally:
+            self.count -= 1
+            self.regular_count -= not place.is_spare
+
+    def take_regular(self) -> bool:
+        has_room = self.regular_count < self.count_max
+        self.regular_count += has_room
+        return has_room
+
+    def refuse(self, cause: str) -> errors.Overloaded:
+        """Counts a refusal, and returns the error for the client."""
+        self.refused_count += 1
+        if self.count_max < CONTROL_CONNECTIONS_MAX:
+            cause += "; the daemon's limit on open files (ulimit -Hn, LimitNOFILE=) sets that number"
+        if trio.current_time() - self._warned_at >= _WARNING_SECONDS:
+            self._warned_at = trio.current_time()
+            log.warning("control: refused=%d so far: %s", self.refused_count, cause)
+        return errors.Overloaded(cause)
+
+
+class _Place:
+    """Of one connection. `is_spare`: it is reserved for short requests."""
+
+    def __init__(self, admission: _Admission) -> None:
+        self._admission = admission
+        self.is_spare = not admission.take_regular()
+
+    def require_regular(self) -> None:
+        """Moves a spare connection to a regular place that has become free. Overloaded."""
+        if self.is_spare and not self._admission.take_regular():
+            raise self._admission.refuse(f"{self._admission.count_max} clients are connected to this node; "
+                                         "further ones may send short requests, but not watch")
+        self.is_spare = False
 
 
 class _Frames:
@@ -182,23 +247,25 @@ class _Connection:
     the client. Each is a task until it ends or becomes a follower, unless its command has a shortcut."""
 
     def __init__(self, stream: trio.SocketStream, frames: _Frames, commands: Mapping[str, Command],
-                 client: bytes, peer: _Peer, *, spare: bool) -> None:
-        """`spare`: the connection is reserved for short requests."""
-        self.client, self.peer, self._spare = client, peer, spare
+                 hello: protocol.Hello, peer: _Peer, budget: Budget, place: _Place) -> None:
+        self.client, self.peer, self._features = hello.client, peer, hello.features
+        self._budget, self._place = budget, place
         self._frames, self._commands = frames, commands
         self._running: dict[int, trio.CancelScope] = {}
-        self.outbox = Outbox(stream)
-        self._shortcuts = Shortcuts(self.outbox, client)
+        self.outbox = Outbox(stream, budget, in_parts=protocol.PARTS in hello.features)
+        self._shortcuts = Shortcuts(self.outbox, self.client)
         self._accepted = trio.Event()  # of the last request: the next one may start
         self._accepted.set()
 
-    async def run(self, feeds: Feeds) -> None:
+    async def run(self, feeds: Feeds, notices: Notices) -> None:
         """Until the client leaves or breaks the protocol (ProtocolError); what still ran is cancelled."""
         broken: errors.ProtocolError | None = None
         async with trio.open_nursery() as nursery:
             self._followers = Followers(feeds, self.outbox, nursery, partial(self._end_follower, nursery))
             nursery.start_soon(self._write, nursery.cancel_scope)
             nursery.start_soon(self._shortcuts.run)
+            if protocol.NOTICES in self._features:
+                nursery.start_soon(notices.send, self.outbox)
             try:
                 await self._read(nursery)
             except errors.ProtocolError as error:
@@ -240,7 +307,7 @@ class _Connection:
 
     async def _received(self, nursery: trio.Nursery) -> protocol.Message | None:
         """The next message that may have to wait. None at the end, or if a spare connection is idle."""
-        while self._spare:
+        while self._place.is_spare:
             with trio.move_on_after(CONTROL_SPARE_SECONDS_MAX):
                 return await self._frames.receive()
             if not self._running and not self._shortcuts.running and not self.outbox.is_busy:
@@ -294,6 +361,8 @@ class _Connection:
         with trio.CancelScope() as scope:
             self._running[request.id] = scope
             try:
+                if self._budget.is_short and command is not None and not command.small:
+                    await self.outbox.wait_to_produce()
                 if command is None or not command.ordered:
                     accepted()
                 result, error = await self._outcome(request, command, accepted)
@@ -319,11 +388,10 @@ class _Connection:
         try:
             if command is None:
                 raise errors.NotSupported(f"this daemon has no control method {request.method!r}")
-            if command.lasting and self._spare:
-                raise errors.Overloaded(f"{CONTROL_CONNECTIONS_MAX} clients are connected; the others may "
-                                        "send short requests, and watch nothing")
+            if command.lasting:
+                self._place.require_regular()
             pid, uid, gid = self.peer
-            call = Call(request.params, self.client, uid, send_item, accepted, gid, pid)
+            call = Call(request.params, self.client, uid, send_item, accepted, gid, pid, self.outbox)
             return await command.handler(call), None
         except errors.AspenError as error:
             return None, error
@@ -336,7 +404,11 @@ class _Connection:
             try:
                 await self.outbox.send({"id": request.id, "result": result})
                 return
-            except (errors.TooLarge, errors.InvalidArgument):  # the answer fits no frame
+            except errors.TooLarge:
+                log.error("control: the result of method=%s needs a client that takes parts", request.method)
+                error = errors.RemoteFailure(f"the result of {request.method} is too long for this client: "
+                                             "use the aspen command that came with the daemon")
+            except errors.InvalidArgument:
                 log.exception("control: the result of method=%s cannot be sent", request.method)
                 error = errors.RemoteFailure(f"the result of {request.method} cannot be sent; see its log")
         await self.outbox.send({"id": request.id, "error": protocol.encode_error(error)})
@@ -369,7 +441,7 @@ def listen(path: str) -> tuple[socket.socket, int]:
     try:
         listening.bind(fresh)
         os.chmod(fresh, 0o600)  # nobody can connect before listen()
-        listening.listen(64)
+        listening.listen(CONTROL_CONNECTIONS_MAX)  # all of them come back at once after a restart
         os.rename(fresh, path)
         return listening, os.stat(path).st_ino
     except BaseException:

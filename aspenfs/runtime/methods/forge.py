@@ -2,8 +2,11 @@
 
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Any, Final
+
+import trio
 
 from aspenfs import errors
 from aspenfs.forge import remotes
@@ -17,6 +20,7 @@ from aspenfs.runtime.forge.service import Service
 from aspenfs.secrets.fields import duration_s
 
 FSCK_CHARS_MAX: Final = 100_000
+_LISTED_IN_A_TURN: Final = 64  # repositories; some milliseconds of the loop
 
 
 def forge_commands(service: Service) -> Mapping[str, Command]:
@@ -37,8 +41,14 @@ def forge_commands(service: Service) -> Mapping[str, Command]:
     async def list_(call: Call) -> list[Mapping[str, Any]]:
         await forge.store.barrier()
         user = who(call.uid)
-        repositories = [forge.find(name) for name in forge.names(call.params.get("folder", ""))]
-        return [shown(service, one) for one in repositories if one.settings.may_read(user)]
+        listed = []
+        for number, name in enumerate(list(forge.names(call.params.get("folder", ""))), 1):
+            with suppress(errors.NotFound):  # deleted or renamed since the listing began
+                if (repository := forge.find(name)).settings.may_read(user):
+                    listed.append(shown(service, repository))
+            if number % _LISTED_IN_A_TURN == 0:
+                await trio.lowlevel.checkpoint()
+        return listed
 
     async def show(call: Call) -> Mapping[str, Any]:
         return shown(service, await found(call))

@@ -13,6 +13,8 @@ from contextlib import aclosing
 from itertools import chain, islice
 from typing import Any, TypeVar
 
+import trio
+
 from aspenfs import errors
 from aspenfs.filesystem.layout import SESSION_PREFIX
 from aspenfs.kv import types, writers
@@ -23,11 +25,13 @@ from aspenfs.limits import (
     CONTROL_DELETE_KEYS,
     CONTROL_PAGE_BYTES,
     CONTROL_PAGE_KEYS,
+    CONTROL_PROGRESS_SECONDS,
     KEY_BYTES_MAX,
     MIB,
     TXN_OPS_MAX,
 )
 from aspenfs.runtime.control.command import Call, Command, Cursor, Follower
+from aspenfs.runtime.control.protocol import NUMBER_MAX
 from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.seams import Clock
 from aspenfs.views.kv_attributes import stamp
@@ -35,7 +39,6 @@ from aspenfs.views.kv_attributes import stamp
 CONTROL_DELETE_BYTES = 4 * MIB  # of values, after which a step of a deletion ends: history copies them
 KEYS_END = types.prefix_end(KEYS)
 _PREFIX_BYTES = len(KEYS)
-_NUMBER_MAX = (1 << 63) - 1
 _READS = (types.GET, types.RANGE)
 _OPERATORS = {"=": types.EQUAL, "!=": types.NOT_EQUAL, "<": types.LESS, ">": types.GREATER}
 _NUMBER_TARGETS = {
@@ -57,9 +60,9 @@ def kv_commands(store: Store, clock: Clock) -> dict[str, Command]:
         "kv.delete_range": Command(keys.delete_range, ordered=True),
         "kv.compact": Command(keys.compact),
         "kv.watch": Command(keys.watch, lasting=True),
-        "lease.grant": Command(leases.grant, ordered=True),
-        "lease.keepalive": Command(leases.keepalive, ordered=True),
-        "lease.revoke": Command(leases.revoke, ordered=True),
+        "lease.grant": Command(leases.grant, ordered=True, small=True),
+        "lease.keepalive": Command(leases.keepalive, ordered=True, small=True),
+        "lease.revoke": Command(leases.revoke, ordered=True, small=True),
         "lease.list": Command(leases.list),
     }
 
@@ -76,8 +79,8 @@ def _param(params: Mapping[str, Any], name: str, kind: type[T], default: T | Non
 
 def _int_param(params: Mapping[str, Any], name: str, default: int | None = None) -> int:
     value = _param(params, name, int, default)
-    if not 0 <= value <= _NUMBER_MAX:
-        raise errors.InvalidArgument(f"{name} must be 0 to {_NUMBER_MAX}, not {value}")
+    if not 0 <= value <= NUMBER_MAX:
+        raise errors.InvalidArgument(f"{name} must be 0 to {NUMBER_MAX}, not {value}")
     return value
 
 
@@ -226,9 +229,10 @@ class _Keys:
             if not room:
                 more = bool(self._store.range(start, end, limit=1, keys_only=True))
                 break
+            await call.wait_room()
             try:
-                found = self._first(start, end, room, revision if snapshot else None, keys_only)
-                page = next(_pages(found, keys_only=keys_only), None)
+                at = revision if snapshot else None
+                page = next(_pages(self._first(start, end, room, at, keys_only), keys_only=keys_only), None)
             except errors.Compacted:
                 if asked or not count:
                     raise
@@ -243,6 +247,7 @@ class _Keys:
                 for record in page:
                     record[1] = None
             await call.item({"revision": revision, "records": page})
+            del page  # the wait for the next one may be long
         return {"revision": revision, "count": count, "more": more, "snapshot": snapshot}
 
     def _first(
@@ -272,14 +277,18 @@ class _Keys:
         await self._store.committed(result.revision)
         responses: list[dict[str, int] | None] = []
         ran = then if result.succeeded else else_
+        read: dict[int, list[KeyRecord]] = {}
         for number, (operation, response) in enumerate(zip(ran, result.responses, strict=True)):
             if operation[0] in _READS:
-                found = _found(operation, response)
-                for page in _pages(found):
-                    await call.item({"response": number, "records": page})
-                responses.append({"count": len(found)})
+                read[number] = _found(operation, response)
+                responses.append({"count": len(read[number])})
             else:
                 responses.append(_count(response))
+        if read:
+            with call.holding(sum(len(key) + len(row.value) for key, row in chain(*read.values()) if row)):
+                for number, found in read.items():
+                    for page in _pages(found):
+                        await call.item({"response": number, "records": page})
         return _txn_result(result, responses)
 
     def start_txn(self, params: Mapping[str, Any], client: bytes, done: Callable[[Any], None]) -> bool:
@@ -377,41 +386,54 @@ class _Keys:
         """Items {revision, events, last}: the records as they became, a bare key for a deletion.
 
         The first item has no events: it says after which revision the watch begins. A revision with
-        many events comes in several items; `last` is true in its last one. Ends with Lagged, with
+        many events comes in several items; `last` is true in its last one. With `progress`, further
+        items without events report that nothing has changed up to their revision. Ends with Lagged, with
         Compacted, or by being cancelled.
         """
         start, end = _range(call.params)
         begin = _int_param(call.params, "from_revision", 0)
+        reports = _param(call.params, "progress", bool, False)
         if not begin:
             begin = await self._store.committed(self._store.revision) + 1
         await call.item({"revision": begin - 1, "events": [], "last": True})
-        return Follower(_Changes(self._store, start, end), (begin, 0))
+        return Follower(_Changes(self._store, start, end, reports=reports), (begin, 0))
 
 
 class _Changes:
-    """The `Source` of `kv.watch`."""
+    """The `Source` of `kv.watch`. `reports`: it reports progress."""
 
-    def __init__(self, store: Store, start: bytes, end: bytes) -> None:
-        self._store, self.selection = store, (start, end)
+    def __init__(self, store: Store, start: bytes, end: bytes, *, reports: bool) -> None:
+        self._store, self._range, self._reports = store, (start, end), reports
+        self.selection = start, end, reports
 
     async def wait(self, position: Cursor) -> Cursor:
         if position[1]:
             return position
-        async with aclosing(self._store.watch(*self.selection, from_revision=position[0])) as batches:
-            return (await anext(batches)).revision, 0
+        async with aclosing(self._store.watch(*self._range, from_revision=position[0])) as batches:
+            if not self._reports:
+                return (await anext(batches)).revision, 0
+            while batches.next_revision == position[0]:
+                with trio.move_on_after(CONTROL_PROGRESS_SECONDS):
+                    if batch := await batches.next_or_compaction():
+                        return batch.revision, 0
+            return batches.next_revision, 0
 
     async def read(self, position: Cursor) -> Iterator[tuple[object, Cursor]]:
         return self._items(*position)
 
     def _items(self, first: int, sent: int) -> Iterator[tuple[object, Cursor]]:
-        batches = self._store.watch(*self.selection, from_revision=first)  # dropping it ends it
+        batches = self._store.watch(*self._range, from_revision=first)  # dropping it ends it
+        is_quiet = True
         for revision, events in iter(batches.poll, None):
             for page in _pages((event.key, event.record) for event in islice(events, sent, None)):
                 sent += len(page)
                 is_last = sent == len(events)
                 following = (revision + 1, 0) if is_last else (revision, sent)
                 yield {"revision": revision, "events": page, "last": is_last}, following
-            sent = 0
+            sent, is_quiet = 0, False
+        if is_quiet and self._reports:
+            unread = batches.next_revision
+            yield {"revision": unread - 1, "events": [], "last": True}, (unread, 0)
 
 
 def _take(found: Iterator[KeyRecord], count: int) -> Iterator[KeyRecord]:

@@ -1,7 +1,7 @@
 """Requests about secrets by the control socket, in the words of Vault's API; how far the audit trail is."""
 
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 from aspenfs import errors
@@ -28,7 +28,8 @@ def secrets_commands(core: Core) -> Mapping[str, Command]:
             params.get("data") or {},
             wrap_ttl_s=params.get("wrap_ttl_s", 0),
         )
-        return asdict(response)
+        # `asdict` copies each element, and `data` may be a long list.
+        return asdict(replace(response, data=None)) | {"data": response.data}
 
     return {"secrets.request": Command(request)}
 

@@ -23,7 +23,6 @@ from aspenfs import errors
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import TxnResult
 from aspenfs.limits import (
-    CONTROL_CONNECTIONS_MAX,
     CONTROL_DELETE_KEYS,
     CONTROL_FRAME_BYTES_MAX,
     CONTROL_REQUESTS_MAX,
@@ -31,7 +30,7 @@ from aspenfs.limits import (
     KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
-from aspenfs.runtime.control import protocol
+from aspenfs.runtime.control import protocol, server
 from aspenfs.runtime.control.command import Call, Command
 from aspenfs.runtime.machine import free_memory
 from aspenfs.runtime.machine.system import SystemClock
@@ -154,26 +153,41 @@ async def _serve_and_flatten(daemon: Daemon) -> None:
         await ControlServer(dict).serve(str(daemon.path))
 
 
-def test_clients_that_stay_leave_room_for_short_requests(daemon: Daemon) -> None:
-    with contextlib.ExitStack() as clients:
-        for _ in range(CONTROL_CONNECTIONS_MAX):
+def test_clients_that_stay_leave_room_for_short_requests(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(server, "CONTROL_CONNECTIONS_MAX", 5)
+    with Daemon(directory / "ctl.sock") as daemon, contextlib.ExitStack() as clients:
+        for _ in range(5):
             client = clients.enter_context(Raw(daemon.path))
             client.send({"id": 1, "method": "kv.watch", "params": {}})
-            message = client.receive()
-            assert message is not None
-            assert "item" in message
+            assert "item" in (client.receive() or {})
         operator = clients.enter_context(Raw(daemon.path))
         assert "result" in operator.ask("status")
         assert operator.ask("kv.watch")["error"]["name"] == "Overloaded"
         for _ in range(CONTROL_SPARE_CONNECTIONS - 1):
             clients.enter_context(Raw(daemon.path))
         with Raw(daemon.path, hello=False) as late:
-            message = late.receive()
-            assert message is not None
-            assert message["error"]["name"] == "Overloaded"
-        assert operator.receive() is None, "nobody keeps a spare connection without a request"
-        with Raw(daemon.path) as another:
-            assert "result" in another.ask("status")
+            error = (late.receive() or {})["error"]
+            assert (error["name"], "admits no more" in error["message"]) == ("Overloaded", True)
+        figures = daemon.server.figures()
+        assert figures["control_connections"] == 5 + CONTROL_SPARE_CONNECTIONS
+        assert (figures["control_connections_limit"], figures["control_refused_total"]) == (5, 2)
+        client.socket.shutdown(socket.SHUT_WR)
+        assert client.receive() is None
+        operator.send({"id": 1, "method": "kv.watch", "params": {}})
+        assert "item" in (operator.receive() or {}), "a spare connection takes the place that became free"
+    assert [record.levelno for record in caplog.records] == [logging.WARNING]
+
+
+def test_nobody_keeps_a_spare_connection_without_a_request(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "CONTROL_CONNECTIONS_MAX", 1)
+    monkeypatch.setattr(server, "CONTROL_SPARE_SECONDS_MAX", 0.01)
+    with Daemon(directory / "ctl.sock") as daemon, Raw(daemon.path) as regular, Raw(daemon.path) as spare:
+        assert spare.receive() is None
+        assert "result" in regular.ask("status")
 
 
 def test_memory_is_given_back_when_a_client_that_did_not_read_has_left(
