@@ -125,6 +125,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "HTTP clients wait at the {{ $labels.address }} address of {{ $labels.instance }}"
+      - alert: AspenCommandsRefused
+        expr: increase(aspen_control_refused_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The control socket of {{ $labels.instance }} has refused clients at its bound on connections"
       - alert: AspenProblem
         expr: aspen_problems > 0
         for: 10m

@@ -79,16 +79,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="AspenHookNoStandby", hook="h"}', value: 1}
 
-  - name: stalled uploads and lasting crowds fire, and one burst does not
+  - name: stalled uploads, refusals and lasting waits fire, and one burst of waits does not
     interval: 1m
     input_series:
       - {series: 'aspen_objects_upload_stalled_seconds{instance="a"}', values: 0+60x20}
       - {series: 'aspen_objects_upload_stalled_seconds{instance="b"}', values: 90x20}
       - {series: 'aspen_http_waits_total{instance="a", address="tcp"}', values: 0+5x20}
       - {series: 'aspen_http_waits_total{instance="b", address="tcp"}', values: 0x16 900x3}
+      - {series: 'aspen_control_refused_total{instance="a"}', values: 0x16 1x3}
+      - {series: 'aspen_control_refused_total{instance="b"}', values: 7x20}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="AspenUploadsStalled", instance="a"}', value: 1}
           - {labels: '{alertname="AspenHttpClientsWait", instance="a"}', value: 1}
+          - {labels: '{alertname="AspenCommandsRefused", instance="a"}', value: 1}
