@@ -4,6 +4,7 @@ The server's clock stands still unless a test moves it, so nothing here depends 
 """
 
 import resource
+import socket
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
@@ -52,7 +53,10 @@ class Scene:
         self.front, self._port, self._clock, self._stack = front, port, clock, stack
 
     async def connect(self, sent: bytes = b"") -> trio.SocketStream:
-        stream = await self._stack.enter_async_context(await trio.open_tcp_stream("127.0.0.1", self._port))
+        near = trio.socket.socket()
+        near.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)  # an unread answer stays at the server
+        stream = await self._stack.enter_async_context(trio.SocketStream(near))
+        await near.connect(("127.0.0.1", self._port))
         await stream.send_all(sent)
         return stream
 
@@ -81,12 +85,13 @@ def at_bound(limit: int, test: Callable[[Scene], Awaitable[None]]) -> None:
     trio.run(main, clock=(clock := MockClock()))
 
 
-@pytest.mark.parametrize("size", [300_000, 30 << 20], ids=["in the kernel", "in the daemon"])
+@pytest.mark.parametrize("size", [12_000, 300_000], ids=["in the kernel", "in the daemon"])
 def test_the_idle_connection_gives_way_and_older_transfers_go_on(size: int) -> None:
     async def test(scene: Scene) -> None:
         upload, download = await scene.connect(head(body=2) + b"a"), await scene.connect(head(size))
         await answer(download)
         await scene.elapse(HTTP_SILENT_S)
+        assert scene.figure("requests") == (1 if size == 12_000 else 2)
         older = await scene.served()
         await scene.elapse(HTTP_REST_S)
         newer = await scene.served()
