@@ -62,8 +62,8 @@ def watch(settings: Settings, prefix: str, exact: bool, from_revision: int, requ
                 seen = revision
                 flush()
         except Compacted as error:
-            raise Failure(f"what changed after revision {max(seen, 0)} is compacted; "
-                          f"the oldest revision left is {error.oldest}",
+            raise Failure(f"what changed after revision {max(seen, 0)} is compacted, or was cut off by a "
+                          f"restore; a watch can begin at revision {error.oldest}",
                           advice="list the keys (`aspen kv ls`) and watch anew: changes may have been missed",
                           name="Compacted") from None
 

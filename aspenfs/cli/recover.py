@@ -114,5 +114,5 @@ def _tell(made: Recovered, path: Path, as_json: bool) -> None:
     click.echo("  more nodes:  aspen ticket create, once it is mounted; old members must be emptied before")
     print_borrowed(made.borrowed)
     if made.missing_blobs:
-        click.echo(f"LOST: {made.missing_blobs} chunks of files were on other nodes only; where they belong, "
+        click.echo(f"LOST: {made.missing_blobs} chunks of files are not on this disk; where they belong, "
                    "reads fail. aspen check names the files", err=True)  # fmt: skip

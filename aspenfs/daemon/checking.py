@@ -35,6 +35,7 @@ from aspenfs.runtime.store.node_store import NodeStore
 from aspenfs.trees import records
 
 BLOBS_A_TURN = 100  # looked for by the online check between two turns of others
+_LOST_ADVICE = "unless a node that is down has them, remove the file or write it again from a backup"
 APPLIED_WITHIN_S = 60.0  # a committed change is in the state database within a second as a rule
 PASSES_MAX = 8  # a repair may uncover what it hid; each pass mends what the last one left
 
@@ -219,14 +220,18 @@ class OnlineCheck:
             named, inodes = look.files.references, look.files.inodes
             for finding in look.findings():
                 await call.item([*finding])
+        gone: set[bytes] = set()
         for count, digest in enumerate(named):
             if not self.blobs.has(digest) and needs_disks(self.store.get(BLOB_PREFIX + digest)):
                 # In a cluster it may just be on its way here: that is no finding.
                 lost = await self._fetched(digest, "bytes are lost: there is no such blob")
                 if lost:
+                    gone.add(digest)
                     await call.item([*Finding("files", digest.hex(), lost)])
             if not count % BLOBS_A_TURN:
                 await trio.lowlevel.checkpoint()
+        for finding in await trio.to_thread.run_sync(self._files_with, gone) if gone else ():
+            await call.item([*finding])
         chunks = 0
         for found, damage in self.blobs.verify():
             chunks += 1
@@ -259,6 +264,13 @@ class OnlineCheck:
         seen = self.store.state.verify()
         with self.store.snapshot() as snapshot:
             return seen, list(_damaged_rows(snapshot, seen))
+
+    def _files_with(self, gone: set[bytes]) -> list[Finding]:
+        """Names the files that have one of these lost chunks. In a thread."""
+        with self.store.snapshot() as snapshot:
+            known = set(TreesCheck(snapshot, None).findings())
+            found = TreesCheck(snapshot, lambda digest: digest not in gone).findings()
+            return [one._replace(text=f"{one.text}; {_LOST_ADVICE}") for one in found if one not in known]
 
     def _walk(self) -> TreesCheck:
         """In a thread. Whether a blob is there is asked afterwards, in the loop, which owns the blobs."""

@@ -154,9 +154,9 @@ def _keep_log(directory: Path) -> Path:
 
 
 def _rejoin(directory: Path) -> str:
-    return ("remove this node on another one and join again. If no other member is left, remove "
+    return ("remove this node on another one and join again. If there is no other member, remove "
             f"{directory / identity.NODE_CERTIFICATE_FILE}, repeat this command, and run aspen "
-            "recover")  # fmt: skip
+            "recover --force-new-cluster")  # fmt: skip
 
 
 def _continues(wal: Wal, found: Remains) -> bool:
@@ -190,13 +190,13 @@ def _left_to_the_cluster(directory: Path, node: int, found: Remains, damage: Cor
     try:
         salvage.quarantined(directory, node, damage)
     except Corrupt:
-        cause = f"too little is left to find the members; {_ELSEWHERE}"
+        cause = "too little is left to tell whether other nodes are members and have what is damaged here"
         return Corrupt(str(file), 0, cause, _rejoin(directory))
     cause = (f"{_ELSEWHERE}; {len(found.rows)} rows were copied into a new state, and the old file is kept "
              f"in {directory}")  # fmt: skip
     return Corrupt(str(file), 0, cause, f"{advice}. If no other member is left, remove "
-                   f"{directory / quarantine.FILE_NAME}, run aspen recover, and repeat this "
-                   "command")  # fmt: skip
+                   f"{directory / quarantine.FILE_NAME}, run aspen recover --force-new-cluster, and "
+                   "repeat this command")  # fmt: skip
 
 
 def _best(file: Path, found: Remains, wal: Wal) -> Remains:
@@ -259,6 +259,8 @@ def _left_behind(file: str, found: Remains, named: dict[bytes, Place]) -> Iterat
         yield file, f"{found.nameless} rows whose keys are damaged: lost, and given up"
     for low, high in found.gaps:
         yield file, f"pages are lost, and rows may be missing: {key_range(low, high)}"
+    if found.gaps:
+        yield file, "what is missing can only come from a backup (aspen restore)"
     for key in found.doubtful[:_NAMED_MAX]:
         place = named[key]
         yield place.where or place.what, f"{place.what}: kept, but it may have been changed or deleted since"

@@ -22,6 +22,7 @@ _LOST_BYTES_MAX: Final = 1 << 31  # in one extent, whose length has 32 bits
 _MADE_ANEW: Final = frozenset(
     kind >> 12 for kind in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO, stat.S_IFSOCK)
 )
+_TREES: Final = {b"f/": "files/", b"g/": "forge/", KEYS: "kv/", b"q/": "topics/", b"s/": "secrets/"}
 _OF_INODES: Final = {
     layout.INODE_PREFIX: "owner, mode, size and times",
     layout.XATTR_PREFIX: "an extended attribute",
@@ -80,8 +81,10 @@ def places(state: Scannable, damaged: Collection[bytes]) -> dict[bytes, Place]:
 def key_range(low: bytes, high: bytes | None) -> str:
     """The keys of the store in [low, high), for people; `high` None is no end."""
     if not low and high is None:
-        return "anywhere"
-    return f"from {_bound(low) if low else 'the first row'} to {_bound(high) if high else 'the last row'}"
+        return f"anywhere; this concerns {', '.join(_TREES.values())}"
+    span = f"from {_bound(low) if low else 'the first row'} to {_bound(high) if high else 'the last row'}"
+    trees = [name for start, name in _TREES.items() if low < prefix_end(start) and (not high or start < high)]
+    return f"{span}; this concerns {', '.join(trees)}" if trees else span
 
 
 def _bound(key: bytes) -> str:
@@ -89,7 +92,9 @@ def _bound(key: bytes) -> str:
         return f"the name {_text(key[11:])!r} in inode {_inode(key)} of files/"
     if key[:3] in _OF_INODES:
         return f"{_OF_INODES[key[:3]]} of inode {_inode(key)} of files/"
-    return f"kv/{_text(key[2:80])}" if key.startswith(KEYS) else f"the row {key[:40]!r}"
+    if key.startswith(KEYS):
+        return f"kv/{_text(key[2:80])}"
+    return f"a row of {_TREES.get(key[:2], 'the store itself')}"
 
 
 def _inode(key: bytes) -> int:

@@ -73,7 +73,7 @@ def test_bytes_that_are_lost_are_found_and_those_that_nobody_names_any_more_are_
         ((key, _),) = node.store.scan(layout.BLOB_PREFIX, b"f/c")
         node.blobs.delete([key[3:]])
         await check.handle(call)
-        assert [item[:2] for item in items] == [["files", key[3:].hex()]]
+        assert [item[:2] for item in items] == [["files", key[3:].hex()], ["files", "/f"]]
         items.clear()
 
         async def began_before(revision: int) -> None:
@@ -112,7 +112,8 @@ def test_what_another_node_has_is_fetched_and_what_none_has_is_named(tmp_path: P
         peer = check.replicas = Peer(node.blobs)
         node.blobs.delete([key[3:]])
         await check.handle(call)
-        assert items == [["files", key[3:].hex(), "node 2 does not have it", False, False]]
+        assert items[0] == ["files", key[3:].hex(), "node 2 does not have it", False, False]
+        assert [item[:2] for item in items[1:]] == [["files", "/f"]]
         items.clear()
         peer.chunks[key[3:]] = bytes(20_000)
         await check.handle(call)

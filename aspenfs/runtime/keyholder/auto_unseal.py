@@ -77,7 +77,8 @@ class AutoUnseal:
             advice = (f"correct the file, or run `aspen secrets unseal`; then `aspen secrets opener add NAME "
                       f"{self._path}` makes it an opener")  # fmt: skip
         else:
-            advice = f"run `aspen secrets init`, then `aspen secrets opener add NAME {self._path}`"
+            advice = (f"run `aspen secrets init`, then `aspen secrets opener add NAME {self._path}`; if "
+                      "there were secrets before, restore a backup instead")  # fmt: skip
         return Problem(f"the secrets are sealed: unseal={self._path} has failed: {self._failure}", advice)
 
     def figures(self) -> Mapping[str, int]:

@@ -30,7 +30,7 @@ class FileHolder(KeyHolder):
         """New secrets with the key of a SOPS file; what else stands in the file."""
         text = _read(Path(path))
         if _IDENTITY in text.upper():
-            raise errors.InvalidArgument(f"{path} has identities alone: run `aspen secrets init`")
+            raise errors.InvalidArgument(f"{path} has identities alone, and there are no secrets to open")
         values = _values(path, text)
         check(values)
         return self.found_with(_key(values)), {name: value for name, value in values.items() if name != KEY}
