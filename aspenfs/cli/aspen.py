@@ -5,6 +5,7 @@ for nothing but itself.
 """
 
 import importlib
+import math
 import os
 import signal
 from typing import Any
@@ -17,6 +18,8 @@ from aspenfs.cli.output import EXIT_CODES_HELP, failures
 from aspenfs.daemon import installed
 from aspenfs.daemon.paths import StateDirectory, state_directory
 from aspenfs.trees import records
+
+_TIMEOUT_SECONDS_MAX = 2_000_000  # poll(2) counts milliseconds in 31 bits
 
 # name -> (module, attribute, what `aspen --help` says). Commands of a tree are in its record.
 COMMANDS: dict[str, tuple[str, str, str]] = {
@@ -105,6 +108,13 @@ def _release(ctx: click.Context, param: click.Parameter, asked: bool) -> None:
         ctx.exit()
 
 
+def _bounded(ctx: click.Context, param: click.Parameter, seconds: float) -> float:
+    """A longer time, or `inf`, is as good as the longest that a socket takes."""
+    if math.isnan(seconds):
+        raise click.BadParameter("it is not a number")
+    return min(seconds, _TIMEOUT_SECONDS_MAX)
+
+
 _EPILOG = f"""\b
 Try:
   aspen init demo /mnt/aspen          a new cluster, on this host
@@ -127,7 +137,8 @@ For mount -t aspen, /etc/fstab, man mount.aspen, and shell completion, also of k
               help="Where the node keeps its state. Default: $ASPEN_STATE_DIR, else /var/lib/aspenfs for "
                    "root, else ~/.local/state/aspenfs.")
 @click.option("--timeout", "timeout_s", metavar="SECONDS", type=click.FloatRange(min=0, min_open=True),
-              default=TIMEOUT_SECONDS, show_default=True, help="How long to wait for the daemon's answer.")
+              default=TIMEOUT_SECONDS, show_default=True, callback=_bounded,
+              help="How long to wait for the daemon's answer.")
 @click.option("--version", is_flag=True, expose_value=False, is_eager=True, callback=_release,
               help="Show the version and end.")
 @click.pass_context

@@ -7,6 +7,7 @@ Not here: txn (`kv_txn.py`), watch (`kv_watch.py`), lease (`kv_lease.py`).
 import binascii
 import os
 import sys
+from codecs import BOM_UTF8
 from collections.abc import Callable, Generator, Iterator
 from itertools import islice
 from typing import Any, TypeVar
@@ -105,11 +106,25 @@ def key_bytes(argument: str, as_base64: bool) -> bytes:
     """The key that an argument means: its very bytes, or what base64 they are."""
     data = os.fsencode(argument)
     if not as_base64:
+        _warn_of_leftovers(data)
         return data
     try:
-        return binascii.a2b_base64(data, strict_mode=True)
+        return binascii.a2b_base64(data.removeprefix(BOM_UTF8).strip(), strict_mode=True)
     except binascii.Error as error:
         raise click.BadParameter(f"{shown(data)!r} is not base64: {error}", param_hint="KEY") from None
+
+
+def _warn_of_leftovers(key: bytes) -> None:
+    """A list of keys that was saved on Windows leaves invisible bytes in them. They may be meant, so stay."""
+    if key.endswith(b"\r"):
+        leftover = "ends in a carriage return"
+    elif key.startswith(BOM_UTF8):
+        leftover = "begins with a byte-order mark"
+    else:
+        return
+    context = click.get_current_context(silent=True)
+    if context is None or not context.find_root().meta.get("json"):
+        click.echo(f"aspen: the key {shown(key)} {leftover}; dos2unix mends a file of such keys", err=True)
 
 
 def value_bytes(argument: str | None, file: str | None) -> bytes:

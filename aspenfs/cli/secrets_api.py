@@ -11,6 +11,7 @@ from aspenfs.cli.aspen import Settings
 from aspenfs.cli.kv import json_option
 from aspenfs.cli.output import Failure, failures, print_bytes, print_json
 from aspenfs.cli.secrets import ask
+from aspenfs.runtime.encoding import strict_json
 
 
 def read_fields(words: Sequence[str]) -> dict[str, Any]:
@@ -38,7 +39,7 @@ def read_fields(words: Sequence[str]) -> dict[str, Any]:
 
 def _object(text: bytes) -> dict[str, Any]:
     try:
-        value = json.loads(text.decode("utf-8-sig"))
+        value = strict_json.loads(text)
     except ValueError as error:
         raise Failure(f"standard input is not JSON: {error}") from None
     if not isinstance(value, dict):

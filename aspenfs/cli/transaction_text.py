@@ -8,8 +8,9 @@ be a transaction other than the one that was written.
 """
 
 import json
+import re
 import shlex
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from aspenfs.cli.output import from_json_bytes
@@ -18,6 +19,10 @@ from aspenfs.runtime.encoding import strict_json
 
 Body = dict[str, Any]
 Transaction = tuple[list[Body], list[Body], list[Body]]  # compares, then, else
+
+_BYTE_ORDER_MARK, _END_OF_FILE = "\ufeff", "\x1a"  # `copy` of Windows appends the latter
+# What may hide a quote or a CR: an escape, a quotation, a comment. Last, a CR that is not hidden.
+_QUOTED_OR_RETURN = re.compile(r"""\\[^\r]|'[^']*'|"(?:[^"\\]|\\.)*"|(?<!\S)#[^\r]*|\r""")
 
 # The fields of each clause in JSON, beside the one that names its kind.
 _NUMBER_COMPARE = ("key", "operator", "operand")
@@ -47,12 +52,10 @@ def parse(source: bytes) -> Transaction:
         if any("\udc80" <= character <= "\udcff" for character in text):
             raise ValueError("JSON that is not in UTF-8: save it as UTF-8, or write such values as base64")
         return _parse_json(text)
-    if "\n" not in text:
-        text = text.replace("\r", "\n")  # the line ends of old Macs, and of a terminal in raw mode
     compares, then, else_ = list[Body](), list[Body](), list[Body]()
-    for number, line in enumerate(text.split("\n"), 1):
+    for number, line in enumerate(_lines(text), 1):
         try:
-            words = list(_Words(line.removesuffix("\r")))
+            words = list(_Words(line.lstrip(_BYTE_ORDER_MARK)))  # files that were joined have several
             if not words:
                 continue
             match words[0]:
@@ -75,10 +78,23 @@ def _decode(source: bytes) -> str:
     Bytes that are not UTF-8 stay what they are: keys and values may have any.
     """
     encoding = json.detect_encoding(source)
-    return source.decode(encoding, "surrogateescape" if encoding.startswith("utf-8") else "strict")
+    text = source.decode(encoding, "surrogateescape" if encoding.startswith("utf-8") else "strict")
+    return text.lstrip(_BYTE_ORDER_MARK).removesuffix(_END_OF_FILE)
 
 
 # --- lines ---
+
+
+def _lines(text: str) -> Iterator[str]:
+    """Lines end in LF, CR LF or CR, also within one text. A CR between quotes is a part of its word."""
+    for line in text.split("\n"):
+        line, start = line.rstrip("\r"), 0
+        if "\r" in line:
+            for found in _QUOTED_OR_RETURN.finditer(line):
+                if found[0] == "\r":
+                    yield line[start : found.start()]
+                    start = found.end()
+        yield line[start:]
 
 
 class _Words(shlex.shlex):
@@ -140,7 +156,7 @@ def _number(word: str) -> int:
     try:
         return int(word)
     except ValueError:
-        raise ValueError(f"{word!r} is not a number (a value with spaces is quoted)") from None
+        raise ValueError(f"{word!r:.60} is not a number (a value with spaces is quoted)") from None
 
 
 def _bytes(word: str) -> bytes:
@@ -203,7 +219,14 @@ def _json_clause(body: Mapping[str, Any], named: str, kinds: Mapping[str, Sequen
         elif field == "operator":
             clause[field] = body.get(field, "=")
         elif field in body or field == "operand":
-            if type(body.get(field)) is not int:
-                raise ValueError(f"{field!r} must be a whole number")
-            clause[field] = body[field]
+            clause[field] = _json_number(field, body.get(field))
     return clause
+
+
+def _json_number(field: str, given: object) -> int:
+    """Takes 12, 12.0 and "12": events have the ids of leases as text. A float that may be rounded is none."""
+    if isinstance(given, float) and given.is_integer() and abs(given) < 2**53:
+        given = int(given)
+    if type(given) is int or (isinstance(given, str) and given.isdecimal()):
+        return _number(str(given))
+    raise ValueError(f"{field!r} must be a whole number")

@@ -159,7 +159,7 @@ TREE: Final = TreeRecord(
     name="secrets",
     make=_make,
     events=_events,
-    commands={"secrets": ("aspenfs.cli.secrets", "secrets", "Secrets: init, unseal, kv, status."),
+    commands={"secrets": ("aspenfs.cli.secrets", "secrets", "Secrets: init, unseal, get, put, status."),
               "audit": ("aspenfs.cli.audit", "audit", "Who has read and written secrets here.")},
     control=_control,
     startup=_startup,

@@ -162,3 +162,9 @@ def test_lists_and_maps_of_any_length_arrive(path: Path, count: int) -> None:
 )  # fmt: skip
 def test_a_huge_number_is_wrong_usage(path: Path, line: str) -> None:
     assert "the most is" in Aspen(path.parent)(line.replace("N", str(2**63)), USAGE)
+
+
+def test_an_endless_timeout_is_a_long_one(path: Path) -> None:
+    with Daemon(path):
+        assert Aspen(path.parent)("--timeout inf kv ls") == ""
+        assert "not a number" in Aspen(path.parent)("--timeout nan kv ls", USAGE)
