@@ -72,11 +72,13 @@ class OutageWatch:
         if was_frozen or not (sight.has_leader and last.sight.has_leader):
             is_first = last.sight.has_leader and not was_frozen
             self._suspect(log_ns - elapsed_ns - is_first * _UNNOTICED_NS, log_ns, last.sight.term)
-        if sight.is_leading and log_ns - last.log_ns - elapsed_ns > _LEAP_NS:
+        is_new_term = self._doubt is not None and sight.term != self._doubt.term
+        has_elected = sight.is_leading or (sight.has_voted and is_new_term)
+        if has_elected and log_ns - last.log_ns - elapsed_ns > _LEAP_NS:
             # This node was restarted, and one whose clock ran through the outage has stamped an entry.
             self._suspect(last.log_ns, log_ns, last.sight.term)
         if self._doubt is not None and log_ns - self._doubt.end_ns > _SETTLED_NS:
-            if not (sight.is_leading or (sight.has_voted and sight.term != self._doubt.term)):
+            if not has_elected:
                 self._engine.forget_outages(self._doubt.start_ns)
             self._doubt = None
             self._save()

@@ -85,13 +85,15 @@ def test_changes_of_the_leader_do_not_start_a_lease_anew(tmp_path: Path) -> None
     assert node.engine.expired_leases() == [USERS, MOUNTS]
 
 
-def test_a_restarted_leader_learns_of_the_outage_from_another_nodes_stamp(tmp_path: Path) -> None:
+@pytest.mark.parametrize("role", ["leader", "voter"])
+def test_a_restarted_node_learns_of_the_outage_from_another_nodes_stamp(tmp_path: Path, role: str) -> None:
     node = Node(tmp_path)
     node.restart(100, is_alone=False)
-    node.see(1)
+    node.see(1, 1, "none")
+    node.see(1, 2, role)
     node.engine.submit(Command(LEASE_KEEPALIVE, node.clock.time_ns(), None, (MOUNTS,)))
-    node.see(1)
-    assert node.left_s == pytest.approx(58, abs=1)
+    node.see(9, 2, role)
+    assert node.left_s == pytest.approx(51, abs=1.5)
 
 
 def test_a_lease_on_a_node_alone_goes_on_where_it_was_after_each_crash(tmp_path: Path) -> None:
