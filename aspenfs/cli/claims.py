@@ -18,6 +18,7 @@ from aspenfs.cli.client import TRANSIENT, Client, Record
 from aspenfs.kv.types import prefix_end
 
 RENEWALS_PER_TTL: Final = 5
+_INSTANTS_PER_RENEWAL: Final = 8
 _RETRY_S: Final = 0.2
 _RELEASE_S: Final = 5.0
 _LEASE_BYTES: Final = 6
@@ -135,7 +136,10 @@ class Claim:
 
     def _renew(self, watching: Client, changed: Callable[[], None]) -> None:
         while True:
-            time.sleep(max(_RETRY_S, (1 / RENEWALS_PER_TTL - self.spent) * self.ttl_s))
+            # The holders of a host renew at common instants, so that their entries share a sync of the log.
+            period_s = self.ttl_s / RENEWALS_PER_TTL
+            due_s = self._renewed_s + period_s
+            time.sleep(max(_RETRY_S, due_s - due_s % (period_s / _INSTANTS_PER_RENEWAL) - now_s()))
             sent_s = now_s()
             with contextlib.suppress(*TRANSIENT):
                 try:
