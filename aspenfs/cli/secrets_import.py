@@ -114,6 +114,7 @@ class Import:
     def _fill(self, mount: Place, kind: str) -> None:
         taking, prefix = self._taking, f"{mount.there}/"
         if kind == "transit":
+            self._note("settings", mount.there, self._try(partial(taking.transit_settings, mount)))
             self._each("keys", prefix, self._there.names(f"{prefix}keys"), partial(taking.key, mount))
         elif kind == "kv-v2":
             self._note("settings", mount.there, self._try(partial(taking.settings, mount)))

@@ -16,6 +16,7 @@ from aspenfs.cli.client import Client
 from aspenfs.cli.secrets_source import Refused, Source
 from aspenfs.secrets import fields
 from aspenfs.secrets.kv.rows import check_path
+from aspenfs.secrets.request import JSON
 from aspenfs.secrets.transit.backup import write_backup
 from aspenfs.secrets.transit.exported import export_kind, read_export
 from aspenfs.secrets.transit.keys import Key, Version
@@ -195,11 +196,23 @@ class Taking:
 
     def settings(self, mount: Place) -> Result:
         """Of a mount of KV version 2."""
-        theirs = _settings(self._there.object(f"{mount.there}/config"))
-        ours = _settings({} if self._is_new(mount) else self._here("read", f"{mount.here}/config"))
+        return self._configure(mount, "config", _settings, self._there.object(f"{mount.there}/config"))
+
+    def transit_settings(self, mount: Place) -> Result:
+        """Older Vaults have none. The keys are imported even if the token may not read them."""
+        try:
+            theirs = self._there.read(f"{mount.there}/config/keys") or {}
+        except Refused as refused:
+            return Result(LEFT_OUT, f"config/keys with disable_upsert; there: {refused}")
+        return self._configure(mount, "config/keys", _transit_settings, theirs)
+
+    def _configure(self, mount: Place, path: str, known: Callable[[JSON], JSON], found: JSON) -> Result:
+        """`known`: the settings in an answer, with defaults for those that it lacks."""
+        theirs, target = known(found), f"{mount.here}/{path}"
+        ours = known({} if self._is_new(mount) else self._here("read", target))
         differs = "its settings are others here" if ours != theirs else ""
-        return self._decide(differs, lambda: self._here("update", f"{mount.here}/config", theirs),
-                            absent=bool(differs) and ours == _settings({}))  # fmt: skip
+        is_unset = bool(differs) and ours == known({})
+        return self._decide(differs, lambda: self._here("update", target, theirs), absent=is_unset)
 
     # --- secrets ---
 
@@ -292,6 +305,10 @@ def _settings(data: Mapping[str, Any]) -> Mapping[str, Any]:
         "cas_required": fields.boolean(data, "cas_required"),
         "delete_version_after": fields.duration_s(data, "delete_version_after"),
     }
+
+
+def _transit_settings(data: JSON) -> JSON:
+    return {"disable_upsert": fields.boolean(data, "disable_upsert")}
 
 
 def _deleted(metadata: Mapping[str, Any]) -> Sequence[str]:

@@ -69,6 +69,7 @@ def test_everything_comes_over_and_a_second_run_changes_nothing(there: Api, here
     old = transit.encrypt_data("app", plaintext="aGVsbG8=")["data"]["ciphertext"]
     transit.rotate_key("app")
     transit.create_key("closed")
+    client.write_data("transit/config/keys", data={"disable_upsert": True})
 
     looked = take(here, there, "--dry-run")
     assert looked["secrets"] == {"imported": 3}
@@ -94,11 +95,12 @@ def test_everything_comes_over_and_a_second_run_changes_nothing(there: Api, here
     assert (here.mountpoint / "secrets/secret/with space/50% #?&").read_text() == "odd"
     assert ask(here, "write", "transit/decrypt/app", f"ciphertext={old}") == {"plaintext": "aGVsbG8="}
     assert ask(here, "read", "team/kv/config")["max_versions"] == 20
+    assert ask(here, "read", "transit/config/keys") == {"disable_upsert": True}
     assert here.aspen("secrets", "policy", "show", "team").startswith(b'path "team/*"')
 
     again = take(here, there)
     assert [again[kind] for kind in ("secrets", "policies", "keys", "settings")] == [
-        {"unchanged": 3}, {"unchanged": 1}, {"unchanged": 1, "left out": 1}, {"unchanged": 2}]  # fmt: skip
+        {"unchanged": 3}, {"unchanged": 1}, {"unchanged": 1, "left out": 1}, {"unchanged": 3}]  # fmt: skip
 
     aspen, line = Aspen(here.state), f"secrets import {there.url} transit --token-file -"
     transit.rotate_key("app")

@@ -27,12 +27,12 @@ def hash_input(algorithm: str, data: JSON) -> Response:
 def random_bytes(path: tuple[str, ...], data: JSON, entropy: Entropy) -> Response:
     """`path`: nothing, a source, a number of bytes, or both."""
     words = list(path)
-    if words and words[0] in SOURCES:
-        words.pop(0)
-    if len(words) > 1:
-        raise errors.InvalidArgument(
-            f"unsupported entropy source {words[0][:40]!r}; there are {', '.join(SOURCES)}"
-        )
+    in_path = words.pop(0) if len(words) > 1 or (words and words[0] in SOURCES) else ""
+    for source in (in_path, fields.text(data, "source", "")):
+        if source and source not in SOURCES:
+            raise errors.InvalidArgument(
+                f"unsupported entropy source {source[:40]!r}; there are {', '.join(SOURCES)}"
+            )
     size = fields.integer({"bytes": words[0]} if words else data, "bytes", 32)
     if size < 1:
         raise errors.InvalidArgument('"bytes" cannot be less than 1')

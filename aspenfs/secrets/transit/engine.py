@@ -131,7 +131,7 @@ class Transit:
             case ["backup", name]:
                 return await self._backup(name)
             case ["restore", *rest]:
-                return await self._restore("/".join(rest), data)
+                return await self._restore("/".join(rest) or fields.text(data, "name", ""), data)
             case ["hash", *rest]:
                 return hash_input("".join(rest), data)
             case ["random", *rest]:

@@ -43,6 +43,7 @@ _REWRAP: Final = _batch(
     )
 )
 _ALGORITHM: Final = Fields("algorithm hash_algorithm")
+_NOT_IN_PATH: Final = Fields(urlalgorithm="")  # Vault also takes a parameter of a longer path as a field
 _SIGNING_OPTIONS: Final = "prehashed signature_algorithm marshaling_algorithm salt_length signature_context"
 _SIGNING: Final = _ALGORITHM | Fields(_SIGNING_OPTIONS)
 _SIGN: Final = _batch(Fields("input context key_version", signature_context="")) | _SIGNING
@@ -51,7 +52,7 @@ _VERIFY: Final = (
 )
 _HMAC: Final = _batch(Fields("input key_version")) | _ALGORITHM
 _HASH: Final = _ALGORITHM | Fields("input format")
-_RANDOM: Final = Fields("bytes format", drbg=("", "auto"))
+_RANDOM: Final = Fields("bytes format source", drbg=("", "auto"))
 _RESTORE: Final = Fields("backup force")
 
 ROUTES: Final = Table(
@@ -69,24 +70,24 @@ ROUTES: Final = Table(
     Route("keys/{name}/import_version", update=_WRAPPED_KEY | Fields(version=0)),
     Route("wrapping_key", read=NONE),
     Route("config/keys", read=NONE, update=Fields("disable_upsert")),
-    Route("export/{type}/{name}", read=Fields("format")),
+    Route("export/{type}/{name}", read=Fields("format", version="")),
     Route("export/{type}/{name}/{version}", read=Fields("format")),
     Route("backup/{name}", read=NONE),
-    Route("restore", update=_RESTORE),
+    Route("restore", update=_RESTORE | Fields("name")),
     Route("restore/{name*}", update=_RESTORE),
     Route("encrypt/{name}", update=_ENCRYPT | _PARTIAL | Fields("type convergent_encryption")),
     Route("decrypt/{name}", update=_batch(_CIPHER | Fields("ciphertext")) | _PARTIAL),
     Route("rewrap/{name}", update=_REWRAP),
     Route("datakey/{plaintext}/{name}", update=_CIPHER | Fields("bits key_version")),
-    Route("sign/{name}", update=_SIGN),
+    Route("sign/{name}", update=_SIGN | _NOT_IN_PATH),
     Route("sign/{name}/{urlalgorithm}", update=_SIGN),
-    Route("verify/{name}", update=_VERIFY),
+    Route("verify/{name}", update=_VERIFY | _NOT_IN_PATH),
     Route("verify/{name}/{urlalgorithm}", update=_VERIFY),
-    Route("hmac/{name}", update=_HMAC),
+    Route("hmac/{name}", update=_HMAC | _NOT_IN_PATH),
     Route("hmac/{name}/{urlalgorithm}", update=_HMAC),
-    Route("hash", update=_HASH),
+    Route("hash", update=_HASH | _NOT_IN_PATH),
     Route("hash/{urlalgorithm}", update=_HASH),
-    Route("random", update=_RANDOM),
+    Route("random", update=_RANDOM | Fields(urlbytes="")),
     Route("random/{source}", update=_RANDOM),  # or the number of bytes
     Route("random/{source}/{urlbytes}", update=_RANDOM),
 )

@@ -390,6 +390,10 @@ def test_random_gives_as_many_bytes_as_asked_for() -> None:
         for path, size in (("random", 32), ("random/16", 16), ("random/platform", 32), ("random/all/8", 8)):
             assert len(base64.b64decode((await api(path))["random_bytes"])) == size
         assert len((await api("random", bytes=5, format="hex"))["random_bytes"]) == 10
+        with pytest.raises(errors.InvalidArgument, match="entropy source"):
+            await api("random", source="dice")
+        with pytest.raises(errors.InvalidArgument, match="urlalgorithm"):
+            await api("hash", input="", urlalgorithm="sha2-512")
         assert (await api("random"))["random_bytes"] != (await api("random"))["random_bytes"]
         for path, message in {
             "random/0": "cannot be less than 1",
