@@ -244,6 +244,9 @@ class Asker:
         """Whether anything at a path, or below it, is allowed."""
         return self._acl.reaches(path)
 
+    def may_create_below(self, path: str) -> bool:
+        return self._acl.creates_below(path)
+
     def hide(self, path: str) -> errors.NotFound:
         """The NotFound for a secret whose existence the caller may not learn; audited as AccessDenied."""
         with self.record(Operation.READ, path) as entry:

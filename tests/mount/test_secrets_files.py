@@ -122,6 +122,21 @@ def test_a_secret_and_others_below_its_name_live_side_by_side(mount: Mount, here
     assert (here / "secret/both/%value").read_text() == "itself"
 
 
+def test_a_user_without_rights_sees_the_mounts_and_nothing_in_them(here: Path) -> None:
+    said = sh(here, "ls -la . .versions .metadata", uid=NOBODY - 1)
+    assert (said.returncode, said.stderr) == (0, "")
+    assert "Permission denied" in sh(here, "ls secret", uid=NOBODY - 1).stderr
+
+
+def test_a_user_makes_the_directories_in_which_he_may_write_and_no_others(mount: Mount, here: Path) -> None:
+    mount.aspen("secrets", "allow", "--write", "daemon", "secret/ops/own/")
+    mount.aspen("secrets", "allow", "daemon", "secret/ops/read/")
+    said = sh(here, "mkdir -p secret/ops/own && echo new > secret/ops/own/a && cat secret/ops/own/a", uid=1)
+    assert said.stdout == "new\n", said
+    for name in ("ops/read", "ops/other", "opsx"):
+        assert "Permission denied" in sh(here, f"mkdir secret/{name}", uid=1).stderr
+
+
 def test_another_user_sees_what_a_policy_allows_and_nothing_else(mount: Mount, here: Path) -> None:
     (here / "secret/web").mkdir()
     (here / "secret/web/key").write_text("for the web")

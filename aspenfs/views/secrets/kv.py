@@ -107,7 +107,7 @@ class KvArea(Area):
                 raise who.hide(self._data(secret))
             return directory(listed=True) if not name else Stat(stat.S_IFREG | 0o400, len(fields[name]))
         if path in self._empty or self._has_below(path):
-            if not who.may_reach(self._data(path)) and not who.may_reach(self._directory(path)):
+            if path and not who.may_reach(self._data(path)) and not who.may_reach(self._directory(path)):
                 raise who.hide(self._data(path))
             return directory(listed=who.may(Operation.LIST, self._directory(path)))
         secret = secret_of(path)
@@ -236,7 +236,8 @@ class KvArea(Area):
     # --- names ---
 
     async def make_directory(self, who: Asker, path: str) -> None:
-        await who.check(Operation.CREATE, self._data(path))
+        if not who.may_create_below(self._data(path)):
+            await who.check(Operation.CREATE, self._data(path))
         if len(self._empty) >= EMPTY_MAX:
             raise errors.NoSpace(f"{EMPTY_MAX} directories of secrets are empty: write something into them")
         self._empty.add(path)
@@ -246,7 +247,7 @@ class KvArea(Area):
             raise errors.DirectoryNotEmpty(path)
         if path not in self._empty:
             raise errors.NotFound(path)
-        if not who.may(Operation.CREATE, self._data(path)):
+        if not who.may(Operation.CREATE, self._data(path)) and not who.may_create_below(self._data(path)):
             who.require(Operation.DELETE, self._data(path))
         self._empty.discard(path)
 

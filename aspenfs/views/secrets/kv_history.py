@@ -39,7 +39,7 @@ class _Beside(Area):
         return f"{self.mount}/metadata/{path}".rstrip("/") + "/"
 
     def directory(self, who: Asker, path: str) -> Stat:
-        if not who.may_reach(self.listed_at(path)):
+        if path and not who.may_reach(self.listed_at(path)):
             raise errors.NotFound(path)
         return directory(listed=who.may(Operation.LIST, self.listed_at(path)))
 

@@ -35,7 +35,7 @@ class PlainKeysArea(Area):
     async def find(self, who: Asker, path: str) -> Stat:
         below = self._policy_path(path)
         if not path or self.keys.names(path, limit=1):
-            if not who.may_reach(below):
+            if path and not who.may_reach(below):
                 raise errors.NotFound(path)
             return directory(listed=who.may(Operation.LIST, below.rstrip("/") + "/"))
         key = path.removesuffix(f"/{VALUE_NAME}")
