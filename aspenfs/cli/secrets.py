@@ -109,7 +109,7 @@ def init(settings: Settings, shares: int, threshold: int, again: bool, as_json: 
         click.echo(f"root token: {data['root_token']}")
     click.echo(
         f"\nKeep them in different places. After a restart, any {threshold} of the {shares} open the secrets:"
-        "\n`aspen secrets unseal`, on each host."
+        "\n`aspen secrets unseal`, on each host. Other hosts of the cluster need that now."
     )
 
 
