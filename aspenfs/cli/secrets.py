@@ -211,8 +211,10 @@ def _print_shares(shares: Sequence[str]) -> None:
     for number, share in enumerate(shares, 1):
         click.echo(f"share {number}: {share}")
     with suppress(UnsupportedOperation):  # a stream without a descriptor
-        if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
+        if stat.S_ISREG(mode := os.fstat(sys.stdout.fileno()).st_mode):
             os.fsync(sys.stdout.fileno())
+            if mode & 0o044:
+                click.echo("aspen: the file with the shares is readable by others: `chmod 600` it", err=True)
 
 
 @secrets.command("seal")

@@ -5,11 +5,13 @@ import os
 import pwd
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
+from aspenfs import errors
 from aspenfs.cli.aspen import Settings
 from aspenfs.cli.completion import SecretPath
 from aspenfs.cli.kv import json_option
@@ -126,11 +128,17 @@ def opener_add(settings: Settings, name: str, file: str) -> None:
     """Let whoever has the age identity in FILE open the secrets.
 
     If there is no such file, it is made, with a new identity. For an identity that is elsewhere give its
-    recipient, age1…, in place of FILE.
+    recipient, age1…, in place of FILE. An opener that has this NAME already is replaced, on all hosts.
     """
     with failures():
         recipient = file if file.startswith("age1") else _recipient(Path(file))
+    known: Sequence[str] = ()
+    with suppress(Failure):  # a policy may allow the write alone
+        known = ask(settings, "list", "sys/openers")["data"]["keys"]
     ask(settings, "update", f"sys/openers/{name}", {"recipient": recipient})
+    if name in known:
+        click.echo(f"aspen: the opener {name} was replaced; if it had another key that a host still uses, "
+                   "add that key again under another name", err=True)  # fmt: skip
     click.echo(f"mount with -o unseal={'FILE' if file == recipient else Path(file).absolute()}")
 
 
@@ -147,7 +155,11 @@ def _recipient(file: Path) -> str:
             os.fsync(directory)
         finally:
             os.close(directory)
-    return str(read_identities(file.read_bytes())[0].recipient)
+    try:
+        return str(read_identities(file.read_bytes())[0].recipient)
+    except errors.InvalidArgument as error:
+        raise Failure(f"{file}: {error}", advice="name a file that does not exist, to get a new key",
+                      name=type(error).__name__) from None  # fmt: skip
 
 
 @click.command("keygen")

@@ -43,9 +43,15 @@ def aspen(alone: Mount, shares: list[str]) -> Iterator[Aspen]:
     alone.assert_healthy()
 
 
+def test_a_file_that_holds_no_key_is_named(alone: Mount, aspen: Aspen) -> None:
+    (alone.base / "notes").write_text("share 1: abc\n")
+    assert f"{alone.base}/notes: line 1" in aspen(f"secrets opener add notes {alone.base}/notes", REFUSED)
+
+
 def test_a_host_with_an_opener_opens_the_secrets_at_its_start(alone: Mount, aspen: Aspen) -> None:
     key, secret = alone.base / "key", alone.mountpoint / "secrets/secret/a"
-    aspen(f"secrets opener add here {key}")
+    assert "replaced" not in aspen(f"secrets opener add here {key}.former")
+    assert "replaced" in aspen(f"secrets opener add here {key}")
     secret.write_text("1")
     alone.stop()
     alone.start(f"unseal={key}")

@@ -74,8 +74,8 @@ class AutoUnseal:
         if self._failure == _NO_MAJORITY:
             advice = "start the other nodes; the file is tried again then"
         elif self._has_secrets():
-            advice = (f"correct the file, or run `aspen secrets unseal`; then `aspen secrets opener add NAME "
-                      f"{self._path}` makes it an opener")  # fmt: skip
+            advice = ("copy the file from another host or correct it; or run `aspen secrets unseal`, and "
+                      f"then `aspen secrets opener add NEW_NAME {self._path}`")  # fmt: skip
         else:
             advice = (f"run `aspen secrets init`, then `aspen secrets opener add NAME {self._path}`; if "
                       "there were secrets before, restore a backup instead")  # fmt: skip

@@ -55,6 +55,10 @@ def _key(values: Mapping[str, Any]) -> bytes:
 def _values(path: str, text: bytes) -> Mapping[str, Any]:
     from aspenfs.secrets.sops.bootstrap import bootstrap  # here: it brings a reader of YAML
 
+    if b"sops" not in text:
+        raise errors.InvalidArgument(
+            f"{path}: has no line {_IDENTITY.decode()}… in UTF-8, and is no SOPS file either"
+        )
     kind = "json" if path.endswith(".json") else "yaml"
     try:
         return bootstrap(text, _identities(), kind)

@@ -62,6 +62,14 @@ def test_a_missing_or_wrong_file_is_named(file: Path) -> None:
         found(str(identity))
 
 
+@pytest.mark.parametrize("content", [b"", b"share 1: abc\n", "AGE-SECRET-KEY-1".encode("utf-16")])
+def test_a_file_of_another_kind_is_named_and_no_identity_is_looked_for(file: Path, content: bytes) -> None:
+    file.write_bytes(content)
+    file.with_name("aspen-age").unlink()
+    with pytest.raises(errors.InvalidArgument, match=r"a\.json: has no line"):
+        FileHolder(ENTROPY).found_by_file(str(file))
+
+
 def test_an_identity_unseals_although_another_opener_comes_first(file: Path) -> None:
     first, holder = FileHolder(ENTROPY), FileHolder(ENTROPY)
     founded, _ = first.found_by_file(str(file))
