@@ -303,7 +303,7 @@ class Client:
             try:
                 connection.connect(self.path)
             except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
-                raise errors.Unreachable(f"no daemon answers at {self.path}") from None
+                raise errors.Unreachable(f"no daemon answers at {self.path}{_hint(self.path)}") from None
             except PermissionError:
                 raise errors.AccessDenied(
                     f"{self.path}: only root and the user who runs the daemon may use it") from None
@@ -390,3 +390,11 @@ def _exactly(connection: socket.socket, size: int) -> bytes:
             raise ConnectionResetError("the daemon closed the connection")
         filled += count
     return bytes(data)
+
+
+def _hint(socket_path: str) -> str:
+    """For a user without a node on a host where root has one."""
+    from aspenfs.daemon.paths import ROOT_STATE_DIR  # here: only a failure needs it
+
+    is_roots = os.geteuid() and not os.path.exists(os.path.dirname(socket_path)) and ROOT_STATE_DIR.exists()
+    return f"; root has a node in {ROOT_STATE_DIR}: ask that one with sudo" if is_roots else ""

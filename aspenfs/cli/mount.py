@@ -290,7 +290,7 @@ def _check_fuse() -> None:
         raise Refused(ExitCode.SYSTEM, "fusermount3 is missing: install it (Debian: apt-get install fuse3)")
 
 
-def _prepare_mountpoint(path: str, *, makes_it: bool) -> str:
+def _prepare_mountpoint(path: str, *, makes_it: bool, is_unit: bool) -> str:
     """The resolved path, where one can mount now. What is not ours may be mounted over, as by mount(8)."""
     _clear(path)
     resolved = os.path.realpath(path)  # nothing hangs there, so it may be touched
@@ -301,9 +301,10 @@ def _prepare_mountpoint(path: str, *, makes_it: bool) -> str:
             os.makedirs(resolved)
         is_directory = stat.S_ISDIR(os.stat(resolved).st_mode)
     except FileNotFoundError:
-        raise Refused(
-            ExitCode.MOUNT_FAILED, f"{path}: the mountpoint does not exist; `mkdir -p {path}` makes it"
-        ) from None
+        text = f"{path}: the mountpoint does not exist; `mkdir -p {path}` makes it"
+        if is_unit:
+            text += "; if you meant a path with a hyphen, name the unit by `systemd-escape --path MOUNTPOINT`"
+        raise Refused(ExitCode.MOUNT_FAILED, text) from None
     except OSError as error:
         raise Refused(ExitCode.MOUNT_FAILED, f"{path}: {error.strerror}") from None
     if not is_directory:
@@ -382,7 +383,8 @@ def _check_places(options: MountOptions, *, makes_mountpoint: bool = False) -> M
     """Rights, and a mountpoint that does not hide the state; the options with it as resolved."""
     _check_rights(options)
     free_dying(options.mountpoint, StateDirectory(Path(options.state_dir)))
-    options = options.at(_prepare_mountpoint(options.mountpoint, makes_it=makes_mountpoint))
+    is_unit = options.unit is not None
+    options = options.at(_prepare_mountpoint(options.mountpoint, makes_it=makes_mountpoint, is_unit=is_unit))
     if Path(os.path.realpath(options.state_dir)).is_relative_to(options.mountpoint):
         raise Refused(
             ExitCode.USAGE,

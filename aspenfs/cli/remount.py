@@ -6,6 +6,7 @@ user wrote, the options in fstab(5) and those that the kernel shows; so one that
 
 import ctypes
 import os
+import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -66,9 +67,12 @@ def _check_unchanged(mountpoint: str, words: Sequence[str]) -> None:
         if field == "acl" and served is not None and served.acl is None:  # the cluster has decided
             served = replace(served, acl=_has_acl(served))
         if field != "create" and served is not None and getattr(served, field) != value:
+            advice = "umount it, and mount it again"
+            if served.unit:
+                restart = shlex.join(["systemctl", "restart", served.unit])
+                advice = f"put it into ASPEN_OPTIONS of the unit's file in /etc/aspenfs, and run `{restart}`"
             raise errors.InvalidArgument(
-                f"{field.removesuffix('_s')} cannot be changed while {mountpoint} is mounted: umount it, and "
-                "mount it again"
+                f"{field.removesuffix('_s')} cannot be changed while {mountpoint} is mounted: {advice}"
             )
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from aspenfs.cli.mount_line import mount_line
+from aspenfs.daemon import last_mount
 from aspenfs.daemon.lock import holder_pid
 from aspenfs.daemon.paths import ROOT_STATE_DIR, StateDirectory
 from aspenfs.fuse import mounts
@@ -42,6 +43,8 @@ def explain(directory: StateDirectory) -> Problem:
     if pid is not None:
         advice = f"what was written is kept, and {directory.log} has its last words; {start}"
         return Problem(f"no daemon runs: the daemon with pid {pid} was killed or failed", advice)
+    if (last := last_mount.find(directory)) and last.unit:
+        start += f"; if that fails, `{shlex.join(['systemctl', 'status', last.unit])}` has the cause"
     return Problem(f"no daemon runs on {path}", start)
 
 

@@ -175,7 +175,7 @@ def is_for_daemon(word: str) -> bool:
 def remembered_text(words: Iterable[str]) -> str:
     """Tells the user which of these options the node remembers; "" if none."""
     found = joined(filter(is_remembered, words))
-    return found and f"this node remembers {found}{' (-o NAME= clears one)' if '=' in found else ''}"
+    return found and f"this node remembers {found}{' (-o NAME= clears a value)' if '=' in found else ''}"
 
 
 def _key(word: str) -> str:

@@ -17,6 +17,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.cli import (
     backup,
+    client,
     forge_remotes,
     git_remote,
     install_system,
@@ -29,7 +30,7 @@ from aspenfs.cli import (
 from aspenfs.cli.client import Client
 from aspenfs.cli.founding import refuse_inhabited
 from aspenfs.cli.output import Failure
-from aspenfs.daemon import ready
+from aspenfs.daemon import paths, ready
 from aspenfs.daemon.paths import StateDirectory
 from aspenfs.forge.remotes import read_listing
 from aspenfs.fuse import mounts
@@ -92,6 +93,13 @@ def test_status_suggests_sudo_if_only_root_has_a_state(
     monkeypatch.setattr(unanswered, "running_nodes", list)
     monkeypatch.setattr(unanswered, "ROOT_STATE_DIR", tmp_path)
     assert unanswered.explain(StateDirectory(tmp_path / "own")).advice == "sudo aspen status"
+
+
+def test_other_commands_suggest_sudo_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    replace_os(monkeypatch, client, geteuid=lambda: STRANGER)
+    monkeypatch.setattr(paths, "ROOT_STATE_DIR", tmp_path)
+    with pytest.raises(errors.Unreachable, match="with sudo"):
+        client.Client(str(tmp_path / "own/ctl.sock")).call("status")
 
 
 def test_status_suggests_the_mountpoint_of_the_killed_daemon(

@@ -88,6 +88,7 @@ def test_missing_mountpoint_is_refused_with_the_command_that_makes_it(place: Pla
     done = place.mount("demo", str(missing))
     assert done.returncode == MOUNT_FAILED
     assert f"{missing}: the mountpoint does not exist; `mkdir -p {missing}`" in done.stderr
+    assert "systemd-escape" in place.mount("-f", "--unit", "aspenfs@a-b.service", "demo", str(missing)).stderr
 
 
 def test_mountpoint_that_is_a_file_is_refused(place: Place) -> None:
