@@ -21,8 +21,8 @@ def test_a_user_has_his_names_and_groups_and_no_others() -> None:
 def test_the_cache_of_users_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("aspenfs.views.forge.people.USERS_MAX", 2)
     people = People(lambda: 0, lambda: "n1")
-    root = people.who(0)
-    people.who(1)
+    root, other = people.who(0), people.who(1)
     assert people.who(0) is root
     people.who(2)
-    assert people.who(0) is not root
+    assert people.who(0) is root
+    assert people.who(1) is not other

@@ -156,7 +156,9 @@ def test_the_beginning_of_a_refused_request_is_not_carried_out(path: str) -> Non
     as_root(main)
 
 
-@pytest.mark.parametrize("path", ["secret/app/db.d", ".versions/secret", ".metadata/secret", "transit/k"])
+@pytest.mark.parametrize(
+    "path", ["secret/app/db.d", ".versions/secret/app", ".metadata/secret/app", "transit/k"]
+)
 def test_a_name_is_hidden_from_a_user_without_a_rule_for_it(path: str) -> None:
     async def main(root: User) -> None:
         await fill(root)
