@@ -18,8 +18,9 @@ from aspenfs.vfs.coherence import OPEN, SHARED_TIMEOUT_S, STRICT, Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from tests.coherence.hosts import Host, Hosts, run
 from tests.coherence.kernel import Kernel
+from tests.sizes import sized
 
-SEEDS = range(8)
+SEEDS = range(sized(3, long=8))
 ROUNDS = 30
 
 

@@ -10,6 +10,7 @@ import pytest
 from tests.forge.gits import commit, git, make, refused, run
 from tests.forge.sequences import first_difference
 from tests.mount.mounting import ROOT, Mount
+from tests.sizes import sized
 
 SIGNATURE = b"-----BEGIN PGP SIGNATURE-----\n\nc2lnbmVk\n-----END PGP SIGNATURE-----\n"
 
@@ -87,7 +88,7 @@ def test_the_history_of_this_project_comes_and_goes_unchanged(mount: Mount, tmp_
     mount.aspen("forge", "delete", "own", "--yes")
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", range(1, 1 + sized(1, long=2)))
 def test_random_commands_do_what_they_do_on_a_disk(mount: Mount, tmp_path: Path, seed: int) -> None:
     bare = Path(mount.aspen("forge", "create", f"sequence{seed}", "--branch", "main").decode().strip())
     difference = first_difference(seed, 40, bare, tmp_path)

@@ -8,9 +8,10 @@ import pytest
 
 from aspenfs.sim.sabotage import SABOTAGES, adjusted
 from aspenfs.sim.simulation import Plan, plan, run
+from tests.sizes import sized
 
 STEPS = 4_000
-SEEDS = 240
+SEEDS = sized(80, long=240)
 BLOCK = 20
 
 # seed, steps: what it showed when it was first run.

@@ -16,10 +16,11 @@ from aspenfs.limits import SESSION_TTL_MS
 from tests.mount.cluster.locking import KINDS
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import ROOT
+from tests.sizes import sized
 
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(300)]
 PROGRAM = [sys.executable, str(Path(__file__).with_name("locking.py"))]
-TIMES = 1000  # of each host
+TIMES = sized(150, long=1000)  # of each host
 PARTS = 5  # the mounts of a test that takes too long are aborted, so it says now and then that it goes on
 GONE_S = SESSION_TTL_MS / 1000  # after which others get the locks of a host that is gone
 SPARE_S = 10.0  # to notice that, and for the start of programs on a busy machine

@@ -15,7 +15,7 @@ from tests.mount.mounting import ROOT
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(900)]
 
 # What would take minutes here, and what is true a second later only: an orphan counts until all let go of it.
-LEFT_OUT: Final = ("ext4", "100000", "emptied_while", "inodes_are_counted")
+LEFT_OUT: Final = ("ext4", "a_large_directory", "emptied_while", "inodes_are_counted")
 
 
 def test_a_mount_of_several_answers_as_one_alone_does() -> None:

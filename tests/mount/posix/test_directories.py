@@ -9,6 +9,7 @@ import pytest
 
 from tests.mount.places import Place
 from tests.mount.posix.calls import USER, Directory, as_user, error, in_child, mode_of, touch
+from tests.sizes import sized
 
 # --- mkdir ---
 
@@ -251,10 +252,10 @@ def test_a_directory_can_be_emptied_while_it_is_read(here: Path) -> None:
     os.rmdir(here)
 
 
-@pytest.mark.timeout(400)  # half a minute on an idle machine
-def test_what_stays_in_100000_entries_is_listed_exactly_once(place: Place) -> None:
+@pytest.mark.timeout(400)  # the long form takes most of a minute
+def test_what_stays_in_a_large_directory_is_listed_exactly_once(place: Place) -> None:
     """Between any two calls of getdents(2), entries before and behind the position come and go."""
-    above, count = f"{place.path}/", 100_000 if place.is_aspen else 5_000
+    above, count = f"{place.path}/", sized(20_000, long=100_000) if place.is_aspen else 5_000
     sources = [f"entry-{number:06d}-{'x' * (number % 40)}" for number in range(count)]
     for name in sources:
         os.mknod(above + name)

@@ -1,0 +1,7 @@
+"""How often the longest tests repeat their work: `tools/test --long` takes the larger numbers."""
+
+import os
+
+
+def sized(usual: int, *, long: int) -> int:
+    return long if os.environ.get("ASPEN_TEST_LONG") else usual
