@@ -137,6 +137,17 @@ def test_a_user_makes_the_directories_in_which_he_may_write_and_no_others(mount:
         assert "Permission denied" in sh(here, f"mkdir secret/{name}", uid=1).stderr
 
 
+def test_a_wildcard_makes_no_directory_where_a_deny_holds(mount: Mount, here: Path) -> None:
+    rules = b"""path "secret/data/+/own" { capabilities = ["create"] }
+                path "secret/data/closed*" { capabilities = ["deny"] }"""
+    mount.aspen("secrets", "write", "sys/policies/acl/wild", "policy=-", stdin=rules)
+    mount.aspen("secrets", "write", "auth/unix/users/bin", "uid=2", "policies=wild")
+    (here / "secret/closed").write_text("kept")
+    assert sh(here, "mkdir secret/open && rmdir secret/open", uid=2).returncode == 0
+    assert "Permission denied" in sh(here, "mkdir secret/closed", uid=2).stderr
+    assert (here / "secret/closed").read_text() == "kept"
+
+
 def test_another_user_sees_what_a_policy_allows_and_nothing_else(mount: Mount, here: Path) -> None:
     (here / "secret/web").mkdir()
     (here / "secret/web/key").write_text("for the web")

@@ -91,7 +91,7 @@ class Acl:
             self._ranks[rule.path] = rank
             self._insert(rule)
         self._exact = {path: rule for path, rule in merged.items() if path not in self._ranks}
-        self._ways = [(path.split("/"), rule) for path, rule in merged.items() if not rule.allows & DENY]
+        self._ways = [path.split("/") for path, rule in merged.items() if not rule.allows & DENY]
 
     def capabilities(self, path: str) -> Sequence[str]:
         """As `sys/capabilities` answers: ["root"], ["deny"], or words in order."""
@@ -143,13 +143,14 @@ class Acl:
     def reaches(self, path: str) -> bool:
         """Whether a rule allows anything at `path` or below it: then one may pass through that directory."""
         segments = path.rstrip("/").split("/")
-        return self.is_root or any(_leads(way, segments) for way, _ in self._ways)
+        return self.is_root or any(_leads(way, segments) for way in self._ways)
 
     def creates_below(self, path: str) -> bool:
-        """Whether a rule for longer paths allows `create` below `path`: then one may make that directory."""
+        """Whether something may be created below `path`: then one may make that directory. Each rule for
+        longer paths gives one path to try, since a more specific rule may overrule it there."""
         segments = path.split("/")
-        ways = (way for way, rule in self._ways if rule.allows & _BITS[Operation.CREATE])
-        return any(len(way) > len(segments) and _leads(way, segments) for way in ways)
+        rests = (way[len(segments) :] for way in self._ways if _leads(way, segments))
+        return any(self.allows(Operation.CREATE, "/".join([path, *rest]), None) for rest in rests if rest)
 
     def _find(self, path: str, listing: bool) -> Rule | None:
         """The one rule that counts. Of a directory to be listed, the name counts with and without '/'."""
