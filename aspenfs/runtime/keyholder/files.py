@@ -55,7 +55,7 @@ def _key(values: Mapping[str, Any]) -> bytes:
 def _values(path: str, text: bytes) -> Mapping[str, Any]:
     from aspenfs.secrets.sops.bootstrap import bootstrap  # here: it brings a reader of YAML
 
-    if b"sops" not in text:
+    if b"sops" not in text.replace(b"\0", b""):  # in UTF-16 too
         raise errors.InvalidArgument(
             f"{path}: has no line {_IDENTITY.decode()}… in UTF-8, and is no SOPS file either"
         )

@@ -70,6 +70,13 @@ def test_a_file_of_another_kind_is_named_and_no_identity_is_looked_for(file: Pat
         FileHolder(ENTROPY).found_by_file(str(file))
 
 
+def test_a_sops_file_that_was_saved_as_utf_16_founds_the_secrets(file: Path) -> None:
+    file.write_bytes(sealed(json.dumps(GOOD), "json").decode().encode("utf-16"))
+    holder = FileHolder(ENTROPY)
+    holder.found_by_file(str(file))
+    assert holder.term
+
+
 def test_an_identity_unseals_although_another_opener_comes_first(file: Path) -> None:
     first, holder = FileHolder(ENTROPY), FileHolder(ENTROPY)
     founded, _ = first.found_by_file(str(file))
