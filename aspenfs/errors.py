@@ -1,8 +1,8 @@
-"""Every error that aspenfs raises on purpose, and the only errno table of the project.
+"""All exceptions that aspenfs raises on purpose, each with its errno. This is the project's only errno table.
 
-Code below `fuse/` raises the domain's word, never an errno. `fuse/operations.py` turns
-`error.errno` into the kernel's answer in one decorator. What is not an `AspenError` is a bug:
-it is logged with its traceback and answered with EIO.
+Code below `fuse/` raises these exceptions, never a bare errno. `fuse/operations.py` turns `error.errno` into
+the kernel's answer in one decorator. What is not an `AspenError` is a bug: it is logged with its traceback
+and answered with EIO.
 
     AspenError
     ├── NotFound            ENOENT        ├── TooLarge          EFBIG
@@ -123,7 +123,9 @@ class NotSupported(AspenError):
 
 
 class NotImplementedHere(AspenError):
-    """The kernel remembers ENOSYS and stops asking: raise it only where that is wanted."""
+    """The operation is not implemented. The kernel caches ENOSYS and never sends it again, so raise it only
+    to that end.
+    """
 
     errno = _errno.ENOSYS
 
@@ -161,7 +163,7 @@ class Busy(AspenError):
 
 
 class WouldBlock(AspenError):
-    """Somebody else has a lock that is in the way, and the caller does not wait."""
+    """Another owner holds a conflicting lock, and the caller asked not to wait."""
 
     errno = _errno.EAGAIN
 
@@ -171,19 +173,21 @@ class WouldDeadlock(AspenError):
 
 
 class NoLocks(AspenError):
-    """There are too many, or this host cannot agree with the others on them."""
+    """A file has too many locks, or this host cannot coordinate locks with the other hosts."""
 
     errno = _errno.ENOLCK
 
 
 class LockLost(AspenError):
-    """A write by somebody who had a lock when this host was cut off: by now others may have it."""
+    """A write was refused because the writer lost its lock while this host was cut off. Another host may hold
+    it now.
+    """
 
     errno = _errno.EIO
 
 
 class Sealed(AspenError):
-    """This node has not been given the key of the secrets since it started."""
+    """The secrets are sealed on this node: it has not received their key since it started."""
 
     errno = _errno.ENOKEY
 
@@ -196,7 +200,7 @@ class StoreError(AspenError):
 
 
 class Conflict(StoreError):
-    """A compare of a transaction did not hold, and trying again did not help."""
+    """A compare of a transaction failed, and retrying did not help."""
 
     errno = _errno.EAGAIN
 
@@ -218,7 +222,7 @@ class LeaseNotFound(StoreError):
 
 
 class Lagged(StoreError):
-    """A watcher was too slow: events were dropped. Watch again from `revision`."""
+    """A watcher was too slow, and events were dropped. It must watch again from `revision`."""
 
     errno = _errno.EOVERFLOW
 
@@ -228,7 +232,7 @@ class Lagged(StoreError):
 
 
 class Compacted(StoreError):
-    """The revision asked for is gone; `oldest` is the oldest one that is left."""
+    """The requested revision was compacted away. `oldest` is the oldest one still available."""
 
     errno = _errno.ESTALE
 
@@ -242,13 +246,13 @@ class ClusterError(AspenError):
 
 
 class NoQuorum(ClusterError):
-    """A majority of the voters did not answer in time. What was proposed may still happen, or never."""
+    """A majority of the voters did not answer in time. A proposed change may or may not take effect later."""
 
     errno = _errno.ETIMEDOUT
 
 
 class NotLeader(ClusterError):
-    """Only the leader can do this; `leader` is who that is, as far as this node knows (0: nobody)."""
+    """Only the leader can do this. `leader` is the leader's node id, or 0 if this node knows of none."""
 
     errno = _errno.EAGAIN
 
@@ -258,14 +262,19 @@ class NotLeader(ClusterError):
 
 
 class OutcomeUnknown(ClusterError):
-    """Whether the transaction was applied can not be known any more: look at the state."""
+    """It can no longer be determined whether the transaction was applied. The caller must read the state to
+    find out.
+    """
 
     errno = _errno.EIO
 
 
 class PeerFailure(ClusterError):
-    """Another node is of no help. `code` and `node` tell programs why, and who is refused, if it is because
-    one of the two refuses the other (`runtime/encoding/refusals.py`)."""
+    """A request to another node failed.
+
+    If one of the two nodes refuses the other, `code` is the machine-readable reason and `node` the refused
+    node (`host/refusals.py`).
+    """
 
     def __init__(self, message: str = "", code: str = "", node: int = 0) -> None:
         super().__init__(message)
@@ -279,13 +288,13 @@ class PeerUnreachable(PeerFailure):
 
 
 class PeerRefused(PeerFailure):
-    """Another node answers, and says no; the message has its reason."""
+    """Another node refused the request. The message has its reason."""
 
     errno = _errno.ECONNREFUSED
 
 
 class IdentityLost(ClusterError):
-    """A state directory is that of a node, but does not have what that node had promised to keep."""
+    """A state directory has a node's identity, but lacks data which that node had promised to keep."""
 
     errno = _errno.ESTALE
 
@@ -313,25 +322,27 @@ class TicketUnknown(ClusterError):
 
 
 class ForeignCluster(ClusterError):
-    """Who answers does not belong to the cluster that was expected."""
+    """The node that answered does not belong to the expected cluster."""
 
     errno = _errno.EKEYREJECTED
 
 
 class UpgradeNeeded(ClusterError):
-    """Not before every member runs a release that knows it; the message names those that do not."""
+    """The operation needs a newer release on every member. The message names the members to upgrade."""
 
     errno = _errno.EOPNOTSUPP
 
 
 class EntriesLost(ClusterError):
-    """What was committed, or promised to be kept, is gone on a node: nothing must be built upon that."""
+    """A node has lost log entries that were committed or acknowledged as durable, so it must not continue."""
 
     errno = _errno.EIO
 
 
 class Diverged(ClusterError):
-    """This node's state is not what the log made of it on the other nodes: it answers nothing from it."""
+    """This node's state differs from that of the other nodes at the same revision, so it serves nothing from
+    it.
+    """
 
     errno = _errno.EIO
 
@@ -347,13 +358,13 @@ class Unreachable(ControlError):
 
 
 class ProtocolError(ControlError):
-    """The peer sent what the protocol does not allow: the connection is of no use any more."""
+    """The peer violated the protocol, and the connection cannot be used any more."""
 
     errno = _errno.EPROTO
 
 
 class RemoteFailure(ControlError):
-    """The daemon failed at a request in a way that it did not foresee; its log has the traceback."""
+    """A request caused an unexpected exception in the daemon. Its log has the traceback."""
 
     errno = _errno.EREMOTEIO
 
@@ -363,8 +374,10 @@ class StorageError(AspenError):
 
 
 class Corrupt(StorageError):
-    """Stored bytes are not what was written. Says which file, at which offset, and what to do. `key`: of the
-    store, if it is a row of the state database that is damaged; the offset is 0 then."""
+    """Stored data is damaged. The message names the file, the offset, the cause and the remedy.
+
+    For a damaged row of the state database, `key` is its key and the offset is 0.
+    """
 
     errno = _errno.EIO
 
@@ -387,7 +400,9 @@ class Lost(StorageError):
 
 
 class Unavailable(StorageError):
-    """A chunk can be read neither here nor on any node that answers. Names it, and says what to do."""
+    """A chunk cannot be read on this node or any reachable one. The message names the chunk and the
+    remedy.
+    """
 
     errno = _errno.EIO
 

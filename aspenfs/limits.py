@@ -1,4 +1,6 @@
-"""Every bound of aspenfs, with its unit and its reason. Relations between bounds are asserted below."""
+"""All limits and timeouts of aspenfs, each with its unit and its reason. Their relations are asserted at the
+end.
+"""
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 
@@ -17,70 +19,72 @@ XATTR_VALUE_BYTES_MAX = 64 * KIB  # XATTR_SIZE_MAX of the kernel
 XATTR_LIST_BYTES_MAX = 64 * KIB  # XATTR_LIST_MAX
 XATTR_BYTES_MAX = 1 * MIB  # all values of an inode: one transaction removes them with it
 LINKS_MAX = 65_000  # as ext4
-INLINE_WRITE_BYTES_MAX = 16 * KIB  # larger writes go to blobs (measured threshold)
-INLINE_EXTENT_BYTES_MAX = 64 * KIB  # an extent grown by small appends becomes a blob at this size
-CHUNK_BYTES_MAX = 1 * MIB  # one blob; also FUSE's max_write
-COPY_BYTES_MAX = 1 * GIB  # by one copy_file_range(2), which no signal ends; the caller goes on with the rest
-SESSION_TTL_MS = 15_000  # a host silent for so long loses what it alone kept of unlinked files
-SESSION_KEEPALIVE_MS = 5_000  # it says so often that it lives: two may get lost
-TAKE_QUIET_MS = 2_000  # an inode is taken only if no other node has changed it for so long
-TAKE_BACKOFF_MS = 5_000  # after GRANT_RECALLS_MAX, a node takes no files on speculation for so long
-NEIGHBOURS_MAX = 100  # inodes that one transaction takes or releases: a compare and an operation each
-GRANT_RENEW_MS = 10_000  # new marks name one grant for so long; its inodes are given up together
-GRANT_IDLE_MS = 60_000  # a grant that is not used for so long is given up: a dead holder delays others
-GRANTS_MAX = 64  # of one node; each round reads them all
-GRANT_RECALLS_MAX = 8  # recalls of different inodes, a commit each, after which the whole grant ends
-GRANT_READS_MAX = 64  # requests of readers without a change, after which a `nowsync` holder gives up
+INLINE_WRITE_BYTES_MAX = 16 * KIB  # larger writes are stored as chunks (measured threshold)
+INLINE_EXTENT_BYTES_MAX = 64 * KIB  # an extent grown by small appends becomes a chunk at this size
+CHUNK_BYTES_MAX = 1 * MIB  # one chunk; also FUSE's max_write
+COPY_BYTES_MAX = 1 * GIB  # per copy_file_range(2), which is uninterruptible; the caller repeats the call
+SESSION_TTL_MS = 15_000  # after this silence, the unlinked files that only this host had open are freed
+SESSION_KEEPALIVE_MS = 5_000  # interval between a session's keepalives; two may be lost
+TAKE_QUIET_MS = 2_000  # an inode is delegated only if no other node has changed it for this long
+TAKE_BACKOFF_MS = 5_000  # pause in acquiring speculative delegations after GRANT_RECALLS_MAX
+NEIGHBOURS_MAX = 100  # inodes acquired or released in one transaction; each needs a compare and a write
+GRANT_RENEW_MS = 10_000  # new delegations join one grant for this long, and are released together
+GRANT_IDLE_MS = 60_000  # a grant unused for this long is released, since a dead holder delays other nodes
+GRANTS_MAX = 64  # per node; each maintenance round reads them all
+GRANT_RECALLS_MAX = 8  # recalls of single inodes, a commit each, after which the whole grant is released
+GRANT_READS_MAX = 64  # reads by other nodes, with no change between, after which a `nowsync` holder releases
 RECALL_REQUEST_MS = 1_000  # timeout of a request to a holder, which answers after half of it at the latest
-RECALL_REQUESTS_MAX = 16  # to a holder that answers that it is still committing
-RECALL_SILENT_MS = 2_000  # from a recall through the log to force, while the holder commits nothing
+RECALL_REQUESTS_MAX = 16  # requests to a holder that keeps answering that it is still committing
+RECALL_SILENT_MS = 2_000  # from a logged recall to forced revocation, if the holder commits nothing
 RECALL_UNREACHABLE_MS = 500  # the same if the link to the holder is down: it is probably dead
-RECALL_WAIT_MS_MAX = 30_000  # the same while it goes on committing
-LOCKS_MAX = 1_024  # ranges of one file, held or waited for, on all hosts; ENOLCK beyond it
-LOCK_HOSTS_MAX = 45  # that have any of them: a change compares two things of each
+RECALL_WAIT_MS_MAX = 30_000  # the same if the holder keeps committing
+LOCKS_MAX = 1_024  # held or awaited lock ranges of one file, on all hosts; ENOLCK beyond it
+LOCK_HOSTS_MAX = 45  # hosts with locks on one file; a change needs two compares for each
 
 # --- chunk store ---
-BLOB_SEGMENT_BYTES = 64 * MIB  # the unit of collection; more files below it, longer copying above
-BLOB_CACHE_BYTES = 32 * MIB  # verified chunks in memory: some 30 sequential readers
-BLOB_OPEN_FILES_MAX = 64  # handles of sealed segments kept open
+# The unit of garbage collection; smaller means more files, larger more copying.
+CHUNK_SEGMENT_BYTES = 64 * MIB
+CHUNK_MEMORY_CACHE_BYTES = 32 * MIB  # verified chunks in memory: some 30 sequential readers
+CHUNK_OPEN_FILES_MAX = 64  # handles of sealed segments kept open
 
 # --- requests to an object store ---
-BUCKET_PATIENCE_S = 30.0  # a request is retried for so long, which outlasts a restart of the store
+BUCKET_RETRY_WINDOW_S = 30.0  # a request is retried for this long, which outlasts a restart of the store
 BUCKET_RETRY_AFTER_S_MAX = 60.0  # one wrong header must not stop all requests for hours
 BUCKET_PUTS_MAX = 8  # uploads at once, each with a thread and a connection
 BUCKET_REQUESTS_MAX = 16  # other requests at once
 BUCKET_PAGE_NAMES = 1_000  # in one listing: the most that S3 returns
 BUCKET_ANSWER_BYTES_MAX = 64 * MIB  # of an object that is read without a length
-BUCKET_PROBE_S = 60.0  # between two checks of a store that works; providers charge for each
+BUCKET_PROBE_S = 60.0  # interval between health checks of a working store; providers charge for each
 CACHE_BYTES_MIN = 16 * MIB  # a smaller cache could not hold what is read ahead
 
 # --- log and state ---
 DAEMON_LOG_BYTES_MAX = 16 * MIB  # a longer daemon.log moves to daemon.log.1
 WAL_SEGMENT_BYTES = 64 * MIB
 WAL_FRAME_BYTES_MAX = 4 * MIB
-AUDIT_FILE_BYTES = 16 * MIB  # of the audit trail, allocated when a file begins: some 50,000 accesses
-AUDIT_FILES_MAX = 64  # kept; the oldest goes when a new one begins
-RESERVE_BYTES = 64 * MIB  # kept back for deleting on a full disk; half of a blob segment is moved into it
+AUDIT_FILE_BYTES = 16 * MIB  # one file of the audit trail, preallocated: some 50,000 accesses
+AUDIT_FILES_MAX = 64  # the oldest is deleted when a new one begins
+RESERVE_BYTES = 64 * MIB  # reserved for deletions on a full disk; holds half a chunk segment for compaction
 OVERLAY_BYTES_MAX = 64 * MIB  # accepted but not yet applied; beyond it writers wait for the disk
 APPLY_BATCH_KEYS_MAX = 16_384  # in one transaction of the state; a larger one only costs memory
-DAMAGED_ROWS_MAX = 100  # of the state, kept to be told of
-START_CHECK_S = 1.0  # for a look at the whole state database before the mount; a larger one gets it later
-SCRUB_PERIOD_S = 86_400  # between two looks at the whole state database while it serves
-WAY_BACK_S = 86_400  # from the first start of a newer release on, release 0.1.0 can open a lone node's state
-SEAL_ROWS = 1_024  # of an older release, given their checksum in one transaction of the state: some 3 ms
+DAMAGED_ROWS_MAX = 100  # damaged rows of the state whose keys are remembered for reports
+START_CHECK_S = 1.0  # time to verify the state database before mounting; a larger one is verified later
+SCRUB_PERIOD_S = 86_400  # interval between background verifications of the whole state database
+DOWNGRADE_WINDOW_S = 86_400  # release 0.1.0 can still open a single node's state this long after an upgrade
+# Rows of an older release that get their checksums in one transaction: some 3 ms.
+CHECKSUM_BACKFILL_ROWS = 1_024
 SYNC_INTERVAL_MS = 250  # accepted work that nobody waits for is fsynced this often
 HISTORY_REVISIONS = 10_000  # revisions of user keys kept readable before compaction
-WATCH_BUFFER_BATCHES = 1_024  # recent ones, kept for all watchers together
+WATCH_BUFFER_BATCHES = 1_024  # recent batches of events, buffered for all watchers together
 WATCH_BUFFER_BYTES = 16 * MIB  # of keys and values in them
-COMPACT_REVISIONS_MAX = 1_000  # revisions that one log entry forgets: apply stays short
-COMPACT_EFFECTS_MAX = 10_000  # and effects after which it takes no further revision
-LEASE_EXPIRE_MAX = 1_000  # leases that one log entry ends; the others are next
+COMPACT_REVISIONS_MAX = 1_000  # revisions compacted by one log entry, so that applying it stays fast
+COMPACT_EFFECTS_MAX = 10_000  # effects after which that entry compacts no further revision
+LEASE_EXPIRE_MAX = 1_000  # leases expired by one log entry; the next entry takes the rest
 TXN_DELETED_KEYS_MAX = 10_000  # keys that the range deletions of one transaction may remove
 DEDUP_REVISIONS = 100_000  # log entries for which a client's last result is kept
-DEDUP_RESULT_BYTES_MAX = 64 * KIB  # what is kept of it; a larger one is refused
-LEASE_RETURN_MS = 3_000  # that a user's lease lasts at least after an outage, for its holder to reconnect
-LEASE_OUTAGES_MAX = 64  # that a node remembers, to prolong leases by them
-LEASE_TIME_WRITE_MS = 5_000  # at least, between two entries by which a node alone writes log time down
+DEDUP_RESULT_BYTES_MAX = 64 * KIB  # size of such a result; a larger one is refused
+LEASE_RETURN_MS = 3_000  # minimum life of a user's lease after an outage, so its holder can reconnect
+LEASE_OUTAGES_MAX = 64  # outages that a node remembers in order to extend leases by their length
+LEASE_TIME_WRITE_MS = 5_000  # minimum interval between entries by which a single node records the log time
 LEASE_TTL_MS_MAX = 10 * 365 * 86_400_000  # ten years; with the time it fits 63 bits of ns
 ATTRIBUTES_MAX = 64  # per record
 ATTRIBUTE_BYTES_MAX = 4 * KIB  # one value
@@ -88,61 +92,61 @@ INODE_BLOCK = 4_096  # inode ids a host reserves at a time
 
 # --- consensus ---
 TICK_MS = 50  # the core's unit of time
-HEARTBEAT_TICKS = 2  # a leader's sign of life
+HEARTBEAT_TICKS = 2  # interval between a leader's heartbeats
 ELECTION_TICKS = 14  # silence after which a follower stands for election: 7 heartbeats; twice that at most
-READ_LEASE_MS = 500  # of a follower; commits wait so long for a holder that has died
-READ_LEASE_LATE_TICKS_MAX = 3  # at which a holder is a tick behind the majority; a single hiccup is forgiven
-READ_LEASE_PAUSE_TICKS = 200  # a holder that is late so often within this time has no lease for this time
-READ_PENDING_BYTES_MAX = 256 * KIB  # of unapplied entries that a read examines; it waits for more than that
+READ_LEASE_MS = 500  # a follower's read lease; commits wait this long for a holder that has died
+READ_LEASE_LATE_TICKS_MAX = 3  # times a holder lags a tick behind the majority before it loses its lease
+READ_LEASE_PAUSE_TICKS = 200  # the window for that count, and how long the holder then gets no read lease
+READ_PENDING_BYTES_MAX = 256 * KIB  # unapplied entries that a read checks for conflicts; with more, it waits
 CLOCK_DRIFT_PPM_MAX = 1_000  # between two voters' clocks, as a lease supposes. ntpd slews one by 500 at most;
 # chronyd by up to 83,333. Until ClockWatch has noticed a wrong rate, a lease's margin covers 17,000.
-CLOCK_DOUBT_PPM = CLOCK_DRIFT_PPM_MAX // 2  # between the own clock and a voter's; beyond it no leases here
-CLOCK_SAMPLE_S = 5  # between two looks at a voter's clock
-CLOCK_READINGS = 3  # of it at each look; the one with the shortest round trip counts
-CLOCK_SAMPLES_MAX = 12  # kept of the last minute; of each minute before the best one:
-CLOCK_MINUTES_MAX = 10  # so that long round trips do not hide for ever what a clock gains
-CLOCK_CLEAN_S = 60  # so long a clock must have run well before leases rest upon it again
-CLOCK_LEAP_MS = 1  # boot time ahead of running time by so much at once: the machine slept
+CLOCK_DOUBT_PPM = CLOCK_DRIFT_PPM_MAX // 2  # drift from a voter at which a node stops using leases
+CLOCK_SAMPLE_S = 5  # interval between samples of a voter's clock
+CLOCK_READINGS = 3  # readings per sample; the one with the shortest round trip is used
+CLOCK_SAMPLES_MAX = 12  # samples kept of the last minute
+CLOCK_MINUTES_MAX = 10  # earlier minutes whose best sample is kept, so slow round trips cannot hide drift
+CLOCK_CLEAN_S = 60  # a clock must run correctly for this long before leases rely on it again
+CLOCK_LEAP_MS = 1  # a jump of boot time against running time by this much means that the machine slept
 PROPOSAL_TIMEOUT_MS = 10_000  # a proposal or read that has no majority by then fails with NoQuorum
-UNSEAL_MAJORITY_S = 30  # a mount with unseal= waits so long for a majority; systemd gives a mount 90 s
-ACL_ANSWERS_S = 2  # and one without `acl` so long for other members to report whether the cluster has it
+UNSEAL_MAJORITY_S = 30  # a mount with unseal= waits this long for a majority; systemd gives a mount 90 s
+ACL_ANSWERS_S = 2  # a mount without `acl` waits this long to learn from peers whether the cluster uses it
 PROPOSALS_BYTES_MAX = 64 * MIB  # proposed here and not yet resolved; beyond it writers wait
-AHEAD_TXNS_MAX = 2_048  # accepted ahead of the log and not applied; beyond it writers wait
+AHEAD_TXNS_MAX = 2_048  # speculative transactions, accepted but not yet applied; beyond it writers wait
 AHEAD_BYTES_MAX = 16 * MIB  # and their bytes, with those of the chunks that they name
 AHEAD_AGE_MS_MAX = 1_000  # and the age of the oldest: it bounds the span of work that can be lost
-AHEAD_NO_SPACE_MS = 3_000  # such work is lost when a majority has had no space for its chunks for so long
-AHEAD_STALL_MS = 120_000  # or when they fail otherwise for so long, while the cluster has a leader
-AHEAD_REST_MS = 60_000  # after either, the node accepts nothing ahead of the log for so long
-GROUP_DELAY_MS = 25  # an accepted transaction that no caller waits for is proposed after so long
-GROUP_INTERVAL_MS = 100  # but not sooner after the last group: each costs every node a sync
-GROUP_OPS_MAX = 1_024  # in one group; evaluating them takes some 5 ms
-GROUP_BYTES = 512 * KIB  # of one group, unless its only transaction is larger
+AHEAD_NO_SPACE_MS = 3_000  # they are lost once a majority has had no space for their chunks for this long
+AHEAD_STALL_MS = 120_000  # or once their chunks have failed otherwise for this long, despite a leader
+AHEAD_REST_MS = 60_000  # after either loss, the node accepts no speculative writes for this long
+GROUP_DELAY_MS = 25  # delay before proposing an accepted transaction that no caller waits for
+GROUP_INTERVAL_MS = 100  # minimum interval between such batches, since each costs every node a sync
+GROUP_OPS_MAX = 1_024  # operations in one batch; evaluating them takes some 5 ms
+GROUP_BYTES = 512 * KIB  # size of one batch, unless its only transaction is larger
 RAFT_APPEND_BYTES_MAX = 1 * MIB  # entries in one append message, or one entry that is larger
-RAFT_APPEND_ENTRIES_MAX = 32_768  # and entries; what one message may make a receiver allocate
+RAFT_APPEND_ENTRIES_MAX = 32_768  # entries in one append message; bounds the receiver's allocations
 RAFT_INFLIGHT_MESSAGES_MAX = 256  # appends on their way to one follower
 RAFT_INFLIGHT_BYTES_MAX = 16 * MIB  # and their bytes
-RAFT_UNCOMMITTED_BYTES_MAX = 64 * MIB  # in a leader's log behind its commit index; beyond it proposals wait
+RAFT_UNCOMMITTED_BYTES_MAX = 64 * MIB  # uncommitted entries in a leader's log; beyond it proposals wait
 RAFT_UNAPPLIED_BYTES_MAX = 64 * MIB  # committed and not yet applied on a node; beyond it appends are dropped
-RAFT_BUSY_COMMITS = 4  # in one tick; from this rate on, deferring appends saves messages and syncs
-RAFT_DEFER_MS = 10  # for which a busy leader defers an append that no caller waits for
+RAFT_BUSY_COMMITS = 4  # commits per tick from which a leader defers appends, to save messages and syncs
+RAFT_DEFER_MS = 10  # how long a busy leader defers an append that no caller waits for
 RAFT_APPLY_BYTES_MAX = 4 * MIB  # handed out for applying in one turn
-RAFT_READS_MAX = 4_096  # read requests that a leader keeps waiting; more are dropped, to be asked again
+RAFT_READS_MAX = 4_096  # pending read requests at a leader; more are dropped and must be retried
 RAFT_CONTEXT_BYTES_MAX = 1 * KIB  # of a message or a change of the configuration
-RAFT_LOG_BYTES_MAX = 32 * MIB  # entries in memory for followers that lag; who lags more gets a snapshot
-LEARNER_LAG_MAX = 1_000  # entries behind the leader with which a learner may become a voter
+RAFT_LOG_BYTES_MAX = 32 * MIB  # entries in memory for lagging followers; more lag needs a state transfer
+LEARNER_LAG_MAX = 1_000  # entries by which a learner may lag and still be promoted to voter
 PEER_REQUEST_BYTES_MAX = 4 * MIB  # one request or answer between nodes
-CHUNK_PIN_S = 120  # a chunk pushed or asked for is spared by collection so long, whatever names it
-CHUNK_PINS_MAX = 512 * KIB  # such chunks on one node, some 110 bytes each; more are refused for a while
-CHUNK_PUSH_BYTES_MAX = 64 * MIB  # of chunks held in memory until a majority has them; others are read again
-CHUNK_PUSH_REQUESTS_MAX = 4  # to one peer at once: the link works while the peer's disk does
-CHUNK_PUSH_QUEUE_MAX = 4_096  # chunks that one peer lags behind; what a majority has is then left to repair
+CHUNK_PIN_S = 120  # a pushed or queried chunk is safe from garbage collection this long, even if unreferenced
+CHUNK_PINS_MAX = 512 * KIB  # pinned chunks on one node, some 110 bytes each; more are refused for a while
+CHUNK_PUSH_BYTES_MAX = 64 * MIB  # chunks kept in memory until a majority has them; the rest are reread
+CHUNK_PUSH_REQUESTS_MAX = 4  # concurrent pushes to one peer, so that network and disk work in parallel
+CHUNK_PUSH_QUEUE_MAX = 4_096  # chunks queued for one peer; beyond it, those a majority has are left to repair
 CHUNK_ASK_MAX = 1_024  # digests in one request; looking for them takes some 3 ms
-CHUNK_FACTS_MAX = 4_096  # chunks of which this node remembers who has them
-CHUNK_FETCH_AHEAD_BYTES = 16 * MIB  # of a file, fetched behind a chunk that a reader waits for
+CHUNK_FACTS_MAX = 4_096  # chunks whose replication status this node remembers
+CHUNK_FETCH_AHEAD_BYTES = 16 * MIB  # prefetched from a file after the chunk that a reader waits for
 CHUNK_FETCH_AHEAD_MAX = 256  # and chunks
-CHUNK_FETCH_REQUESTS_MAX = 4  # for chunks that nobody waits for yet, at once
-CHUNK_MISSING_MAX = 64 * KIB  # known to be missing here, some 200 bytes each; a walk finds the others later
-SMALL_CHUNK_BYTES = 128 * KIB  # a chunk below it is taken for a whole file, any other for part of a stream
+CHUNK_FETCH_REQUESTS_MAX = 4  # concurrent prefetch requests
+CHUNK_MISSING_MAX = 64 * KIB  # chunks queued for repair, some 200 bytes each; a later scan finds the rest
+SMALL_CHUNK_BYTES = 128 * KIB  # a smaller chunk is assumed to be a whole file, any other part of a stream
 OBJECT_BYTES = 8 * MIB  # an object is full with the chunk that reaches this size
 OBJECT_CHUNKS_MAX = TXN_OPS_MAX - 8  # in one object: one transaction registers them all
 OBJECT_UPLOADS_MAX = 4  # objects that a node uploads at once, each in memory
@@ -150,70 +154,70 @@ OBJECT_QUEUE_MAX = 64 * KIB  # chunks or objects in each list of work, some 250 
 OBJECT_RANGE_BYTES = OBJECT_BYTES  # read ahead by one request
 OBJECT_READS_MAX = 8  # such requests at once
 OBJECT_AHEAD_BYTES = 32 * MIB  # of a file, ahead of a sequential reader
-OBJECT_WAIT_S = 60  # a writer waits so long for an object store that takes nothing: enough for its restart
-OBJECT_GRACE_S = 300  # a chunk keeps its location so long after its last name went
-SNAPSHOT_AGE_MAX_S = 600  # a snapshot being sent pins pages of the state so long at most
-SNAPSHOT_IDLE_S_MAX = 60  # and is dropped when nobody has read from it for so long
-SNAPSHOTS_MAX = 2  # being sent at a time; who asks for more waits
-SNAPSHOT_BLOCK_BYTES = 1 * MIB  # of rows in one answer, or one row that is larger
-SNAPSHOT_GROWTH_BYTES_MAX = 8 * GIB  # the state's file, which never shrinks, may grow on its account
-SNAPSHOT_FREE_BYTES_MIN = 256 * MIB  # with less left on the disk it is dropped
-DIGEST_PERIOD_S = 300  # between two comparisons of the states of members; longer where it costs more than:
-DIGEST_MEAN_PERCENT = 1  # of one core, on the average, for walking over the state
-DIGEST_PERCENT = 10  # of one core while it does
-DIGEST_HURRY_PERCENT = 50  # when somebody waits, or when pinned pages have made the state's file grow by
+OBJECT_WAIT_S = 60  # a writer waits this long for a stalled object store: enough for its restart
+OBJECT_GRACE_S = 300  # a chunk keeps its location this long after its last reference is removed
+TRANSFER_AGE_MAX_S = 600  # an outgoing state transfer pins pages of the state for at most this long
+TRANSFER_IDLE_S_MAX = 60  # it is aborted if its receiver reads nothing for this long
+TRANSFERS_MAX = 2  # concurrent outgoing state transfers; further receivers wait
+TRANSFER_BLOCK_BYTES = 1 * MIB  # of rows in one answer, or one row that is larger
+TRANSFER_GROWTH_BYTES_MAX = 8 * GIB  # growth of the state's file that a transfer may cause; it never shrinks
+TRANSFER_FREE_BYTES_MIN = 256 * MIB  # a transfer is aborted if the disk has less free space
+DIGEST_PERIOD_S = 300  # between comparisons of the members' states; longer if the next limit requires
+DIGEST_MEAN_PERCENT = 1  # average share of one core for computing the state's digest
+DIGEST_PERCENT = 10  # share of one core while a digest is being computed
+DIGEST_HURRY_PERCENT = 50  # the same if a caller waits, or pinned pages have grown the state's file by:
 DIGEST_HURRY_BYTES = 64 * MIB
-DIGEST_GROWTH_BYTES_MAX = 1 * GIB  # a walk on whose account it has grown by so much is given up
-DIGEST_AGE_MAX_S = 3_600  # and one that takes longer: some 700 M rows
-DIGEST_AGAIN_S = 10  # to the next comparison, when states differed or a member did not tell
+DIGEST_GROWTH_BYTES_MAX = 1 * GIB  # a digest is aborted once it has made the state's file grow by this much
+DIGEST_AGE_MAX_S = 3_600  # or once it has taken this long: some 700 M rows
+DIGEST_AGAIN_S = 10  # delay before the next comparison if states differed or a member did not answer
 BACKUP_FRAME_BYTES_MAX = 3 * MIB  # one frame: a block of rows or a chunk; what a reader holds in memory
-BACKUP_DIGESTS_BYTES = 16 * MIB  # names of chunks in memory; the others are in a file meanwhile
+BACKUP_DIGESTS_BYTES = 16 * MIB  # chunk digests held in memory; the rest spill to a temporary file
 
 # --- between nodes ---
 PEER_PORT = 7420
-PEER_FRAME_BYTES_MAX = PEER_REQUEST_BYTES_MAX + 64 * KIB  # what may be sent in one piece
-PEER_GREETING_BYTES_MAX = 16 * KIB  # of a frame from who has not said yet who it is
+PEER_FRAME_BYTES_MAX = PEER_REQUEST_BYTES_MAX + 64 * KIB  # one frame on a link
+PEER_GREETING_BYTES_MAX = 16 * KIB  # one frame from an unauthenticated peer
 PEER_ITEMS_MAX = 128 * KIB  # of one array or map in a frame; what a decoder may allocate at once
-PEER_BATCH_BYTES = 1 * MIB  # of what waits, sent in one go; what comes after it waits no longer than that
+PEER_BATCH_BYTES = 1 * MIB  # queued data sent in one write; bounds the delay of later messages
 PEER_QUEUE_BYTES_MAX = 32 * MIB  # Raft messages waiting for one peer; beyond it they are dropped
 PEER_REQUESTS_MAX = 64  # under way on one link; more wait their turn
 PEER_REQUESTS_BYTES_MAX = 16 * MIB  # and their bytes
 PEER_SMALL_REQUEST_BYTES = 64 * KIB  # a larger one goes over the bulk link, whatever its kind
-PEER_STRANGERS_MAX = 64  # connections that have not said yet who they are; the oldest makes room
-PEER_HANDSHAKE_S = 5  # until then a connection has said who it is, or is closed
+PEER_UNAUTHENTICATED_MAX = 64  # connections not yet authenticated; a new one evicts the oldest
+PEER_HANDSHAKE_S = 5  # a connection that has not authenticated by then is closed
 PEER_CONNECT_S = 2  # for one address
-PEER_PING_MS = 1_000  # a link says something at least this often
-PEER_IDLE_MS = 4_000  # a link that heard nothing for so long is dead
+PEER_PING_MS = 1_000  # a link sends something at least this often
+PEER_IDLE_MS = 4_000  # a link that receives nothing for this long is considered dead
 PEER_BACKOFF_MS_MIN, PEER_BACKOFF_MS_MAX = 50, 1_000  # between attempts to connect, half of it random
 PEER_LINK_BYTES_MAX = 128 * GIB  # then a new connection: one AES-GCM key is good for 388 GB (RFC 8446 §5.5)
-PEER_LINK_S_MAX = 86_400  # and after this time: certificates are looked at again
+PEER_LINK_S_MAX = 86_400  # and after this time, so that the certificates are checked again
 PEER_ADDRESSES_MAX = 8  # of one node
-PEER_SEEK_S = 60  # members are looked for at addresses that somebody names by `aspen member find`
-PEER_SEEK_ADDRESSES_MAX = 64  # and at so many
-PEER_PREVIOUS_NONCES_MAX = 32  # whose marks a node tells: nobody can say whose an older start was
+PEER_SEEK_S = 60  # how long the addresses given to `aspen member find` are tried
+PEER_SEEK_ADDRESSES_MAX = 64  # addresses in one such command
+PEER_PREVIOUS_NONCES_MAX = 32  # earlier starts that a node reports; older ones cannot be attributed to it
 PEER_ADDRESS_BYTES_MAX = 270  # a DNS name of 253 bytes, its port, brackets
 NODE_NAME_BYTES_MAX = 64  # as host names of Linux
 MEMBERS_MAX = 64  # that are not removed; each mount is one
 TICKET_TTL_S_MAX = 30 * 86_400
-TICKET_KEPT_S = 7 * 86_400  # an expired ticket is known as such so long
+TICKET_KEPT_S = 7 * 86_400  # how long an expired ticket is still reported as expired, not unknown
 TICKETS_MAX = 1_000  # open at the same time
 JOIN_FAILURES_MAX = 10  # wrong secrets from one address in a row; then one every JOIN_FAILURE_S
 JOIN_FAILURE_S = 6
 JOINS_MAX = 8  # under way at one node; each holds a connection until the leader has answered
 CERTIFICATE_S = 365 * 86_400  # of a node; renewed when two thirds are over
 CA_CERTIFICATE_S = 20 * 365 * 86_400
-CA_CHECK_S = 10  # between two looks at certificates; a change in the store is seen at once
-REPORT_S = 2  # between two reports of a member on what is wrong with it
+CA_CHECK_S = 10  # interval between checks of the certificates; a change in the store is seen at once
+REPORT_S = 2  # interval between a member's health reports
 RELEASE_CHARS_MAX = 40  # of a version, in a report
 REPORT_PROBLEMS_MAX = 16  # in one report
 REPORT_PROBLEM_BYTES_MAX = 2 * KIB  # of a cause, and of an advice
-WALL_CLOCKS_APART_S = 10  # between two members; beyond it one of them is called wrong
+WALL_CLOCKS_APART_S = 10  # skew between two members beyond which one wall clock is reported as wrong
 
-# --- what is shown of the cluster ---
-LOSSES_MAX = 5  # of accepted changes, that the status lists; the log has all
-LOST_PATHS_MAX = 100  # that are named for one loss
-LOST_INODES_MAX = 65_536  # whose next fsync reports a loss; some 100 bytes each
-EVENTS_MAX = 400  # in cluster/events, some 100 bytes each; then the older half goes, and the log has all
+# --- cluster status ---
+LOSSES_MAX = 5  # losses of accepted changes that the status lists; the daemon's log has all
+LOST_PATHS_MAX = 100  # paths listed for one loss
+LOST_INODES_MAX = 65_536  # inodes whose next fsync reports a loss; some 100 bytes each
+EVENTS_MAX = 400  # in cluster/events, some 100 bytes each; then the older half is dropped. The log has all
 
 # --- secrets ---
 SECRET_METADATA_BYTES_KEPT = 32 * MIB  # decrypted, for each KV mount: some 25,000 secrets with one version
@@ -221,13 +225,13 @@ SECRET_METADATA_BYTES_KEPT = 32 * MIB  # decrypted, for each KV mount: some 25,0
 # --- control socket ---
 CONTROL_FRAME_BYTES_MAX = 4 * MIB  # one message: a transaction or one page of a listing
 CONTROL_ITEMS_MAX = 4_096  # of one array or map in a message; what a decoder may allocate at once
-CONTROL_CONNECTIONS_MAX = 4_096  # of clients that may stay and watch; fewer under a low limit on open files
-CONTROL_SPARE_CONNECTIONS = 64  # beyond those, for short requests: the operator gets in; more get Overloaded
-CONTROL_SPARE_SECONDS_MAX = 10  # one of those without a request under way is closed after that
+CONTROL_CONNECTIONS_MAX = 4_096  # long-lived clients, such as watchers; fewer under a low limit on open files
+CONTROL_SPARE_CONNECTIONS = 64  # extra ones for short requests, so the operator gets in; more get Overloaded
+CONTROL_SPARE_SECONDS_MAX = 10  # an idle spare connection is closed after this time
 CONTROL_REQUESTS_MAX = 64  # under way on one connection, watches among them; more get Overloaded
-CONTROL_HELLO_SECONDS_MAX = 10  # a peer that has not said what it is by then is closed
+CONTROL_HELLO_SECONDS_MAX = 10  # a client that has not sent its greeting by then is disconnected
 CONTROL_UNREAD_BYTES_MAX = 32 * MIB  # of answers that clients have not read, on all connections together
-CONTROL_STALL_SECONDS = 2  # a client that reads nothing for so long may be disconnected when that is exceeded
+CONTROL_STALL_SECONDS = 2  # beyond that limit, a client that reads nothing this long may be disconnected
 CONTROL_PROGRESS_SECONDS = 5  # between two reports of progress to a quiet watch of keys
 CONTROL_LEADERLESS_SECONDS = 3  # without a leader before watchers are notified; longer than an election
 CONTROL_PAGE_KEYS = 512  # records in one page; the loop serves others between pages
@@ -235,7 +239,7 @@ CONTROL_PAGE_BYTES = 256 * KIB  # a page is closed once it holds this much
 CONTROL_DELETE_KEYS = 256  # keys that one step of a deletion by prefix removes; some ms of the loop
 
 # --- open files of the daemon ---
-OPEN_FILES_MAX = 65_536  # it raises its soft limit to this, as far as the hard one allows
+OPEN_FILES_MAX = 65_536  # the daemon raises its soft limit to this, as far as the hard limit allows
 OPEN_FILES_RESERVED = 256  # no client gets these: they are for the log, chunks, peers and child processes
 
 # --- the metrics address ---
@@ -243,45 +247,45 @@ METRICS_CONNECTIONS_MAX = 8  # scrapers at once; more wait
 METRICS_IDLE_S_MAX = 30  # a connection without a request is closed then
 
 # --- the HTTP addresses ---
-HTTP_CONNECTIONS_MAX = 2_048  # of one address; then an idle one gives way, or the new client waits
+HTTP_CONNECTIONS_MAX = 2_048  # per address; beyond it an idle connection is evicted, or the new client waits
 HTTP_REQUESTS_MAX = 512  # under way at one address, each with its buffers; more wait
-HTTP_REST_S = 1  # after an answer a connection does not give way for so long: its next request may follow
-HTTP_SILENT_S = 5  # nor for so long after it was made, or after the first byte of a request
+HTTP_REST_S = 1  # a connection is safe from eviction this long after a response, since a request may follow
+HTTP_SILENT_S = 5  # and this long after it was opened, or after the first byte of a request
 HTTP_HEADER_BYTES_MAX = 16 * KIB  # the request line and all headers; 64 KiB if they come in one piece
 HTTP_HEAD_S = 60  # for the request line and the headers; for the first request, since connecting
 HTTP_IDLE_S = 300  # between two requests; longer than clients' pools keep a connection (90 s in Go)
 HTTP_HANDSHAKE_S = 10  # of TLS
-HTTP_PAUSE_S = 20  # between two pieces of a body; who pauses longer has gone away
-HTTP_SEND_BYTES = 64 * KIB  # a client takes this much of an answer
-HTTP_SEND_S = 20  # in this time, or has gone away
-HTTP_LINGER_S = 1  # a refused client may go on sending for so long, so that it reads why
-HTTP_CERTIFICATE_LOOK_S = 5  # between two looks whether somebody has renewed it
+HTTP_PAUSE_S = 20  # between two pieces of a body; a client that pauses longer is disconnected
+HTTP_SEND_BYTES = 64 * KIB  # a client must read this much of a response
+HTTP_SEND_S = 20  # within this time, or it is disconnected
+HTTP_LINGER_S = 1  # a refused client may keep sending for this long, so that it can read the refusal
+HTTP_CERTIFICATE_CHECK_S = 5  # interval between checks for a renewed TLS certificate
 HTTP_JSON_BYTES_MAX = 2 * MIB  # of a body in JSON: a largest value in base64, and room to spare
-HTTP_JSON_VALUES_MAX = 65_536  # in it; the loop stands still while they are read, some 20 ms
-HTTP_JSON_DEPTH_MAX = 64  # arrays and objects in each other; engines recurse through them
+HTTP_JSON_VALUES_MAX = 65_536  # values in such a body; parsing them blocks the event loop for some 20 ms
+HTTP_JSON_DEPTH_MAX = 64  # nesting depth of arrays and objects; engines recurse through them
 HTTP_JSON_S = 60  # for the whole body
-HTTP_SMALL_BODY_BYTES = 64 * KIB  # a body for which there is always room
-HTTP_BODIES_BYTES_MAX = 32 * MIB  # of all larger ones that are being received or answered
+HTTP_SMALL_BODY_BYTES = 64 * KIB  # a body up to this size is exempt from the following budget
+HTTP_BODIES_BYTES_MAX = 32 * MIB  # shared by all larger bodies that are being received or answered
 HTTP_DROPPED_BYTES_MAX = 64 * MIB  # of a body that is too large, read so that its sender reads the refusal
 HTTP_QUERY_FIELDS_MAX = 64
-MAJORITY_PROBE_S = 2  # that sys/health waits for a majority: longer than an election takes
+MAJORITY_PROBE_S = 2  # sys/health waits this long for a majority: longer than an election takes
 
 # --- the kernel's side ---
 REQUESTS_IN_FLIGHT_MAX = 256  # handlers at work at once; further requests wait in the kernel
-ABSENT_NAMES_MAX = 65_536  # told to be absent within a second or two; beyond it any may be
-NOTIFY_PENDING_MAX = 65_536  # invalidations not yet told; beyond it every known inode is told instead
-LISTING_NAMES_MAX = 262_144  # kept in order for readers of directories, some 80 bytes each
-LISTING_STRETCH_NAMES_MAX = 131_072  # kept of one directory by one pass; larger ones take several, each time
-LISTING_STEP_NAMES = 1_024  # of such a pass before others get their turn: some 3 ms
+ABSENT_NAMES_MAX = 65_536  # recent negative entries tracked for the kernel; beyond it any name may be one
+NOTIFY_PENDING_MAX = 65_536  # queued cache invalidations; beyond it all known inodes are invalidated instead
+LISTING_NAMES_MAX = 262_144  # sorted names cached for readdir, of all directories; some 80 bytes each
+LISTING_STRETCH_NAMES_MAX = 131_072  # names cached by one pass over a directory; a larger one needs several
+LISTING_STEP_NAMES = 1_024  # names that such a pass handles before it yields to other tasks: some 3 ms
 
 # --- quotas and the trash ---
-QUOTA_AHEAD_SHARE = 16  # a node's uncommitted growth, which other nodes cannot see: this part of a limit
+QUOTA_AHEAD_SHARE = 16  # a node's uncommitted growth, invisible to other nodes, is at most 1/N of a quota
 QUOTA_AHEAD_BYTES = 16 * MIB  # and no more than this
 QUOTA_FREEING_MS = 5_000  # after an unlink, a writer waits this long for its space; it takes about 2 s
 TRASH_RETENTION_MS_MAX = 36_525 * 86_400_000  # 100 years: the expiry fits 63 bits of nanoseconds
-TRASH_LATE_SHARE = 10  # an item may outlive its retention by this part of it, which saves searches
+TRASH_LATE_SHARE = 10  # an item may outlive its retention by 1/N of it, which saves scans of the trash
 TRASH_LATE_MS = 3_600_000  # and by no more than this
-TRASH_PAUSE_S = 15  # between two removals that are restored apart; more than an election holds up rm -r
+TRASH_PAUSE_S = 15  # removals further apart are restored separately; an election stalls rm -r for less
 
 assert VALUE_BYTES_MAX < TXN_BYTES_MAX < WAL_FRAME_BYTES_MAX < WAL_SEGMENT_BYTES
 assert KEY_BYTES_MAX * 2 + 32 < STORE_KEY_BYTES_MAX
@@ -290,7 +294,7 @@ assert CONTROL_PAGE_BYTES + 2 * VALUE_BYTES_MAX < CONTROL_FRAME_BYTES_MAX  # a p
 assert TXN_BYTES_MAX * 2 < CONTROL_FRAME_BYTES_MAX
 assert VALUE_BYTES_MAX * 4 // 3 < HTTP_JSON_BYTES_MAX < HTTP_BODIES_BYTES_MAX
 assert max(CONTROL_PAGE_KEYS, TXN_OPS_MAX) <= CONTROL_ITEMS_MAX
-assert CHUNK_BYTES_MAX < BLOB_SEGMENT_BYTES < 1 << 32
+assert CHUNK_BYTES_MAX < CHUNK_SEGMENT_BYTES < 1 << 32
 assert 2 * SESSION_KEEPALIVE_MS < SESSION_TTL_MS
 assert 2 * LOCK_HOSTS_MAX + 2 <= TXN_OPS_MAX * 3 // 4  # the rest is for who waits in a circle
 assert LOCKS_MAX * 64 < VALUE_BYTES_MAX  # bytes of a lock in its row, at the most
@@ -298,13 +302,13 @@ assert CHUNK_BYTES_MAX + 64 * KIB < PEER_REQUEST_BYTES_MAX
 assert OBJECT_GRACE_S >= 2 * CHUNK_PIN_S  # a location stands in for a pinned copy
 assert CHUNK_ASK_MAX * 64 <= 64 * KIB  # so much of a request is room for digests
 assert PEER_REQUEST_BYTES_MAX * CHUNK_PUSH_REQUESTS_MAX <= CHUNK_PUSH_BYTES_MAX
-assert SNAPSHOT_BLOCK_BYTES + 2 * VALUE_BYTES_MAX < PEER_REQUEST_BYTES_MAX  # a largest row fits
-assert max(SNAPSHOT_BLOCK_BYTES + 2 * VALUE_BYTES_MAX, CHUNK_BYTES_MAX) <= BACKUP_FRAME_BYTES_MAX
+assert TRANSFER_BLOCK_BYTES + 2 * VALUE_BYTES_MAX < PEER_REQUEST_BYTES_MAX  # a largest row fits
+assert max(TRANSFER_BLOCK_BYTES + 2 * VALUE_BYTES_MAX, CHUNK_BYTES_MAX) <= BACKUP_FRAME_BYTES_MAX
 assert BACKUP_FRAME_BYTES_MAX + 4 * KIB < CONTROL_FRAME_BYTES_MAX
-assert SNAPSHOT_FREE_BYTES_MIN > 2 * RESERVE_BYTES  # before the state finds no room
+assert TRANSFER_FREE_BYTES_MIN > 2 * RESERVE_BYTES  # before the state finds no room
 assert DIGEST_MEAN_PERCENT < DIGEST_PERCENT < DIGEST_HURRY_PERCENT < 100
 assert DIGEST_AGAIN_S <= DIGEST_PERIOD_S
-assert DIGEST_HURRY_BYTES < DIGEST_GROWTH_BYTES_MAX < SNAPSHOT_GROWTH_BYTES_MAX
+assert DIGEST_HURRY_BYTES < DIGEST_GROWTH_BYTES_MAX < TRANSFER_GROWTH_BYTES_MAX
 assert PROPOSAL_TIMEOUT_MS < 1000 * CHUNK_PIN_S / 4  # what a proposal names is there when it is applied
 assert HEARTBEAT_TICKS * 4 < ELECTION_TICKS
 assert READ_LEASE_MS + 2 * TICK_MS < ELECTION_TICKS * TICK_MS  # a transfer outlasts a dead holder's lease

@@ -10,7 +10,7 @@ _ENTRY_BYTES: Final = 400  # of a key and its place in the table
 
 
 class Lru(Generic[Key, Value]):
-    """Holds values whose sizes add up to `size_max` at most. By default each value has the size 1."""
+    """An LRU cache whose values' sizes add up to at most `size_max`. By default each value has the size 1."""
 
     def __init__(self, size_max: int, *, overhead: int = 0) -> None:
         self._size_max, self._overhead, self._size = size_max, overhead, 0
@@ -35,7 +35,9 @@ class Lru(Generic[Key, Value]):
         return found[0]
 
     def keep(self, key: Key, value: Value, size: int = 1) -> Value:
-        """Replaces the key's value, and returns `value`. One that is larger than the cache is not kept."""
+        """Stores `value` under `key`, evicts old entries as needed, and returns `value`. An oversized value
+        is not stored.
+        """
         self.drop(key)
         size += self._overhead
         if size <= self._size_max:

@@ -1,7 +1,8 @@
-"""What floors 0-3 need of the world: time, entropy, a disk and the other nodes, as ports.
+"""The interfaces through which the pure layers reach the outside world: time, entropy, a disk and the other
+nodes.
 
-Nothing here does anything; `runtime/machine/system.py` and `runtime/machine/disk.py` are the real world,
-`sim/` the simulated one. `runtime/peers/` reaches the other nodes.
+The real implementations are in `host/system.py`, `host/disk.py` and `cluster/peers/`;
+the simulated ones are in `sim/`.
 """
 
 from collections.abc import Awaitable, Callable, Set
@@ -10,28 +11,30 @@ from typing import Any, Protocol
 
 class Clock(Protocol):
     def time_ns(self) -> int:
-        """Wall clock, ns since the epoch; may jump."""
+        """Returns the wall-clock time in ns since the epoch. It may jump in either direction."""
 
     def monotonic_ns(self) -> int:
-        """CLOCK_BOOTTIME, ns; never goes back, counts suspend."""
+        """Returns CLOCK_BOOTTIME in ns. It never goes back, and includes the time spent in suspend."""
 
 
 class Entropy(Protocol):
     def random_bytes(self, size: int) -> bytes:
-        """Unpredictable bytes."""
+        """Returns `size` unpredictable bytes."""
 
 
 class DiskFile(Protocol):
     """An open file. Offsets and sizes in bytes. OSError (EIO, ENOSPC) passes through as it is."""
 
     def pread(self, size: int, offset: int) -> bytes:
-        """Up to `size` bytes; short only at the end of the file."""
+        """Reads `size` bytes at `offset`. Returns fewer only at the end of the file."""
 
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> None:
-        """All of `data`, or an OSError; after an error any prefix may have been written."""
+        """Writes all of `data` at `offset`, or raises OSError, after which any prefix may have been
+        written.
+        """
 
     def allocate(self, size: int) -> None:
-        """Zero-filled, really written blocks from the current end up to `size` bytes."""
+        """Extends the file to `size` bytes by actually writing zeros, so that it has no holes."""
 
     def truncate(self, size: int) -> None: ...
 
@@ -50,48 +53,64 @@ class Disk(Protocol):
     """A directory on a disk. Paths are relative to it, with '/'."""
 
     def open(self, path: str, *, create: bool = False) -> DiskFile:
-        """FileNotFoundError without `create`; with it the file is made when missing."""
+        """Opens a file. A missing one is created if `create` is set, and raises FileNotFoundError
+        otherwise.
+        """
 
     def rename(self, source: str, target: str) -> None:
-        """Atomic; durable only after `sync_directory` of the target's directory."""
+        """Renames a file atomically. The rename is durable only after `sync_directory` of the target's
+        directory.
+        """
 
     def unlink(self, path: str) -> None: ...
 
     def list(self, directory: str) -> list[str]:
-        """Names, sorted; FileNotFoundError if there is no such directory."""
+        """Returns the sorted names in a directory. Raises FileNotFoundError if it does not exist."""
 
     def make_directory(self, path: str) -> None:
-        """With its parents; no error if it is there."""
+        """Creates a directory and its parents, unless they exist."""
 
     def sync_directory(self, path: str) -> None: ...
 
     def free_bytes(self) -> int:
-        """Bytes that may still be written."""
+        """Returns the number of bytes that can still be written."""
 
 
 class PeerRequests(Protocol):
-    """Requests to the other nodes and from them, by node id. Bodies and answers are msgpack values."""
+    """Sends requests to other nodes, by node id, and handles theirs. Bodies and answers are msgpack
+    values.
+    """
 
     async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
-        """The answer of the handler of `kind` on node `to`, or the AspenError that the handler raised.
+        """Calls the handler of `kind` on node `to`. Returns its answer, or raises the AspenError that it
+        raised.
 
-        After PeerUnreachable the request may have been carried out. A release refuses kinds that it lacks.
+        After PeerUnreachable, the request may or may not have been executed. A node refuses kinds that its
+        release lacks.
         """
 
     def handle(self, kind: str, handler: Callable[[Any, Any], Awaitable[Any]]) -> None:
         """Registers the only handler of `kind`. It is called with the sender's id and the body."""
 
     def connected(self) -> Set[int]:
-        """The nodes to which a connection is up."""
+        """Returns the ids of the nodes to which this node currently has a connection."""
 
 
 class PeerCallbacks(PeerRequests, Protocol):
-    """The same requests without a task. `done` is called once, with the answer or an exception."""
+    """Adds a callback API to `PeerRequests`, which needs no task. `done` is called once, with the answer or
+    an exception.
+    """
 
     def start_request(
         self, to: int, kind: str, body: Any, done: Callable[[Any], object], *, timeout_s: float
     ) -> bool:
-        """False, and no effect, if the request would have to wait. The timeout may be a second late."""
+        """Sends a request without blocking. Returns False, and does nothing, if it would have to wait for its
+        turn.
+
+        The timeout may fire up to a second late.
+        """
 
     def handle_at_once(self, kind: str, handler: Callable[[Any, Any, Callable[[Any], None]], None]) -> None:
-        """As `handle`. The handler gets the sender's id, the body and `done`; it cannot be cancelled."""
+        """Registers a synchronous handler of `kind`. It gets the sender's id, the body and `done`, and cannot
+        be cancelled.
+        """

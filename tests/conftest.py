@@ -11,8 +11,8 @@ from typing import Final
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.chunks.bucket.isolation import isolate_from_aws
 from tests.mount.networks import without_mounts
-from tests.runtime.bucket.isolation import isolate_from_aws
 
 _CLONE_NEWNS: Final = 0x20000
 _HERE: Final = Path(__file__).parent

@@ -120,8 +120,9 @@ class FaultProxy:
                     far.socket.close()
         near.socket.close()
 
-    async def _pump(self, source: trio.SocketStream, sink: trio.SocketStream, way: Way,
-                    connection: trio.CancelScope) -> None:  # fmt: skip
+    async def _pump(
+        self, source: trio.SocketStream, sink: trio.SocketStream, way: Way, connection: trio.CancelScope
+    ) -> None:
         sender, receiver = trio.open_memory_channel[tuple[float, bytes]](_CHUNKS_MAX)
 
         async def read() -> None:

@@ -61,8 +61,15 @@ def project() -> Iterator[Path]:
 
 
 def python(project: Path, *arguments: str, exit_code: int = 0) -> str:
-    done = subprocess.run([sys.executable, *arguments], cwd=project, env={}, stdout=subprocess.PIPE,
-                          stderr=subprocess.STDOUT, text=True, check=False)  # fmt: skip
+    done = subprocess.run(
+        [sys.executable, *arguments],
+        cwd=project,
+        env={},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
     assert done.returncode == exit_code, done.stdout
     return done.stdout
 

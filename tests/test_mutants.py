@@ -42,8 +42,13 @@ def project(tmp_path: Path) -> Path:
 
 def mutants(project: Path, *arguments: str) -> tuple[int, list[str]]:
     """The exit code, and the first word of each line."""
-    done = subprocess.run([sys.executable, project / "tools" / "mutants", *arguments], cwd="/",
-                          capture_output=True, text=True, check=False)  # fmt: skip
+    done = subprocess.run(
+        [sys.executable, project / "tools" / "mutants", *arguments],
+        cwd="/",
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert not done.stderr, done.stderr
     return done.returncode, [line.split()[0] for line in done.stdout.splitlines()][:-1]
 

@@ -22,19 +22,19 @@ import trio
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from aspenfs.blobs.store import BlobStore
-from aspenfs.cluster.types import Configuration, NodeId
-from aspenfs.filesystem.garbage import Garbage
+from aspenfs.chunks.core.garbage import GarbageCandidates
+from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.chunks.replication.group_sync import GroupSync
+from aspenfs.chunks.replication.replicator import ChunkReplicator
+from aspenfs.cluster.peers.credentials import load
+from aspenfs.cluster.raft.types import Configuration, NodeId
+from aspenfs.host.disk import RealDisk
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import CHUNK_FETCH_AHEAD_BYTES, KIB, MIB
-from aspenfs.runtime.chunks.durable import GroupSync
-from aspenfs.runtime.chunks.replicator import ChunkReplicator
-from aspenfs.runtime.machine.disk import RealDisk
-from aspenfs.runtime.peers.credentials import load
-from tests.runtime.peers.nodes import CLOCK, ENTROPY, Node, Row, make_authority, make_credentials, until
+from tests.cluster.peers.nodes import CLOCK, ENTROPY, Node, Row, make_authority, make_credentials, until
 
 NODES = (1, 2, 3)
-SWITCH_INTERVAL_SECONDS = 0.0005  # as `store/pipeline.py` has it while a store runs
+SWITCH_INTERVAL_SECONDS = 0.0005  # as `cluster/store/pipeline.py` has it while a store runs
 
 
 class Bench:
@@ -46,14 +46,20 @@ class Bench:
         self.node = Node(shown)
         self.number, self.ports = number, ports
         disk = RealDisk(directory)
-        self.blobs = BlobStore.open(disk)
+        self.blobs = ChunkStore.open(disk)
         store = MemoryStore(CLOCK, ENTROPY, trio.Event)
         self.sync = GroupSync(self.blobs.sync, lambda: self.blobs.dirty)
         self.replicator = ChunkReplicator(
-            self.blobs, store, self.node.network, lambda: Configuration(NODES), NodeId(number), CLOCK,
-            Garbage(store),
-            sync=self.sync, leads=lambda: False,
-        )  # fmt: skip
+            self.blobs,
+            store,
+            self.node.network,
+            lambda: Configuration(NODES),
+            NodeId(number),
+            CLOCK,
+            GarbageCandidates(store),
+            sync=self.sync,
+            leads=lambda: False,
+        )
 
     async def run(self, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
         sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)

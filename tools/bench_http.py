@@ -26,7 +26,7 @@ from typing import NamedTuple
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from tests.mount.mounting import Mount
-from tests.runtime.http.test_certificate import make
+from tests.web.test_certificate import make
 
 TIMEOUT_S = 60
 
@@ -138,8 +138,15 @@ def main() -> None:
     print(json.dumps(report))
 
 
-def measure(plain: Mount, secured: Mount, tcp: int, tls: int, metrics: int, certificate: str,
-            wanted: argparse.Namespace) -> dict[str, object]:  # fmt: skip
+def measure(
+    plain: Mount,
+    secured: Mount,
+    tcp: int,
+    tls: int,
+    metrics: int,
+    certificate: str,
+    wanted: argparse.Namespace,
+) -> dict[str, object]:
     local, secret = str(plain.state / "http.sock"), "/v1/secret/data/app"
     before, began = resident_mib(plain.pid), time.perf_counter()
     ask(connect(Way("", local, "")), "GET", "/v1/sys/init")
@@ -171,19 +178,31 @@ def measure(plain: Mount, secured: Mount, tcp: int, tls: int, metrics: int, cert
                 found = load(way, tokens[mount], clients, wanted.seconds)
                 times[way.name, clients] += found
                 rates[way.name, clients].append(len(found) / wanted.seconds)
-            load(ways[1][0], tokens[plain], clients, wanted.seconds + 0.5,
-                 lambda clients=clients: write_files(place, files[clients], wanted.seconds))  # type: ignore[misc]  # fmt: skip
+            load(
+                ways[1][0],
+                tokens[plain],
+                clients,
+                wanted.seconds + 0.5,
+                lambda clients=clients: write_files(place, files[clients], wanted.seconds),
+            )  # type: ignore[misc]
     print(f"{'':30} {'clients':>7} {'requests/s':>10} {'p50 ms':>7} {'p99 ms':>7}")
     rows = [
-        {"way": name, "clients": clients, "per_s": round(statistics.median(rates[name, clients])),
-         "p50_ms": round(p(found, 50), 2), "p99_ms": round(p(found, 99), 2)}
+        {
+            "way": name,
+            "clients": clients,
+            "per_s": round(statistics.median(rates[name, clients])),
+            "p50_ms": round(p(found, 50), 2),
+            "p99_ms": round(p(found, 99), 2),
+        }
         for (name, clients), found in times.items()
-    ]  # fmt: skip
+    ]
     for row in rows:
         print("{way:30} {clients:7} {per_s:10} {p50_ms:7} {p99_ms:7}".format(**row))
     print("\na file of 1 byte written meanwhile")
-    beside = [{"clients": clients, "p50_ms": round(p(found, 50), 2), "p99_ms": round(p(found, 99), 2)}
-              for clients, found in files.items()]  # fmt: skip
+    beside = [
+        {"clients": clients, "p50_ms": round(p(found, 50), 2), "p99_ms": round(p(found, 99), 2)}
+        for clients, found in files.items()
+    ]
     for line in beside:
         print("{clients:38} {p50_ms:18} {p99_ms:7}".format(**line))
     return {"first_ms": first_ms, "memory_mib": loaded - before, "ways": rows, "files": beside}

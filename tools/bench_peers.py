@@ -2,7 +2,7 @@
 
 Two processes on loopback, one node each. Prints a table and a line of JSON: the round trip of a Raft
 message and of a small request (µs, p50 and p99), requests a second from 1, 16 and 64 tasks, and bulk
-requests of 1 MiB (MiB/s, CPU ms per MiB at each end). Beside the network of `runtime/peers`, in the same
+requests of 1 MiB (MiB/s, CPU ms per MiB at each end). Beside the network of `cluster/peers`, in the same
 interleaved run, the two other ways that were thought of: trio.SSLStream, and threads with blocking
 sockets; each on an idle loop and on one that is busy with other tasks.
 """
@@ -31,14 +31,14 @@ import trio
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from aspenfs.cli.mount import MALLOC_ENVIRONMENT
-from aspenfs.cluster.messages import Message, MessageType
-from aspenfs.runtime.machine import identity
-from aspenfs.runtime.machine.identity import Identity, Incarnation
-from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
-from aspenfs.runtime.peers import ca, credentials
-from aspenfs.runtime.peers.ca import NodeName
-from aspenfs.runtime.peers.credentials import Credentials
-from aspenfs.runtime.peers.network import PeerNetwork
+from aspenfs.cluster.peers import ca, credentials
+from aspenfs.cluster.peers.ca import NodeName
+from aspenfs.cluster.peers.credentials import NodeCredentials
+from aspenfs.cluster.peers.network import PeerNetwork
+from aspenfs.cluster.raft.messages import Message, MessageType
+from aspenfs.host import identity
+from aspenfs.host.identity import Incarnation, NodeIdentity
+from aspenfs.host.system import SystemClock, SystemEntropy
 
 MIB = 1 << 20
 AHEAD = 8  # bulk requests under way at once
@@ -52,15 +52,15 @@ class Row:
         self.addresses, self.state, self.log_id, self.topology = (f"127.0.0.1:{port}",), "member", b"", 0
 
 
-def make(directory: Path, authority: ca.Authority, node: int) -> None:
-    identity.write(directory, Identity(b"c" * 16, "bench", node))
+def make(directory: Path, authority: ca.ClusterCa, node: int) -> None:
+    identity.write(directory, NodeIdentity(b"c" * 16, "bench", node))
     name = NodeName(b"c" * 16, node, identity.create_log_id(directory, ENTROPY))
     key = credentials.make_node_key(directory).public_key()
     certificate = ca.sign(authority, key, name, CLOCK.time_ns())
     credentials.install(directory, certificate, [authority.certificate])
 
 
-def shown(directory: Path) -> Credentials:
+def shown(directory: Path) -> NodeCredentials:
     found = credentials.load(directory)
     assert found is not None
     return found
@@ -91,8 +91,9 @@ class Bench:
         self.arrived = trio.Event()
         mine = shown(directory)
         self.id = mine.name.node_id
-        self.network = PeerNetwork(mine, Incarnation(1, self.id), CLOCK, deliver=self._deliver,
-                                   unreachable=lambda peer: None)  # fmt: skip
+        self.network = PeerNetwork(
+            mine, Incarnation(1, self.id), CLOCK, deliver=self._deliver, unreachable=lambda peer: None
+        )
         self.network.handle("echo", self._echo)
         self.network.handle("blob.put", self._put)
 
@@ -157,8 +158,10 @@ def first(directory: Path, pipe: Connection, arguments: argparse.Namespace, busy
                 await step()
                 samples.append((time.perf_counter() - start) * 1e6)
             samples.sort()
-            report[f"{name} round trip"] = {"p50_us": round(statistics.median(samples), 1),
-                                            "p99_us": round(samples[rounds * 99 // 100], 1)}  # fmt: skip
+            report[f"{name} round trip"] = {
+                "p50_us": round(statistics.median(samples), 1),
+                "p99_us": round(samples[rounds * 99 // 100], 1),
+            }
         for tasks in (16, 64):
             start = time.perf_counter()
             async with trio.open_nursery() as nursery:
@@ -193,8 +196,11 @@ def first(directory: Path, pipe: Connection, arguments: argparse.Namespace, busy
 
 
 def rates(mib: int, spent_s: float, sender_s: float, receiver_s: float) -> Figures:
-    return {"mib_s": round(mib / spent_s), "sender_cpu_ms_mib": round(sender_s / mib * 1000, 2),
-            "receiver_cpu_ms_mib": round(receiver_s / mib * 1000, 2)}  # fmt: skip
+    return {
+        "mib_s": round(mib / spent_s),
+        "sender_cpu_ms_mib": round(sender_s / mib * 1000, 2),
+        "receiver_cpu_ms_mib": round(receiver_s / mib * 1000, 2),
+    }
 
 
 # --- the other two: 1 MiB one way, two bytes back ---
@@ -243,7 +249,7 @@ async def with_threads(context: ssl.SSLContext, sock: socket.socket, count: int,
         for _ in range(count):
             view = memoryview(bytearray(2 if sends else MIB))
             while view:
-                view = view[tls.recv_into(view):]
+                view = view[tls.recv_into(view) :]
             token.run_sync_soon(room.release if sends else outbox.put, *(() if sends else (b"ok",)))
         token.run_sync_soon(done.set)
 
@@ -259,8 +265,9 @@ async def with_threads(context: ssl.SSLContext, sock: socket.socket, count: int,
         thread.join()
 
 
-async def carried(carry: Carry, context: ssl.SSLContext, sock: socket.socket, count: int, sends: bool,
-                  busy: bool) -> None:  # fmt: skip
+async def carried(
+    carry: Carry, context: ssl.SSLContext, sock: socket.socket, count: int, sends: bool, busy: bool
+) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(work, busy)
         await carry(context, sock, count, sends)

@@ -21,16 +21,16 @@ import trio
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from aspenfs.cluster.state.database import StateDb
+from aspenfs.cluster.transfer.client import StateTransferClient
+from aspenfs.cluster.transfer.server import StateTransferServer, digest_of_state
+from aspenfs.host.system import SystemEntropy
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import MIB
-from aspenfs.runtime.machine.system import SystemEntropy
-from aspenfs.runtime.snapshots.client import SnapshotClient
-from aspenfs.runtime.snapshots.server import SnapshotServer, digest_of_state
-from aspenfs.runtime.state.database import StateDb
-from tests.runtime.snapshots.snapshot_wire import Wire
+from tests.cluster.transfer.transfer_wire import Wire
 
 BATCH = 16_384
-SWITCH_INTERVAL_SECONDS = 0.0005  # as `store/pipeline.py` has it while a store runs
+SWITCH_INTERVAL_SECONDS = 0.0005  # as `cluster/store/pipeline.py` has it while a store runs
 
 
 def fill(path: Path, rows: int, value_bytes: int) -> StateDb:
@@ -87,9 +87,9 @@ async def measure(place: Path, rows: int, value_bytes: int) -> dict[str, Any]:
     state = fill(place / "state", rows, value_bytes)
     ours, wire = place / "ours", Wire()
     ours.mkdir()
-    server = SnapshotServer(state, SystemEntropy(), lambda: 1 << 50)
+    server = StateTransferServer(state, SystemEntropy(), lambda: 1 << 50)
     server.register(wire.end(1))
-    client = SnapshotClient(wire.end(2), ours)
+    client = StateTransferClient(wire.end(2), ours)
     size = 0
 
     async def idle() -> None:
@@ -121,8 +121,10 @@ async def measure(place: Path, rows: int, value_bytes: int) -> dict[str, Any]:
     before = state.size_bytes()
     await server.open(3, {"index": 0})
     for turn in range(8):
-        items = [(b"f/i%016x" % n, Record(bytes(value_bytes), 1, 1, 1, 0, 0, NO_ATTRIBUTES))
-                 for n in range(turn, rows, max(1, rows // 2000))]  # fmt: skip
+        items = [
+            (b"f/i%016x" % n, Record(bytes(value_bytes), 1, 1, 1, 0, 0, NO_ATTRIBUTES))
+            for n in range(turn, rows, max(1, rows // 2000))
+        ]
         state.apply(items, rows + 1 + turn)
         state.refresh()
     pinned = state.size_bytes()

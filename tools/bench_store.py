@@ -18,9 +18,9 @@ import trio
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.kv.types import absent, add, exists, merge, patch, put
-from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
-from aspenfs.runtime.store.node_store import NodeStore
 
 Figures = dict[str, float]
 
@@ -40,9 +40,13 @@ async def accepted(store: NodeStore, figures: Figures) -> None:
         start = time.perf_counter()
         await store.txn(
             [absent(b"f/d%07d" % number), exists(b"f/dir")],
-            [put(b"f/d%07d" % number, b"x" * 40), put(b"f/n%07d" % number, b"y" * 100),
-             merge(b"f/dir", patch(0, b"12345678")), merge(b"f/count", add(0, 1))],
-        )  # fmt: skip
+            [
+                put(b"f/d%07d" % number, b"x" * 40),
+                put(b"f/n%07d" % number, b"y" * 100),
+                merge(b"f/dir", patch(0, b"12345678")),
+                merge(b"f/count", add(0, 1)),
+            ],
+        )
         samples.append(time.perf_counter() - start)
         if number % 32 == 0:
             await trio.lowlevel.checkpoint()

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from rich.progress import track
 
-from aspenfs.cli.client import Client
+from aspenfs.console.client import ControlClient
 from aspenfs.fuse import mounts
 from tests.mount.mounting import wait_for
 
@@ -42,7 +42,7 @@ class Node:
     def __init__(self, base: Path, number: int, port: int) -> None:
         self.base, self.number, self.port = base, number, port
         self.mountpoint, self.state = base / "m", base / "s"
-        self.client = Client(str(self.state / "ctl.sock"))
+        self.client = ControlClient(str(self.state / "ctl.sock"))
 
     def aspen(self, *arguments: str) -> str:
         """Runs `aspen`; what it printed. Trouble if it fails. Interrupted, it has ended when this returns."""
@@ -70,8 +70,15 @@ class Node:
 
     def place(self) -> list[str]:
         self.mountpoint.mkdir(parents=True)
-        return [str(self.mountpoint), "--listen", f"127.0.0.1:{self.port}", "--name", f"n{self.number}",
-                "--state-dir", str(self.state)]  # fmt: skip
+        return [
+            str(self.mountpoint),
+            "--listen",
+            f"127.0.0.1:{self.port}",
+            "--name",
+            f"n{self.number}",
+            "--state-dir",
+            str(self.state),
+        ]
 
     def status(self) -> dict[str, Any]:
         status: dict[str, Any] = self.client.call("status").result
@@ -98,8 +105,9 @@ class Node:
 
     def unmount(self) -> None:
         if mounts.find_mount(self.mountpoint) is not None:
-            process = subprocess.Popen(["umount", str(self.mountpoint)], stdout=subprocess.DEVNULL,
-                                       stderr=subprocess.DEVNULL)  # fmt: skip
+            process = subprocess.Popen(
+                ["umount", str(self.mountpoint)], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            )
             wait_for(lambda: process.poll() is not None, END_S)
 
     def end(self) -> None:

@@ -15,11 +15,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from aspenfs.errors import StorageError
-from aspenfs.runtime.log.format import (
+from aspenfs.cluster.wal.format import (
     FIRST_FRAME,
-    Kind,
     RawFrame,
+    WalFrameKind,
     decode_begin,
     decode_header,
     find_frames,
@@ -27,8 +26,9 @@ from aspenfs.runtime.log.format import (
     segment_number,
     walk_frames,
 )
-from aspenfs.runtime.log.wal import verify
-from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.cluster.wal.log import verify
+from aspenfs.errors import StorageError
+from aspenfs.host.disk import RealDisk
 
 
 def frame_rows(disk: RealDisk, directory: str, *, everything: bool) -> Iterator[dict[str, Any]]:
@@ -60,7 +60,7 @@ def _row(name: str, frame: RawFrame, *, chained: bool) -> dict[str, Any]:
     row: dict[str, Any] = {
         "segment": name,
         "offset": frame.offset,
-        "kind": Kind(frame.kind).name if frame.kind in set(Kind) else str(frame.kind),
+        "kind": WalFrameKind(frame.kind).name if frame.kind in set(WalFrameKind) else str(frame.kind),
         "term": frame.term,
         "index": frame.index,
         "bytes": len(frame.payload),

@@ -188,7 +188,7 @@ mounted_at() {
 
 # The name of the cluster that the state directory $1 holds; nothing if there is none.
 cluster_name() {
-    "$VENV/bin/python" -c 'import pathlib, sys; from aspenfs.runtime.machine import identity
+    "$VENV/bin/python" -c 'import pathlib, sys; from aspenfs.host import identity
 found = identity.read(pathlib.Path(sys.argv[1])); print(found.name if found else "")' "$1"
 }
 
@@ -207,6 +207,6 @@ wait_for_end() {
 }
 
 state_directory() {
-    "$VENV/bin/python" -c 'import os; from aspenfs.daemon.paths import state_directory as find
+    "$VENV/bin/python" -c 'import os; from aspenfs.host.paths import state_directory as find
 print(find(os.environ, os.geteuid()).path)'
 }

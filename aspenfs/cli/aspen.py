@@ -1,7 +1,7 @@
-"""The `aspen` command: its groups, its global options, and nothing that is slow to import.
+"""The `aspen` program: its table of commands and its global options.
 
-Belongs here: the table of commands. Each is imported when it is called, so that `aspen kv get` pays
-for nothing but itself.
+A command's module is imported only when the command runs, and this module must import nothing slow, so that
+`aspen kv get` starts quickly.
 """
 
 import importlib
@@ -13,28 +13,35 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from aspenfs.cli.client import TIMEOUT_SECONDS, Client
-from aspenfs.cli.output import EXIT_CODES_HELP, failures
-from aspenfs.daemon import installed
-from aspenfs.daemon.paths import StateDirectory, state_directory
-from aspenfs.trees import records
+from aspenfs.console.client import TIMEOUT_SECONDS, ControlClient
+from aspenfs.console.output import EXIT_CODES_HELP, failures
+from aspenfs.features import records
+from aspenfs.host import installed
+from aspenfs.host.paths import StateDirectory, state_directory
 
 _TIMEOUT_SECONDS_MAX = 2_000_000  # poll(2) counts milliseconds in 31 bits
 
 # name -> (module, attribute, what `aspen --help` says). Commands of a tree are in its record.
 COMMANDS: dict[str, tuple[str, str, str]] = {
     "backup": ("aspenfs.cli.backup", "backup", "Write the whole cluster into a file; verify one."),
-    "ca": ("aspenfs.cli.authority", "ca", "The cluster's certificate authority: rotate."),
+    "ca": ("aspenfs.cli.ca", "ca", "The cluster's certificate authority: rotate."),
     "check": ("aspenfs.cli.check", "check", "Verify every row and every byte; repair offline."),
     "chunks": ("aspenfs.cli.chunks", "chunks", "Keep the bytes of files in an object store: move, status."),
     "completion": ("aspenfs.cli.completion", "completion", "Print the completion script of a shell."),
-    "election": ("aspenfs.cli.lock", "election", "A leader among your processes: campaign, observe."),
+    "election": (
+        "aspenfs.features.kv.cli.lock",
+        "election",
+        "A leader among your processes: campaign, observe.",
+    ),
     "init": ("aspenfs.cli.init", "init", "Make a new cluster of one node, and mount it."),
-    "install-system": ("aspenfs.cli.install_system", "install_system",
-                       "Mount helper, manual page, unit, completion: put in place."),
+    "install-system": (
+        "aspenfs.cli.install_system",
+        "install_system",
+        "Mount helper, manual page, unit, completion: put in place.",
+    ),
     "join": ("aspenfs.cli.join", "join", "Make this host a member of a cluster, and mount it."),
     "leader": ("aspenfs.cli.leader", "leader", "Who leads: transfer."),
-    "lock": ("aspenfs.cli.lock", "lock", "Run a command on one host at a time."),
+    "lock": ("aspenfs.features.kv.cli.lock", "lock", "Run a command on one host at a time."),
     "member": ("aspenfs.cli.member", "member", "Who belongs to it: list, promote, demote, remove."),
     "recover": ("aspenfs.cli.recover", "recover", "Go on without a majority, as a new cluster."),
     "restore": ("aspenfs.cli.restore", "restore", "Make a new cluster of a backup."),
@@ -47,7 +54,9 @@ for _record in records():
 
 
 class LazyGroup(click.Group):
-    """A group whose commands are imported when they are called; the table holds their short help."""
+    """A click group that imports each command on first use. `table` supplies the short help without an
+    import.
+    """
 
     def __init__(self, *args: Any, table: dict[str, tuple[str, str, str]], **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -61,7 +70,7 @@ class LazyGroup(click.Group):
             return None
         module, attribute, _ = self.table[cmd_name]
         command: click.Command = getattr(importlib.import_module(module), attribute)
-        _take_state_dir(command)
+        _add_state_dir_option(command)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -69,8 +78,8 @@ class LazyGroup(click.Group):
             formatter.write_dl([(name, self.table[name][2]) for name in self.list_commands(ctx)])
 
 
-class Settings:
-    """What the global options say; the `obj` of every command's context."""
+class GlobalOptions:
+    """The values of the global options, passed to every command as the click context's `obj`."""
 
     def __init__(self, state_dir: str | None, timeout_s: float) -> None:
         self._state_dir, self.timeout_s = state_dir, timeout_s
@@ -80,36 +89,42 @@ class Settings:
         with failures():
             return state_directory(os.environ, os.geteuid(), self._state_dir)
 
-    def client(self, **options: Any) -> Client:
-        return Client(str(self.directory.control_socket), **{"timeout_s": self.timeout_s, **options})
+    def client(self, **options: Any) -> ControlClient:
+        return ControlClient(str(self.directory.control_socket), **{"timeout_s": self.timeout_s, **options})
 
 
-def _take_state_dir(command: click.Command) -> None:
-    """Lets --state-dir stand behind any command and group, too, where people look for it."""
-    if isinstance(command, click.Group) and not isinstance(command, LazyGroup):  # whose commands come by here
+def _add_state_dir_option(command: click.Command) -> None:
+    """Adds a hidden --state-dir option to a command and its subcommands, so that it is also accepted after
+    their names.
+    """
+    # a LazyGroup does this in get_command
+    if isinstance(command, click.Group) and not isinstance(command, LazyGroup):
         for each in command.commands.values():
-            _take_state_dir(each)
+            _add_state_dir_option(each)
     if not any("--state-dir" in param.opts for param in command.params):
-        command.params.append(click.Option(["--state-dir"], metavar="DIR", hidden=True, expose_value=False,
-                                           callback=_choose_state_dir))  # fmt: skip
+        command.params.append(
+            click.Option(
+                ["--state-dir"], metavar="DIR", hidden=True, expose_value=False, callback=_choose_state_dir
+            )
+        )
 
 
 def _choose_state_dir(ctx: click.Context, param: click.Parameter, chosen: str | None) -> None:
-    if chosen is not None and isinstance(ctx.obj, Settings):
-        ctx.obj = Settings(chosen, ctx.obj.timeout_s)
+    if chosen is not None and isinstance(ctx.obj, GlobalOptions):
+        ctx.obj = GlobalOptions(chosen, ctx.obj.timeout_s)
         root = ctx.find_root()
         root.params["state_dir"] = chosen
         root.set_parameter_source("state_dir", ParameterSource.COMMANDLINE)
 
 
-def _release(ctx: click.Context, param: click.Parameter, asked: bool) -> None:
+def _print_version(ctx: click.Context, param: click.Parameter, asked: bool) -> None:
     if asked:
         click.echo(f"aspen {installed.release() or '(not installed)'}")
         ctx.exit()
 
 
-def _bounded(ctx: click.Context, param: click.Parameter, seconds: float) -> float:
-    """A longer time, or `inf`, is as good as the longest that a socket takes."""
+def _clamp_timeout(ctx: click.Context, param: click.Parameter, seconds: float) -> float:
+    """Caps --timeout, including `inf`, at the longest timeout that a socket supports. Rejects NaN."""
     if math.isnan(seconds):
         raise click.BadParameter("it is not a number")
     return min(seconds, _TIMEOUT_SECONDS_MAX)
@@ -131,27 +146,47 @@ For mount -t aspen, /etc/fstab, man mount.aspen, and shell completion, also of k
 {EXIT_CODES_HELP}"""
 
 
-@click.group(cls=LazyGroup, table=COMMANDS, epilog=_EPILOG,
-             context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--state-dir", metavar="DIR", envvar="ASPEN_STATE_DIR",
-              help="Where the node keeps its state. Default: $ASPEN_STATE_DIR, else /var/lib/aspenfs for "
-                   "root, else ~/.local/state/aspenfs.")
-@click.option("--timeout", "timeout_s", metavar="SECONDS", type=click.FloatRange(min=0, min_open=True),
-              default=TIMEOUT_SECONDS, show_default=True, callback=_bounded,
-              help="How long to wait for the daemon's answer.")
-@click.option("--version", is_flag=True, expose_value=False, is_eager=True, callback=_release,
-              help="Show the version and end.")
+@click.group(
+    cls=LazyGroup, table=COMMANDS, epilog=_EPILOG, context_settings={"help_option_names": ["-h", "--help"]}
+)
+@click.option(
+    "--state-dir",
+    metavar="DIR",
+    envvar="ASPEN_STATE_DIR",
+    help="Where the node keeps its state. Default: $ASPEN_STATE_DIR, else /var/lib/aspenfs for "
+    "root, else ~/.local/state/aspenfs.",
+)
+@click.option(
+    "--timeout",
+    "timeout_s",
+    metavar="SECONDS",
+    type=click.FloatRange(min=0, min_open=True),
+    default=TIMEOUT_SECONDS,
+    show_default=True,
+    callback=_clamp_timeout,
+    help="How long to wait for the daemon's answer.",
+)
+@click.option(
+    "--version",
+    is_flag=True,
+    expose_value=False,
+    is_eager=True,
+    callback=_print_version,
+    help="Show the version and end.",
+)
 @click.pass_context
 def aspen(ctx: click.Context, state_dir: str | None, timeout_s: float) -> None:
     """Talks to the aspenfs daemon of this host: its keys, its health.
 
     It finds the daemon by its state directory. Everything it writes is on disk when it returns.
     """
-    ctx.obj = Settings(state_dir or None, timeout_s)
+    ctx.obj = GlobalOptions(state_dir or None, timeout_s)
 
 
 def _on_broken_pipe(number: int, frame: object) -> None:
-    """Ends the program if the pipe is its output. For a socket the write raises an error instead."""
+    """Handles SIGPIPE: terminates if stdout or stderr is the broken pipe. Otherwise the failed write raises
+    an error.
+    """
     import select
 
     outputs = select.poll()
@@ -163,7 +198,7 @@ def _on_broken_pipe(number: int, frame: object) -> None:
 
 
 def main() -> None:
-    """Entry point. Ends by SIGPIPE like any other tool when the reader of its output is gone."""
+    """Runs `aspen`. Like other Unix tools, it terminates with SIGPIPE when the reader of its output exits."""
     signal.signal(signal.SIGPIPE, _on_broken_pipe)
     try:
         aspen(prog_name="aspen")

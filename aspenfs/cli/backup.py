@@ -1,9 +1,9 @@
-"""`aspen backup`: the whole cluster in one file, taken from the running daemon; and verifying such a file.
+"""`aspen backup`: writes a backup of the whole cluster from the running daemon to a file, or verifies such a
+file.
 
-Belongs here: the file and what is told meanwhile. Not here: what is in it (`runtime/backup/`).
-
-The daemon sends the bytes, this process writes them: so the file is made with the rights of who runs the
-command. Each byte is verified on its way; the file gets its name when it is whole and on the disk.
+The daemon sends the bytes and this process writes them, so the file is created with the caller's rights.
+Every byte is verified on the way, and the file gets its name only once it is complete and durable.
+`backup/` defines the content.
 """
 
 import contextlib
@@ -19,29 +19,30 @@ from typing import IO, Any, BinaryIO
 import click
 
 from aspenfs import errors
-from aspenfs.cli.aspen import Settings
-from aspenfs.cli.client import Client
-from aspenfs.cli.kv import json_option
-from aspenfs.cli.output import (
+from aspenfs.backup.format import BackupHeader, BackupTrailer
+from aspenfs.backup.verification import BackupProgress, BackupVerifier, read
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.client import ControlClient
+from aspenfs.console.output import (
     EXIT_CODES_HELP,
     EXIT_REFUSED,
     Failure,
     failures,
+    format_size,
     local_time,
     print_json,
-    size,
     utc,
 )
-from aspenfs.cli.reporter import Reporter
-from aspenfs.cli.topic_options import TIME
-from aspenfs.runtime.backup.format import End, Header
-from aspenfs.runtime.backup.reading import Checker, Progress, read
-from aspenfs.runtime.machine.disk import sync_directory
+from aspenfs.console.progress import ProgressReporter
+from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.features.topics.cli.options import TIME
+from aspenfs.host.disk import sync_directory
 
-_WAIT_S = 120.0  # for the daemon's next word: it may have to catch up with its log first
+_WAIT_S = 120.0  # for the daemon's next message: it may have to catch up with its log first
 
 
-@click.command(epilog=f"""\b
+@click.command(
+    epilog=f"""\b
 Examples:
   aspen backup /srv/backups/demo-2026-11-25.aspen
   aspen backup - | zstd | ssh vault 'cat > demo.aspen.zst'
@@ -55,25 +56,42 @@ With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "
 "lost" are the chunks that could not be read: {{"chunk", "cause"}}. With --keep-objects also
 "objects_kept_until".
 
-{EXIT_CODES_HELP}""")
+{EXIT_CODES_HELP}"""
+)
 @click.argument("file", metavar="FILE")
 @click.option("--verify", is_flag=True, help="Read FILE, which is there, from its first byte to its last.")
 @click.option("--force", is_flag=True, help="Replace FILE if it is there.")
-@click.option("--stale", is_flag=True, help="What this node has, without asking the others: for when there "
-              "is no majority.")
+@click.option(
+    "--stale",
+    is_flag=True,
+    help="What this node has, without asking the others: for when there is no majority.",
+)
 @click.option("--skip-damaged", is_flag=True, help="Go on when a chunk of a file can be read nowhere.")
-@click.option("--keep-objects", "keep_ms", type=TIME, default="0", help="Leave out the chunks that the "
-              "object store has, and keep them there for this time, such as 30d.")
+@click.option(
+    "--keep-objects",
+    "keep_ms",
+    type=TIME,
+    default="0",
+    help="Leave out the chunks that the object store has, and keep them there for this time, such as 30d.",
+)
 @json_option
 @click.pass_obj
-def backup(settings: Settings, file: str, verify: bool, force: bool, stale: bool, skip_damaged: bool,
-           keep_ms: int, as_json: bool) -> None:  # fmt: skip
+def backup(
+    settings: GlobalOptions,
+    file: str,
+    verify: bool,
+    force: bool,
+    stale: bool,
+    skip_damaged: bool,
+    keep_ms: int,
+    as_json: bool,
+) -> None:
     """Write the whole cluster into FILE (- is stdout), while it serves."""
     if verify and (force or stale or skip_damaged or keep_ms):
         raise click.UsageError("--verify only reads: it goes with no other option but --json")
     if file == "-" and as_json and not verify:
         raise click.UsageError("stdout is the backup: --json needs a FILE")
-    with failures(), Reporter(quiet=as_json) as reporter:
+    with failures(), ProgressReporter(quiet=as_json) as reporter:
         if verify:
             header, end, lost = _verify(file, reporter)
         else:
@@ -81,18 +99,20 @@ def backup(settings: Settings, file: str, verify: bool, force: bool, stale: bool
             header, end, lost = _take(
                 settings, file, force, reporter, stale=stale, skip_damaged=skip_damaged, **thin
             )
-    _tell(file, header, end, lost, verify, as_json)
+    _print_result(file, header, end, lost, verify, as_json)
     if lost:
         sys.exit(EXIT_REFUSED)
 
 
-Outcome = tuple[Header, End, tuple[tuple[bytes, str], ...]]
+BackupSummary = tuple[BackupHeader, BackupTrailer, tuple[tuple[bytes, str], ...]]
 
 
-def _take(settings: Settings, file: str, force: bool, reporter: Reporter, **params: int) -> Outcome:
+def _take(
+    settings: GlobalOptions, file: str, force: bool, reporter: ProgressReporter, **params: int
+) -> BackupSummary:
     reporter.say("waiting for the daemon")
-    checker = Checker(file)
-    with _written(file, force) as target:
+    checker = BackupVerifier(file)
+    with _open_output(file, force) as target:
 
         def item(piece: Mapping[str, Any]) -> None:
             target.write(piece["data"])
@@ -100,7 +120,7 @@ def _take(settings: Settings, file: str, force: bool, reporter: Reporter, **para
             _show(reporter, checker.progress, piece["rows_total"], piece["blobs_total"])
 
         timeout_s = max(settings.timeout_s, _WAIT_S)
-        with Client(str(settings.directory.control_socket), timeout_s=timeout_s) as client:
+        with ControlClient(str(settings.directory.control_socket), timeout_s=timeout_s) as client:
             client.follow("backup", item, **params)
         header, end = checker.finish()
         reporter.say("waiting for the disk")
@@ -109,47 +129,59 @@ def _take(settings: Settings, file: str, force: bool, reporter: Reporter, **para
     return header, end, progress.lost
 
 
-def _verify(file: str, reporter: Reporter) -> Outcome:
-    seen: list[Progress] = []
+def _verify(file: str, reporter: ProgressReporter) -> BackupSummary:
+    seen: list[BackupProgress] = []
 
-    def note(progress: Progress) -> None:
+    def note(progress: BackupProgress) -> None:
         seen[:] = [progress]
         _show(reporter, progress, progress.header.rows, 0)
 
-    with opened(file) as source:
+    with open_input(file) as source:
         header, end = read(source, file, progress=note)
     return header, end, seen[-1].lost
 
 
-def _show(reporter: Reporter, progress: Progress | None, rows_total: int, blobs_total: int) -> None:
+def _show(
+    reporter: ProgressReporter, progress: BackupProgress | None, rows_total: int, blobs_total: int
+) -> None:
     if progress is None:
         return
     if progress.blobs or progress.lost:
         done = progress.blobs + len(progress.lost)
-        reporter.say("chunks of files", done, blobs_total or None, f"{done:,}, {size(progress.blob_bytes)}")
+        reporter.say(
+            "chunks of files", done, blobs_total or None, f"{done:,}, {format_size(progress.blob_bytes)}"
+        )
     else:
         reporter.say("keys", progress.rows, max(rows_total, progress.rows), f"{progress.rows:,}")
 
 
-def _tell(file: str, header: Header, end: End, lost: tuple[tuple[bytes, str], ...], verified: bool,
-          as_json: bool) -> None:  # fmt: skip
+def _print_result(
+    file: str,
+    header: BackupHeader,
+    end: BackupTrailer,
+    lost: tuple[tuple[bytes, str], ...],
+    verified: bool,
+    as_json: bool,
+) -> None:
     if as_json:
-        print_json({"file": file, **described(header, end, lost)})
+        print_json({"file": file, **describe_backup(header, end, lost)})
         return
     name, verb = "the backup" if file == "-" else file, "is whole" if verified else "written"
     for line in (
         f"{name} {verb}: {header.cluster}, revision {header.index}, {local_time(header.created_ns)}",
-        f"  {end.rows:,} rows, {end.blobs:,} chunks, {size(end.row_bytes + end.blob_bytes)}",
+        f"  {end.rows:,} rows, {end.blobs:,} chunks, {format_size(end.row_bytes + end.blob_bytes)}",
     ):
         click.echo(line, err=file == "-")
     if header.kept_until_ns:
         until = local_time(header.kept_until_ns)
         click.echo(f"  the other chunks are in the object store, and kept until {until}", err=file == "-")
-    tell_lost(lost)
+    print_lost(lost)
 
 
-def described(header: Header, end: End, lost: tuple[tuple[bytes, str], ...]) -> dict[str, Any]:
-    """A backup as --json has it."""
+def describe_backup(
+    header: BackupHeader, end: BackupTrailer, lost: tuple[tuple[bytes, str], ...]
+) -> dict[str, Any]:
+    """Returns the summary of a backup that --json prints."""
     return {
         "cluster": header.cluster,
         "cluster_id": header.cluster_id.hex(),
@@ -163,8 +195,8 @@ def described(header: Header, end: End, lost: tuple[tuple[bytes, str], ...]) -> 
     }
 
 
-def tell_lost(lost: tuple[tuple[bytes, str], ...]) -> None:
-    """What is missing, on stderr."""
+def print_lost(lost: tuple[tuple[bytes, str], ...]) -> None:
+    """Prints the chunks that are missing from a backup to stderr."""
     if lost:
         click.echo(f"LOST: {len(lost)} chunks of files are not in it; reads of these fail:", err=True)
         for digest, cause in lost[:20]:
@@ -176,16 +208,19 @@ def tell_lost(lost: tuple[tuple[bytes, str], ...]) -> None:
 # --- files ---
 
 
-def opened(file: str) -> contextlib.AbstractContextManager[BinaryIO]:
-    """FILE to be read, or stdin for -."""
+def open_input(file: str) -> contextlib.AbstractContextManager[BinaryIO]:
+    """Opens `file` for reading, or returns stdin for -."""
     if file == "-":
         return contextlib.nullcontext(sys.stdin.buffer)
     return open(file, "rb")
 
 
 @contextlib.contextmanager
-def _written(file: str, force: bool) -> Generator[IO[bytes], None, None]:
-    """FILE to be written: there, whole and durable, when the block ends without an error, and else not."""
+def _open_output(file: str, force: bool) -> Generator[IO[bytes], None, None]:
+    """Provides the output for a backup: stdout for -, a device or pipe, or a regular file.
+
+    A regular file appears, complete and durable, only if the block ends without an error.
+    """
     if file == "-":
         if sys.stdout.isatty():
             raise click.UsageError("a terminal is no place for a backup: name a FILE, or use a pipe")
@@ -213,7 +248,9 @@ def _written(file: str, force: bool) -> Generator[IO[bytes], None, None]:
 
 
 def _is_special(target: Path) -> bool:
-    """A pipe, a tape: written to as it is."""
+    """Returns whether `target` exists and is no regular file, such as a pipe or a tape, which is written
+    directly.
+    """
     try:
         return not stat.S_ISREG(target.stat().st_mode)
     except FileNotFoundError:
@@ -238,10 +275,11 @@ def _give_name(draft: Path, target: Path, file: str, force: bool) -> None:
 
 def _exists(file: str) -> Failure:
     advice = "name another file, or use --force"
-    return Failure(f"{file} is there already: nothing was written", advice=advice,
-                   name=errors.AlreadyExists.__name__)  # fmt: skip
+    return Failure(
+        f"{file} is there already: nothing was written", advice=advice, name=errors.AlreadyExists.__name__
+    )
 
 
-def reported(reporter: Reporter) -> Callable[[Progress], object]:
-    """Tells `reporter` how far the reading of a backup is."""
+def progress_callback(reporter: ProgressReporter) -> Callable[[BackupProgress], object]:
+    """Returns a callback that shows the progress of reading a backup on `reporter`."""
     return lambda progress: _show(reporter, progress, progress.header.rows, 0)

@@ -1,4 +1,4 @@
-"""`aspen check`: is every row and every byte as it should be, here, offline, or on all members."""
+"""`aspen check`: verifies a running or stopped node, or compares the states of all members."""
 
 import sys
 from collections.abc import Iterable, Mapping
@@ -7,11 +7,11 @@ from typing import Any
 import click
 
 from aspenfs import errors
-from aspenfs.cli.aspen import Settings
-from aspenfs.cli.kv import json_option
-from aspenfs.cli.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, print_json
-from aspenfs.cli.table import print_table
-from aspenfs.daemon.lock import holder_pid
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, print_json
+from aspenfs.console.table import print_table
+from aspenfs.daemon.state_lock import holder_pid
+from aspenfs.features.kv.cli.kv import json_option
 
 
 @click.command(
@@ -50,7 +50,9 @@ Here 1 means: something is wrong, and is still so.
 @click.option("--quick", is_flag=True, help="Check that objects exist and are not cut off, not their bytes.")
 @json_option
 @click.pass_obj
-def check(settings: Settings, offline: bool, cluster: bool, repair: bool, quick: bool, as_json: bool) -> None:
+def check(
+    settings: GlobalOptions, offline: bool, cluster: bool, repair: bool, quick: bool, as_json: bool
+) -> None:
     """Verify everything: log, state, blobs, and that names, inodes and bytes agree."""
     if cluster and (offline or repair):
         raise click.UsageError("--cluster asks the members that run: without --offline and --repair")
@@ -69,15 +71,15 @@ def check(settings: Settings, offline: bool, cluster: bool, repair: bool, quick:
         sys.exit(EXIT_REFUSED)
 
 
-def _offline(settings: Settings, repair: bool) -> tuple[list[dict[str, object]], dict[str, int]]:
-    from aspenfs.daemon.checking import Totals, check_offline
+def _offline(settings: GlobalOptions, repair: bool) -> tuple[list[dict[str, object]], dict[str, int]]:
+    from aspenfs.daemon.check.node import CheckTotals, check_offline
 
     directory = settings.directory
     if not directory.path.is_dir():
         raise Failure(
             f"no node here: {directory.path} does not exist", advice="name another with --state-dir"
         )
-    totals: list[Totals] = []
+    totals: list[CheckTotals] = []
     with failures():
         try:
             found = [one._asdict() for one in check_offline(directory, repair=repair, done=totals.append)]
@@ -89,15 +91,19 @@ def _offline(settings: Settings, repair: bool) -> tuple[list[dict[str, object]],
     return found, totals[0]._asdict() if totals else {}
 
 
-def _online(settings: Settings, quick: bool) -> tuple[list[dict[str, object]], dict[str, int]]:
+def _online(settings: GlobalOptions, quick: bool) -> tuple[list[dict[str, object]], dict[str, int]]:
     with failures(), settings.client() as client:
         answer = client.call("check")
-    findings, totals = _beside_state(settings, quick=quick)
+    findings, totals = _check_objects_and_secrets(settings, quick=quick)
     return _findings(answer.items) + findings, answer.result | totals
 
 
-def _beside_state(settings: Settings, **params: bool) -> tuple[list[dict[str, object]], dict[str, int]]:
-    """The findings and totals of the object store, which gets `params`, and of the sealed rows."""
+def _check_objects_and_secrets(
+    settings: GlobalOptions, **params: bool
+) -> tuple[list[dict[str, object]], dict[str, int]]:
+    """Checks the object stores, passing `params`, and the encrypted rows of the secrets. Returns findings and
+    totals.
+    """
     findings: list[dict[str, object]] = []
     totals: dict[str, int] = {}
     for method, given in (("chunks.check", params), ("secrets.check", {})):
@@ -119,21 +125,25 @@ def _findings(items: Iterable[Any]) -> list[dict[str, object]]:
     return [dict(zip(names, item, strict=True)) for item in items if item is not None]
 
 
-def _compare(settings: Settings, quick: bool, as_json: bool) -> None:
+def _compare(settings: GlobalOptions, quick: bool, as_json: bool) -> None:
     with failures(), settings.client() as client:
         found = client.follow("state.compare", lambda _: None)
     members, digest = found["members"], found["digest"] or None
     is_same = digest is not None and not any(member["differs"] for member in members)
-    findings, totals = _beside_state(settings, quick=quick, cluster=True)
+    findings, totals = _check_objects_and_secrets(settings, quick=quick, cluster=True)
     clean = is_same and all(one["mended"] for one in findings)
     if as_json:
-        shown = [{name: member[name] for name in ("name", "id", "digest", "differs", "cause")}
-                 for member in members]  # fmt: skip
+        shown = [
+            {name: member[name] for name in ("name", "id", "digest", "differs", "cause")}
+            for member in members
+        ]
         objects = {"findings": findings, "totals": totals} if totals or findings else {}
         print_json({"clean": clean, "index": found["index"], "digest": digest, "members": shown, **objects})
     else:
-        rows = [(member["name"], str(member["id"]), _digest(member["digest"]), _verdict(member, digest))
-                for member in members]  # fmt: skip
+        rows = [
+            (member["name"], str(member["id"]), _digest(member["digest"]), _verdict(member, digest))
+            for member in members
+        ]
         print_table(("NAME", "ID", "DIGEST", "STATE"), rows)
         everybody = "all members" if all(member["digest"] for member in members) else "all that told"
         told = f"{everybody} have the same state" if is_same else "PROBLEM: the states differ"

@@ -8,26 +8,26 @@ from typing import Any, Final
 import click
 
 from aspenfs import errors
-from aspenfs.cli.aspen import Settings
-from aspenfs.cli.chunks_access import access
-from aspenfs.cli.client import Client
-from aspenfs.cli.kv import json_option
-from aspenfs.cli.output import (
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.cli.bucket_login import access
+from aspenfs.console.client import ControlClient
+from aspenfs.console.output import (
     EXIT_CODES_HELP,
     EXIT_INTERRUPTED,
     EXIT_REFUSED,
     Failure,
     failures,
+    format_size,
     local_time,
     print_json,
-    size,
 )
-from aspenfs.cli.reporter import Reporter
-from aspenfs.daemon.options import given_options
+from aspenfs.console.progress import ProgressReporter
+from aspenfs.daemon.mount_options import given_options
+from aspenfs.features.kv.cli.kv import json_option
 
 _LOOK_S: Final = 0.25
 _STALLED_S: Final = 120.0
-_SLOW_STALLS: Final = 10  # without a problem it waits so many times longer: the link may only be slow
+_SLOW_STALLS: Final = 10  # timeout factor if no problem is reported: the link may just be slow
 _GOES_ON: Final = "the cluster goes on with the move; `aspen chunks status` shows how far it is"
 _JSON: Final = """\b
 With --json: {"target", "upload", "chunks", "moved", "left", "cached_bytes", "cache_bytes", "keep_until_ns",
@@ -52,7 +52,7 @@ def chunks() -> None:
 )
 @json_option
 @click.pass_obj
-def status(settings: Settings, as_json: bool) -> None:
+def status(settings: GlobalOptions, as_json: bool) -> None:
     """Show where the chunks are, and how far a move is."""
     with failures(), settings.client() as client:
         found = _status(client)
@@ -82,9 +82,9 @@ another TARGET redirects it.
 )
 @json_option
 @click.pass_obj
-def move(settings: Settings, target: str, no_wait: bool, force: bool, as_json: bool) -> None:
+def move(settings: GlobalOptions, target: str, no_wait: bool, force: bool, as_json: bool) -> None:
     """Move all chunks to TARGET, s3://BUCKET/PREFIX or local, while the cluster serves."""
-    with failures(), settings.client() as client, Reporter(quiet=as_json) as reporter:
+    with failures(), settings.client() as client, ProgressReporter(quiet=as_json) as reporter:
         params = {"url": target, "force": force} if target == "local" else access(target)
         reporter.say(f"preparing the move to {target}")
         client.call("chunks.move", **params)
@@ -97,9 +97,12 @@ def move(settings: Settings, target: str, no_wait: bool, force: bool, as_json: b
 
 
 def follow_move(
-    client: Client, target: str, reporter: Reporter, stalled_s: float = _STALLED_S
+    client: ControlClient, target: str, reporter: ProgressReporter, stalled_s: float = _STALLED_S
 ) -> dict[str, Any]:
-    """The status when no older chunk is left to move. Failure if the move stalls or is redirected."""
+    """Shows the progress of a move until all chunks older than it have moved. Returns the final status.
+
+    Raises Failure if the move stalls or is redirected.
+    """
     left, since = -1, time.monotonic()
     while True:
         begun = time.monotonic()
@@ -135,7 +138,7 @@ The mount options of the same names override these values on one host.
 @click.argument("values", metavar="NAME=VALUE...", nargs=-1, required=True)
 @json_option
 @click.pass_obj
-def set_values(settings: Settings, values: tuple[str, ...], as_json: bool) -> None:
+def set_values(settings: GlobalOptions, values: tuple[str, ...], as_json: bool) -> None:
     """Change upload or cache_bytes for the whole cluster, at once."""
     try:
         changes = given_options(values)
@@ -160,7 +163,7 @@ They are tried first, and then saved in logins.json in the state directory.
 )
 @click.argument("url", required=False)
 @click.pass_obj
-def login(settings: Settings, url: str | None) -> None:
+def login(settings: GlobalOptions, url: str | None) -> None:
     """Give this shell's AWS credentials to this host's node."""
     with failures(), settings.client() as client:
         click.echo(f"this host can use {client.call('chunks.login', **access(url)).result}")
@@ -168,7 +171,7 @@ def login(settings: Settings, url: str | None) -> None:
 
 @chunks.command(epilog=f"\b\nExamples:\n  aspen chunks logout\n\n{EXIT_CODES_HELP}")
 @click.pass_obj
-def logout(settings: Settings) -> None:
+def logout(settings: GlobalOptions) -> None:
     """Delete the saved credentials. The daemon's own environment applies again."""
     with failures(), settings.client() as client:
         client.call("chunks.logout")
@@ -185,7 +188,7 @@ Nothing is copied: URL must have all objects already.
 )
 @click.argument("url")
 @click.pass_obj
-def relocate(settings: Settings, url: str) -> None:
+def relocate(settings: GlobalOptions, url: str) -> None:
     """Record a new address for the same objects."""
     with failures(), settings.client() as client:
         old = client.call("chunks.relocate", **access(url)).result
@@ -196,7 +199,7 @@ def relocate(settings: Settings, url: str) -> None:
 @chunks.command(epilog=f"\b\nExamples:\n  aspen chunks release --yes\n\n{EXIT_CODES_HELP}")
 @click.confirmation_option(prompt="Backups made with --keep-objects may become incomplete. Go on?")
 @click.pass_obj
-def release(settings: Settings) -> None:
+def release(settings: GlobalOptions) -> None:
     """Stop keeping objects for backups made with --keep-objects."""
     with failures(), settings.client() as client:
         client.call("chunks.set", keep_until_ns=0)
@@ -213,15 +216,17 @@ Nothing is deleted. If the store comes back, `aspen chunks relocate URL` uses it
 )
 @click.argument("url")
 @click.pass_obj
-def abandon(settings: Settings, url: str) -> None:
+def abandon(settings: GlobalOptions, url: str) -> None:
     """Stop waiting for a former store that is lost."""
     with failures(), settings.client() as client:
         client.call("chunks.abandon", url=url)
     click.echo(f"{url} is abandoned\n  next: `aspen check --quick` names the files to restore or remove")
 
 
-def _status(client: Client) -> dict[str, Any]:
-    """With the problems of all members, because the leader does the moving."""
+def _status(client: ControlClient) -> dict[str, Any]:
+    """Returns the result of `chunks.status` with the problems of all members, since the leader does the
+    moving.
+    """
     return {**client.call("chunks.status").result, "problems": client.call("status").result["problems"]}
 
 
@@ -244,13 +249,13 @@ def _show(found: Mapping[str, Any], as_json: bool) -> None:
             click.echo(f"  {host['name']} has yet to fetch {host['missing']:,} chunks from the other hosts")
     for store in found["stores"]:
         at = store["endpoint"] or store["region"]
-        click.echo(f"  {store['url']} at {at}: {store['objects']:,} objects, {size(store['bytes'])}")
+        click.echo(f"  {store['url']} at {at}: {store['objects']:,} objects, {format_size(store['bytes'])}")
         if store["read_only"] and store["is_target"]:
             click.echo("    belongs to another cluster and is only read: `aspen chunks move` copies it")
         elif not store["is_target"]:
             click.echo("    a former store: keep it as long as it is listed here")
     if not is_local:
-        cache = f"{size(found['cached_bytes'])} of {size(found['cache_bytes'])}"
+        cache = f"{format_size(found['cached_bytes'])} of {format_size(found['cache_bytes'])}"
         click.echo(f"  this host: upload={found['upload']}, cache {cache}")
     if found["keep_until_ns"] > time.time_ns():
         click.echo(f"  objects are kept for backups until {local_time(found['keep_until_ns'])}")

@@ -1,5 +1,4 @@
-"""`aspen completion SHELL`: the script that makes a shell complete aspen's commands, options, keys and
-secrets."""
+"""`aspen completion SHELL`, and the parameter types that complete keys and paths of secrets."""
 
 from __future__ import annotations
 
@@ -9,21 +8,23 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.shell_completion import CompletionItem, get_completion_class
 
-from aspenfs.cli.output import shown
+from aspenfs.console.output import escape_bytes
 
 if TYPE_CHECKING:
-    from aspenfs.cli.client import Client
+    from aspenfs.console.client import ControlClient
 
 _KEYS_MAX = 1_000  # read for one completion: a shell shows no more to a person
 
 
-@click.command(epilog="""\b
+@click.command(
+    epilog="""\b
 `aspen install-system` installs all three. By hand:
   bash   aspen completion bash > /etc/bash_completion.d/aspen
   zsh    aspen completion zsh > "${fpath[1]}/_aspen"
   fish   aspen completion fish > ~/.config/fish/completions/aspen.fish
 or, for this shell only:  source <(aspen completion bash)
-""")
+"""
+)
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
     """Print the completion script of SHELL. Keys and secrets are completed too, one path component at a
@@ -39,23 +40,24 @@ def completion_script(shell: str) -> str:
     return script(aspen, {}, "aspen", "_ASPEN_COMPLETE").source()
 
 
-def _connect(ctx: click.Context) -> Client:
+def _connect(ctx: click.Context) -> ControlClient:
     import os
 
-    from aspenfs.cli.client import Client
-    from aspenfs.daemon.paths import state_directory
+    from aspenfs.console.client import ControlClient
+    from aspenfs.host.paths import state_directory
 
     path = state_directory(os.environ, os.geteuid(), ctx.find_root().params.get("state_dir"))
-    return Client(str(path.control_socket), timeout_s=2)
+    return ControlClient(str(path.control_socket), timeout_s=2)
 
 
-class Key(click.ParamType[str]):
-    """A key or a prefix on the command line; completes up to the next "/" of the keys that there are."""
+class KeyParam(click.ParamType[str]):
+    """A parameter that is a key or prefix. Completes existing keys up to the next "/"."""
 
     name = "key"
 
-    def shell_complete(self, ctx: click.Context, param: click.Parameter,
-                       incomplete: str) -> list[CompletionItem]:
+    def shell_complete(
+        self, ctx: click.Context, param: click.Parameter, incomplete: str
+    ) -> list[CompletionItem]:
         import os
 
         from aspenfs.errors import AspenError
@@ -66,23 +68,25 @@ class Key(click.ParamType[str]):
         try:
             with _connect(ctx) as client:
                 for record in client.range(typed, prefix_end(typed), limit=_KEYS_MAX, keys_only=True):
-                    head, slash, _ = record.key[len(typed):].partition(b"/")
+                    head, slash, _ = record.key[len(typed) :].partition(b"/")
                     key = typed + head + slash
-                    if shown(key) == key.decode("utf-8", "replace"):  # what a shell can type
-                        found[shown(key)] = None
+                    if escape_bytes(key) == key.decode("utf-8", "replace"):  # what a shell can type
+                        found[escape_bytes(key)] = None
         except AspenError:
             return []  # no daemon: nothing to offer, and no place to say why
         return [CompletionItem(key) for key in found]
 
 
 class SecretPath(click.ParamType[str]):
-    """A path of a secret, such as secret/app/db; completes up to the next "/" of mounts and secrets. Asks for
-    names only."""
+    """A parameter that is a secret's path, such as secret/app/db. Completes up to the next "/", and reads
+    only names, never values.
+    """
 
     name = "path"
 
-    def shell_complete(self, ctx: click.Context, param: click.Parameter,
-                       incomplete: str) -> list[CompletionItem]:
+    def shell_complete(
+        self, ctx: click.Context, param: click.Parameter, incomplete: str
+    ) -> list[CompletionItem]:
         from aspenfs.errors import AspenError
 
         try:
@@ -90,10 +94,10 @@ class SecretPath(click.ParamType[str]):
                 found = sorted(set(_secrets(client, incomplete)))
         except (AspenError, UnicodeEncodeError):
             return []  # no daemon, sealed, not allowed: nothing to offer, and no place to say why
-        return [CompletionItem(path) for path in found if shown(path.encode()) == path]
+        return [CompletionItem(path) for path in found if escape_bytes(path.encode()) == path]
 
 
-def _secrets(client: Client, typed: str) -> Iterable[str]:
+def _secrets(client: ControlClient, typed: str) -> Iterable[str]:
     from aspenfs.errors import NotFound
 
     def ask(operation: str, path: str, **data: object) -> dict[str, Any]:

@@ -1,4 +1,6 @@
-"""Runs the daemon: `python -m aspenfs.cli.daemon`, the command line by which tools find its process."""
+"""The daemon's entry point, `python -m aspenfs.cli.daemon`. Tools find the daemon's process by that command
+line.
+"""
 
 import sys
 

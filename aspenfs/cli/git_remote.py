@@ -18,9 +18,9 @@ from itertools import chain
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.daemon.paths import STATE_DIR_VARIABLE, state_directory
-from aspenfs.forge import pkt_line
-from aspenfs.forge.names import check_repository
+from aspenfs.features.forge.core import pkt_line
+from aspenfs.features.forge.core.names import check_repository
+from aspenfs.host.paths import STATE_DIR_VARIABLE, state_directory
 
 USAGE: Final = f"""git starts this program for such URLs:
   git clone aspen://team/app              from the daemon of this host (${STATE_DIR_VARIABLE} selects it)
@@ -29,7 +29,9 @@ _PIECE_BYTES: Final = 1 << 16
 
 
 class _Service:
-    """git-upload-pack or git-receive-pack of one repository; its answers go to `output`."""
+    """Relays git-upload-pack or git-receive-pack for one repository to the daemon, and responses to
+    `output`.
+    """
 
     def __init__(self, repository: str, name: str, output: BufferedIOBase) -> None:
         self._base, self._name, self._output = f"/forge/{repository}.git", name, output
@@ -107,7 +109,10 @@ def _serve(repository: str, source: BufferedIOBase, output: BufferedIOBase) -> N
 
 
 def _push(lines: list[bytes], source: BufferedIOBase) -> Iterable[bytes]:
-    """The request that begins with these lines. Git closes the pipe after a pack, but not without one."""
+    """Returns the body of the push request that begins with `lines`.
+
+    Git closes the pipe after a pack, but keeps it open if the push has none.
+    """
     commands = [line for line in lines if not line.startswith(b"shallow ", pkt_line.HEAD_BYTES)]
     head = [*lines, pkt_line.FLUSH]
     if commands and b"push-options" in commands[0].partition(b"\0")[2].split():
@@ -119,7 +124,7 @@ def _push(lines: list[bytes], source: BufferedIOBase) -> Iterable[bytes]:
 
 
 def _read_section(source: BufferedIOBase) -> list[bytes]:
-    """The lines, with their lengths, up to a flush or the end."""
+    """Reads pkt-lines, with their length prefixes, up to a flush packet or the end of the input."""
     lines = []
     while (head := source.read(pkt_line.HEAD_BYTES)) not in (b"", pkt_line.FLUSH):
         lines.append(head + source.read(pkt_line.data_size(head)))

@@ -1,25 +1,26 @@
-"""`aspen init`: a new cluster of one node, mounted, that others can join."""
+"""`aspen init`: creates and mounts a new single-node cluster, which other hosts can join."""
 
 import os
 
 import click
 
 from aspenfs import errors
-from aspenfs.cli import chunks_access
-from aspenfs.cli.aspen import Settings
-from aspenfs.cli.client import Client
-from aspenfs.cli.founding import Making, NodeOptions, Wanted, node_options
-from aspenfs.cli.kv import json_option
-from aspenfs.cli.mount_line import at_boot
-from aspenfs.cli.output import EXIT_CODES_HELP, Failure, failures, print_json
-from aspenfs.cli.reporter import Reporter
-from aspenfs.runtime.machine import identity
-from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
-from aspenfs.runtime.peers import credentials
-from aspenfs.runtime.peers import settings as peer_settings
+from aspenfs.cli import bucket_login
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.cli.bootstrap import NodeOptions, NodePlan, StateDirectorySetup, node_options
+from aspenfs.cli.mount_advice import boot_advice
+from aspenfs.cluster.peers import credentials
+from aspenfs.cluster.peers import settings as peer_settings
+from aspenfs.console.client import ControlClient
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.console.progress import ProgressReporter
+from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.host import identity
+from aspenfs.host.system import SystemClock, SystemEntropy
 
 
-@click.command(epilog=f"""\b
+@click.command(
+    epilog=f"""\b
 Examples:
   aspen init demo /mnt/aspen
   aspen init demo /mnt/aspen --listen 192.0.2.7:7420
@@ -36,30 +37,41 @@ describes the unit for systemd, and the options that the node remembers.
 With --json: {{"cluster", "cluster_id", "node", "name", "mountpoint", "state_directory", "listen",
 "advertise"}}.
 
-{EXIT_CODES_HELP}""")
+{EXIT_CODES_HELP}"""
+)
 @click.argument("cluster", metavar="NAME")
 @click.argument("directory", metavar="DIR")
-@click.option("--chunks", metavar="s3://BUCKET/PREFIX", help="Keep the bytes of files in this object store: "
-              "see aspen chunks --help. -o upload= and cache_bytes= become the cluster's settings.")
+@click.option(
+    "--chunks",
+    metavar="s3://BUCKET/PREFIX",
+    help="Keep the bytes of files in this object store: "
+    "see aspen chunks --help. -o upload= and cache_bytes= become the cluster's settings.",
+)
 @node_options
 @json_option
 @click.pass_obj
-def init(settings: Settings, cluster: str, directory: str, chunks: str | None, node: NodeOptions,
-         as_json: bool) -> None:  # fmt: skip
+def init(
+    settings: GlobalOptions,
+    cluster: str,
+    directory: str,
+    chunks: str | None,
+    node: NodeOptions,
+    as_json: bool,
+) -> None:
     """Make the cluster NAME, with this host as its first node, and mount it at DIR.
 
     The cluster gets a certificate authority of its own, by which its nodes know each other. One node
     is a cluster already: what is written is on this disk, and others can join at any time.
     """
     with failures():
-        wanted = Wanted(settings, cluster, directory, node)
+        wanted = NodePlan(settings, cluster, directory, node)
         # As options of this node, the two would override a later `aspen chunks set`.
         options = wanted.options.without("upload", "cache_bytes") if chunks else wanted.options
         if chunks is not None:
-            with Reporter(quiet=as_json) as reporter:
-                reporter.say(f"trying {chunks_access.located(chunks)}")
-                chunks_access.vet(chunks)
-        with Making(wanted.directory) as making:
+            with ProgressReporter(quiet=as_json) as reporter:
+                reporter.say(f"trying {bucket_login.located(chunks)}")
+                bucket_login.vet(chunks)
+        with StateDirectorySetup(wanted.directory) as making:
             made = identity.create(wanted.directory.path, wanted.options.name, SystemEntropy())
             credentials.establish(wanted.directory.path, SystemClock(), SystemEntropy())
             peer_settings.write(wanted.directory.path, wanted.settings)
@@ -69,10 +81,18 @@ def init(settings: Settings, cluster: str, directory: str, chunks: str | None, n
             _use_store(wanted, chunks, settings.timeout_s)
     name, listen, advertise, _ = wanted.settings
     if as_json:
-        print_json({"cluster": made.name, "cluster_id": made.cluster_id.hex(), "node": made.node_id,
-                    "name": name, "mountpoint": wanted.options.mountpoint,
-                    "state_directory": str(wanted.directory.path), "listen": listen,
-                    "advertise": list(advertise)})  # fmt: skip
+        print_json(
+            {
+                "cluster": made.name,
+                "cluster_id": made.cluster_id.hex(),
+                "node": made.node_id,
+                "name": name,
+                "mountpoint": wanted.options.mountpoint,
+                "state_directory": str(wanted.directory.path),
+                "listen": listen,
+                "advertise": list(advertise),
+            }
+        )
         return
     click.echo(f"{made.name} is mounted at {wanted.options.mountpoint}; this host is its only node, {name}")
     click.echo(f"  listens on {listen}, is found at {', '.join(advertise)}; state in {wanted.directory.path}")
@@ -82,15 +102,15 @@ def init(settings: Settings, cluster: str, directory: str, chunks: str | None, n
         click.echo("  no other host finds it there; it takes an address on a network as soon as it has one")
     click.echo("  more nodes: aspen ticket create")
     if os.geteuid() == 0:
-        click.echo(f"  {at_boot(options)}")
+        click.echo(f"  {boot_advice(options)}")
 
 
-def _use_store(wanted: Wanted, url: str, timeout_s: float) -> None:
+def _use_store(wanted: NodePlan, url: str, timeout_s: float) -> None:
     chosen = {"upload": wanted.options.upload, "cache_bytes": wanted.options.cache_bytes}
     try:
-        with Client(str(wanted.directory.control_socket), timeout_s=timeout_s) as client:
+        with ControlClient(str(wanted.directory.control_socket), timeout_s=timeout_s) as client:
             client.call("chunks.set", **{name: value for name, value in chosen.items() if value})
-            client.call("chunks.move", **chunks_access.access(url))
+            client.call("chunks.move", **bucket_login.access(url))
     except errors.AspenError as error:
         advice = f"the cluster is mounted, with chunks on this disk; `aspen chunks move {url}` tries again"
         raise Failure(str(error), advice=advice, name=type(error).__name__) from error

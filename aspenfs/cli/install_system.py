@@ -1,8 +1,8 @@
-"""`aspen install-system`: what the system needs besides the Python package, where it looks for it.
+"""`aspen install-system`: installs the mount helpers, systemd unit, manual page and shell completion.
 
-Programs are links into this installation, so its upgrades reach them. All else are copies, since links of
-units and pages break when the disk with the installation is not mounted yet. Each copy ends with a comment
-that has the digest of what is above it: so a file is known to be ours, and unchanged, without a list.
+Programs are symlinks into this installation, so that upgrades apply to them. Everything else is copied,
+because links to units and pages would break while the installation's disk is not mounted yet. Each copy ends
+in a comment with the checksum of its content, which identifies it as ours and unmodified without a manifest.
 """
 
 import hashlib
@@ -16,8 +16,8 @@ import click
 
 import aspenfs
 from aspenfs.cli.completion import completion_script
-from aspenfs.cli.output import EXIT_CODES_HELP, Failure, failures
-from aspenfs.daemon import installed
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures
+from aspenfs.host import installed
 
 SYSTEM_FILES: Final = Path(aspenfs.__file__).with_name("system")
 _MARK: Final = "installed by aspen install-system, sha256 "
@@ -38,25 +38,25 @@ GENERATOR: Final = "usr/local/lib/systemd/system-generators/aspenfs-generator"
 CONFIGURATION: Final = "etc/aspenfs"  # for hooks.toml, and INSTANCE.conf of the unit
 
 
-class Copy(NamedTuple):
+class InstalledFile(NamedTuple):
     path: str  # below the root
     text: str
-    comment: str = "#"  # how one begins in such a file
+    comment: str = "#"  # the comment prefix in this file's syntax
     mode: int = 0o644
 
 
-def copies() -> list[Copy]:
+def copies() -> list[InstalledFile]:
     names = "mount.aspen.8", "aspenfs@.service", "aspenfs-generator", "alerts.yml"
     page, unit, generator, alerts = ((SYSTEM_FILES / name).read_text(encoding="utf-8") for name in names)
     share = "usr/local/share"
     return [
-        Copy(f"{share}/man/man8/mount.aspen.8", page, '.\\"'),
-        Copy(UNIT, unit),
-        Copy(GENERATOR, generator, mode=0o755),
-        Copy(f"{share}/aspenfs/alerts.yml", alerts),
-        Copy(f"{share}/bash-completion/completions/aspen", completion_script("bash")),
-        Copy(f"{share}/zsh/site-functions/_aspen", completion_script("zsh")),
-        Copy(f"{share}/fish/vendor_completions.d/aspen.fish", completion_script("fish")),
+        InstalledFile(f"{share}/man/man8/mount.aspen.8", page, '.\\"'),
+        InstalledFile(UNIT, unit),
+        InstalledFile(GENERATOR, generator, mode=0o755),
+        InstalledFile(f"{share}/aspenfs/alerts.yml", alerts),
+        InstalledFile(f"{share}/bash-completion/completions/aspen", completion_script("bash")),
+        InstalledFile(f"{share}/zsh/site-functions/_aspen", completion_script("zsh")),
+        InstalledFile(f"{share}/fish/vendor_completions.d/aspen.fish", completion_script("fish")),
     ]
 
 
@@ -80,9 +80,14 @@ Here 1 also means: a file that is not its own stands in the way.
 """,
 )
 @click.option("--remove", is_flag=True, help="Take away what this command has made.")
-@click.option("--root", metavar="DIR", default="/", envvar="DESTDIR",
-              type=click.Path(file_okay=False, path_type=Path),
-              help="In place of /; also $DESTDIR.")  # fmt: skip
+@click.option(
+    "--root",
+    metavar="DIR",
+    default="/",
+    envvar="DESTDIR",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="In place of /; also $DESTDIR.",
+)
 def install_system(remove: bool, root: Path) -> None:
     """Put mount helper, manual page, systemd unit and shell completion in place. For root."""
     with failures():
@@ -92,26 +97,31 @@ def install_system(remove: bool, root: Path) -> None:
             else:
                 _install(root)
         except PermissionError as error:
-            raise Failure(f"only root may change {Path(error.filename2 or error.filename).parent}",
-                          advice=f"sudo {installed.program('aspen')} install-system"
-                                 f"{' --remove' if remove else ''}") from None  # fmt: skip
+            raise Failure(
+                f"only root may change {Path(error.filename2 or error.filename).parent}",
+                advice=f"sudo {installed.program('aspen')} install-system{' --remove' if remove else ''}",
+            ) from None
 
 
 def _install(root: Path) -> None:
     if changeable := _changeable_by_others(installed.program("mount.aspen")):
-        click.echo(f"warning: root runs these programs, and others may change {changeable}; unless you trust "
-                   "them, install aspenfs where only root may write, for instance in /opt/aspenfs",
-                   err=True)  # fmt: skip
+        click.echo(
+            f"warning: root runs these programs, and others may change {changeable}; unless you trust "
+            "them, install aspenfs where only root may write, for instance in /opt/aspenfs",
+            err=True,
+        )
     strangers = [_link(root / place, installed.program(name)) for place, name in LINKS.items()]
     strangers += [_write(root / copy.path, copy) for copy in copies()]
     (root / CONFIGURATION).mkdir(mode=0o755, parents=True, exist_ok=True)
     if left := [str(path) for path in strangers if path]:
-        raise Failure(f"not made, since something else has that name: {', '.join(left)}",
-                      advice="move it away if nobody needs it, and run this again")  # fmt: skip
+        raise Failure(
+            f"not made, since something else has that name: {', '.join(left)}",
+            advice="move it away if nobody needs it, and run this again",
+        )
 
 
 def _changeable_by_others(program: Path) -> Path | None:
-    """The program, or the first directory on the way to it, that not only root may change."""
+    """Returns the first component of the program's path that a user other than root can modify, or None."""
     for path in (*reversed(program.parents), program):
         found = path.stat()
         shared = found.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not found.st_mode & stat.S_ISVTX
@@ -121,14 +131,14 @@ def _changeable_by_others(program: Path) -> Path | None:
 
 
 def _link(path: Path, program: Path) -> Path | None:
-    """`path`, if something that is not ours is there."""
+    """Makes `path` a symlink to `program`. Returns `path` if a foreign file is in the way, otherwise None."""
     if path.exists() and path.samefile(program):
         return None  # linked already, or installed in that very place
     if os.path.lexists(path):
         if not _is_our_program(path):
             return path
         click.echo(f"{path} was of another installation: {os.readlink(path)}")
-    fresh = _beside(path)
+    fresh = _temporary_path(path)
     fresh.symlink_to(program)
     fresh.replace(path)
     click.echo(f"linked {path} -> {program}")
@@ -136,7 +146,9 @@ def _link(path: Path, program: Path) -> Path | None:
 
 
 def _is_our_program(path: Path) -> bool:
-    """Whether it is a link to a program of some installation of aspenfs, or to one that is gone."""
+    """Returns whether `path` is a symlink to a program of any aspenfs installation, including a
+    deleted one.
+    """
     if not path.is_symlink() or path.readlink().name not in LINKS.values():
         return False
     try:
@@ -146,15 +158,15 @@ def _is_our_program(path: Path) -> bool:
         return True
 
 
-def _write(path: Path, copy: Copy) -> Path | None:
-    """As `_link`."""
-    text = _marked(copy)
+def _write(path: Path, copy: InstalledFile) -> Path | None:
+    """Installs `copy` at `path`. Returns `path` if a foreign or edited file is in the way, otherwise None."""
+    text = _with_checksum(copy)
     if os.path.lexists(path):
         if not _is_our_copy(path, copy):
             return path
         if not path.is_symlink() and path.read_text(encoding="utf-8") == text:
             return None
-    fresh = _beside(path)
+    fresh = _temporary_path(path)
     fresh.write_text(text, encoding="utf-8")
     fresh.chmod(copy.mode)
     fresh.replace(path)
@@ -164,22 +176,24 @@ def _write(path: Path, copy: Copy) -> Path | None:
     return None
 
 
-def _marked(copy: Copy) -> str:
+def _with_checksum(copy: InstalledFile) -> str:
     text = copy.text.rstrip("\n") + "\n"
     return f"{text}{copy.comment} {_MARK}{hashlib.sha256(text.encode()).hexdigest()}\n"
 
 
-def _is_our_copy(path: Path, copy: Copy) -> bool:
-    """Whether this command of any release wrote it, and nobody has changed it since."""
+def _is_our_copy(path: Path, copy: InstalledFile) -> bool:
+    """Returns whether the file was written by `aspen install-system`, of any release, and is unmodified."""
     if path.is_symlink():  # tools/up of release 0.1.0 linked the page
         return path.readlink().parts[-3:] == ("docs", "man", path.name)
     text = path.read_text(encoding="utf-8", errors="replace")
     above = text[: text.rstrip("\n").rfind("\n") + 1]
-    return text == _marked(copy._replace(text=above))
+    return text == _with_checksum(copy._replace(text=above))
 
 
-def _beside(path: Path) -> Path:
-    """A name for what replaces `path` when it is whole; its directory is there."""
+def _temporary_path(path: Path) -> Path:
+    """Returns an unused temporary name next to `path`, for an atomic replacement. Creates the parent
+    directory.
+    """
     path.parent.mkdir(parents=True, exist_ok=True)
     fresh = path.with_name(f".{path.name}.new")
     fresh.unlink(missing_ok=True)
@@ -190,8 +204,10 @@ def _remove(root: Path) -> None:
     helper = root / "sbin/mount.aspen"
     if _is_our_program(helper) and helper.readlink() != installed.program("mount.aspen") and helper.exists():
         other = helper.readlink()
-        raise Failure(f"{helper} belongs to another installation, {other}: nothing was removed",
-                      advice=f"{other.with_name('aspen')} install-system --remove")  # fmt: skip
+        raise Failure(
+            f"{helper} belongs to another installation, {other}: nothing was removed",
+            advice=f"{other.with_name('aspen')} install-system --remove",
+        )
     for place, name in LINKS.items():
         path = root / place
         if path.is_symlink() and path.readlink() == installed.program(name):

@@ -1,7 +1,6 @@
-"""`aspen join`: this host becomes a member of a cluster, mounted, and in step with the others.
+"""`aspen join`: makes this host a member of a cluster, mounts it, and waits until it has caught up.
 
-Belongs here: the command, what it tells meanwhile, when it is done. Not here: the exchange with the
-cluster (`runtime/peers/join.py`), making and unmaking the state directory (`founding.py`).
+The join protocol is in `cluster/peers/join.py`. `bootstrap.py` creates the state directory and rolls it back.
 """
 
 import os
@@ -15,31 +14,31 @@ import trio
 
 from aspenfs import errors
 from aspenfs.cli import mount
-from aspenfs.cli.aspen import Settings
-from aspenfs.cli.chunks_access import log_in_after_join
-from aspenfs.cli.client import Client
-from aspenfs.cli.founding import Making, NodeOptions, Wanted, node_options
-from aspenfs.cli.kv import json_option
-from aspenfs.cli.mount_line import at_boot, mount_line
-from aspenfs.cli.output import EXIT_CODES_HELP, EXIT_INTERRUPTED, Failure, failures, print_json
-from aspenfs.cli.reporter import Reporter
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.cli.bootstrap import NodeOptions, NodePlan, StateDirectorySetup, node_options
+from aspenfs.cli.bucket_login import log_in_after_join
+from aspenfs.cli.mount_advice import boot_advice, mount_line
+from aspenfs.cluster.peers import contacts, tickets
+from aspenfs.cluster.peers import settings as peer_settings
+from aspenfs.cluster.peers.join import JoinResult
+from aspenfs.cluster.peers.join import join as ask_to_join
+from aspenfs.cluster.peers.tickets import JoinTicket
+from aspenfs.console.client import ControlClient
+from aspenfs.console.output import EXIT_CODES_HELP, EXIT_INTERRUPTED, Failure, failures, print_json
+from aspenfs.console.progress import ProgressReporter
 from aspenfs.daemon.last_mount import LastMount
 from aspenfs.errors import TicketMalformed
+from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.limits import LEARNER_LAG_MAX, PEER_BACKOFF_MS_MAX
-from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
-from aspenfs.runtime.peers import bootstrap, tickets
-from aspenfs.runtime.peers import settings as peer_settings
-from aspenfs.runtime.peers.join import Joined
-from aspenfs.runtime.peers.join import join as ask_to_join
-from aspenfs.runtime.peers.tickets import Ticket
 
 _ASK_S = 10.0  # in all, while the cluster does not answer: it may be electing a leader
-_PATIENCE_S = 60.0  # without getting any nearer
-_UNREACHED_S = 30.0  # admitted, and nobody comes
+_PATIENCE_S = 60.0  # limit on catching up without any progress
+_UNREACHED_S = 30.0  # limit on waiting for the leader to connect after admission
 _LOOK_S = 0.2
 _TEXT_MAX = 10_000  # bytes of standard input: more than any ticket has, with the text around it
-# A cluster that says one of these may say yes a little later.
-_PASSING = (errors.PeerUnreachable, errors.NoQuorum, errors.NotLeader, errors.Overloaded, errors.Busy)
+# After one of these errors, a retry may succeed.
+_TRANSIENT = (errors.PeerUnreachable, errors.NoQuorum, errors.NotLeader, errors.Overloaded, errors.Busy)
 
 
 @click.command(
@@ -64,8 +63,9 @@ With --json: {{"cluster", "node", "name", "role", "mountpoint", "state_directory
 @node_options
 @json_option
 @click.pass_obj
-def join(settings: Settings, ticket: str, directory: str, learner: bool, node: NodeOptions,
-         as_json: bool) -> None:  # fmt: skip
+def join(
+    settings: GlobalOptions, ticket: str, directory: str, learner: bool, node: NodeOptions, as_json: bool
+) -> None:
     """Make this host a member of the cluster that TICKET is for, and mount it at DIR.
 
     `aspen ticket create` on a member makes the ticket; `-` reads it from standard input, where no other user
@@ -74,30 +74,43 @@ def join(settings: Settings, ticket: str, directory: str, learner: bool, node: N
     """
     with failures():
         admission = _from_stdin() if ticket == "-" else tickets.decode(ticket)
-        wanted = Wanted(settings, admission.cluster_name, directory, node, joining=True)
-        with _Joining(quiet=as_json) as reporter:
+        wanted = NodePlan(settings, admission.cluster_name, directory, node, joining=True)
+        with _JoinReporter(quiet=as_json) as reporter:
             joined = _become_member(wanted, admission, learner, reporter)
-            role = _until_in_step(wanted, joined, learner, reporter)
-        with Client(str(wanted.directory.control_socket), timeout_s=settings.timeout_s) as client:
+            role = _wait_until_caught_up(wanted, joined, learner, reporter)
+        with ControlClient(str(wanted.directory.control_socket), timeout_s=settings.timeout_s) as client:
             for cause in log_in_after_join(client, _status(wanted) or {}):
                 click.echo(f"this host is a member, but cannot use the object store: {cause}", err=True)
     name, listen, advertise, _ = wanted.settings
     cluster, mountpoint = joined.identity.name, wanted.options.mountpoint
     if as_json:
-        print_json({"cluster": cluster, "node": joined.identity.node_id, "name": name, "role": role,
-                    "mountpoint": mountpoint, "state_directory": str(wanted.directory.path), "listen": listen,
-                    "advertise": list(advertise)})  # fmt: skip
+        print_json(
+            {
+                "cluster": cluster,
+                "node": joined.identity.node_id,
+                "name": name,
+                "role": role,
+                "mountpoint": mountpoint,
+                "state_directory": str(wanted.directory.path),
+                "listen": listen,
+                "advertise": list(advertise),
+            }
+        )
     else:
         click.echo(f"{cluster} is mounted at {mountpoint}; this host is {name}, a {role}")
         if os.geteuid() == 0:
-            click.echo(f"  {at_boot(wanted.options)}")
-        if _is_taken(wanted, name):
-            click.echo(f"  another member is called {name} too: to change that, unmount, edit \"name\" in "
-                       f"{wanted.directory.path / peer_settings.FILE_NAME}, and mount again")  # fmt: skip
+            click.echo(f"  {boot_advice(wanted.options)}")
+        if _is_name_taken(wanted, name):
+            click.echo(
+                f'  another member is called {name} too: to change that, unmount, edit "name" in '
+                f"{wanted.directory.path / peer_settings.FILE_NAME}, and mount again"
+            )
 
 
-def _from_stdin() -> Ticket:
-    """Reads no further than the line that ends the ticket: whoever writes it may keep the pipe open."""
+def _from_stdin() -> JoinTicket:
+    """Reads a ticket from standard input. Stops at the ticket's last line, because the writer may keep the
+    pipe open.
+    """
     source = b""
     while True:
         line = sys.stdin.buffer.readline(_TEXT_MAX)
@@ -110,18 +123,22 @@ def _from_stdin() -> Ticket:
                 raise
 
 
-def _become_member(wanted: Wanted, ticket: Ticket, learner: bool, reporter: "_Joining") -> Joined:
-    """Mounted when it returns, but perhaps far behind."""
+def _become_member(
+    wanted: NodePlan, ticket: JoinTicket, learner: bool, reporter: "_JoinReporter"
+) -> JoinResult:
+    """Joins the cluster, creates the state directory and mounts it. The node may still be far behind on
+    return.
+    """
     reporter.say(f"asking {ticket.cluster_name} to let this host in")
-    with Making(wanted.directory) as making:
-        joined = trio.run(_ask, wanted, ticket, learner)
+    with StateDirectorySetup(wanted.directory) as making:
+        joined = trio.run(_request_admission, wanted, ticket, learner)
         peer_settings.write(wanted.directory.path, wanted.settings)
-        bootstrap.write(wanted.directory.path, joined.members)
-        making.keep()  # a member now: to forget that would leave one behind that never answers
+        contacts.write(wanted.directory.path, joined.members)
+        making.keep()  # admitted: a rollback would leave the cluster with a member that never responds
         making.hand_over()
         reporter.say(f"admitted as node {joined.identity.node_id}; mounting")
         try:
-            wanted.mount(_Mounting(wanted, reporter))
+            wanted.mount(_MountMonitor(wanted, reporter))
         except Failure as failure:
             again = mount_line(joined.identity.name, wanted.directory, like=LastMount.of(wanted.options))
             failure.advice = (
@@ -132,22 +149,32 @@ def _become_member(wanted: Wanted, ticket: Ticket, learner: bool, reporter: "_Jo
     return joined
 
 
-async def _ask(wanted: Wanted, ticket: Ticket, learner: bool) -> Joined:
-    """Asks again while the cluster is not able to answer; it knows that it is the same one who asks."""
+async def _request_admission(wanted: NodePlan, ticket: JoinTicket, learner: bool) -> JoinResult:
+    """Requests admission, retrying transient errors for _ASK_S. The cluster recognizes a repeated request."""
     end = trio.current_time() + _ASK_S
     while True:
         try:
-            return await ask_to_join(ticket, wanted.directory.path, wanted.settings.name,
-                                     wanted.settings.advertise, SystemClock(), SystemEntropy(),
-                                     promote=not learner)  # fmt: skip
-        except _PASSING:
+            return await ask_to_join(
+                ticket,
+                wanted.directory.path,
+                wanted.settings.name,
+                wanted.settings.advertise,
+                SystemClock(),
+                SystemEntropy(),
+                promote=not learner,
+            )
+        except _TRANSIENT:
             if trio.current_time() > end:
                 raise
         await trio.sleep(PEER_BACKOFF_MS_MAX / 1000)
 
 
-def _until_in_step(wanted: Wanted, joined: Joined, learner: bool, reporter: "_Joining") -> str:
-    """The node's role, when it has what the leader has. Failure when it gets no nearer."""
+def _wait_until_caught_up(
+    wanted: NodePlan, joined: JoinResult, learner: bool, reporter: "_JoinReporter"
+) -> str:
+    """Waits until the node has caught up with the leader, and returns its role. Raises Failure if progress
+    stalls.
+    """
     told: Any = None
     since = time.monotonic()
     while True:
@@ -156,36 +183,40 @@ def _until_in_step(wanted: Wanted, joined: Joined, learner: bool, reporter: "_Jo
         except KeyboardInterrupt:
             click.echo("this host is a member, and mounted; it catches up by itself", err=True)
             sys.exit(EXIT_INTERRUPTED)
-        if row is not None and _in_step(row, learner):
+        if row is not None and _is_caught_up(row, learner):
             return str(row["role"])
         if row != told:
             told, since = row, time.monotonic()
         if time.monotonic() - since > _PATIENCE_S:
             raise Failure(
                 f"this host is a member (node {joined.identity.node_id}) and mounted, but does not catch up",
-                advice="it goes on trying by itself: aspen status tells what it is waiting for")  # fmt: skip
+                advice="it goes on trying by itself: aspen status tells what it is waiting for",
+            )
         time.sleep(_LOOK_S)
 
 
-def _in_step(row: Mapping[str, Any], learner: bool) -> bool:
+def _is_caught_up(row: Mapping[str, Any], learner: bool) -> bool:
     if learner:
         return bool(row["role"] == "learner" and row["lag"] is not None and row["lag"] <= LEARNER_LAG_MAX)
     return row["role"] in ("voter", "leader")
 
 
-def _is_taken(wanted: Wanted, name: str) -> bool:
-    """Whether an older member has that name: cloned machines often have one name."""
+def _is_name_taken(wanted: NodePlan, name: str) -> bool:
+    """Returns whether another member has the same name, as cloned machines often do."""
     members = (_status(wanted) or {}).get("members", ())
     return [row["name"] for row in members].count(name) > 1
 
 
-class _Mounting:
-    """Called while the mount waits for its first state: that comes from the leader, which must find the way
-    here. Refused when it does not."""
+class _MountMonitor:
+    """The progress callback while the mount waits for its first state, which the leader must connect to
+    deliver.
 
-    def __init__(self, wanted: Wanted, reporter: "_Joining") -> None:
+    Raises Refused if no leader has reached this host within _UNREACHED_S.
+    """
+
+    def __init__(self, wanted: NodePlan, reporter: "_JoinReporter") -> None:
         self._wanted, self._reporter = wanted, reporter
-        self._since: float | None = None  # it listens
+        self._since: float | None = None  # when the daemon first responded
         self._reached = False
 
     def __call__(self) -> None:
@@ -206,31 +237,31 @@ class _Mounting:
             )
 
 
-def _status(wanted: Wanted) -> Mapping[str, Any] | None:
-    """Of the new node; None while it does not answer yet."""
+def _status(wanted: NodePlan) -> Mapping[str, Any] | None:
+    """Returns the new node's status, or None if it does not respond yet."""
     try:
-        with Client(str(wanted.directory.control_socket), timeout_s=5) as client:
+        with ControlClient(str(wanted.directory.control_socket), timeout_s=5) as client:
             found: Mapping[str, Any] = client.call("status").result
     except errors.ControlError:
         return None
     return found
 
 
-def _show_status(wanted: Wanted, reporter: "_Joining") -> dict[str, Any] | None:
-    """What the new node says of itself; None while it does not answer yet."""
+def _show_status(wanted: NodePlan, reporter: "_JoinReporter") -> dict[str, Any] | None:
+    """Displays the new node's progress and returns its member row, or None if that is not available yet."""
     status = _status(wanted)
     return _show(status, reporter) if status is not None else None
 
 
-def _show(status: Mapping[str, Any], reporter: "_Joining") -> dict[str, Any] | None:
-    """The row of the new node."""
+def _show(status: Mapping[str, Any], reporter: "_JoinReporter") -> dict[str, Any] | None:
+    """Displays the progress in `status`, and returns this node's member row, if any."""
     row = next((row for row in status.get("members", ()) if row.get("state") == "here"), None)
     reporter.show(row, status.get("snapshot"))
     return row
 
 
-class _Joining(Reporter):
-    """Tells how far a node is that has become a member."""
+class _JoinReporter(ProgressReporter):
+    """Displays the progress of a new member: the state transfer, then catching up with the log."""
 
     def show(self, row: Mapping[str, Any] | None, snapshot: Mapping[str, Any] | None) -> None:
         if snapshot:

@@ -1,11 +1,11 @@
-"""`aspen leader`: handing leadership over."""
+"""`aspen leader`: transfers leadership to another voter."""
 
 import click
 
-from aspenfs.cli.aspen import Settings
-from aspenfs.cli.kv import json_option
+from aspenfs.cli.aspen import GlobalOptions
 from aspenfs.cli.member import MemberName
-from aspenfs.cli.output import EXIT_CODES_HELP, failures, print_json
+from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
+from aspenfs.features.kv.cli.kv import json_option
 
 
 @click.group()
@@ -13,16 +13,18 @@ def leader() -> None:
     """Who leads. The voters elect another one by themselves when the leader is gone."""
 
 
-@leader.command(epilog=f"""\b
+@leader.command(
+    epilog=f"""\b
 Examples:
   aspen leader transfer          before maintenance of the host that leads
   aspen leader transfer db2
 
-{EXIT_CODES_HELP}""")
+{EXIT_CODES_HELP}"""
+)
 @click.argument("which", metavar="[ID|NAME]", type=MemberName(), required=False, default="")
 @json_option
 @click.pass_obj
-def transfer(settings: Settings, which: str, as_json: bool) -> None:
+def transfer(settings: GlobalOptions, which: str, as_json: bool) -> None:
     """Hand leadership over to a voter; without a name, to the one that is most up to date.
 
     Nothing is lost and nothing fails: writes wait for a moment.

@@ -1,4 +1,4 @@
-"""`aspen member`: who belongs to the cluster, and changing that."""
+"""`aspen member`: lists, finds, promotes, demotes and removes the cluster's members."""
 
 import os
 import sys
@@ -10,45 +10,51 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem
 
-from aspenfs.cli.aspen import Settings
-from aspenfs.cli.kv import json_option
-from aspenfs.cli.output import EXIT_CODES_HELP, EXIT_REFUSED, failures, flush, print_json, span
-from aspenfs.cli.table import print_table
-from aspenfs.runtime.encoding.shown import for_readers
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, failures, flush, format_duration, print_json
+from aspenfs.console.table import print_table
+from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.host.display import member_for_display
 
 _HEAD = ("NAME", "ID", "ROLE", "STATE", "LAG", "TOPOLOGY", "ADDRESS", "RELEASE")
 
 
 class MemberName(click.ParamType[str]):
-    """A member by name or id; completes names, and ids where a name is not unique."""
+    """A parameter that is a member's name or id. Completes names, or ids where a name is not unique."""
 
     name = "member"
 
-    def shell_complete(self, ctx: click.Context, param: click.Parameter,
-                       incomplete: str) -> list[CompletionItem]:  # fmt: skip
-        from aspenfs.cli.client import Client
-        from aspenfs.daemon.paths import state_directory
+    def shell_complete(
+        self, ctx: click.Context, param: click.Parameter, incomplete: str
+    ) -> list[CompletionItem]:
+        from aspenfs.console.client import ControlClient
         from aspenfs.errors import AspenError
+        from aspenfs.host.paths import state_directory
 
         try:
             path = state_directory(os.environ, os.geteuid(), ctx.find_root().params.get("state_dir"))
-            with Client(str(path.control_socket), timeout_s=2) as client:
+            with ControlClient(str(path.control_socket), timeout_s=2) as client:
                 rows = client.call("member.list").result["members"]
         except AspenError:
             return []  # no daemon: nothing to offer, and no place to say why
         names = [str(row["name"]) for row in rows]
         words = {row["name"] if names.count(row["name"]) == 1 else str(row["id"]): row for row in rows}
-        return [CompletionItem(word, help=str(row["role"])) for word, row in words.items()
-                if word.startswith(incomplete)]  # fmt: skip
+        return [
+            CompletionItem(word, help=str(row["role"]))
+            for word, row in words.items()
+            if word.startswith(incomplete)
+        ]
 
 
-@click.group(epilog="""\b
+@click.group(
+    epilog="""\b
 Try:
   aspen member list
   aspen member remove db3        it is lost for good, or no longer wanted
   aspen ticket create            to have another host join
   aspen member find 10.1.0.2     all hosts have got other addresses
-""")
+"""
+)
 def member() -> None:
     """Who belongs to the cluster. Each mount is a member.
 
@@ -57,7 +63,9 @@ def member() -> None:
     """
 
 
-@member.command("list", epilog=f"""\b
+@member.command(
+    "list",
+    epilog=f"""\b
 ROLE   leader, voter, learner; none: its row is there, the cluster does not count on it (yet)
 STATE  here: the node that answers; connected and unreachable as that node sees it; in trouble: its disk is
        full, or another thing that `aspen status` names
@@ -68,15 +76,16 @@ RELEASE   of aspenfs, that it runs; - while it is not connected
 \b
 With --json: [{{"name", "id", "role", "state", "lag", "addresses", "topology", "since", "cause", "release"}}].
 
-{EXIT_CODES_HELP}""")
+{EXIT_CODES_HELP}""",
+)
 @click.option("--removed", is_flag=True, help="Those too that were removed.")
 @json_option
 @click.pass_obj
-def list_(settings: Settings, removed: bool, as_json: bool) -> None:
+def list_(settings: GlobalOptions, removed: bool, as_json: bool) -> None:
     """List the members."""
     with failures(), settings.client() as client:
         found = client.call("member.list", removed=removed).result["members"]
-    rows = [for_readers(row) for row in found]
+    rows = [member_for_display(row) for row in found]
     if as_json:
         print_json(rows)
     else:
@@ -85,10 +94,19 @@ def list_(settings: Settings, removed: bool, as_json: bool) -> None:
 
 
 def print_members(rows: Sequence[Mapping[str, Any]], *, indent: str = "") -> None:
-    table = [(str(row["name"]), str(row["id"]), str(row["role"]), state_of(row),
-              "-" if row["lag"] is None else f"{row['lag']:,}", str(row.get("topology") or "-"),
-              " ".join(row["addresses"]) or "-", row.get("release") or "-")
-             for row in rows]  # fmt: skip
+    table = [
+        (
+            str(row["name"]),
+            str(row["id"]),
+            str(row["role"]),
+            state_of(row),
+            "-" if row["lag"] is None else f"{row['lag']:,}",
+            str(row.get("topology") or "-"),
+            " ".join(row["addresses"]) or "-",
+            row.get("release") or "-",
+        )
+        for row in rows
+    ]
     print_table(_HEAD, table, indent=indent)
 
 
@@ -98,10 +116,11 @@ def state_of(row: Mapping[str, Any]) -> str:
     if row["state"] != "unreachable" or not row["since"]:
         return str(row["state"])
     seconds = max(0, int(time.time() - datetime.fromisoformat(row["since"]).timestamp()))
-    return f"unreachable for {span(seconds)}"
+    return f"unreachable for {format_duration(seconds)}"
 
 
-@member.command(epilog=f"""\b
+@member.command(
+    epilog=f"""\b
 Examples:
   aspen member find 10.1.0.2 10.1.0.3
   aspen member find db2.example.net:7421
@@ -113,11 +132,12 @@ With --json: {{"found": names, "missing": names}}.
 
 {EXIT_CODES_HELP}
 Here 1 means: some members are still missing.
-""")
+"""
+)
 @click.argument("addresses", metavar="HOST[:PORT]...", nargs=-1, required=True)
 @json_option
 @click.pass_obj
-def find(settings: Settings, addresses: tuple[str, ...], as_json: bool) -> None:
+def find(settings: GlobalOptions, addresses: tuple[str, ...], as_json: bool) -> None:
     """Look for members that are unreachable at these addresses."""
     with failures(), settings.client() as client:
         done = client.call("member.find", addresses=list(addresses)).result
@@ -139,7 +159,7 @@ _WHICH = click.argument("which", metavar="ID|NAME", type=MemberName())
 @_WHICH
 @json_option
 @click.pass_obj
-def promote(settings: Settings, which: str, as_json: bool) -> None:
+def promote(settings: GlobalOptions, which: str, as_json: bool) -> None:
     """Make a learner that has caught up a voter."""
     _change(settings, "promote", which, as_json)
 
@@ -148,12 +168,13 @@ def promote(settings: Settings, which: str, as_json: bool) -> None:
 @_WHICH
 @json_option
 @click.pass_obj
-def demote(settings: Settings, which: str, as_json: bool) -> None:
+def demote(settings: GlobalOptions, which: str, as_json: bool) -> None:
     """Make a voter a learner: it goes on getting everything, but nobody waits for it."""
     _change(settings, "demote", which, as_json)
 
 
-@member.command(epilog=f"""\b
+@member.command(
+    epilog=f"""\b
 Examples:
   aspen member remove db3
   aspen member remove 4611686018427387
@@ -163,16 +184,17 @@ Removing needs a majority of the voters that are left in and those that were the
 node's state directory stay; to make that host a member again, empty it and join with a new ticket. The node
 deletes its saved credentials for object stores as soon as it finds that it was removed.
 
-{EXIT_CODES_HELP}""")
+{EXIT_CODES_HELP}"""
+)
 @_WHICH
 @json_option
 @click.pass_obj
-def remove(settings: Settings, which: str, as_json: bool) -> None:
+def remove(settings: GlobalOptions, which: str, as_json: bool) -> None:
     """Remove a member for ever: every other node refuses it from now on."""
     _change(settings, "remove", which, as_json)
 
 
-def _change(settings: Settings, act: str, which: str, as_json: bool) -> None:
+def _change(settings: GlobalOptions, act: str, which: str, as_json: bool) -> None:
     with failures(), settings.client() as client:
         done = client.call("member.change", act=act, member=which).result
     if as_json:

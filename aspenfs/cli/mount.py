@@ -1,8 +1,9 @@
-"""`mount.aspen SPEC DIR [-sfnv] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]`: mount(8) runs it for `-t aspen`.
+"""`mount.aspen SPEC DIR [-sfnv] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]`: the helper that mount(8) runs for `-t
+aspen`.
 
-Belongs here: the command line, the refusals that can be had before anything is started, starting the
-daemon and waiting until the mount answers. Not here: the daemon (`daemon.py`), the meaning of options
-(`options.py`). mount.aspen(8) is the page for users.
+It parses the command line, checks whatever can be checked beforehand, starts the daemon, and waits until the
+mount responds. The options are defined in `daemon/mount_options.py`, and documented for users in
+mount.aspen(8).
 """
 
 import argparse
@@ -22,22 +23,27 @@ from typing import NoReturn
 
 from aspenfs import errors
 from aspenfs.cli import remount, umount
-from aspenfs.daemon import last_mount, logs, ready
-from aspenfs.daemon.lock import ENDING_S, StateLock, holder_pid, is_dying
-from aspenfs.daemon.options import MountOptions, named_state, parse_mount, remembered_text
-from aspenfs.daemon.paths import StateDirectory
+from aspenfs.daemon import last_mount, logs, readiness
+from aspenfs.daemon.mount_options import (
+    MountOptions,
+    parse_mount,
+    remembered_text,
+    state_directory_from_options,
+)
+from aspenfs.daemon.state_lock import ENDING_S, StateLock, holder_pid, is_dying
 from aspenfs.fuse import mounts
-from aspenfs.runtime.machine import identity, swap
-from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.host import identity, state_swap
+from aspenfs.host.disk import RealDisk
+from aspenfs.host.paths import StateDirectory
 
 FILE_SYSTEM_TYPE = "fuse.aspen"
 FUSE_DEVICE = "/dev/fuse"
 FUSE_CONFIGURATION = "/etc/fuse.conf"
-OWN_CLUSTER = "."  # as NAME: whichever the state directory holds
+OWN_CLUSTER = "."  # as NAME, means the cluster that the state directory holds
 NAME_DEFAULT = "aspen"  # of a cluster that -o create makes for OWN_CLUSTER
-ADDRESS_S = 60.0  # for which a unit waits until this host has the addresses to listen on
-DYING_S = 0.7  # in which a killed daemon ends by itself, if its disk is not slow, or its mount answers
-ABORTED_S = 5.0  # and after which it does without its connection
+ADDRESS_S = 60.0  # how long a systemd unit waits for its listen addresses to appear
+DYING_S = 0.7  # time for a killed daemon to exit, or for its mount to respond
+ABORTED_S = 5.0  # time for it to exit after its FUSE connection was aborted
 LOG_TAIL_LINES = 10
 LOG_TAIL_BYTES = 4096
 
@@ -53,7 +59,7 @@ PATH_DEFAULT = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 class ExitCode(enum.IntEnum):
-    """mount(8), EXIT STATUS."""
+    """The exit codes that mount(8) defines under EXIT STATUS."""
 
     OK = 0
     USAGE = 1
@@ -62,12 +68,13 @@ class ExitCode(enum.IntEnum):
 
 
 class Refused(Exception):
-    """The mount does not come to be; `code` is what mount(8) wants to hear. `may_pass`: another try may
-    succeed without anybody's help."""
+    """The mount failed. `code` is the exit code for mount(8); `is_transient` means that a plain retry may
+    succeed.
+    """
 
-    def __init__(self, code: int, text: str, *, may_pass: bool = False) -> None:
+    def __init__(self, code: int, text: str, *, is_transient: bool = False) -> None:
         super().__init__(text)
-        self.code, self.may_pass = code, may_pass
+        self.code, self.is_transient = code, is_transient
 
 
 class _ArgumentParser(argparse.ArgumentParser):
@@ -76,7 +83,7 @@ class _ArgumentParser(argparse.ArgumentParser):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The exit code; with -f it does not return, but becomes the daemon."""
+    """Runs `mount.aspen` and returns its exit code. With -f it executes the daemon instead of returning."""
     if arguments is None and os.path.basename(sys.argv[0]) == umount.NAME:
         return umount.main(sys.argv[1:])
     unit = None
@@ -86,12 +93,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return _mount(parsed)
     except Refused as refusal:
         code, text = refusal.code, str(refusal)
-        if unit is not None and code == ExitCode.MOUNT_FAILED and not refusal.may_pass:
-            code = ready.EXIT_CONFIGURATION
+        if unit is not None and code == ExitCode.MOUNT_FAILED and not refusal.is_transient:
+            code = readiness.EXIT_CONFIGURATION
     except OSError as error:
         code, text = ExitCode.SYSTEM, str(error)
     if unit is not None:
-        ready.sd_notify(f"STATUS={text}")
+        readiness.sd_notify(f"STATUS={text}")
     print(f"mount.aspen: {text}", file=sys.stderr)
     return code
 
@@ -135,9 +142,9 @@ def _mount(arguments: argparse.Namespace) -> int:
     # mount(8) hands -f on for *its* -f, "fake": do everything but the mount.
     fake = arguments.foreground and _called_by_mount()
     if arguments.namespace is not None:
-        _enter(arguments)
+        _exec_in_namespace(arguments)
     try:
-        if remount.is_wanted(arguments.options):
+        if remount.is_requested(arguments.options):
             if not fake:
                 remount.remount(os.path.abspath(arguments.mountpoint), arguments.options)
             return ExitCode.OK
@@ -164,8 +171,10 @@ def _mount(arguments: argparse.Namespace) -> int:
 
 
 def _options(arguments: argparse.Namespace, *, foreground: bool) -> MountOptions:
-    """Those of the command line over those that the node remembers. InvalidArgument, Refused."""
-    directory = named_state(arguments.options, os.environ, os.geteuid())
+    """Returns the command line's options merged over those that the node remembers. Raises InvalidArgument or
+    Refused.
+    """
+    directory = state_directory_from_options(arguments.options, os.environ, os.geteuid())
     name, colon, subtree = arguments.spec.partition(":")
     if name == OWN_CLUSTER:
         home = _read_identity(directory)
@@ -173,18 +182,28 @@ def _options(arguments: argparse.Namespace, *, foreground: bool) -> MountOptions
     try:
         last = last_mount.read(directory)
     except errors.Corrupt as error:
-        ready.print_warnings(str(error))
+        readiness.print_warnings(str(error))
         last = None
-    options = parse_mount(name + colon + subtree, os.path.abspath(arguments.mountpoint), arguments.options,
-                          environ=os.environ, uid=os.geteuid(), foreground=foreground,
-                          sloppy=arguments.sloppy, last_words=last.options if last else ())  # fmt: skip
+    options = parse_mount(
+        name + colon + subtree,
+        os.path.abspath(arguments.mountpoint),
+        arguments.options,
+        environ=os.environ,
+        uid=os.geteuid(),
+        foreground=foreground,
+        sloppy=arguments.sloppy,
+        last_words=last.options if last else (),
+    )
     return replace(options, unit=arguments.unit)
 
 
 def _wait_for_addresses(options: MountOptions, directory: StateDirectory) -> None:
-    """On many hosts network-online.target does not wait for DHCP. An address that is still missing after
-    ADDRESS_S is a mistake, which the daemon reports."""
-    from aspenfs.runtime.peers import addresses, settings  # here: they bring trio
+    """Waits up to ADDRESS_S until this host has the addresses to listen on.
+
+    On many hosts network-online.target does not wait for DHCP. The daemon reports an address that is still
+    missing afterwards.
+    """
+    from aspenfs.cluster.peers import addresses, settings  # imported late: they load trio
 
     try:
         own = settings.read(directory.path)
@@ -194,7 +213,7 @@ def _wait_for_addresses(options: MountOptions, directory: StateDirectory) -> Non
     for where in filter(None, (options.listen or (own and own.listen), options.http)):
         host = addresses.parse(where, listen=True).host
         while host and not _is_own_address(host) and time.monotonic() < end:
-            ready.sd_notify(f"STATUS=waiting until this host has the address {host}")
+            readiness.sd_notify(f"STATUS=waiting until this host has the address {host}")
             time.sleep(1)
 
 
@@ -208,33 +227,48 @@ def _is_own_address(host: str) -> bool:
     return True
 
 
-def _enter(arguments: argparse.Namespace) -> NoReturn:
-    """Becomes the same command in another mount namespace: the state directory is looked for there, too."""
+def _exec_in_namespace(arguments: argparse.Namespace) -> NoReturn:
+    """Re-executes this command in another mount namespace, in which the state directory is then looked up
+    too.
+    """
     namespace = arguments.namespace
     path = f"/proc/{namespace}/ns/mnt" if namespace.isdecimal() else namespace
     given = {"-f": arguments.foreground, "-s": arguments.sloppy, "-v": arguments.verbose}
-    os.execvp("nsenter", [
-        "nsenter", f"--mount={path}", "--wd=/",
-        sys.executable, "-P", "-m", "aspenfs.cli.mount",
-        arguments.spec, os.path.abspath(arguments.mountpoint),
-        *(word for word, is_given in given.items() if is_given),
-        *(word for options in arguments.options for word in ("-o", options)),
-    ])  # fmt: skip
+    os.execvp(
+        "nsenter",
+        [
+            "nsenter",
+            f"--mount={path}",
+            "--wd=/",
+            sys.executable,
+            "-P",
+            "-m",
+            "aspenfs.cli.mount",
+            arguments.spec,
+            os.path.abspath(arguments.mountpoint),
+            *(word for word, is_given in given.items() if is_given),
+            *(word for options in arguments.options for word in ("-o", options)),
+        ],
+    )
 
 
 def check(options: MountOptions) -> MountOptions:
-    """What can be refused before there is a node; the options with the mountpoint as resolved. Refused. Makes
-    the mountpoint if there is none: unlike mount(8), who makes a node wants all that belongs to it."""
+    """Runs the checks that need no existing node, and returns the options with the mountpoint resolved.
+    Raises Refused.
+
+    Unlike mount(8), it creates a missing mountpoint, because its callers set up a new node.
+    """
     options = _check_places(options, makes_mountpoint=True)
     _check_fuse()
     return options
 
 
 def start(options: MountOptions, meanwhile: Callable[[], object] | None = None) -> None:
-    """Mounts the node that is in the state directory, and returns when the mount answers. Refused.
+    """Starts the daemon for an existing node and waits until the mount responds. Raises Refused if that
+    fails.
 
-    `meanwhile` is called some times a second until then; the daemon ends if it raises Refused. `options` are
-    those that `check` returned.
+    `options` must come from `check`. `meanwhile` is called several times a second while waiting; if it raises
+    Refused, the daemon is stopped.
     """
     _start_daemon(options, _prepare_state(options), meanwhile)
 
@@ -247,7 +281,9 @@ def _called_by_mount() -> bool:
 
 
 def _check_rights(options: MountOptions) -> None:
-    """What only root may ask for."""
+    """Raises Refused if a user other than root gives `dev`, `suid`, or an `allow_other` that fuse.conf does
+    not permit.
+    """
     if os.geteuid() == 0:
         return
     if options.allow_other and not user_allow_other(Path(FUSE_CONFIGURATION)):
@@ -291,11 +327,14 @@ def _check_fuse() -> None:
 
 
 def _prepare_mountpoint(path: str, *, makes_it: bool, is_unit: bool) -> str:
-    """The resolved path, where one can mount now. What is not ours may be mounted over, as by mount(8)."""
-    _clear(path)
+    """Removes stale mounts, checks that `path` is a directory, and returns it resolved.
+
+    As with mount(8), it is allowed to mount over another type of file system.
+    """
+    _clear_stale_mount(path)
     resolved = os.path.realpath(path)  # nothing hangs there, so it may be touched
     if resolved != path:
-        _clear(resolved)
+        _clear_stale_mount(resolved)
     try:
         if makes_it and not os.path.exists(resolved):
             os.makedirs(resolved)
@@ -312,18 +351,18 @@ def _prepare_mountpoint(path: str, *, makes_it: bool, is_unit: bool) -> str:
     return resolved
 
 
-def free_dying(path: str, directory: StateDirectory) -> None:
-    """Lets a killed daemon of this node end, if it can not do so by itself.
+def unblock_killed_daemon(path: str, directory: StateDirectory) -> None:
+    """Aborts the FUSE connection of this node's killed daemon if the daemon is deadlocked and cannot exit.
 
-    A thread of it may have been telling the kernel of a change in a directory, and wait for the lock of that
-    directory; its holder waits for the answer to a request that nobody will give any more, for the
-    connection ends with the daemon's last thread only. Aborting the connection frees both.
+    One of its threads may be sending an invalidation and waiting for a directory's lock in the kernel. The
+    lock's holder waits for a FUSE response that will never come, because the connection closes only when the
+    daemon's last thread exits. Aborting the connection unblocks both.
     """
     pid = holder_pid(directory)
     if pid is None or _ends(pid, DYING_S):
         return
     mounted = mounts.find_mount(path)
-    if mounted is None or mounts.probe(path, timeout_s=DYING_S) is not mounts.State.HUNG:
+    if mounted is None or mounts.probe(path, timeout_s=DYING_S) is not mounts.MountState.HUNG:
         return
     try:
         mounts.abort(mounted.minor)
@@ -332,13 +371,13 @@ def free_dying(path: str, directory: StateDirectory) -> None:
             ExitCode.MOUNT_FAILED,
             f"{path}: the killed daemon with pid {pid} can not end: {error.strerror}; "
             f"as root: echo 1 > /sys/fs/fuse/connections/{mounted.minor}/abort",
-            may_pass=True,
+            is_transient=True,
         ) from None
     _ends(pid, ABORTED_S)
 
 
 def _ends(pid: int, seconds: float) -> bool:
-    """Whether the process is not dying, or has died within that time."""
+    """Waits up to `seconds` for a killed process to exit. Returns False only if it is still stuck exiting."""
     end = time.monotonic() + seconds
     while is_dying(pid):
         if time.monotonic() > end:
@@ -347,9 +386,11 @@ def _ends(pid: int, seconds: float) -> bool:
     return True
 
 
-def _clear(path: str) -> None:
-    """Removes what killed daemons have left at `path`; refuses if a daemon lives there, well or not."""
-    inside = mounts.below(path)
+def _clear_stale_mount(path: str) -> None:
+    """Removes mounts that killed daemons have left at `path`. Raises Refused if a running or hung daemon
+    serves it.
+    """
+    inside = mounts.mountpoints_below(path)
     try:
         recovered = mounts.recover_stale(path)
     except OSError as error:
@@ -364,13 +405,13 @@ def _clear(path: str) -> None:
                 file=sys.stderr,
             )
     match mounts.probe(path):
-        case mounts.State.HUNG:
+        case mounts.MountState.HUNG:
             raise Refused(
                 ExitCode.MOUNT_FAILED,
                 f"{path}: mounted, but its daemon does not answer; end that daemon, or `umount -l {path}`",
-                may_pass=True,
+                is_transient=True,
             )
-        case mounts.State.SERVED if (
+        case mounts.MountState.SERVED if (
             mounted := mounts.find_mount(path)
         ) and mounted.fs_type == FILE_SYSTEM_TYPE:
             raise Refused(
@@ -380,9 +421,12 @@ def _clear(path: str) -> None:
 
 
 def _check_places(options: MountOptions, *, makes_mountpoint: bool = False) -> MountOptions:
-    """Rights, and a mountpoint that does not hide the state; the options with it as resolved."""
+    """Checks the user's rights, and that the mountpoint is usable and would not hide the state directory.
+
+    Returns the options with the mountpoint resolved. Raises Refused.
+    """
     _check_rights(options)
-    free_dying(options.mountpoint, StateDirectory(Path(options.state_dir)))
+    unblock_killed_daemon(options.mountpoint, StateDirectory(Path(options.state_dir)))
     is_unit = options.unit is not None
     options = options.at(_prepare_mountpoint(options.mountpoint, makes_it=makes_mountpoint, is_unit=is_unit))
     if Path(os.path.realpath(options.state_dir)).is_relative_to(options.mountpoint):
@@ -394,8 +438,11 @@ def _check_places(options: MountOptions, *, makes_mountpoint: bool = False) -> M
     return options
 
 
-def _check_only_ours(directory: StateDirectory, path: Path) -> None:
-    """Who may change what is in there has the node's keys, and files that this process writes by name."""
+def _check_private(directory: StateDirectory, path: Path) -> None:
+    """Raises Refused if other users can modify the state directory.
+
+    They could obtain the node's keys, and redirect files that this process writes by name.
+    """
     found = path.stat()
     if found.st_uid not in (0, os.geteuid()) or found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise Refused(
@@ -407,7 +454,9 @@ def _check_only_ours(directory: StateDirectory, path: Path) -> None:
 
 
 def _prepare_state(options: MountOptions) -> StateDirectory:
-    """The state directory: writable, and the home of the cluster that is asked for."""
+    """Returns the state directory, after checking that it is writable, private and holds the requested
+    cluster. Raises Refused.
+    """
     directory = StateDirectory(Path(options.state_dir))
     path = Path(os.path.realpath(directory.path))
     if options.create:
@@ -415,11 +464,13 @@ def _prepare_state(options: MountOptions) -> StateDirectory:
     if path.is_dir() and not os.access(path, os.R_OK | os.W_OK | os.X_OK):
         raise Refused(ExitCode.SYSTEM, f"{directory.path}: the state directory is not writable for you")
     if path.is_dir():
-        _check_only_ours(directory, path)
+        _check_private(directory, path)
     try:
         _finish_swap(directory)
     except (errors.Corrupt, errors.Busy) as error:
-        raise Refused(ExitCode.MOUNT_FAILED, str(error), may_pass=isinstance(error, errors.Busy)) from None
+        raise Refused(
+            ExitCode.MOUNT_FAILED, str(error), is_transient=isinstance(error, errors.Busy)
+        ) from None
     home = _read_identity(directory)
     if home is None and not options.create:
         # Never a new, empty cluster by accident, just because the disk with the old one is not there.
@@ -438,7 +489,7 @@ def _prepare_state(options: MountOptions) -> StateDirectory:
     return directory
 
 
-def _read_identity(directory: StateDirectory) -> identity.Identity | None:
+def _read_identity(directory: StateDirectory) -> identity.NodeIdentity | None:
     try:
         return identity.read(Path(os.path.realpath(directory.path)))
     except errors.Corrupt as error:
@@ -446,11 +497,13 @@ def _read_identity(directory: StateDirectory) -> identity.Identity | None:
 
 
 def _finish_swap(directory: StateDirectory) -> None:
-    """What a restore or a recovery had decided when it was killed: which cluster this is depends on it."""
+    """Completes a restore or recovery that was killed after its commit point, since that determines the
+    cluster's identity.
+    """
     disk = RealDisk(directory.path)
-    if directory.path.is_dir() and swap.pending(disk):
+    if directory.path.is_dir() and state_swap.pending(disk):
         with StateLock.acquire(directory, patience_s=ENDING_S):
-            swap.recover(disk)
+            state_swap.recover(disk)
 
 
 def _daemon_command() -> list[str]:
@@ -461,19 +514,21 @@ def _daemon_command() -> list[str]:
 def _daemon_environment(options: MountOptions) -> dict[str, str]:
     # An administrator's own malloc settings win; mount(8) may run us with no PATH.
     environment = {"PATH": PATH_DEFAULT, **MALLOC_ENVIRONMENT, **os.environ}
-    environment.pop(ready.READY_FD_VARIABLE, None)
-    environment[ready.OPTIONS_VARIABLE] = options.to_json()
+    environment.pop(readiness.READY_FD_VARIABLE, None)
+    environment[readiness.OPTIONS_VARIABLE] = options.to_json()
     return environment
 
 
 def _start_daemon(
     options: MountOptions, directory: StateDirectory, meanwhile: Callable[[], object] | None = None
 ) -> None:
-    """Starts the daemon in a session of its own and returns when the mount answers."""
+    """Starts the daemon in its own session and waits until the mount responds. Raises Refused if it
+    does not.
+    """
     environment = _daemon_environment(options)
     environment.pop("NOTIFY_SOCKET", None)  # it is not this service's main process
     reader, writer = os.pipe()
-    environment[ready.READY_FD_VARIABLE] = str(writer)
+    environment[readiness.READY_FD_VARIABLE] = str(writer)
     log = logs.open_log(directory.log)
     child = subprocess.Popen(
         _daemon_command(),
@@ -488,7 +543,7 @@ def _start_daemon(
     os.close(log)
     os.close(writer)
     try:
-        report = ready.await_report(reader, meanwhile)
+        report = readiness.await_report(reader, meanwhile)
     except KeyboardInterrupt:
         child.terminate()
         child.wait()
@@ -498,24 +553,26 @@ def _start_daemon(
         child.wait()
         raise
     if report is None:
-        raise Refused(ExitCode.MOUNT_FAILED, _death_of(child.wait(), directory.log))
+        raise Refused(ExitCode.MOUNT_FAILED, _death_message(child.wait(), directory.log))
     if not report.get("ready"):
         child.wait()
         raise Refused(report.get("exit", ExitCode.MOUNT_FAILED), report.get("error", "no cause given"))
     _check_mounted(options.mountpoint, directory.log)
-    ready.print_warnings(report.get("warning", ""))
+    readiness.print_warnings(report.get("warning", ""))
 
 
 def _check_mounted(path: str, log: Path) -> None:
-    """Trusts the mount table and an answer, not the daemon's word."""
+    """Verifies the daemon's ready report against the mount table and a probe of the mount. Raises Refused on
+    a mismatch.
+    """
     state = mounts.probe(path)
-    if state is not mounts.State.SERVED:
+    if state is not mounts.MountState.SERVED:
         raise Refused(
             ExitCode.MOUNT_FAILED, f"{path}: the daemon was ready, but now: {state.value}; see {log}"
         )
 
 
-def _death_of(status: int, log: Path) -> str:
+def _death_message(status: int, log: Path) -> str:
     how = f"was killed by signal {-status}" if status < 0 else f"ended with exit code {status}"
     with log.open("rb") as lines:
         lines.seek(max(0, log.stat().st_size - LOG_TAIL_BYTES))

@@ -1,4 +1,6 @@
-"""`aspen recover --force-new-cluster`: what one node has becomes a new cluster, when the old one is lost."""
+"""`aspen recover --force-new-cluster`: makes a new cluster from one node's data after the quorum is lost for
+good.
+"""
 
 import os
 import sys
@@ -7,16 +9,16 @@ from pathlib import Path
 import click
 
 from aspenfs import errors
-from aspenfs.cli.aspen import Settings
-from aspenfs.cli.chunks_access import print_borrowed
-from aspenfs.cli.kv import json_option
-from aspenfs.cli.mount_line import mount_line
-from aspenfs.cli.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, print_json
-from aspenfs.cli.reporter import Reporter
-from aspenfs.daemon.lock import ENDING_S, StateLock
-from aspenfs.daemon.paths import StateDirectory, state_directory
-from aspenfs.runtime.backup.recovering import Inspection, Recovered, force_new_cluster, inspect
-from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.backup.quorum_recovery import NodeInspection, QuorumRecoveryResult, force_new_cluster, inspect
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.cli.bucket_login import print_borrowed
+from aspenfs.cli.mount_advice import mount_line
+from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, print_json
+from aspenfs.console.progress import ProgressReporter
+from aspenfs.daemon.state_lock import ENDING_S, StateLock
+from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.host.paths import StateDirectory, state_directory
+from aspenfs.host.system import SystemClock, SystemEntropy
 
 _WARNING = """\
 {path} holds node {node} of the cluster {name}.
@@ -41,7 +43,8 @@ Then:  aspen recover --force-new-cluster --yes{state_dir}
 """
 
 
-@click.command(epilog=f"""\b
+@click.command(
+    epilog=f"""\b
 Examples:
   aspen recover --force-new-cluster            look: what this node has, and what it would mean
   aspen recover --force-new-cluster --yes      do it
@@ -52,18 +55,20 @@ With --json: {{"cluster", "node", "applied", "last_index", "last_term", "others"
 
 {EXIT_CODES_HELP}
 Here 1 also means: nothing was done, for want of --yes.
-""")
+"""
+)
 @click.option("--force-new-cluster", is_flag=True, help="Make a new cluster of what this node has.")
 @click.option("--yes", is_flag=True, help="I have read what that means.")
 @click.option("--state-dir", "own_state_dir", metavar="DIR", help="Of the node, as aspen --state-dir.")
 @json_option
 @click.pass_obj
-def recover(settings: Settings, force_new_cluster: bool, yes: bool, own_state_dir: str | None,
-            as_json: bool) -> None:  # fmt: skip
+def recover(
+    settings: GlobalOptions, force_new_cluster: bool, yes: bool, own_state_dir: str | None, as_json: bool
+) -> None:
     """Go on without a majority: offline, on one node, when the others are lost for good."""
     if not force_new_cluster:
         raise click.UsageError("there is one way to recover so far: --force-new-cluster")
-    with failures(), Reporter(quiet=as_json) as reporter:
+    with failures(), ProgressReporter(quiet=as_json) as reporter:
         directory = settings.directory
         if own_state_dir:
             directory = state_directory(os.environ, os.geteuid(), os.path.abspath(own_state_dir))
@@ -80,39 +85,64 @@ def recover(settings: Settings, force_new_cluster: bool, yes: bool, own_state_di
             else:
                 made = _force(path, reporter)
     if yes:
-        _tell(made, path, as_json)
+        _print_result(made, path, as_json)
     else:
         _warn(found, path, own_state_dir, as_json)
         sys.exit(EXIT_REFUSED)
 
 
-def _force(path: Path, reporter: Reporter) -> Recovered:
+def _force(path: Path, reporter: ProgressReporter) -> QuorumRecoveryResult:
     return force_new_cluster(path, SystemClock(), SystemEntropy(), reporter.say)
 
 
-def _warn(found: Inspection, path: Path, own_state_dir: str | None, as_json: bool) -> None:
+def _warn(found: NodeInspection, path: Path, own_state_dir: str | None, as_json: bool) -> None:
     if as_json:
-        print_json({"cluster": found.node.name, "node": found.node.node_id, "applied": found.applied_index,
-                    "last_index": found.last_index, "last_term": found.last_term,
-                    "others": list(found.others)})  # fmt: skip
+        print_json(
+            {
+                "cluster": found.node.name,
+                "node": found.node.node_id,
+                "applied": found.applied_index,
+                "last_index": found.last_index,
+                "last_term": found.last_term,
+                "others": list(found.others),
+            }
+        )
         return
-    click.echo(_WARNING.format(
-        path=path, node=found.node.node_id, name=found.node.name, last_index=found.last_index,
-        last_term=found.last_term, applied_index=found.applied_index,
-        others=", ".join(found.others) or "none that it knows of",
-        state_dir=f" --state-dir {own_state_dir}" if own_state_dir else ""), nl=False)  # fmt: skip
+    click.echo(
+        _WARNING.format(
+            path=path,
+            node=found.node.node_id,
+            name=found.node.name,
+            last_index=found.last_index,
+            last_term=found.last_term,
+            applied_index=found.applied_index,
+            others=", ".join(found.others) or "none that it knows of",
+            state_dir=f" --state-dir {own_state_dir}" if own_state_dir else "",
+        ),
+        nl=False,
+    )
 
 
-def _tell(made: Recovered, path: Path, as_json: bool) -> None:
+def _print_result(made: QuorumRecoveryResult, path: Path, as_json: bool) -> None:
     name = made.node.name
     if as_json:
-        print_json({"cluster": name, "cluster_id": made.node.cluster_id.hex(), "node": made.node.node_id,
-                    "revision": made.index, "missing_chunks": made.missing_blobs})  # fmt: skip
+        print_json(
+            {
+                "cluster": name,
+                "cluster_id": made.node.cluster_id.hex(),
+                "node": made.node.node_id,
+                "revision": made.index,
+                "missing_chunks": made.missing_chunks,
+            }
+        )
         return
     click.echo(f"{path} holds the new cluster {name}, of this node alone; revision {made.index}")
     click.echo(f"  mount it:    {mount_line(name, StateDirectory(path))}")
     click.echo("  more nodes:  aspen ticket create, once it is mounted; old members must be emptied before")
     print_borrowed(made.borrowed)
-    if made.missing_blobs:
-        click.echo(f"LOST: {made.missing_blobs} chunks of files are not on this disk; where they belong, "
-                   "reads fail. aspen check names the files", err=True)  # fmt: skip
+    if made.missing_chunks:
+        click.echo(
+            f"LOST: {made.missing_chunks} chunks of files are not on this disk; where they belong, "
+            "reads fail. aspen check names the files",
+            err=True,
+        )

@@ -1,7 +1,7 @@
-"""`mount -o remount,…`: changes what the kernel alone decides about a mount, while it is served.
+"""`mount -o remount,…`: changes the flags that the kernel enforces, such as `ro`, on a live mount.
 
-Belongs here: which options can be changed so, and refusing the others. mount(8) hands on, beside what its
-user wrote, the options in fstab(5) and those that the kernel shows; so one that stays as it is is no error.
+Options that the daemon implements cannot be changed. They are accepted if their value stays the same, because
+mount(8) also passes the options from fstab(5) and the mount table.
 """
 
 import ctypes
@@ -14,10 +14,10 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.daemon import last_mount
-from aspenfs.daemon.options import MountOptions, given_options, joined, split_options
-from aspenfs.daemon.paths import StateDirectory
-from aspenfs.daemon.ready import OPTIONS_VARIABLE
+from aspenfs.daemon.mount_options import MountOptions, given_options, join_options, split_options
+from aspenfs.daemon.readiness import OPTIONS_VARIABLE
 from aspenfs.fuse import mounts
+from aspenfs.host.paths import StateDirectory
 
 REMOUNT: Final = "remount"
 MS_REMOUNT: Final = 32  # mount(2)
@@ -34,13 +34,16 @@ _OPPOSITES: Final = {
 _SHOWN: Final = frozenset({REMOUNT, "user_id", "group_id", "max_read"})  # in /proc/self/mountinfo
 
 
-def is_wanted(option_lists: Sequence[str]) -> bool:
+def is_requested(option_lists: Sequence[str]) -> bool:
     return REMOUNT in split_options(option_lists)
 
 
 def remount(mountpoint: str, option_lists: Sequence[str]) -> None:
-    """Changes the mount at `mountpoint`. InvalidArgument: that is none of ours, or an option that its daemon
-    would have to change; an OSError is the kernel's."""
+    """Applies the options to the mount at `mountpoint`.
+
+    Raises InvalidArgument if it is no aspenfs mount or an option needs a restart of the daemon, and OSError
+    if mount(2) fails.
+    """
     mount = mounts.find_mount(mountpoint)
     if mount is None or mount.fs_type != "fuse.aspen":
         raise errors.InvalidArgument(f"{mountpoint}: no cluster is mounted here")
@@ -61,8 +64,8 @@ def remount(mountpoint: str, option_lists: Sequence[str]) -> None:
 
 
 def _check_unchanged(mountpoint: str, words: Sequence[str]) -> None:
-    given = given_options([joined(words)])
-    served = served_with(mountpoint)
+    given = given_options([join_options(words)])
+    served = running_options(mountpoint)
     for field, value in given.items():
         if field == "acl" and served is not None and served.acl is None:  # the cluster has decided
             served = replace(served, acl=_has_acl(served))
@@ -81,8 +84,10 @@ def _has_acl(served: MountOptions) -> bool:
     return last is not None and "acl" in last.options
 
 
-def served_with(mountpoint: str) -> MountOptions | None:
-    """What the daemon of the mount was started with; None if that is not to be seen from here."""
+def running_options(mountpoint: str) -> MountOptions | None:
+    """Returns the options of the daemon that serves `mountpoint`, read from its environment in /proc, or None
+    if it is not visible.
+    """
     variable = OPTIONS_VARIABLE.encode() + b"="
     for process in filter(str.isdecimal, os.listdir("/proc")):
         try:

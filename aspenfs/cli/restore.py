@@ -1,4 +1,4 @@
-"""`aspen restore`: a backup becomes a new cluster of one node, in an empty state directory."""
+"""`aspen restore`: restores a backup as a new cluster of one node, in an empty state directory."""
 
 import os
 import sys
@@ -9,22 +9,23 @@ from pathlib import Path
 import click
 
 from aspenfs import errors
-from aspenfs.cli import chunks_access
-from aspenfs.cli.aspen import Settings
-from aspenfs.cli.backup import described, opened, reported, tell_lost
-from aspenfs.cli.founding import Making
-from aspenfs.cli.kv import json_option
-from aspenfs.cli.mount_line import mount_line
-from aspenfs.cli.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, print_json, size
-from aspenfs.cli.reporter import Reporter
-from aspenfs.daemon.paths import StateDirectory, state_directory
-from aspenfs.runtime.backup.placing import Destination
-from aspenfs.runtime.backup.restoring import Restored
-from aspenfs.runtime.backup.restoring import restore as restore_from
-from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
+from aspenfs.backup.chunk_placement import RestoreDestination
+from aspenfs.backup.restore import RestoreResult
+from aspenfs.backup.restore import restore as restore_from
+from aspenfs.cli import bucket_login
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.cli.backup import describe_backup, open_input, print_lost, progress_callback
+from aspenfs.cli.bootstrap import StateDirectorySetup
+from aspenfs.cli.mount_advice import mount_line
+from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, format_size, print_json
+from aspenfs.console.progress import ProgressReporter
+from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.host.paths import StateDirectory, state_directory
+from aspenfs.host.system import SystemClock, SystemEntropy
 
 
-@click.command(epilog=f"""\b
+@click.command(
+    epilog=f"""\b
 Examples:
   aspen restore /srv/backups/demo-2026-11-25.aspen --state-dir /var/lib/aspenfs
   ssh vault 'zstd -dc demo.aspen.zst' | aspen restore - --name demo2
@@ -37,66 +38,93 @@ error the directory is as empty as it was.
 With --json: {{"state_directory", "cluster", "cluster_id", "node", "revision", "backup"}}; "backup" as
 aspen backup --json has it.
 
-{EXIT_CODES_HELP}""")
+{EXIT_CODES_HELP}"""
+)
 @click.argument("file", metavar="FILE")
-@click.option("--state-dir", "own_state_dir", metavar="DIR", help="Where the new node keeps its state, as "
-              "aspen --state-dir; missing, or empty.")
+@click.option(
+    "--state-dir",
+    "own_state_dir",
+    metavar="DIR",
+    help="Where the new node keeps its state, as aspen --state-dir; missing, or empty.",
+)
 @click.option("--name", metavar="NAME", help="What the new cluster is called.  [default: as in the backup]")
 @click.option("--chunks", metavar="s3://BUCKET/PREFIX", help="Put the chunks there, into an empty prefix.")
 @json_option
 @click.pass_obj
-def restore(settings: Settings, file: str, own_state_dir: str | None, name: str | None, chunks: str | None,
-            as_json: bool) -> None:  # fmt: skip
+def restore(
+    settings: GlobalOptions,
+    file: str,
+    own_state_dir: str | None,
+    name: str | None,
+    chunks: str | None,
+    as_json: bool,
+) -> None:
     """Make a new cluster of the backup in FILE (- is stdin)."""
-    with failures(), Reporter(quiet=as_json) as reporter:
+    with failures(), ProgressReporter(quiet=as_json) as reporter:
         directory = settings.directory
         if own_state_dir:
             directory = state_directory(os.environ, os.geteuid(), os.path.abspath(own_state_dir))
         made = _restore(file, directory, name, chunks, reporter)
     if as_json:
-        print_json({"state_directory": str(directory.path), "cluster": made.node.name,
-                    "cluster_id": made.node.cluster_id.hex(), "node": made.node.node_id,
-                    "revision": made.index,
-                    "backup": described(made.header, made.end, made.lost)})  # fmt: skip
+        print_json(
+            {
+                "state_directory": str(directory.path),
+                "cluster": made.node.name,
+                "cluster_id": made.node.cluster_id.hex(),
+                "node": made.node.node_id,
+                "revision": made.index,
+                "backup": describe_backup(made.header, made.end, made.lost),
+            }
+        )
     else:
-        _tell(made, directory.path, chunks)
+        _print_result(made, directory.path, chunks)
     if 0 < made.header.kept_until_ns < time.time_ns():
         click.echo("this backup's objects are not kept any more: aspen check shows what is left", err=True)
     if made.lost:
         sys.exit(EXIT_REFUSED)
 
 
-def _restore(file: str, directory: StateDirectory, name: str | None, chunks: str | None,
-             reporter: Reporter) -> Restored:  # fmt: skip
-    with opened(file) as source, ExitStack() as stack:
+def _restore(
+    file: str, directory: StateDirectory, name: str | None, chunks: str | None, reporter: ProgressReporter
+) -> RestoreResult:
+    with open_input(file) as source, ExitStack() as stack:
         destination = None
         if chunks is not None:
-            address = chunks_access.located(chunks)
-            destination = Destination(address, stack.enter_context(chunks_access.opened(address)))
+            address = bucket_login.located(chunks)
+            destination = RestoreDestination(address, stack.enter_context(bucket_login.open_bucket(address)))
         try:
-            making = Making(directory)
+            making = StateDirectorySetup(directory)
         except errors.Busy as error:
             raise Failure(str(error), advice="restore it into a directory that nobody uses") from error
         with making:
             reporter.say("reading")
-            made = restore_from(source, file, directory.path, name=name, clock=SystemClock(),
-                                entropy=SystemEntropy(), progress=reported(reporter),
-                                destination=destination)  # fmt: skip
+            made = restore_from(
+                source,
+                file,
+                directory.path,
+                name=name,
+                clock=SystemClock(),
+                entropy=SystemEntropy(),
+                progress=progress_callback(reporter),
+                destination=destination,
+            )
             making.keep()
             own = [destination.address] if destination is not None else []
-            chunks_access.save_login(directory.path, [*made.borrowed, *own])
+            bucket_login.save_login(directory.path, [*made.borrowed, *own])
     return made
 
 
-def _tell(made: Restored, path: Path, chunks: str | None) -> None:
+def _print_result(made: RestoreResult, path: Path, chunks: str | None) -> None:
     end, name = made.end, made.node.name
-    click.echo(f"{path} holds the new cluster {name}: {end.rows:,} rows, {end.blobs:,} chunks, "
-               f"{size(end.row_bytes + end.blob_bytes)}, revision {made.index}")  # fmt: skip
+    click.echo(
+        f"{path} holds the new cluster {name}: {end.rows:,} rows, {end.blobs:,} chunks, "
+        f"{format_size(end.row_bytes + end.blob_bytes)}, revision {made.index}"
+    )
     click.echo(f"  mount it:    {mount_line(name, StateDirectory(path))}")
     click.echo("  more nodes:  aspen ticket create, once it is mounted; each begins with an empty directory")
     click.echo("  old nodes belong to the old cluster: do not mount them any more under this name")
     if chunks is None:
-        chunks_access.print_borrowed(made.borrowed)
+        bucket_login.print_borrowed(made.borrowed)
     elif made.borrowed:
         click.echo(f"  once mounted, it copies the old cluster's objects to {chunks}: aspen chunks status")
-    tell_lost(made.lost)
+    print_lost(made.lost)

@@ -1,7 +1,8 @@
-"""`aspen status`: is it healthy, and if not, what to do. Answers also when no daemon runs.
+"""`aspen status`: shows whether the node is healthy and, if not, what to do. It also works when no daemon
+runs.
 
-Belongs here: the verdict, and the first screen. Not here: the figures (`figures.py`), why no daemon
-answers (`unanswered.py`), damage of a stopped node (`stopped_state.py`). What the daemon may send is
+This module prints the verdict and the summary. `status_verbose.py` prints the details, `status_diagnosis.py`
+explains why no daemon responds, and `status_damage.py` scans a stopped node. The daemon's response is
 described in `docs/design/control-socket.md`.
 """
 
@@ -14,29 +15,29 @@ import click
 from click.core import ParameterSource
 
 from aspenfs import errors
-from aspenfs.cli.aspen import Settings
-from aspenfs.cli.figures import print_figures
-from aspenfs.cli.kv import json_option
+from aspenfs.cli.aspen import GlobalOptions
 from aspenfs.cli.member import print_members, state_of
-from aspenfs.cli.output import (
+from aspenfs.cli.status_diagnosis import diagnose, is_locked
+from aspenfs.cli.status_verbose import print_details
+from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.console.output import (
     EXIT_CODES_HELP,
     EXIT_REFUSED,
     EXIT_UNREACHABLE,
     failures,
     flush,
+    format_size,
     print_json,
-    size,
 )
-from aspenfs.cli.table import print_table
-from aspenfs.cli.unanswered import explain, is_locked
-from aspenfs.daemon import installed
-from aspenfs.daemon.paths import StateDirectory
+from aspenfs.console.table import print_table
+from aspenfs.features.kv.cli.kv import json_option
 from aspenfs.fuse import mounts
-from aspenfs.runtime.encoding.shown import loss_text
-from aspenfs.runtime.membership.cluster_view import Problem
+from aspenfs.host import installed
+from aspenfs.host.display import loss_text
+from aspenfs.host.paths import StateDirectory
 
 _FREE_SHARE_MIN: Final = 0.05  # of the disk under the state directory
-_TIMEOUT_S: Final = 10.0  # unless --timeout is given: who asks for the status has trouble already
+_TIMEOUT_S: Final = 10.0  # unless --timeout is given; short, because the daemon may be hanging
 _MEMBERS_SHOWN: Final = 9  # on the first screen
 _PATHS_SHOWN: Final = 3  # of each loss, on the first screen
 _HEAD: Final = ("NAME", "ROLE", "STATE", "LAG", "RELEASE", "ADDRESS")
@@ -66,7 +67,7 @@ Here 1 means: it runs, and there is a problem.
 @click.pass_context
 def status(context: click.Context, verbose: bool, as_json: bool) -> None:
     """Is it healthy, and if not, what to do."""
-    settings: Settings = context.obj
+    settings: GlobalOptions = context.obj
     directory = settings.directory
     is_chosen = context.find_root().get_parameter_source("timeout_s") is not ParameterSource.DEFAULT
     daemon: Mapping[str, Any] | None = None
@@ -76,26 +77,32 @@ def status(context: click.Context, verbose: bool, as_json: bool) -> None:
                 daemon = client.call("status").result
                 serving = str(client.greeting.get("release", ""))
         except errors.Unreachable:
-            problems, running = [explain(directory)], is_locked(directory)
+            problems, running = [diagnose(directory)], is_locked(directory)
             if not running:
-                from aspenfs.cli.stopped_state import damage  # here, for it imports LMDB
+                from aspenfs.cli.status_damage import find_damage  # imported late: it loads LMDB
 
-                problems += damage(directory)
+                problems += find_damage(directory)
         else:
             problems, running = _problems(directory, daemon), True
     warnings = _listed(daemon or {}, "warnings")
     if as_json:
-        print_json({"running": running, "healthy": not problems,
-                    "problems": [problem._asdict() for problem in problems],
-                    "warnings": [warning._asdict() for warning in warnings],
-                    "state_directory": str(directory.path), "daemon": daemon})  # fmt: skip
+        print_json(
+            {
+                "running": running,
+                "healthy": not problems,
+                "problems": [problem._asdict() for problem in problems],
+                "warnings": [warning._asdict() for warning in warnings],
+                "state_directory": str(directory.path),
+                "daemon": daemon,
+            }
+        )
     else:
         _print_verdict(running, problems, warnings)
         if daemon is not None:
             _print_node(daemon, serving)
             _print_losses(daemon.get("losses", ()), verbose)
             if verbose:
-                print_figures(daemon)
+                print_details(daemon)
                 print_members(daemon.get("members", ()), indent="  ")
             else:
                 _print_members(daemon.get("members", ()), serving)
@@ -104,37 +111,54 @@ def status(context: click.Context, verbose: bool, as_json: bool) -> None:
         sys.exit(EXIT_REFUSED if daemon is not None else EXIT_UNREACHABLE)
 
 
-def _listed(daemon: Mapping[str, Any], field: str) -> list[Problem]:
-    return [Problem(str(one.get("cause")), str(one.get("advice", ""))) for one in daemon.get(field, [])]
+def _listed(daemon: Mapping[str, Any], field: str) -> list[ClusterProblem]:
+    return [
+        ClusterProblem(str(one.get("cause")), str(one.get("advice", ""))) for one in daemon.get(field, [])
+    ]
 
 
-def _problems(directory: StateDirectory, daemon: Mapping[str, Any]) -> list[Problem]:
-    """What the daemon complains about, and what it cannot see itself."""
+def _problems(directory: StateDirectory, daemon: Mapping[str, Any]) -> list[ClusterProblem]:
+    """Returns the problems that the daemon reports, plus those found from outside: a dead mount or a nearly
+    full disk.
+    """
     problems = _listed(daemon, "problems")
     if mountpoint := daemon.get("mountpoint"):
         match mounts.probe(mountpoint):
-            case mounts.State.ABSENT:
-                problems.append(Problem(
-                    f"the daemon runs, but {mountpoint} is not its mount any more",
-                    f"end it (kill {daemon.get('pid', 'its pid')}) and mount again"))  # fmt: skip
-            case mounts.State.HUNG | mounts.State.STALE:
-                problems.append(Problem(
-                    f"the mount at {mountpoint} does not answer",
-                    f"read {directory.log}; if it stays so: umount -l {mountpoint}, and mount again",
-                ))  # fmt: skip
-            case mounts.State.SERVED:
+            case mounts.MountState.ABSENT:
+                problems.append(
+                    ClusterProblem(
+                        f"the daemon runs, but {mountpoint} is not its mount any more",
+                        f"end it (kill {daemon.get('pid', 'its pid')}) and mount again",
+                    )
+                )
+            case mounts.MountState.HUNG | mounts.MountState.STALE:
+                problems.append(
+                    ClusterProblem(
+                        f"the mount at {mountpoint} does not answer",
+                        f"read {directory.log}; if it stays so: umount -l {mountpoint}, and mount again",
+                    )
+                )
+            case mounts.MountState.SERVED:
                 pass
     disk = os.statvfs(directory.path)
     if disk.f_bavail < disk.f_blocks * _FREE_SHARE_MIN and daemon.get("state") != "full":
-        problems.append(Problem(
-            f"the disk of {directory.path} is nearly full: {size(disk.f_bavail * disk.f_frsize)} left",
-            "free some space there; when it is full, writes get ENOSPC and nothing that was written is lost",
-        ))  # fmt: skip
+        problems.append(
+            ClusterProblem(
+                f"the disk of {directory.path} is nearly full: "
+                f"{format_size(disk.f_bavail * disk.f_frsize)} left",
+                "free some space there; when it is full, writes get ENOSPC "
+                "and nothing that was written is lost",
+            )
+        )
     return problems
 
 
-def _print_verdict(running: bool, problems: Sequence[Problem], warnings: Sequence[Problem]) -> None:
-    """Scripts read these lines: the first one, and those that begin with "  ! "."""
+def _print_verdict(
+    running: bool, problems: Sequence[ClusterProblem], warnings: Sequence[ClusterProblem]
+) -> None:
+    """Prints the verdict, problems and warnings. Scripts parse the first line and the lines that begin with "
+    ! ".
+    """
     if not running:
         click.echo("not running")
     else:
@@ -147,7 +171,9 @@ def _print_verdict(running: bool, problems: Sequence[Problem], warnings: Sequenc
 
 
 def _print_node(daemon: Mapping[str, Any], serving: str) -> None:
-    """Which one it is, and what is to be upgraded. `serving`: the release that the daemon runs."""
+    """Prints the node's identity, its chunk storage and any pending upgrade. `serving` is the release that
+    the daemon runs.
+    """
     own = next((row for row in daemon.get("members", ()) if row["state"] == "here"), None)
     words = [f"{daemon.get('name', 'a node')} at {daemon.get('mountpoint') or '-'}"]
     if own is not None:
@@ -165,8 +191,9 @@ def _print_node(daemon: Mapping[str, Any], serving: str) -> None:
     if serving and newest and serving != newest:
         click.echo(f"  release {newest} is installed: unmount and mount again to run it")
     if upgrade := daemon.get("upgrade"):
-        click.echo(f"  to upgrade: {', '.join(upgrade['members'])}; until then "
-                   f"{'; '.join(upgrade['until_then'])}")  # fmt: skip
+        click.echo(
+            f"  to upgrade: {', '.join(upgrade['members'])}; until then {'; '.join(upgrade['until_then'])}"
+        )
 
 
 def _print_losses(losses: Sequence[Mapping[str, Any]], verbose: bool) -> None:
@@ -180,18 +207,30 @@ def _print_losses(losses: Sequence[Mapping[str, Any]], verbose: bool) -> None:
 
 
 def _print_members(rows: Sequence[Mapping[str, Any]], serving: str) -> None:
-    """Those in trouble first where they are too many for the first screen. `serving`: as `_print_node`; a
-    daemon of release 0.1.0 has no release in its rows."""
+    """Prints the table of members. If they do not all fit, those with problems come first.
+
+    `serving` is the daemon's release, which release 0.1.0 does not put into its member rows.
+    """
     if not rows:
         return
     shown = rows
     if len(rows) > _MEMBERS_SHOWN:
         shown = sorted(rows, key=lambda row: (not row["cause"], row["role"] != "leader"))[:_MEMBERS_SHOWN]
     click.echo()
-    print_table(_HEAD, [
-        (str(row["name"]), str(row["role"]), state_of(row), "-" if row["lag"] is None else f"{row['lag']:,}",
-         row.get("release") or (row["state"] == "here" and serving) or "-", next(iter(row["addresses"]), "-"))
-        for row in shown
-    ], indent="  ")  # fmt: skip
+    print_table(
+        _HEAD,
+        [
+            (
+                str(row["name"]),
+                str(row["role"]),
+                state_of(row),
+                "-" if row["lag"] is None else f"{row['lag']:,}",
+                row.get("release") or (row["state"] == "here" and serving) or "-",
+                next(iter(row["addresses"]), "-"),
+            )
+            for row in shown
+        ],
+        indent="  ",
+    )
     if len(shown) < len(rows):
         click.echo(f"  and {len(rows) - len(shown)} more: aspen member list")

@@ -1,10 +1,10 @@
-"""`aspen sync`: what syncfs(2) would do, if the kernel passed it on to a FUSE file system."""
+"""`aspen sync`: a substitute for syncfs(2), which the kernel does not pass on to a FUSE file system."""
 
 import click
 
-from aspenfs.cli.aspen import Settings
-from aspenfs.cli.kv import json_option
-from aspenfs.cli.output import EXIT_CODES_HELP, failures, print_json
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
+from aspenfs.features.kv.cli.kv import json_option
 
 
 @click.command(
@@ -16,7 +16,7 @@ Example:
 )
 @json_option
 @click.pass_obj
-def sync(settings: Settings, as_json: bool) -> None:
+def sync(settings: GlobalOptions, as_json: bool) -> None:
     """Wait until everything written so far survives a loss of power.
 
     The kernel answers sync(1) and syncfs(2) on a FUSE mount without asking its daemon; this asks it.

@@ -1,27 +1,37 @@
-"""`aspen ticket`: what lets one new node into the cluster."""
+"""`aspen ticket`: creates, lists and revokes join tickets. A ticket admits one new node to the cluster."""
 
 import shlex
 import time
 
 import click
 
-from aspenfs.cli.aspen import Settings
-from aspenfs.cli.client import Client
-from aspenfs.cli.kv import json_option
-from aspenfs.cli.kv_lease import Ttl
-from aspenfs.cli.output import EXIT_CODES_HELP, failures, flush, local_time, print_json, span, utc
-from aspenfs.cli.table import print_table
-from aspenfs.runtime.peers import addresses
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.cluster.peers import addresses
+from aspenfs.console.client import ControlClient
+from aspenfs.console.output import (
+    EXIT_CODES_HELP,
+    failures,
+    flush,
+    format_duration,
+    local_time,
+    print_json,
+    utc,
+)
+from aspenfs.console.table import print_table
+from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.features.kv.cli.lease import Ttl
 
 _MS_PER_S, _NS_PER_S = 1_000, 1_000_000_000
 
 
-@click.group(epilog="""\b
+@click.group(
+    epilog="""\b
 Try:
   aspen ticket create            prints the line to run on the new host
   aspen ticket create --ttl 1d --learner
   aspen ticket list
-""")
+"""
+)
 def ticket() -> None:
     """What lets one new node into the cluster, once and for a short time.
 
@@ -29,7 +39,8 @@ def ticket() -> None:
     """
 
 
-@ticket.command(epilog=f"""\b
+@ticket.command(
+    epilog=f"""\b
 Examples:
   aspen ticket create
   aspen ticket create --ttl 2h --learner
@@ -41,17 +52,26 @@ it gets the cluster's certificate authority, and listens: on every interface, po
 says otherwise.
 With --json: {{"ticket", "id", "expires", "command", "learner", "began", "listen", "advertise"}}.
 
-{EXIT_CODES_HELP}""")  # fmt: skip
-@click.option("--ttl", type=Ttl(), default="15m", show_default=True,
-              help="How long it is good: 90s, 15m, 2h, 7d.")
+{EXIT_CODES_HELP}"""
+)
+@click.option(
+    "--ttl", type=Ttl(), default="15m", show_default=True, help="How long it is good: 90s, 15m, 2h, 7d."
+)
 @click.option("--learner", is_flag=True, help="The node shall not vote: it gets all, and counts for nothing.")
 @click.option("--listen", metavar="HOST:PORT", help="Of a node without a network: where others connect to.")
 @click.option("--advertise", metavar="HOST:PORT", multiple=True, help="So too: where they find it.")
 @click.option("-q", "--quiet", is_flag=True, help="Print the ticket alone.")
 @json_option
 @click.pass_obj
-def create(settings: Settings, ttl: int, learner: bool, listen: str | None, advertise: tuple[str, ...],
-           quiet: bool, as_json: bool) -> None:  # fmt: skip
+def create(
+    settings: GlobalOptions,
+    ttl: int,
+    learner: bool,
+    listen: str | None,
+    advertise: tuple[str, ...],
+    quiet: bool,
+    as_json: bool,
+) -> None:
     """Make a ticket, and print the `aspen join` line to run on the new host."""
     ttl_s = -(-ttl // _MS_PER_S)  # never shorter than was asked for
     wanted = {"ttl_s": ttl_s, "listen": listen or "", "advertise": list(advertise)}
@@ -59,37 +79,57 @@ def create(settings: Settings, ttl: int, learner: bool, listen: str | None, adve
         made = client.call("ticket.create", **wanted).result
     command = ["aspen", "join", made["ticket"], "/mnt/aspen", *(["--learner"] if learner else [])]
     if as_json:
-        print_json({"ticket": made["ticket"], "id": made["id"], "expires": utc(made["expires_ns"]),
-                    "command": command, "learner": learner, "began": made["began"],
-                    "listen": made["listen"], "advertise": list(made["advertise"])})  # fmt: skip
+        print_json(
+            {
+                "ticket": made["ticket"],
+                "id": made["id"],
+                "expires": utc(made["expires_ns"]),
+                "command": command,
+                "learner": learner,
+                "began": made["began"],
+                "listen": made["listen"],
+                "advertise": list(made["advertise"]),
+            }
+        )
     elif quiet:
         click.echo(made["ticket"])
     else:
         if made["began"]:
-            click.echo(f"this node listens on {made['listen']} from now on, and is found at "
-                       f"{', '.join(made['advertise'])}")  # fmt: skip
+            click.echo(
+                f"this node listens on {made['listen']} from now on, and is found at "
+                f"{', '.join(made['advertise'])}"
+            )
         until = local_time(made["expires_ns"], zone=True)
         click.echo(f"ticket {made['id']}, good for one node until {until}; on the new host run:")
         click.echo(f"  {shlex.join(command)}")
         if all(addresses.parse(each).is_loopback for each in made["advertise"]):
-            click.echo("it works on this host alone: others do not find this node until it is mounted with "
-                       "-o listen=HOST:PORT")  # fmt: skip
+            click.echo(
+                "it works on this host alone: others do not find this node until it is mounted with "
+                "-o listen=HOST:PORT"
+            )
     flush()
 
 
 @ticket.command("list", epilog=EXIT_CODES_HELP)
 @json_option
 @click.pass_obj
-def list_(settings: Settings, as_json: bool) -> None:
+def list_(settings: GlobalOptions, as_json: bool) -> None:
     """List the tickets that are open, and those used or expired of late."""
     with failures(), settings.client() as client:
         found = client.call("ticket.list").items
     if as_json:
-        print_json([
-            {"id": one["id"], "state": one["state"], "created": utc(one["created_ns"]),
-             "expires": utc(one["expires_ns"]), "node": one["node"] or None}
-            for one in found
-        ])  # fmt: skip
+        print_json(
+            [
+                {
+                    "id": one["id"],
+                    "state": one["state"],
+                    "created": utc(one["created_ns"]),
+                    "expires": utc(one["expires_ns"]),
+                    "node": one["node"] or None,
+                }
+                for one in found
+            ]
+        )
     else:
         rows = [(one["id"], one["state"], _when(one["expires_ns"]), str(one["node"] or "-")) for one in found]
         empty = "no tickets: aspen ticket create makes one"
@@ -99,14 +139,14 @@ def list_(settings: Settings, as_json: bool) -> None:
 
 def _when(time_ns: int) -> str:
     left_s = (time_ns - time.time_ns()) // _NS_PER_S
-    return local_time(time_ns, zone=True) + (f" (in {span(left_s)})" if left_s > 0 else "")
+    return local_time(time_ns, zone=True) + (f" (in {format_duration(left_s)})" if left_s > 0 else "")
 
 
 @ticket.command(epilog=EXIT_CODES_HELP)
 @click.argument("which", metavar="ID|TICKET")
 @json_option
 @click.pass_obj
-def revoke(settings: Settings, which: str, as_json: bool) -> None:
+def revoke(settings: GlobalOptions, which: str, as_json: bool) -> None:
     """Withdraw a ticket: nobody can join with it any more. A node that has joined stays a member."""
     with failures(), settings.client() as client:
         done = _revoke(client, which)
@@ -116,6 +156,6 @@ def revoke(settings: Settings, which: str, as_json: bool) -> None:
         click.echo(f"ticket {done} is withdrawn")
 
 
-def _revoke(client: Client, which: str) -> str:
+def _revoke(client: ControlClient, which: str) -> str:
     withdrawn: str = client.call("ticket.revoke", ticket=which).result["id"]
     return withdrawn

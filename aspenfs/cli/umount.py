@@ -1,9 +1,11 @@
-"""`umount.fuse.aspen DIR [-flnrv] [-N NAMESPACE] [-t TYPE]`: umount(8) runs it for a mount with `_netdev`.
+"""`umount.fuse.aspen DIR [-flnrv] [-N NAMESPACE] [-t TYPE]`: the helper that umount(8) runs for a mount with
+`_netdev`.
 
-It unmounts, and returns when the daemon has ended. Without it systemd would go on to stop the network and
-unmount the state's disk while the daemon commits what is left and hands leadership over.
-For other mounts umount(8) may not look up the subtype, and then runs no helper.
-The program is a link to `mount.aspen`, which looks at the name that it was called by.
+It unmounts and then waits for the daemon to exit. Otherwise systemd would stop the network and unmount the
+state's disk while the daemon is still committing changes and transferring leadership. For other mounts
+umount(8) may not look up the subtype, and then runs no helper.
+
+The program is a symlink to `mount.aspen`, which dispatches on the name that it was called by.
 """
 
 import os
@@ -13,17 +15,19 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from aspenfs.cli.remount import served_with
-from aspenfs.daemon.lock import ENDING_S, NOTICING_S, holder_pid, is_serving
-from aspenfs.daemon.paths import StateDirectory
+from aspenfs.cli.remount import running_options
+from aspenfs.daemon.state_lock import ENDING_S, NOTICING_S, holder_pid, is_serving
+from aspenfs.host.paths import StateDirectory
 
 NAME: Final = "umount.fuse.aspen"
 _LOOK_S: Final = 0.02
 
 
 def main(arguments: Sequence[str]) -> int:
-    """The exit code of umount(8), which passes the mountpoint first, resolved."""
-    options = served_with(arguments[0]) if arguments and "-N" not in arguments else None
+    """Runs umount(8), waits for the daemon to exit, and returns umount's exit code. The first argument is the
+    resolved mountpoint.
+    """
+    options = running_options(arguments[0]) if arguments and "-N" not in arguments else None
     directory = StateDirectory(Path(options.state_dir)) if options is not None else None
     pid = holder_pid(directory) if directory is not None else None
     words = list(arguments)
@@ -39,7 +43,9 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def wait_for_end(directory: StateDirectory, pid: int) -> None:
-    """Does not wait for a daemon that goes on serving, for instance a bind mount."""
+    """Waits up to ENDING_S for the daemon to exit, but only briefly if it keeps serving, for instance a bind
+    mount.
+    """
     begun_s = time.monotonic()
     while _has_files(pid):  # its log is open for a moment after it has given up the lock
         if time.monotonic() - begun_s > (NOTICING_S if is_serving(directory) else ENDING_S):
@@ -48,7 +54,7 @@ def wait_for_end(directory: StateDirectory, pid: int) -> None:
 
 
 def _has_files(pid: int) -> bool:
-    """False for a zombie too."""
+    """Returns whether the process has open descriptors. A zombie has none."""
     try:
         return bool(os.listdir(f"/proc/{pid}/fd"))
     except OSError:

@@ -1,1 +1,3 @@
-"""Raft: how nodes agree on one log. Pure: no clock, socket, file or randomness of its own."""
+"""The cluster: Raft, its log and state on disk, the connections between nodes, and the store that they
+replicate.
+"""

@@ -1,13 +1,14 @@
-"""Whether a mount enforces POSIX ACLs: the option `acl`, which holds for the whole cluster.
+"""Decides whether a mount enforces POSIX ACLs. The option `acl` applies to the whole cluster.
 
-A mount without it takes the mask of an ACL for the group's bits, and so opens files that the ACL closes. The
-first mount with it therefore writes the row `c/acl`, and later mounts turn it on. A node whose copy of the
-state is old or new asks the other members before it mounts:
+A mount without the option mistakes an ACL's mask for the group's permission bits, and so grants access that
+the ACL denies. The first mount with the option therefore writes the row `c/acl`, and later mounts enable ACLs
+when they see that row. A node's copy of the state may be stale or empty, so it also queries the other members
+before it mounts:
 
     mount.acl   nil   ->   whether the row exists, or is about to be written
 
-Belongs here: the row, the decision at the start, and the problem of a mount without it. Not here: ACLs
-themselves (`filesystem/acl.py`), the node's own memory of the option (`last_mount.py`).
+ACLs themselves are in `features/files/core/acl.py`. The node's own record of the option is in
+`last_mount.py`.
 """
 
 import logging
@@ -18,12 +19,12 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.daemon.options import MountOptions
+from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.kv.levels import CLUSTER_ACL
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import absent, put
 from aspenfs.limits import ACL_ANSWERS_S
-from aspenfs.runtime.membership.cluster_view import Problem
 from aspenfs.seams import PeerRequests
 
 log = logging.getLogger(__name__)
@@ -35,14 +36,20 @@ _RECORD_AGAIN_S: Final = 1.0
 
 
 class ClusterAcl:
-    """`decide` before the mount, then `run` beside it.
+    """The cluster-wide `acl` setting. Call `decide` before mounting, then start `run` as a task.
 
-    `has_outdated`: whether a member's release does not support the row. `is_down`: whether a connection to
-    that member has failed, with no sign that it runs.
+    `has_outdated` returns whether any member runs a release that does not support the row. `is_down` returns
+    whether a connection to a member has failed and nothing indicates that the member is running.
     """
 
-    def __init__(self, options: MountOptions, store: Store, peers: PeerRequests,
-                 has_outdated: Callable[[], bool], is_down: Callable[[int], bool]) -> None:  # fmt: skip
+    def __init__(
+        self,
+        options: MountOptions,
+        store: Store,
+        peers: PeerRequests,
+        has_outdated: Callable[[], bool],
+        is_down: Callable[[int], bool],
+    ) -> None:
         self._options, self._store, self._peers = options, store, peers
         self._has_outdated, self._is_down = has_outdated, is_down
         self._is_decided = False
@@ -56,8 +63,11 @@ class ClusterAcl:
         return False
 
     async def decide(self, others: Collection[int], *, may_raise_level: bool) -> None:
-        """Sets `is_on`. `others`: the other members. `may_raise_level`: whether a node alone gives up the way
-        back to an older release, to write the row now."""
+        """Sets `is_on` from the mount option or, if none was given, from the cluster's setting.
+
+        `others` are the ids of the other members. With `may_raise_level`, a single node raises the feature
+        level to write the row now, which rules out a downgrade.
+        """
         if self._options.acl is None:
             self.is_on = self.is_recorded or await self._ask(others) or self.is_recorded
             if self.is_on:
@@ -67,18 +77,20 @@ class ClusterAcl:
         self._is_decided = True
 
     async def run(self) -> None:
-        """Writes the row as soon as the cluster can store it."""
+        """Writes the row `c/acl`, if ACLs are on, as soon as the cluster's feature level allows it."""
         while self.is_on and not self.is_recorded:
             if self._store.level < CLUSTER_ACL or not await self._record():
                 await trio.sleep(_RECORD_AGAIN_S)
 
-    def problem(self, node_name: Callable[[], str]) -> Problem | None:
+    def problem(self, node_name: Callable[[], str]) -> ClusterProblem | None:
         if self.is_on or not self._is_decided or not self.is_recorded:
             return None
         how = "without noacl" if self._options.acl is False else "to turn it on"
-        return Problem(f"{self._options.mountpoint} on {node_name()} is mounted without acl, which the "
-                       "cluster uses: files that an ACL closes may be open to their group there",
-                       f"unmount it, and mount it again {how}")  # fmt: skip
+        return ClusterProblem(
+            f"{self._options.mountpoint} on {node_name()} is mounted without acl, which the "
+            "cluster uses: files that an ACL closes may be open to their group there",
+            f"unmount it, and mount it again {how}",
+        )
 
     async def _record(self) -> bool:
         try:
@@ -94,7 +106,9 @@ class ClusterAcl:
         return self.is_recorded or (self.is_on and not self._has_outdated())
 
     async def _ask(self, others: Collection[int]) -> bool:
-        """Whether another member knows of the row. Waits for a majority, ACL_ANSWERS_S at most."""
+        """Returns whether another member reports that ACLs are on. Waits for a majority, at most
+        ACL_ANSWERS_S.
+        """
         answers: list[bool] = []
 
         async def ask(node: int) -> None:

@@ -1,7 +1,7 @@
-"""What the kernel must not keep any more once other nodes have joined.
+"""Expires the kernel's long-lived cache entries when a single node becomes part of a cluster.
 
-On a node alone the kernel may keep names for an hour. The node may become part of a cluster at any time; then
-those names are expired one by one, in the background.
+On a single node the kernel may cache names for an hour. Other nodes can join at any time; those names are
+then expired one by one, in the background.
 """
 
 import logging
@@ -12,24 +12,24 @@ import trio
 from aspenfs.daemon.tasks import pause
 from aspenfs.fuse import expiry
 from aspenfs.fuse.notifier import Notifier
-from aspenfs.runtime.machine.repeating import repeat
+from aspenfs.host.periodic import repeat
 from aspenfs.vfs.filesystem import FileSystem
 
 log = logging.getLogger(__name__)
 
-LOOK_S: Final = 0.1  # between two looks at whether the node is alone
-TICK_S: Final = 2.0  # twice the longest time for which the kernel keeps anything with other nodes
+LOOK_S: Final = 0.1  # interval for checking whether this is still the only node
+TICK_S: Final = 2.0  # twice the longest kernel cache timeout in a cluster
 
 
 class CacheExpiry:
-    """`run` beside the mount."""
+    """The background task that expires cached names after other nodes have joined."""
 
     def __init__(self, filesystem: FileSystem, notifier: Notifier) -> None:
         self.filesystem, self.notifier = filesystem, notifier
-        self._must_expire = False  # names that the kernel got while the node was alone
+        self._must_expire = False  # the kernel still caches names from single-node operation
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Polls the membership and advances the cache timers, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(repeat, LOOK_S, self._expire)
             nursery.start_soon(repeat, TICK_S, self._tick)
@@ -54,7 +54,7 @@ class CacheExpiry:
             names, expire = self.filesystem.directories.names_held_absent(), self.notifier.invalidate_entry
         count = 0
         async for parent, name in names:
-            while not self.notifier.is_room_for_names:
+            while not self.notifier.has_room_for_names:
                 await pause()
             expire(parent, name)
             count += 1

@@ -1,11 +1,10 @@
-"""How this node was mounted last: `mount.json` of a state directory.
+"""Reads and writes `mount.json` in the state directory, which records how the node was last mounted.
 
     {"format": 1, "subtree": "/", "mountpoint": "/mnt/aspen", "options": ["acl", "ro"], "unit": ""}
 
-The daemon writes it once its mount answers, so an option that fails a mount is never remembered. The next
-mount takes over the options that configure the node (`options.REMEMBERED`); advice to mount repeats them all.
-
-Belongs here: this file. Not here: what options mean (`options.py`), wording advice (`cli/mount_line.py`).
+The daemon writes the file once its mount responds, so an option that makes a mount fail is never remembered.
+The next mount inherits the options that configure the node (`mount_options.REMEMBERED`). The mount commands
+that error messages suggest repeat all options (`cli/mount_advice.py`).
 """
 
 import json
@@ -13,9 +12,9 @@ from contextlib import suppress
 from typing import Final, NamedTuple, Self
 
 from aspenfs import errors
-from aspenfs.daemon.options import MountOptions
-from aspenfs.daemon.paths import StateDirectory
-from aspenfs.runtime.machine import identity
+from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.host import identity
+from aspenfs.host.paths import StateDirectory
 
 FORMAT: Final = 1
 
@@ -32,22 +31,33 @@ class LastMount(NamedTuple):
 
 
 def read(directory: StateDirectory) -> LastMount | None:
-    """None if this release has not mounted the node yet, or the directory cannot be read. Corrupt."""
+    """Returns the last mount, or None if the file is missing or unreadable. Raises Corrupt if it is
+    malformed.
+    """
     try:
         text = directory.last_mount.read_bytes()
     except OSError:
         return None
     with suppress(ValueError, RecursionError):
         match json.loads(text):
-            case {"format": 1, "subtree": str(subtree), "mountpoint": str(mountpoint), "unit": str(unit),
-                  "options": list(words)} if all(isinstance(word, str) for word in words):  # fmt: skip
+            case {
+                "format": 1,
+                "subtree": str(subtree),
+                "mountpoint": str(mountpoint),
+                "unit": str(unit),
+                "options": list(words),
+            } if all(isinstance(word, str) for word in words):
                 return LastMount(subtree, mountpoint, tuple(words), unit)
-    raise errors.Corrupt(str(directory.last_mount), 0, "the options of the last mount cannot be read",
-                         "give them again with -o")  # fmt: skip
+    raise errors.Corrupt(
+        str(directory.last_mount),
+        0,
+        "the options of the last mount cannot be read",
+        "give them again with -o",
+    )
 
 
 def find(directory: StateDirectory) -> LastMount | None:
-    """As `read`, but a damaged file counts as none."""
+    """Returns the last mount like `read`, but None if the file is malformed."""
     try:
         return read(directory)
     except errors.Corrupt:
@@ -55,7 +65,9 @@ def find(directory: StateDirectory) -> LastMount | None:
 
 
 def write(directory: StateDirectory, mount: LastMount) -> None:
-    """Durable on return. An unchanged file is not written, so a full disk hinders only new options."""
+    """Writes the file durably. Skips the write if nothing changed, so a full disk only affects new
+    options.
+    """
     if mount != find(directory):
         body = json.dumps({"format": FORMAT, **mount._asdict()})
         identity.write_file(directory.last_mount, body.encode() + b"\n")

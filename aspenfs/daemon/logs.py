@@ -1,7 +1,7 @@
-"""The daemon's log: `daemon.log` in the state directory, and in the foreground stderr too.
+"""Sets up and rotates the daemon's log: `daemon.log` in the state directory, and also stderr in the
+foreground.
 
-Belongs here: the handlers, and rotating the file while the daemon runs. Not here: the bound on repeated
-records (`flood.py`).
+Repeated records are limited by `log_rate_limit.py`.
 """
 
 import faulthandler
@@ -12,22 +12,22 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from aspenfs.daemon.flood import FloodFilter
+from aspenfs.daemon.log_rate_limit import RateLimitFilter
 from aspenfs.limits import DAEMON_LOG_BYTES_MAX
 
 _FORMAT: Final = "%(asctime)s %(levelname)s %(name)s %(message)s"
 
 
 def open_log(path: Path) -> int:
-    """A descriptor that appends to the log."""
+    """Opens the log file for appending, and returns the descriptor."""
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
 
 
 class LogFile(logging.Handler):
-    """Appends to `path`, which moves to PATH.1 when it has more than `bytes_max`. A record that the disk
-    refuses is dropped.
+    """A log handler that appends to `path` and rotates it to PATH.1 above `bytes_max`. Records that cannot be
+    written are dropped.
 
-    `streams` are the descriptors that lead to this file too, and follow it to the new one. If there are
+    `streams` are descriptors that also point to this file; they are redirected at each rotation. If there are
     none, each record is also written to stderr.
     """
 
@@ -68,8 +68,10 @@ class LogFile(logging.Handler):
 
 
 def begin(path: Path, level: str, *, foreground: bool) -> None:
-    """Sends the records of this process to the log. In the background its stdout and stderr are that file."""
+    """Configures logging for this process. In the background, stdout and stderr must already point
+    to `path`.
+    """
     handler = LogFile(path, () if foreground else (sys.stdout.fileno(), sys.stderr.fileno()))
-    handler.addFilter(FloodFilter())
+    handler.addFilter(RateLimitFilter())
     logging.basicConfig(handlers=[handler], level=level.upper(), format=_FORMAT)
     faulthandler.enable()  # after SIGABRT from the watchdog, stderr shows where each thread was

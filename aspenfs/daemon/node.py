@@ -1,7 +1,7 @@
-"""A node: opens its state, connects the parts, and serves the mount until it is stopped.
+"""Builds all parts of a node, connects them, and serves the mount until it is stopped.
 
-Belongs here: construction, in one place, and the order of start and end. Not here: the process around it
-(`process.py`).
+All construction and the order of startup and shutdown are in this module. The surrounding process is in
+`process.py`.
 """
 
 import gc
@@ -16,81 +16,81 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.blobs.store import BlobStore
-from aspenfs.cluster.types import NodeId
-from aspenfs.daemon import installed, last_mount
+from aspenfs.backup.object_pins import pin_objects
+from aspenfs.backup.online_backup import OnlineBackup
+from aspenfs.chunks.bucket.buckets import Buckets, s3_opener
+from aspenfs.chunks.core.garbage import GarbageCandidates
+from aspenfs.chunks.core.locations import has_chunks_of
+from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.chunks.objects.service import ESSENTIAL, ObjectService
+from aspenfs.chunks.replication.group_sync import GroupSync
+from aspenfs.chunks.replication.replicator import ChunkReplicator
+from aspenfs.chunks.rpc import ChunksControl
+from aspenfs.cluster.consensus.clock_watch import ClockWatch
+from aspenfs.cluster.consensus.replication_lag import ReplicationLag
+from aspenfs.cluster.members.manager import MemberManager
+from aspenfs.cluster.members.overview import REFUSED, WAS_REMOVED, ClusterProblem, name_of
+from aspenfs.cluster.members.peer_service import DeferredPeers, PeerService
+from aspenfs.cluster.members.reports import MemberReports
+from aspenfs.cluster.members.upgrades import LevelUpgrader
+from aspenfs.cluster.peers import credentials
+from aspenfs.cluster.peers import settings as peer_settings
+from aspenfs.cluster.raft.types import NodeId
+from aspenfs.cluster.rpc import ClusterControl
+from aspenfs.cluster.store.checkpoints import Checkpoints
+from aspenfs.cluster.store.disk_space import DiskReserve
+from aspenfs.cluster.store.divergence import DivergenceDetector
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.cluster.store.state_fetcher import StateFetcher
+from aspenfs.cluster.transfer.server import StateTransferServer
+from aspenfs.control.command import Call
+from aspenfs.control.command import Command as ControlCommand
+from aspenfs.control.keepalive import with_keepalive
+from aspenfs.control.server import ControlServer
+from aspenfs.daemon import last_mount
 from aspenfs.daemon.acl import ClusterAcl
 from aspenfs.daemon.cache_expiry import CacheExpiry
-from aspenfs.daemon.checking import OnlineCheck
-from aspenfs.daemon.checking_objects import ObjectsCheck
-from aspenfs.daemon.cluster_status import BlobFacts, ClusterFacts, StateFacts, describe_cluster
-from aspenfs.daemon.damaged import DamagedRows
-from aspenfs.daemon.events import Events
-from aspenfs.daemon.garbage import GarbageCollection
-from aspenfs.daemon.losses import Losses
-from aspenfs.daemon.metrics import Metrics, exposed
-from aspenfs.daemon.options import MountOptions
-from aspenfs.daemon.paths import StateDirectory
-from aspenfs.daemon.ready import Progress
-from aspenfs.daemon.tasks import Tasks, pause
-from aspenfs.daemon.telemetry import describe
+from aspenfs.daemon.check.node import OnlineCheck
+from aspenfs.daemon.check.object_stores import ObjectsCheck
+from aspenfs.daemon.garbage_collection import GarbageCollection
+from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.daemon.readiness import MountCallbacks
+from aspenfs.daemon.status.cluster import ChunkFacts, ClusterFacts, StateFacts, describe_cluster
+from aspenfs.daemon.status.damaged_rows import DamagedRows
+from aspenfs.daemon.status.document import describe
+from aspenfs.daemon.status.health_checks import HealthChecks
+from aspenfs.daemon.status.lost_changes import LostChanges
+from aspenfs.daemon.status.metrics import Metrics, for_prometheus
+from aspenfs.daemon.status.recent_events import RecentEvents
+from aspenfs.daemon.tasks import BackgroundTasks, pause
 from aspenfs.daemon.trees import Trees
-from aspenfs.daemon.troubles import Troubles
-from aspenfs.events.stream import notices
-from aspenfs.filesystem.garbage import Garbage
-from aspenfs.filesystem.layout import BLOB_PREFIX
-from aspenfs.filesystem.locations import has_chunks_of
-from aspenfs.filesystem.volume import Volume
+from aspenfs.events.core import cluster_events
+from aspenfs.features import records
+from aspenfs.features.files.core.layout import CHUNK_PREFIX
+from aspenfs.features.files.core.volume import Volume
+from aspenfs.features.resources import Resources
+from aspenfs.features.status.tree.tree import metrics as metrics_text
 from aspenfs.fuse import handshake
+from aspenfs.fuse.extra_requests import ExtraRequests
 from aspenfs.fuse.handshake import Handshake
-from aspenfs.fuse.locking import lock_calls, lock_shortcuts
+from aspenfs.fuse.locks import lock_calls, lock_fast_paths
 from aspenfs.fuse.loop import SPIN_US
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import AttributeOverrides, Operations
-from aspenfs.fuse.ranges import Ranges
 from aspenfs.fuse.raw import RawCalls
 from aspenfs.fuse.session import serve
+from aspenfs.host import descriptors, identity, installed, state_swap
+from aspenfs.host.disk import RealDisk
+from aspenfs.host.paths import StateDirectory
+from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.kv.commands import Command
 from aspenfs.kv.levels import CLUSTER_ACL
-from aspenfs.runtime.backup.keeping import keeping
-from aspenfs.runtime.backup.writing import OnlineBackup
-from aspenfs.runtime.bucket.buckets import Buckets, s3_opener
-from aspenfs.runtime.chunks.durable import GroupSync
-from aspenfs.runtime.chunks.replicator import ChunkReplicator
-from aspenfs.runtime.consensus.clock_watch import ClockWatch
-from aspenfs.runtime.consensus.replication_lag import ReplicationLag
-from aspenfs.runtime.control.command import Call
-from aspenfs.runtime.control.command import Command as ControlCommand
-from aspenfs.runtime.control.patience import patient
-from aspenfs.runtime.control.server import ControlServer
-from aspenfs.runtime.http import metrics
-from aspenfs.runtime.http.front import Front
-from aspenfs.runtime.machine import descriptors, identity, swap
-from aspenfs.runtime.machine.disk import RealDisk
-from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
-from aspenfs.runtime.membership.cluster_view import REFUSED, WAS_REMOVED, Problem, name_of
-from aspenfs.runtime.membership.members import Members
-from aspenfs.runtime.membership.peering import LatePeers, Peering
-from aspenfs.runtime.membership.reports import Reports
-from aspenfs.runtime.membership.upgrades import Upgrades
-from aspenfs.runtime.methods.chunks import ChunksControl
-from aspenfs.runtime.methods.cluster import ClusterControl
-from aspenfs.runtime.objects.service import ESSENTIAL, Objects
-from aspenfs.runtime.peers import credentials
-from aspenfs.runtime.peers import settings as peer_settings
-from aspenfs.runtime.snapshots.server import SnapshotServer
-from aspenfs.runtime.store.catching_up import CatchingUp
-from aspenfs.runtime.store.checkpoints import Checkpoints
-from aspenfs.runtime.store.disk_space import Reserve
-from aspenfs.runtime.store.divergence import Divergence
-from aspenfs.runtime.store.node_store import NodeStore
-from aspenfs.trees import records
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.tree import Usage
-from aspenfs.views import Resources
-from aspenfs.views.cluster import metrics as metrics_text
+from aspenfs.web import metrics_endpoint
+from aspenfs.web.server import HttpServer
 
 log = logging.getLogger(__name__)
 
@@ -98,7 +98,7 @@ GC_THRESHOLDS: Final = (50_000, 20, 100)  # a listing of thousands of entries is
 
 
 class Node:
-    """Everything of one mounted node. Made inside the trio loop that serves it."""
+    """All parts of one mounted node. Must be constructed inside the trio loop that runs it."""
 
     def __init__(self, options: MountOptions, directory: StateDirectory) -> None:
         self.options, self.directory = options, directory
@@ -106,22 +106,22 @@ class Node:
         descriptors.raise_limit()
         self.clock = clock = SystemClock()
         disk = RealDisk(directory.path)
-        swap.recover(disk)  # before any read: it may finish a replacement of the state
+        state_swap.recover(disk)  # before any read: it may finish a replacement of the state
         if credentials.load(directory.path) is None:  # with a certificate, `load` detects a lost log
-            identity.check_kept(directory.path)
+            identity.check_data_present(directory.path)
             identity.create_log_id(directory.path, SystemEntropy())
         incarnation = identity.begin_incarnation(directory.path, SystemEntropy())
-        self.blobs = BlobStore.open(disk)
+        self.blobs = ChunkStore.open(disk)
         self.store = NodeStore.open(
             directory.path,
             clock,
             SystemEntropy(),
             name=options.name,
             disk=disk,
-            pre_sync=[self._sync_blobs],
-            pre_sync_due=self._must_sync_blobs,
+            pre_sync=[self._sync_chunks],
+            pre_sync_due=self._must_sync_chunks,
             verify_entry=partial(has_chunks_of, self.blobs.has),
-            reserve=Reserve(directory.path),
+            reserve=DiskReserve(directory.path),
             incarnation=incarnation.number,
             salvages=True,
             before_propose=self._before_propose,
@@ -133,7 +133,7 @@ class Node:
                 "mount it by its name, or name another state directory with -o state_dir="
             )
         self._make_cluster_parts(disk, incarnation)
-        self.tasks = Tasks()
+        self.tasks = BackgroundTasks()
         self.volume = Volume(
             self.store,
             self.replicator,
@@ -146,12 +146,27 @@ class Node:
             is_member=self._is_member,
             yield_to_loop=trio.lowlevel.checkpoint,
         )
-        self.objects = Objects(self.buckets, self.replicator, self.peers, clock, SystemEntropy(),
-                               is_in_use=self._is_in_use, leads=lambda: self.store.consensus.leading,
-                               sync=self.blob_sync, disk_size=self._disk_size)  # fmt: skip
-        self.chunks = ChunksControl(self.store, self.buckets, self.objects, self.peers, directory.path,
-                                    SystemEntropy(), partial(name_of, self.members),
-                                    self._was_removed)  # fmt: skip
+        self.objects = ObjectService(
+            self.buckets,
+            self.replicator,
+            self.peers,
+            clock,
+            SystemEntropy(),
+            is_in_use=self._is_in_use,
+            leads=lambda: self.store.consensus.leading,
+            sync=self.chunk_sync,
+            disk_size=self._disk_size,
+        )
+        self.chunks = ChunksControl(
+            self.store,
+            self.buckets,
+            self.objects,
+            self.peers,
+            directory.path,
+            SystemEntropy(),
+            partial(name_of, self.members),
+            self._was_removed,
+        )
         self.trees = Trees(
             Resources(
                 store=self.store,
@@ -204,22 +219,27 @@ class Node:
         self.store.replaced.append(self.volume.delegations.state_replaced)
         self.store.suspended.append(self.volume.forget_ids)
         self.store.suspended.append(lambda: coherence.invalidate_all(filesystem.inodes.known))
-        self.front = Front(self.trees.routes)
+        self.front = HttpServer(self.trees.routes)
         self.stop = trio.Event()
         self._announcing = trio.CancelScope()
-        self.events = Events(self._cluster_view, clock.time_ns)
-        self.losses = Losses(self.volume, self.tasks, directory.path, self.events.note)
+        self.events = RecentEvents(self._cluster_view, clock.time_ns)
+        self.losses = LostChanges(self.volume, self.tasks, directory.path, self.events.note)
 
     def _make_cluster_parts(self, disk: RealDisk, incarnation: identity.Incarnation) -> None:
-        """The parts that deal with other nodes, whether there are any or not."""
+        """Builds the parts that communicate with other nodes. A single node has them too."""
         path, store, clock, entropy = self.directory.path, self.store, self.clock, SystemEntropy()
         consensus, options = store.consensus, self.options
-        self.peers = peers = LatePeers()
-        self.blob_sync = GroupSync(self.blobs.sync, lambda: self.blobs.dirty)
-        self.buckets = Buckets(store, store.identity.cluster_id, s3_opener(path), upload=options.upload,
-                               cache_bytes=options.cache_bytes)  # fmt: skip
+        self.peers = peers = DeferredPeers()
+        self.chunk_sync = GroupSync(self.blobs.sync, lambda: self.blobs.dirty)
+        self.buckets = Buckets(
+            store,
+            store.identity.cluster_id,
+            s3_opener(path),
+            upload=options.upload,
+            cache_bytes=options.cache_bytes,
+        )
         store.replaced.append(self.buckets.reload)
-        self.garbage = Garbage(store)
+        self.garbage = GarbageCandidates(store)
         self.garbage.protect(store.ahead.needs_chunk)
         self.replicator = replicator = ChunkReplicator(
             self.blobs,
@@ -229,52 +249,66 @@ class Node:
             NodeId(store.node_id),
             clock,
             self.garbage,
-            sync=self.blob_sync,
+            sync=self.chunk_sync,
             leads=lambda: consensus.leading,
             refusal=lambda: store.space.refusal,
             free_bytes=lambda: 0 if store.space.is_log_full else disk.free_bytes(),
         )
-        store.observe(replicator.observe, (BLOB_PREFIX[:2],))
+        store.observe(replicator.observe, (CHUNK_PREFIX[:2],))
         store.replaced.append(replicator.state_replaced)
-        self.members = Members(store, consensus, peers, replicator.lacking)
+        self.members = MemberManager(store, consensus, peers, replicator.lacking)
         self.lags = ReplicationLag(consensus)
         settings = peer_settings.effective(path, options.listen, options.advertise)
         own = self.members.table().get(store.node_id)
         if settings is None and own is not None and not store.alone:
-            settings = peer_settings.make_again(path, own.name, own.addresses)
+            settings = peer_settings.recreate(path, own.name, own.addresses)
         # The node may get a network later, but the flags negotiated with the kernel at mount time stay.
         self.has_network = settings is not None
-        self.peering = Peering(path, store, self.members, self.lags, peers, incarnation, clock, entropy,
-                               settings)  # fmt: skip
-        self.upgrades = Upgrades(store, self.members, self.peering.known_level)
-        self.acl = ClusterAcl(options, store, peers, lambda: bool(self.upgrades.outdated(CLUSTER_ACL)),
-                              self._is_down)  # fmt: skip
+        self.peering = PeerService(
+            path, store, self.members, self.lags, peers, incarnation, clock, entropy, settings
+        )
+        self.upgrades = LevelUpgrader(store, self.members, self.peering.known_level)
+        self.acl = ClusterAcl(
+            options, store, peers, lambda: bool(self.upgrades.outdated(CLUSTER_ACL)), self._is_down
+        )
         self.clocks = ClockWatch(consensus, peers, clock, incarnation.number)
         self.damaged = DamagedRows(store)
-        self.troubles = Troubles(path, store, self.blobs, self.members, self.peering, clock,
-                                 self._blob_facts, damaged=self.damaged,
-                                 has_network=self.has_network,
-                                 of_parts=lambda: [*self.losses.problems(), *self.chunks.problems(),
-                                                   *self._acl_problems(),
-                                                   *self.trees.problems()])  # fmt: skip
-        self.reports = Reports(peers, clock, self.troubles, installed.release())
-        self.catching_up = CatchingUp(store, peers, path)
-        self.snapshots = SnapshotServer(store.state, entropy, disk.free_bytes,
-                                        lambda: store.quarantine and store.quarantine.error())  # fmt: skip
-        self.snapshots.register(peers)
-        store.suspended.append(self.snapshots.expire)
+        self.troubles = HealthChecks(
+            path,
+            store,
+            self.blobs,
+            self.members,
+            self.peering,
+            clock,
+            self._blob_facts,
+            damaged=self.damaged,
+            has_network=self.has_network,
+            component_problems=lambda: [
+                *self.losses.problems(),
+                *self.chunks.problems(),
+                *self._acl_problems(),
+                *self.trees.problems(),
+            ],
+        )
+        self.reports = MemberReports(peers, clock, self.troubles, installed.release())
+        self.catching_up = StateFetcher(store, peers, path)
+        self.transfers = StateTransferServer(
+            store.state, entropy, disk.free_bytes, lambda: store.quarantine and store.quarantine.error()
+        )
+        self.transfers.register(peers)
+        store.suspended.append(self.transfers.expire)
         self.checkpoints = Checkpoints(store.state, store.pipeline.applier, disk.free_bytes)
-        self.divergence = Divergence(store, self.checkpoints, peers, clock, self.members.step_down)
+        self.divergence = DivergenceDetector(store, self.checkpoints, peers, clock, self.members.step_down)
 
-    # --- ports that the floors below are given ---
+    # --- callbacks for the lower layers ---
 
-    def _must_sync_blobs(self) -> bool:
+    def _must_sync_chunks(self) -> bool:
         # Nothing is dirty during the replay, when there is no replicator yet.
         return self.blobs.dirty and self.replicator.must_sync_with_log
 
-    def _sync_blobs(self) -> None:
+    def _sync_chunks(self) -> None:
         """Runs in the sync thread before the log is synced: chunks must be durable before their entry."""
-        if self._must_sync_blobs():
+        if self._must_sync_chunks():
             self.blobs.sync()
 
     async def _before_propose(self, command: Command) -> None:
@@ -293,7 +327,9 @@ class Node:
         return self.objects.usage(Usage(disk.f_frsize, disk.f_blocks, free, 0, 0))
 
     def status(self, *, with_paths: bool = False) -> Mapping[str, Any]:
-        """The status document of cluster/ and, `with_paths` of lost changes, of `aspen status`."""
+        """Returns the status document. `with_paths` adds the paths of lost changes, which cluster/ must not
+        show.
+        """
         status = describe(
             self.options,
             self.store,
@@ -302,44 +338,58 @@ class Node:
             self.filesystem,
             self.notifier,
             self._cluster_facts(),
-            {**self.trees.figures(), **self.objects.figures(), **self.front.figures(),
-             **(self._control.figures() if self._control else {})},
+            {
+                **self.trees.figures(),
+                **self.objects.figures(),
+                **self.front.figures(),
+                **(self._control.figures() if self._control else {}),
+            },
             [*self.trees.warnings(), *self.objects.warnings(), *self.front.warnings()],
         )
         losses = self.losses.rows(with_paths=with_paths)
         return {**status, **self.chunks.summary(), "losses": losses, "events": self.events.for_status()}
 
     def metrics(self) -> Metrics:
-        return exposed({**self.status()["figures"], **self.trees.series()})
+        return for_prometheus({**self.status()["figures"], **self.trees.series()})
 
     def _cluster_facts(self) -> ClusterFacts:
-        return ClusterFacts(self.store.node_id, self.members, self.lags, self.store.consensus, self.peering,
-                            self._blob_facts, lambda: self.catching_up.progress,
-                            lambda: StateFacts(self.divergence.latest, self.store.quarantine),
-                            self.clocks.rates, self.troubles, self.reports, self.upgrades)  # fmt: skip
+        return ClusterFacts(
+            self.store.node_id,
+            self.members,
+            self.lags,
+            self.store.consensus,
+            self.peering,
+            self._blob_facts,
+            lambda: self.catching_up.progress,
+            lambda: StateFacts(self.divergence.latest, self.store.quarantine),
+            self.clocks.rates,
+            self.troubles,
+            self.reports,
+            self.upgrades,
+        )
 
     def _cluster_view(self) -> Mapping[str, Any]:
-        """The part of the status from which cluster events are derived."""
+        """Returns the part of the status from which `cluster/events` is derived."""
         status = describe_cluster(self._cluster_facts(), self.clock.time_ns())
         return {**status.fields, "problems": [problem._asdict() for problem in status.problems]}
 
-    def _view(self) -> notices.View:
+    def _view(self) -> cluster_events.ObservedCluster:
         consensus, network = self.store.consensus, self.peering.network
         up = {self.store.node_id, *(network.connected() if network is not None else ())}
         members = {
-            int(node): notices.Member(
+            int(node): cluster_events.ObservedMember(
                 name_of(self.members, node),
                 self.members.role(node).replace("leader", "voter"),
                 node in up,
-                self.snapshots.sent.get(node, 0),
+                self.transfers.sent.get(node, 0),
             )
             for node in self.members.configuration.members
         }
-        return notices.View(consensus.leader, consensus.term, members)
+        return cluster_events.ObservedCluster(consensus.leader, consensus.term, members)
 
-    def _blob_facts(self) -> BlobFacts:
+    def _blob_facts(self) -> ChunkFacts:
         status = self.replicator.status()
-        return BlobFacts(status.missing, status.unavailable, status.waiting_for_room)
+        return ChunkFacts(status.missing, status.unavailable, status.waiting_for_room)
 
     # --- coherence ---
 
@@ -347,9 +397,9 @@ class Node:
         now = self.store.consensus.configuration
         return any(node_id in some for some in (now.voters, now.outgoing, now.learners, now.learners_next))
 
-    # --- life ---
+    # --- startup and shutdown ---
 
-    async def run(self, progress: Progress) -> None:
+    async def run(self, progress: MountCallbacks) -> None:
         """Serves until unmounted, stopped by a signal, or the store fails."""
         options = self.options
         try:
@@ -363,24 +413,43 @@ class Node:
                 nursery.start_soon(self.clocks.run)
                 nursery.start_soon(self.reports.run)
                 nursery.start_soon(self.catching_up.run)
-                nursery.start_soon(self.snapshots.run)
+                nursery.start_soon(self.transfers.run)
                 nursery.start_soon(self.checkpoints.run)
                 nursery.start_soon(self.divergence.run)
                 await nursery.start(self.peering.run)
                 nursery.start_soon(self.upgrades.run)
                 # The control socket opens before the mount, so that a join can show its progress.
-                cluster = ClusterControl(self.store.identity, self.store, self.members, self.lags,
-                                         self.peering, self.reports, self.clock,
-                                         SystemEntropy())  # fmt: skip
+                cluster = ClusterControl(
+                    self.store.identity,
+                    self.store,
+                    self.members,
+                    self.lags,
+                    self.peering,
+                    self.reports,
+                    self.clock,
+                    SystemEntropy(),
+                )
                 check = OnlineCheck(self.store, self.blobs, self.replicator)
                 objects_check = ObjectsCheck(self.store, self.objects, self.chunks)
-                backup = OnlineBackup(self.store, self.volume, self.blobs, self.clock, self.directory.path,
-                                      installed.release(),
-                                      partial(keeping, self.store, self.objects))  # fmt: skip
-                handlers = {"check": check.handle, "backup": backup.handle, "sync": self._sync,
-                            "state.digest": self._digest, "state.compare": self._compare,
-                            "chunks.check": patient(objects_check.handle),
-                            **cluster.handlers, **self.chunks.handlers}  # fmt: skip
+                backup = OnlineBackup(
+                    self.store,
+                    self.volume,
+                    self.blobs,
+                    self.clock,
+                    self.directory.path,
+                    installed.release(),
+                    partial(pin_objects, self.store, self.objects),
+                )
+                handlers = {
+                    "check": check.handle,
+                    "backup": backup.handle,
+                    "sync": self._sync,
+                    "state.digest": self._digest,
+                    "state.compare": self._compare,
+                    "chunks.check": with_keepalive(objects_check.handle),
+                    **cluster.handlers,
+                    **self.chunks.handlers,
+                }
                 self._control = control = ControlServer(
                     partial(self.status, with_paths=True),
                     {method: ControlCommand(handler) for method, handler in handlers.items()},
@@ -389,7 +458,7 @@ class Node:
                     has_leader=lambda: bool(self.store.consensus.replica.raft.leader),
                 )
                 await nursery.start(partial(control.serve, str(self.directory.control_socket)))
-                is_new = await self._formatted()
+                is_new = await self._ensure_formatted()
                 await self._decide_acl(is_new=is_new)
                 self.store.observe(self.filesystem.observe, self.filesystem.keyspaces)
                 self.losses.begin()
@@ -398,10 +467,18 @@ class Node:
                 if options.subtree != "/":
                     await self.filesystem.inodes.use_subtree(os.fsencode(options.subtree))
                 if options.metrics is not None:
-                    await nursery.start(metrics.serve, options.metrics,
-                                        lambda: metrics_text({"metrics": self.metrics()}))  # fmt: skip
-                await self.front.start(nursery, str(self.directory.http_socket), options.http,
-                                       options.http_cert, options.http_key)  # fmt: skip
+                    await nursery.start(
+                        metrics_endpoint.serve,
+                        options.metrics,
+                        lambda: metrics_text({"metrics": self.metrics()}),
+                    )
+                await self.front.start(
+                    nursery,
+                    str(self.directory.http_socket),
+                    options.http,
+                    options.http_cert,
+                    options.http_key,
+                )
                 nursery.start_soon(self.acl.run)
                 nursery.start_soon(self.trees.run)
                 nursery.start_soon(self.collection.run)
@@ -412,8 +489,8 @@ class Node:
                 gc.freeze()
                 gc.set_threshold(*GC_THRESHOLDS)
                 operations = Operations(self.filesystem, self.overrides, acl=self.acl.is_on)
-                calls = {**Ranges(operations).handlers(), **lock_calls(self.filesystem)}
-                shortcuts = lock_shortcuts(self.filesystem)
+                calls = {**ExtraRequests(operations).handlers(), **lock_calls(self.filesystem)}
+                shortcuts = lock_fast_paths(self.filesystem)
                 try:
                     await serve(
                         operations,
@@ -421,7 +498,7 @@ class Node:
                         options.mountpoint,
                         options.fuse_options(),
                         spin_us=SPIN_US if options.spin_us is None else options.spin_us,
-                        no_spin=lambda: self.store.committing or self.blob_sync.busy,
+                        no_spin=lambda: self.store.committing or self.chunk_sync.busy,
                         notifier=self.notifier,
                         ready=partial(nursery.start_soon, self._announce, progress),
                         stop=self.stop,
@@ -438,8 +515,11 @@ class Node:
                 self.blobs.close()
 
     async def _decide_acl(self, *, is_new: bool) -> None:
-        """A node alone that an older release has mounted with `acl` keeps its feature level, and so the way
-        back. It remembers the option, and tells those who join."""
+        """Decides whether this mount enforces ACLs.
+
+        A single node that an older release mounted with `acl` keeps its feature level, so that a downgrade
+        stays possible. It remembers the option locally and reports it to nodes that join.
+        """
         last = last_mount.find(self.directory)
         others = self.members.configuration.members - {self.store.node_id}
         await self.acl.decide(others, may_raise_level=is_new or bool(last and "acl" not in last.options))
@@ -460,7 +540,7 @@ class Node:
         )
 
     def _remember(self) -> list[str]:
-        """Notes the options of this mount for the next one. A warning, if that fails."""
+        """Saves this mount's options for the next mount. Returns a list with a warning if that fails."""
         mount = last_mount.LastMount.of(self.options)
         if self.acl.is_on and "acl" not in mount.options:
             mount = mount._replace(options=("acl", *mount.options))
@@ -470,12 +550,14 @@ class Node:
             return [f"the options are not remembered: {self.directory.last_mount}: {error.strerror}"]
         return []
 
-    def _acl_problems(self) -> list[Problem]:
+    def _acl_problems(self) -> list[ClusterProblem]:
         problem = self.acl.problem(partial(name_of, self.members, self.store.node_id))
         return [] if problem is None else [problem]
 
     async def _finish(self) -> None:
-        """Ends the trees after the unmount, returns the read lease, and hands leadership over."""
+        """Shuts down after the unmount: stops the trees, gives up the read lease, and transfers
+        leadership.
+        """
         await self.trees.end()
         self.losses.end()
         try:
@@ -490,8 +572,8 @@ class Node:
     def _was_removed(self) -> bool:
         return WAS_REMOVED in describe_cluster(self._cluster_facts(), self.clock.time_ns()).problems
 
-    async def _announce(self, progress: Progress) -> None:
-        """Reports the mount, which answers by now, as ready when the trees are."""
+    async def _announce(self, progress: MountCallbacks) -> None:
+        """Reports that the mount responds, waits for the trees' startup work, and then reports readiness."""
         progress.mounted()
         with self._announcing:
             warnings = await trio.to_thread.run_sync(self._remember)
@@ -504,9 +586,11 @@ class Node:
                 break
         progress.ready({"ready": True, "warning": "\n".join(warnings)} if warnings else {"ready": True})
 
-    async def _formatted(self) -> bool:
-        """Returns when the file system exists: a node alone formats it, any other receives it. Whether it was
-        formatted just now."""
+    async def _ensure_formatted(self) -> bool:
+        """Waits until the file system exists, and returns whether this call created it.
+
+        A single node formats it. A member of a larger cluster receives it from the leader.
+        """
         await self.store.health.wait_recovered()
         if self.store.alone:
             is_new = not self.volume.formatted
@@ -517,7 +601,9 @@ class Node:
         return False
 
     async def _sync(self, call: Call) -> int:
-        """`aspen sync`: access times too, then all that was accepted is committed; the revision."""
+        """Handles `aspen sync`: flushes access times, waits until all accepted changes are committed, and
+        returns the revision.
+        """
         try:
             await self.filesystem.sync()
         finally:
@@ -526,17 +612,25 @@ class Node:
         return await self.store.committed()
 
     async def _digest(self, call: Call) -> Mapping[str, Any]:
-        """The digest of the applied state, which is equal on all nodes at the same index."""
-        found = await self.snapshots.digest(self.store.node_id, None)
+        """Returns the digest of the applied state, which is equal on all nodes at the same index."""
+        found = await self.transfers.digest(self.store.node_id, None)
         return {**found, "digest": found["digest"].hex()}
 
     async def _compare(self, call: Call) -> Mapping[str, Any]:
-        """`aspen check --cluster`: all members compare their states. Items only report progress."""
+        """Handles `aspen check --cluster`: has all members compare their states. The streamed items only
+        report progress.
+        """
         verdict = await self.divergence.compare(lambda index: call.item({"index": index}))
-        rows = [{"id": node, "name": name_of(self.members, node),
-                 "digest": verdict.told[node].hex() if node in verdict.told else None,
-                 "differs": node in verdict.differing, "cause": verdict.silent.get(node, "")}
-                for node in sorted({*verdict.told, *verdict.silent})]  # fmt: skip
+        rows = [
+            {
+                "id": node,
+                "name": name_of(self.members, node),
+                "digest": verdict.told[node].hex() if node in verdict.told else None,
+                "differs": node in verdict.differing,
+                "cause": verdict.silent.get(node, ""),
+            }
+            for node in sorted({*verdict.told, *verdict.silent})
+        ]
         return {"index": verdict.index, "digest": verdict.digest.hex(), "members": rows}
 
     async def _signals(self) -> None:

@@ -1,7 +1,8 @@
-"""The daemon as a process: logging, the lock on the state directory, the readiness report, the exit code.
+"""The daemon's entry point: sets up logging, locks the state directory, reports readiness and picks the exit
+code.
 
-Started by `mount.aspen` (options in ASPEN_MOUNT_OPTIONS, progress on the pipe in ASPEN_READY_FD) or by
-systemd in the foreground. Not here: the parts of a node (`node.py`).
+`mount.aspen` starts it with the options in ASPEN_MOUNT_OPTIONS and a pipe for the report in ASPEN_READY_FD.
+Under systemd it runs in the foreground. The node itself is built in `node.py`.
 """
 
 import logging
@@ -12,22 +13,22 @@ import trio
 
 from aspenfs import errors
 from aspenfs.daemon import logs
-from aspenfs.daemon.lock import ENDING_S, StateLock
+from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.node import Node
-from aspenfs.daemon.options import MountOptions
-from aspenfs.daemon.paths import StateDirectory, state_directory
-from aspenfs.daemon.ready import (
+from aspenfs.daemon.readiness import (
     ALIVE,
     EXIT_CONFIGURATION,
     OPTIONS_VARIABLE,
-    Progress,
-    Report,
+    MountCallbacks,
+    ReadinessReport,
     ready_fd,
     report,
     sd_notify,
     watchdog_s,
 )
+from aspenfs.daemon.state_lock import ENDING_S, StateLock
 from aspenfs.fuse import mounts
+from aspenfs.host.paths import StateDirectory, state_directory
 
 log = logging.getLogger(__name__)
 
@@ -36,14 +37,14 @@ EXIT_SYSTEM: Final = 2
 EXIT_MOUNT: Final = 32
 
 # A start that fails with one of these may succeed later, without anybody's help.
-_PASSING: Final = (errors.NoQuorum, errors.NotLeader, errors.OutcomeUnknown, errors.PeerUnreachable,
+_TRANSIENT: Final = (errors.NoQuorum, errors.NotLeader, errors.OutcomeUnknown, errors.PeerUnreachable,
                    errors.Overloaded, errors.NoSpace, errors.SyncFailed, errors.Diverged,
                    errors.BucketUnavailable)  # fmt: skip
-_SIGNS_PER_WATCHDOG: Final = 4
+_PINGS_PER_WATCHDOG: Final = 4
 
 
 def main() -> int:
-    """Runs the daemon; the exit code of mount(8)."""
+    """Runs the daemon, and returns an exit code as defined by mount(8)."""
     options = MountOptions.from_json(os.environ[OPTIONS_VARIABLE])
     directory = state_directory(os.environ, os.geteuid(), options.state_dir)
     channel: int | None = ready_fd(os.environ)
@@ -56,7 +57,7 @@ def main() -> int:
         if options.unseal is not None:
             sd_notify("STATUS=waiting for a majority, to open the secrets")
 
-    def ready(message: Report) -> None:
+    def ready(message: ReadinessReport) -> None:
         nonlocal reported
         reported = True
         report(channel, message)
@@ -69,10 +70,10 @@ def main() -> int:
     os.umask(0o077)
     try:
         with StateLock.acquire(directory, patience_s=ENDING_S) as lock:
-            trio.run(_run, options, directory, Progress(mounted, ready, unmounted))
+            trio.run(_run, options, directory, MountCallbacks(mounted, ready, unmounted))
             log.info("the daemon ends: all is on disk")
     except (Exception, BaseExceptionGroup) as error:
-        cause = _first(error)
+        cause = _first_error(error)
         if not isinstance(cause, errors.AspenError | OSError):
             log.exception("the daemon ends because of a bug")
         log.error("%s", cause)
@@ -85,30 +86,34 @@ def main() -> int:
 
 
 def exit_code(cause: BaseException, *, is_unit: bool) -> int:
-    """Of a failed start. The unit starts the daemon again after EXIT_MOUNT only."""
+    """Returns the exit code for a failed start. The systemd unit restarts the daemon only after
+    EXIT_MOUNT.
+    """
     if not isinstance(cause, errors.AspenError):
         return EXIT_SYSTEM
-    return EXIT_CONFIGURATION if is_unit and not isinstance(cause, _PASSING) else EXIT_MOUNT
+    return EXIT_CONFIGURATION if is_unit and not isinstance(cause, _TRANSIENT) else EXIT_MOUNT
 
 
-async def _run(options: MountOptions, directory: StateDirectory, progress: Progress) -> None:
+async def _run(options: MountOptions, directory: StateDirectory, progress: MountCallbacks) -> None:
     async with trio.open_nursery() as nursery:
         if (deadline_s := watchdog_s(os.environ, os.getpid())) is not None:
-            nursery.start_soon(_show_life, deadline_s / _SIGNS_PER_WATCHDOG)
+            nursery.start_soon(_ping_watchdog, deadline_s / _PINGS_PER_WATCHDOG)
         await Node(options, directory).run(progress)
         nursery.cancel_scope.cancel()
 
 
-async def _show_life(period_s: float) -> None:
-    """Runs in the loop that serves the mount, so it falls silent when that hangs. It does not depend on other
-    nodes: a restart would not bring a majority back."""
+async def _ping_watchdog(period_s: float) -> None:
+    """Pings the systemd watchdog from the loop that serves the mount, so the pings stop if that loop hangs.
+
+    The pings do not depend on other nodes, because a restart would not restore a quorum.
+    """
     while True:
         await trio.sleep(period_s)
         sd_notify(ALIVE)
 
 
-def _first(error: BaseException) -> BaseException:
-    """The first error in nested exception groups, which is the one reported to the user."""
+def _first_error(error: BaseException) -> BaseException:
+    """Returns the first error in nested exception groups, which is the one reported to the user."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error

@@ -1,4 +1,4 @@
-"""The tasks of a volume: work that goes on after the call that began it."""
+"""Runs a volume's background tasks: work that continues after the call that started it has returned."""
 
 import logging
 from collections.abc import Awaitable, Callable
@@ -15,18 +15,22 @@ MOMENT_S: Final = 0.001
 
 
 async def pause() -> None:
-    """About as long as the kernel takes for an invalidation, or from an answer to the next request."""
+    """Sleeps for about as long as the kernel needs to process an invalidation, or to send its next
+    request.
+    """
     await trio.sleep(MOMENT_S)
 
 
-class Tasks:
-    """`filesystem.volume.Tasks`: tasks live as long as `run` does."""
+class BackgroundTasks:
+    """The trio implementation of the `BackgroundTasks` port that a volume uses. Spawned tasks are cancelled
+    when `run` ends.
+    """
 
     def __init__(self) -> None:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Until cancelled."""
+        """Hosts the spawned tasks until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             await trio.sleep_forever()
@@ -42,7 +46,10 @@ class Tasks:
             await signal.wait()
 
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Does nothing once `run` has ended: a node that stops still calls the callbacks of its requests."""
+        """Starts `work` in the background, and logs any exception from it.
+
+        Does nothing after `run` has ended, because a stopping node still calls the callbacks of its requests.
+        """
         assert self._nursery is not None, "run comes first"
         with suppress(RuntimeError):  # trio's error for a nursery that is closed
             self._nursery.start_soon(self._run, work)

@@ -1,4 +1,6 @@
-"""The trees of a mount with their records: all that the daemon does with a tree, whichever it is."""
+"""Creates the trees of a mount and calls their hooks, so that the daemon needs no code for any particular
+tree.
+"""
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
@@ -9,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from aspenfs import errors
-from aspenfs.runtime.control.command import Command
-from aspenfs.runtime.membership.cluster_view import Problem
-from aspenfs.trees import TreeRecord, records
-from aspenfs.trees.record import Monitor, Startup
+from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.control.command import Command
+from aspenfs.features import TreeRecord, records
+from aspenfs.features.record import Monitor, Startup
+from aspenfs.features.resources import Resources
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Tree
-from aspenfs.views import Resources
 
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
@@ -24,7 +26,7 @@ log = logging.getLogger(__name__)
 
 
 class Trees:
-    """Made by the file system that shows them: `makers` is for `FileSystem`."""
+    """All trees of one mount. `FileSystem` creates them by calling the factories that `makers` returns."""
 
     def __init__(self, resources: Resources) -> None:
         self._resources = resources
@@ -48,14 +50,14 @@ class Trees:
             self._startups[record.name] = startup
         return tree
 
-    # --- what the records say ---
+    # --- what the trees contribute ---
 
     def control(self) -> Sequence[Mapping[str, Command]]:
-        """Methods of the control socket."""
+        """Returns the control socket methods of all trees."""
         return [record.control(*rest) for record, *rest in self._parts if record.control is not None]
 
     def routes(self) -> "Sequence[BaseRoute]":
-        """Those of the HTTP addresses."""
+        """Returns the HTTP routes of all trees."""
         return [
             route
             for record, *rest in self._parts
@@ -75,7 +77,7 @@ class Trees:
             for name, figure in startup.figures().items()
         }
 
-    def problems(self) -> Sequence[Problem]:
+    def problems(self) -> Sequence[ClusterProblem]:
         failed = [problem for startup in self._startups.values() if (problem := startup.problem())]
         return failed + [
             problem
@@ -84,7 +86,7 @@ class Trees:
             for problem in record.problems(tree)
         ]
 
-    def warnings(self) -> Sequence[Problem]:
+    def warnings(self) -> Sequence[ClusterProblem]:
         return [warning for monitor in self._monitors.values() for warning in monitor.warnings()]
 
     def series(self) -> Mapping[str, float]:
@@ -97,13 +99,13 @@ class Trees:
     # --- around the mount ---
 
     async def begin(self) -> None:
-        """Before anything is served."""
+        """Runs each tree's `begin` hook, before anything is served."""
         for record, *rest in self._parts:
             if record.begin is not None:
                 await record.begin(*rest)
 
     async def run(self) -> None:
-        """Until `end`, or cancelled."""
+        """Runs the trees' background tasks until `end` is called or the task is cancelled."""
         try:
             with self._runs:
                 async with trio.open_nursery() as nursery:
@@ -116,12 +118,14 @@ class Trees:
             self._ended.set()
 
     async def ready(self) -> Sequence[str]:
-        """Waits, during `run`, for the work that a mount is not ready without; its warnings."""
+        """Waits for the trees' startup work and returns its warnings. `run` must be running."""
         return [warning for startup in self._startups.values() if (warning := await startup.ready())]
 
     async def end(self) -> None:
-        """After the unmount: ends `run`, then what each tree has left to do. What fails is left to the next
-        start. SyncFailed."""
+        """Stops `run` after the unmount, then calls each tree's `end` hook.
+
+        Raises SyncFailed. Other errors are logged, and the unfinished work is left to the next start.
+        """
         self._runs.cancel()
         await self._ended.wait()
         for record, *rest in self._parts:

@@ -1,3 +1,5 @@
-"""The kernel's side of a mount. The tap comes first: it must be loaded before pyfuse3 is."""
+"""The FUSE side of a mount: requests, replies and notifications. This file imports `tap`, which must be
+loaded before pyfuse3.
+"""
 
 from aspenfs.fuse import tap as tap

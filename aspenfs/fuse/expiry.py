@@ -33,11 +33,12 @@ def is_supported() -> bool:
 
 @contextmanager
 def expiring() -> Iterator[Callable[[int, bytes], None]]:
-    """Gives a function that expires the name (second argument) in a directory (first), for the one mount of
-    this process. It may wait for the lock of the directory; OSError ENOENT if the kernel has no such name."""
-    # A descriptor of our own: a thread that the kernel has held up until the session was closed must not
-    # write to the file that has got the session's number since. Open only for as long as this takes, because
-    # the connection lives as long as its last descriptor.
+    """Yields a function `expire(directory, name)` for the one mount of this process. That function may block
+    on the directory's lock, and raises OSError ENOENT if the kernel has not cached the name.
+    """
+    # A descriptor of our own: a thread that the kernel has blocked until after the session's close must not
+    # write to a file that has reused the session's descriptor number. It stays open only briefly, because the
+    # connection lives as long as its last descriptor.
     descriptor = os.dup(mounts.dev_fuse_fds()[0])
 
     def expire(inode_p: int, name: bytes) -> None:

@@ -1,7 +1,7 @@
-"""What a mount agrees on with the kernel at INIT beyond what libfuse asks for.
+"""Negotiates FUSE capabilities at INIT beyond those that libfuse requests.
 
-The kernel offers capabilities as bits; the reply names those that are used. libfuse answers; the tap adds and
-takes away bits of its reply. A capability that this kernel does not offer is left out.
+The kernel offers capabilities as bits, and the reply names those that are used. libfuse builds the reply; the
+tap sets and clears bits in it. A capability that this kernel does not offer is left out.
 """
 
 import struct
@@ -25,13 +25,15 @@ DIRECT_IO_ALLOW_MMAP: Final = 1 << 36  # files past the page cache can be mapped
 
 
 class Handshake:
-    """Bits to set in, and to clear from, the reply to INIT."""
+    """The capability bits to set in, and to clear from, the reply to INIT."""
 
     def __init__(self, wanted: int, unwanted: int = 0) -> None:
         self.wanted, self.unwanted = wanted, unwanted
 
-    def initialised(self, header: tap.Header, arguments: bytes) -> bool:
-        """Sees the kernel's INIT; libfuse answers it. A `tap.Taker`."""
+    def initialised(self, header: tap.FuseInHeader, arguments: bytes) -> bool:
+        """Reads the kernel's INIT and schedules the changes to libfuse's reply. As a `tap.Interceptor` it
+        returns False, so that libfuse replies.
+        """
         _, _, _, flags, flags2 = _INIT_IN.unpack_from(arguments.ljust(_INIT_IN.size, b"\0"))
         offered = flags | (flags2 << 32 if flags & _INIT_EXT else 0)
         agreed = self.wanted & offered

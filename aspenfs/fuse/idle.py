@@ -1,7 +1,7 @@
-"""Waiting for the FUSE descriptor in trio's place, when nothing is runnable in trio.
+"""Waits for the FUSE descriptor directly, bypassing trio's scheduler, while no trio task is runnable.
 
-It uses private parts of trio, as `polling.py` does; `private_parts_missing` tells whether they are where
-the two files expect them. Who waits, and what happens between waits, is `loop.py`.
+It uses private parts of trio, as `host/polling.py` does; `private_parts_missing` checks that they are where
+the two files expect them. `loop.py` installs this, and `turns.py` decides which worker waits.
 """
 
 import os
@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import trio
 
-from aspenfs import polling
+from aspenfs.host import polling
 
 SPIN_US: Final = 50  # default bound of the spin before a blocking wait
 
@@ -22,8 +22,8 @@ _BLOCK_S_MAX: Final = 5.0  # then look again, should anything have escaped the c
 _SPIN_BACKOFF_MAX: Final = 255  # waits without a spin after a row of spins in vain
 
 
-class Runnable(trio.abc.Instrument):
-    """The tasks that trio owes a step, kept through trio's public instrument interface.
+class RunnableTasks(trio.abc.Instrument):
+    """Tracks trio's runnable tasks through its public instrument interface.
 
     trio's own run queue would not do: it is empty while the tasks of the current batch still wait for
     their step, and to block then would keep them waiting.
@@ -36,8 +36,8 @@ class Runnable(trio.abc.Instrument):
         self.before_task_step = self.tasks.discard  # type: ignore[assignment, method-assign]
 
 
-class Waiter:
-    """Says whether the FUSE descriptor is readable, or whether trio must run first.
+class IdleWaiter:
+    """Waits until the FUSE descriptor is readable or trio has work to do.
 
     When nothing is runnable, it blocks in place of trio, on the FUSE descriptor and the loop's poller, and
     runs the poller's callbacks. Make one only where `private_parts_missing` found nothing amiss.
@@ -65,10 +65,12 @@ class Waiter:
         self._epoll.close()
 
     def readable(self, task: Any, *, settling: bool = False) -> bool:
-        """True: read now. False: visit trio, then ask again. May block when trio has nothing to do.
+        """Returns True if a request can be read now, False if the caller must yield to trio and then call
+        again. May block while trio has nothing to do.
 
-        `task` is the caller's trio task. `settling`: what is runnable is not all known, so do not block.
-        No task runs meanwhile, but callbacks do; other threads run while it blocks or spins.
+        `task` is the caller's trio task. `settling` means that some runnable tasks may be unknown, so it must
+        not block. No task runs during the call, but poller callbacks do, and so do other threads while it
+        blocks or spins.
         """
         now_s = monotonic()
         if self._runnable or settling:
@@ -99,11 +101,12 @@ class Waiter:
         return False
 
     def _spin(self, now_s: float) -> list[tuple[int, int]]:
-        """Polls for a bounded time; after misses, skips up to `_SPIN_BACKOFF_MAX` waits.
+        """Busy-polls for a bounded time and returns the ready descriptors. After misses it skips up to
+        `_SPIN_BACKOFF_MAX` spins.
 
-        A sleeping CPU takes tens of µs to wake up, so a spin pays when requests follow one another
-        closely. The backoff keeps it from costing anything when they do not, and `no_spin` from holding up
-        a thread of ours that somebody waits for: the two would fight for the interpreter's lock.
+        A sleeping CPU takes tens of µs to wake up, so a spin pays when requests follow one another closely.
+        The backoff avoids its cost when they do not. `no_spin` prevents it while a caller waits for another
+        thread of this process, which would compete for the interpreter lock.
         """
         if self._spins_to_skip:
             self._spins_to_skip -= 1
@@ -120,7 +123,9 @@ class Waiter:
 
 
 def private_parts_missing() -> str | None:
-    """Looks for each private part of trio that `Waiter` uses, in the running loop. None: all there."""
+    """Checks that the running trio has the private parts that `IdleWaiter` uses. Returns what is missing, or
+    None.
+    """
     status = getattr(trio.lowlevel.current_task(), "_cancel_status", None)
     if not isinstance(getattr(status, "effectively_cancelled", None), bool):
         return "trio keeps its cancel status elsewhere"

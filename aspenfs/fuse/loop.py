@@ -1,12 +1,12 @@
 """The hook that lets pyfuse3 serve request after request without a trip through trio's scheduler.
 
-Stock pyfuse3 spends most of its time per request in handing the reading of /dev/fuse from one trio task
-to the next. It looks the name `trio` up in its own module at each use, so an object that stands in for
-the module can do better: `docs/adr/0003-fuse-event-loop-hook.md`. Here are that object and its
-installation. Whose turn it is to read is `turns.py`; waiting in trio's place is `idle.py`.
+Stock pyfuse3 spends most of its time per request in handing the reading of /dev/fuse from one trio task to
+the next. It looks the name `trio` up in its own module at each use, so an object that replaces the module can
+do better: `docs/adr/0003-fuse-event-loop-hook.md`. This module has that object and installs it. `turns.py`
+decides which worker reads; `idle.py` waits in trio's place.
 
-While a session runs, `trio.testing.wait_all_tasks_blocked` may not return, because the holder of the
-turn does the idle waiting, unless it dozes.
+While a session runs, `trio.testing.wait_all_tasks_blocked` may not return, because the reading worker does
+the idle waiting itself, unless it dozes (`turns.py`).
 """
 
 import importlib.metadata
@@ -21,7 +21,7 @@ import trio
 
 from aspenfs import limits
 from aspenfs.fuse import idle
-from aspenfs.fuse.turns import DOZE_S, ReadLock, Session, SessionNursery
+from aspenfs.fuse.turns import DOZE_S, ReadLock, SessionNursery, WorkerTurns
 
 logger = logging.getLogger(__name__)
 
@@ -31,10 +31,11 @@ SPIN_US: Final = idle.SPIN_US
 SELF_TEST_S: Final = 20.0  # it takes 10 ms, but the machine may be busy, and the mount lives with the outcome
 
 
-class Hook:
-    """Stands in for the `trio` module inside pyfuse3, and for `trio.lowlevel` as well.
+class LoopHook:
+    """Replaces the modules `trio` and `trio.lowlevel` inside pyfuse3.
 
-    Names that are not here come from trio. `session` is that of the running, or the last, `pyfuse3.main`.
+    Attributes that it does not define come from trio. `session` belongs to the running, or the last,
+    `pyfuse3.main`.
     """
 
     ClosedResourceError = trio.ClosedResourceError
@@ -46,11 +47,11 @@ class Hook:
         self.lowlevel = self
         self.current_task = trio.lowlevel.current_task
         self.current_trio_token = trio.lowlevel.current_trio_token
-        self.session: Session | None = None
+        self.session: WorkerTurns | None = None
 
     def open_nursery(self) -> SessionNursery:
-        """pyfuse3 calls it once for each run of `main`: a session begins."""
-        self.session = session = Session(self.spin_us, self.no_spin, self.doze_s)
+        """Begins a session and returns its nursery. pyfuse3 calls this once per run of `main`."""
+        self.session = session = WorkerTurns(self.spin_us, self.no_spin, self.doze_s)
         # Bound once per session: one attribute look-up less for each request.
         self.wait_readable = session.wait_readable
         self.notify_closing = session.notify_closing
@@ -66,16 +67,16 @@ class Hook:
 
 # --- installing ---
 
-_hook: Hook | None = None
+_hook: LoopHook | None = None
 
 
 def install(*, spin_us: int = SPIN_US, no_spin: Callable[[], bool] = lambda: False) -> bool:
-    """Puts the hook into pyfuse3, and says whether it is active; if not, the log says why.
+    """Installs the hook in pyfuse3. Returns whether it is active, and logs the reason if not.
 
-    To be called before `pyfuse3.main`, then `pyfuse3.main(min_tasks=WORKERS, max_tasks=WORKERS)`; that
-    call is also right without the hook. `spin_us` = 0 turns spinning off, `no_spin` does while it says True:
-    then a thread of this process is at work for somebody who waits. Takes some 10 ms for a test of the
-    hook against the trio at hand. A second call only changes the two for the next session.
+    Call it before `pyfuse3.main(min_tasks=WORKERS, max_tasks=WORKERS)`, which is also the right call without
+    the hook. `spin_us` = 0 turns spinning off. So does `no_spin` while it returns True, as it should while a
+    caller waits for another thread of this process. A self-test against the installed trio takes about 10 ms.
+    A second call only changes the two settings for the next session.
     """
     global _hook
     if _hook is not None:
@@ -85,14 +86,14 @@ def install(*, spin_us: int = SPIN_US, no_spin: Callable[[], bool] = lambda: Fal
     if cause is not None:
         logger.warning("fuse event-loop hook is off, requests cost about five times more: cause=%s", cause)
         return False
-    _hook = Hook(spin_us, no_spin)
+    _hook = LoopHook(spin_us, no_spin)
     vars(pyfuse3)["trio"] = _hook
     logger.info("fuse event-loop hook is on: spin_us=%d", spin_us)
     return True
 
 
-def active() -> Hook | None:
-    """The installed hook, for its counters."""
+def active() -> LoopHook | None:
+    """Returns the installed hook, or None. Used to read its counters."""
     return _hook
 
 
@@ -113,10 +114,12 @@ def _wrong_pyfuse3() -> str | None:
 
 
 def self_test() -> str | None:
-    """Runs the hook in a thread's own trio loop, a socket in the place of /dev/fuse; None if all is well.
+    """Tests the hook in a separate thread and trio loop, with a socket in place of /dev/fuse. Returns the
+    failure, or None.
 
-    Tried: a hand-over while a handler is suspended, a timer and a wake-up from another thread while the
-    holder blocks, and the end of a session; and the same with a holder that dozes as soon as it waits.
+    It covers a hand-over while a handler is suspended, a timer and a wake-up from another thread while the
+    reading worker blocks, and the end of a session. It then repeats these with a worker that dozes as soon as
+    it waits.
     """
     outcome: list[str | None] = ["it did not end in time"]
     ours, theirs = socket.socketpair()
@@ -139,7 +142,7 @@ def self_test() -> str | None:
 
 
 async def _exercise(ours: socket.socket, theirs: socket.socket, doze_s: float) -> None:
-    hook = Hook(0, doze_s=doze_s)
+    hook = LoopHook(0, doze_s=doze_s)
     woken, released, finished, ended = trio.Event(), trio.Event(), trio.Event(), trio.Event()
     served: list[bytes] = []
     lock: list[ReadLock] = []

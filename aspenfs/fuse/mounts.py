@@ -1,8 +1,8 @@
-"""The mount table and the kernel's knobs of one FUSE mount: find, diagnose, recover, abort, tune.
+"""Finds, probes, recovers, aborts and tunes FUSE mounts through the mount table and the kernel's controls.
 
-Built so that a hung mount cannot hang the caller: the table is read from /proc, and the one question that
-has to go through the mount itself is put by a child process with a deadline. All calls here block for
-some ms at most (`probe` up to its deadline): from an event loop, call them in a thread.
+A hung mount cannot hang the caller: the table is read from /proc, and the one call that has to go through the
+mount itself is made by a child process with a deadline. All functions block for some ms at most (`probe` up
+to its deadline); from an event loop, call them in a thread.
 """
 
 import ctypes
@@ -29,8 +29,10 @@ _MNT_FORCE, _MNT_DETACH, _UMOUNT_NOFOLLOW = 1, 2, 8  # umount2(2)
 _OCTAL: Final = re.compile(rb"\\([0-3][0-7]{2})")
 
 
-class Mount(NamedTuple):
-    """One line of /proc/self/mountinfo, proc_pid_mountinfo(5). Paths with surrogates for odd bytes."""
+class MountInfo(NamedTuple):
+    """One line of /proc/self/mountinfo (proc_pid_mountinfo(5)). Undecodable bytes in paths become
+    surrogates.
+    """
 
     mount_id: int
     parent_id: int
@@ -44,7 +46,7 @@ class Mount(NamedTuple):
     super_options: tuple[str, ...]
 
 
-class State(enum.Enum):
+class MountState(enum.Enum):
     ABSENT = "no FUSE mount of ours is there"
     SERVED = "a daemon answers"
     STALE = "mounted, but its daemon is gone"
@@ -54,8 +56,8 @@ class State(enum.Enum):
 # --- the table ---
 
 
-def parse_mountinfo(text: bytes) -> list[Mount]:
-    """The mounts in the kernel's order. Lines that are not understood are left out."""
+def parse_mountinfo(text: bytes) -> list[MountInfo]:
+    """Parses a mountinfo file into mounts, in the kernel's order. Skips malformed lines."""
     mounts = []
     for line in text.splitlines():
         fields = line.split(b" ")
@@ -64,7 +66,7 @@ def parse_mountinfo(text: bytes) -> list[Mount]:
             major, minor = fields[2].split(b":")
             fs_type, source, super_options = fields[dash + 1 : dash + 4]
             mounts.append(
-                Mount(
+                MountInfo(
                     int(fields[0]),
                     int(fields[1]),
                     int(major),
@@ -83,12 +85,14 @@ def parse_mountinfo(text: bytes) -> list[Mount]:
 
 
 def _unescaped(field: bytes) -> str:
-    """Blank, tab, newline, backslash and # come as three octal digits, each of them one byte."""
+    """Decodes a mountinfo field, in which blank, tab, newline, backslash and # are escaped as three octal
+    digits.
+    """
     return os.fsdecode(_OCTAL.sub(lambda match: bytes([int(match[1], 8)]), field))
 
 
-def find_mount(directory: str | os.PathLike[str]) -> Mount | None:
-    """The topmost mount exactly at `directory`, or None. Never goes through a mount at `directory`."""
+def find_mount(directory: str | os.PathLike[str]) -> MountInfo | None:
+    """Returns the topmost mount exactly at `directory`, or None. Never accesses that mount."""
     wanted = os.path.abspath(directory)
     mounts = parse_mountinfo(MOUNTINFO.read_bytes())
     found = _topmost(mounts, wanted)
@@ -99,8 +103,8 @@ def find_mount(directory: str | os.PathLike[str]) -> Mount | None:
     return found
 
 
-def below(directory: str | os.PathLike[str]) -> list[str]:
-    """The mountpoints inside the mount at `directory`."""
+def mountpoints_below(directory: str | os.PathLike[str]) -> list[str]:
+    """Returns the mountpoints inside the mount at `directory`."""
     mount = find_mount(directory)
     if mount is None:
         return []
@@ -108,16 +112,17 @@ def below(directory: str | os.PathLike[str]) -> list[str]:
     return [each.mountpoint for each in table if each.mountpoint.startswith(f"{mount.mountpoint}/")]
 
 
-def _topmost(mounts: list[Mount], mountpoint: str) -> Mount | None:
+def _topmost(mounts: list[MountInfo], mountpoint: str) -> MountInfo | None:
     here = [mount for mount in mounts if mount.mountpoint == mountpoint]
     covered = {mount.parent_id for mount in here}
     top = [mount for mount in here if mount.mount_id not in covered]
     return top[-1] if top else None
 
 
-def namespaces() -> Iterator[tuple[int, list[Mount]]]:
-    """The mount table of each mount namespace that this process may look into, and a process in there. Its
-    own comes first."""
+def namespaces() -> Iterator[tuple[int, list[MountInfo]]]:
+    """Yields a process id and the mount table for each mount namespace that this process may inspect, its own
+    first.
+    """
     seen: set[str] = set()
     for process in ("self", *filter(str.isdecimal, os.listdir("/proc"))):
         try:
@@ -130,23 +135,23 @@ def namespaces() -> Iterator[tuple[int, list[Mount]]]:
             continue  # it has ended, or is not ours to look at
 
 
-def is_of(mount: Mount, minor: int) -> bool:
-    """Whether it shows the FUSE file system with this `Mount.minor`."""
+def is_of(mount: MountInfo, minor: int) -> bool:
+    """Whether a mount belongs to the FUSE connection with this minor device number."""
     return (mount.major, mount.minor) == (0, minor) and mount.fs_type.partition(".")[0] == "fuse"
 
 
-# --- is anybody there ---
+# --- probing and recovery ---
 
 
-def probe(directory: str | os.PathLike[str], *, timeout_s: float = PROBE_S) -> State:
-    """What became of our mount at `directory`. Only SERVED and ABSENT leave the path safe to touch.
+def probe(directory: str | os.PathLike[str], *, timeout_s: float = PROBE_S) -> MountState:
+    """Returns the state of the aspenfs mount at `directory`. Only with SERVED and ABSENT is the path safe to
+    touch.
 
-    A mount that its owner has not opened to the caller (no allow_other) counts as SERVED: the kernel
-    answers for it.
+    Another user's mount without allow_other counts as SERVED, because the kernel itself refuses the call.
     """
     mount = find_mount(directory)
     if mount is None or mount.fs_type not in OUR_TYPES:
-        return State.ABSENT
+        return MountState.ABSENT
     # statfs, since the kernel may answer a stat from its cache. In a child, since nothing can end a
     # thread that waits for an answer.
     status = _child_status(
@@ -155,19 +160,20 @@ def probe(directory: str | os.PathLike[str], *, timeout_s: float = PROBE_S) -> S
         timeout_s,
     )
     if status is None:
-        return State.HUNG
-    return State.STALE if status in (errno.ENOTCONN, errno.ECONNABORTED) else State.SERVED
+        return MountState.HUNG
+    return MountState.STALE if status in (errno.ENOTCONN, errno.ECONNABORTED) else MountState.SERVED
 
 
 def is_stale(directory: str | os.PathLike[str], *, timeout_s: float = PROBE_S) -> bool:
-    """True if the daemon of our mount at `directory` is gone: every call on it gives ENOTCONN."""
-    return probe(directory, timeout_s=timeout_s) is State.STALE
+    """Whether the daemon of the mount at `directory` is gone, so that every call on it gives ENOTCONN."""
+    return probe(directory, timeout_s=timeout_s) is MountState.STALE
 
 
 def _child_status(code: str, argument: str, timeout_s: float) -> int | None:
-    """Exit status of a Python child; None if it did not end in time. Such a child is killed, not awaited.
+    """Runs Python code in a child process and returns its exit status. After the timeout it kills the child
+    without waiting for it, and returns None.
 
-    posix_spawn and waitpid rather than subprocess, which waits without a limit for what it has killed.
+    It uses posix_spawn and waitpid, because subprocess waits without a limit for a child that it has killed.
     """
     child = os.posix_spawn(sys.executable, [sys.executable, "-I", "-S", "-c", code, argument], os.environ)
     deadline_s = time.monotonic() + timeout_s
@@ -185,9 +191,10 @@ def _child_status(code: str, argument: str, timeout_s: float) -> int | None:
 
 
 def recover_stale(directory: str | os.PathLike[str]) -> int:
-    """Takes away stale mounts of ours at `directory`, one over the other; how many there were.
+    """Unmounts the stale aspenfs mounts stacked at `directory`, and returns their number.
 
-    A mount that is served, hung or not ours stays. OSError if the kernel or fusermount3 refuses.
+    A mount that is served, hung or of another type stays. Raises OSError if the kernel or fusermount3
+    refuses.
     """
     for count in range(_STACKED_MAX):
         mount = find_mount(directory)
@@ -219,7 +226,7 @@ def _umount2(mountpoint: str, flags: int) -> None:
 
 
 def dev_fuse_fds() -> list[int]:
-    """This process's descriptors of /dev/fuse; one per mount that it serves."""
+    """Returns this process's descriptors of /dev/fuse, one per mount that it serves."""
     found = []
     for name in os.listdir("/proc/self/fd"):
         try:
@@ -231,11 +238,11 @@ def dev_fuse_fds() -> list[int]:
 
 
 def abort(connection: int, *, fusectl: Path = FUSECTL) -> None:
-    """Ends a wedged mount: every request in flight fails with ECONNABORTED, later ones with ENOTCONN.
-    `connection` is the `minor` of the mount.
+    """Aborts a FUSE connection: requests in flight fail with ECONNABORTED, later ones with ENOTCONN.
+    `connection` is the mount's `minor`.
 
-    Through fusectl where it is mounted (the owner of the mount may do this), else by a forced umount
-    (root), which may take the mount away as well. OSError if there is no such connection or right.
+    It uses fusectl if that is mounted, which the mount's owner may do. Otherwise it forces an umount, which
+    needs root and may also remove the mount. Raises OSError if there is no such connection or no permission.
     """
     control = fusectl / str(connection) / "abort"
     if control.exists():
@@ -253,10 +260,10 @@ def abort(connection: int, *, fusectl: Path = FUSECTL) -> None:
 
 
 def set_read_ahead(directory: str | os.PathLike[str], kib: int) -> None:
-    """Sets how far the kernel reads ahead on the mount at `directory`. For root; OSError where refused.
+    """Sets how far the kernel reads ahead on the mount at `directory`. Needs root; raises OSError if refused.
 
-    1024 makes one READ of 1 MiB out of eight, and cold sequential reads about a third faster. Call it
-    when the mount has answered something: the daemon's reply to INIT lowers it to the kernel's default.
+    1024 makes one READ of 1 MiB out of eight, and cold sequential reads about a third faster. Call it after
+    the mount has answered a request: the daemon's reply to INIT lowers it to the kernel's default.
     """
     mount = find_mount(directory)
     if mount is None:

@@ -1,14 +1,14 @@
-"""Telling the kernel to forget what it caches, without ever making the event loop wait.
+"""Sends cache invalidations to the kernel without ever blocking the event loop.
 
-`invalidate_inode`, `invalidate_entry`, `expire_entry` and `invalidate_all` note what has changed and return;
-threads of our own make the calls, because the kernel may answer an invalidation only after a request that is
-in flight: of a whole inode after its READ, or after it has written its dirty pages; of a name after whatever
-holds the directory's lock, so after each LOOKUP, create or rename there, which may wait for other hosts. Only
-attributes can be dropped at once. What is noted twice before a thread comes to it is told once. A directory
-or inode at which one thread waits is left to that thread, so what the kernel holds up there does not hold up
-the rest.
+`invalidate_inode`, `invalidate_entry`, `expire_entry` and `invalidate_all` only queue the change. Dedicated
+threads make the calls, because the kernel may block an invalidation until a request in flight is answered. An
+inode's invalidation waits for its READs and for the write-back of its dirty pages. A name's waits for the
+directory's lock, and so for each LOOKUP, create or rename in it, which may wait for other nodes. Only
+attributes can be dropped at once.
 
-What has changed, and which of it the kernel may know, is the business of the caller.
+An item that is queued twice before a thread takes it is sent once. Only one thread at a time works on a
+directory or inode, so one that is blocked does not hold up the rest. The caller decides what has changed and
+what the kernel may have cached.
 """
 
 import errno
@@ -41,15 +41,17 @@ AGAIN_S: Final = 0.02  # after which an answer that was on its way has arrived
 
 class InvalidateInode(Protocol):
     def __call__(self, inode: int, attr_only: bool) -> None:
-        """Attributes, and the pages too unless `attr_only`. OSError ENOENT if the kernel knows it not."""
+        """Drops an inode's attributes, and its pages too unless `attr_only`. Raises OSError ENOENT if the
+        kernel does not know the inode.
+        """
 
 
 class InvalidateEntry(Protocol):
     def __call__(self, inode_p: int, name: bytes) -> None:
-        """The name `name` in the directory `inode_p`."""
+        """Drops the cached entry `name` in the directory `inode_p`."""
 
 
-class Statistics(NamedTuple):
+class NotifierStatistics(NamedTuple):
     pending: int  # inodes and names that wait for a thread
     calls: int  # calls to the kernel
     unknown: int  # of these, the kernel did not know the inode or the name
@@ -58,8 +60,9 @@ class Statistics(NamedTuple):
 
 
 class _Work(NamedTuple):
-    """What one thread tells in one go: `names` of one directory (whether they have changed, or only may
-    have), or `inodes` (whether their data too), some of them `again`."""
+    """One thread's batch of invalidations: either `names` of one directory (True: invalidate, False: only
+    expire), or `inodes` (True: pages too). `again` lists the inodes that are sent for the second time.
+    """
 
     directory: int = 0
     names: Mapping[bytes, bool] = {}
@@ -70,18 +73,18 @@ class _Work(NamedTuple):
 
 
 class Notifier:
-    """A bounded, coalescing queue of invalidations, and the threads that empty it.
+    """A bounded, coalescing queue of invalidations, and the threads that send them.
 
-    All but `start`, `stop` and `write_back` never block and may be called from any thread. `known_inodes`
-    lists the inodes that the kernel may know; it is called in a thread of the notifier's, so it must take a
-    snapshot in one step, like `list(a_dict)` does. `is_known` tells it of one.
+    All methods but `start`, `stop` and `write_back` never block and may be called from any thread.
+    `known_inodes` lists the inodes that the kernel may know. It is called in a notifier thread, so it must
+    copy them in one atomic step, as `list(a_dict)` does. `is_known` tests a single inode.
 
-    An inode that the kernel knows not, but must have been told of, is told again AGAIN_S later: a LOOKUP that
-    was answered before the change may bring in old attributes after it.
+    If the kernel does not know an inode that was already sent to it in a reply, the invalidation is repeated
+    AGAIN_S later: a LOOKUP that was answered before the change may bring in old attributes after it.
 
-    If there are too many inodes to note, all that the kernel knows are invalidated instead. A name for which
-    there is no room is left to its timeout, which is a second where others can change it: to invalidate
-    every name would detach every mount inside this one (`expiry.py`).
+    If too many inodes are queued, all known inodes are invalidated instead. A name that does not fit in the
+    queue is left to its timeout, which is a second in a cluster: invalidating every name would detach every
+    mount inside this one (`expiry.py`).
     """
 
     def __init__(
@@ -107,12 +110,12 @@ class Notifier:
         self._names = 0  # in all of them
         self._again: deque[tuple[float, int]] = deque()  # when, and which inode
         self._everything = False
-        # Inodes from the note until the kernel has dropped what it has of them, how often, and those of
-        # which it may have old pages. Read without the lock: one look into a dictionary is atomic.
+        # How many invalidations of each inode are queued or in progress, and how many of those include its
+        # pages. Read without the lock: one dictionary lookup is atomic.
         self._untold: dict[int, int] = {}
         self._old_pages: dict[int, int] = {}
         self._all_untold = 0
-        # How many notes of each period the kernel has yet to be told of. A period ends with a `mark`.
+        # How many invalidations of each period are unfinished. Each call of `mark` ends a period.
         self._period = 0
         self._left: dict[int, int] = {}
         self._noted: dict[int | tuple[int, bytes], int] = {}  # of what waits for a thread: in which period
@@ -136,10 +139,11 @@ class Notifier:
             thread.start()
 
     def stop(self, timeout_s: float = 1.0) -> bool:
-        """Tells what is pending, then ends the threads. False if one still waits for the kernel.
+        """Sends the pending invalidations and ends the threads. Returns False if one is still blocked in the
+        kernel. Later invalidations are dropped.
 
-        On False the session must not be destroyed under the threads: answer the requests in flight or
-        abort the connection (`mounts.abort`), and call it again. Later notes are dropped.
+        After False the session must not be destroyed yet: answer the requests in flight or abort the
+        connection (`mounts.abort`), and call this again.
         """
         with self._changed:
             self._stopping = True
@@ -152,18 +156,20 @@ class Notifier:
     # --- noting ---
 
     def mark(self) -> int:
-        """For `is_finished`: all that has been noted up to now."""
+        """Returns a token for all invalidations queued so far, to pass to `is_finished`."""
         with self._changed:
             self._period += 1
             return self._period - 1
 
     def is_finished(self, mark: int) -> bool:
-        """Whether the kernel has dropped all that was noted before that mark."""
+        """Whether the kernel has carried out all invalidations that were queued before `mark` was taken."""
         with self._changed:
             return min(self._left, default=self._period) > mark
 
     def invalidate_inode(self, inode: int, data: bool) -> None:
-        """The attributes of `inode` have changed; with `data` also its content (of a directory: its list)."""
+        """Queues the invalidation of an inode's attributes; with `data` also of its pages or directory
+        listing.
+        """
         with self._changed:
             inodes = self._inodes
             noted = inodes.get(inode)
@@ -178,12 +184,13 @@ class Notifier:
             inodes[inode] = data or bool(noted)
 
     def invalidate_entry(self, parent_inode: int, name: bytes) -> None:
-        """`name` in `parent_inode` now means another inode, or none, or exists where it did not."""
+        """Queues the invalidation of a name that was created, removed, or now leads to another inode."""
         self._note_name(parent_inode, name, changed=True)
 
     def expire_entry(self, parent_inode: int, name: bytes) -> None:
-        """The kernel must look `name` up again before it uses it. For kernels that can expire names
-        (`expiry.is_supported`), and while there `is_room_for_names`."""
+        """Queues the expiry of a name, so that the kernel looks it up again before using it. Call it only if
+        `expiry.is_supported`, and while `has_room_for_names`.
+        """
         self._note_name(parent_inode, name, changed=False)
 
     def _note_name(self, parent_inode: int, name: bytes, *, changed: bool) -> None:
@@ -200,27 +207,31 @@ class Notifier:
             self._wake()
 
     @property
-    def is_room_for_names(self) -> bool:
-        """Whether many more names can be noted now, with room to spare for those that change meanwhile."""
+    def has_room_for_names(self) -> bool:
+        """Whether the queue of names is less than half full, which leaves room for names that change
+        meanwhile.
+        """
         return self._names < self._pending_max // 2
 
     def invalidate_all(self) -> None:
-        """All that the kernel holds may be out of date."""
+        """Queues the invalidation of the attributes and pages of all inodes that the kernel knows."""
         with self._changed:
             if not self._stopping:
                 self._note_everything()
                 self._wake()
 
     def is_pending(self, inode: int) -> bool:
-        """Whether the kernel has yet to be told of a noted change to `inode`, or is being told."""
+        """Whether an invalidation of `inode` is queued or in progress."""
         return inode in self._untold or bool(self._all_untold)
 
     def holds_old_pages(self, inode: int) -> bool:
-        """Whether it may still have content of `inode` that a noted change made stale."""
+        """Whether an invalidation of the inode's pages is queued or in progress."""
         return inode in self._old_pages or bool(self._all_untold)
 
     def drop_attributes(self, inode: int) -> None:
-        """At once, in the caller's thread: the kernel never holds that up."""
+        """Drops an inode's cached attributes synchronously, in the caller's thread. The kernel never blocks
+        that.
+        """
         failure = self._call(self._invalidate_inode, inode, True)
         with self._changed:
             self._kernel_calls += 1
@@ -231,10 +242,10 @@ class Notifier:
         are dropped."""
         await trio.to_thread.run_sync(tap.drop_pages, inode, start, end, limiter=self._write_backs)
 
-    def statistics(self) -> Statistics:
+    def statistics(self) -> NotifierStatistics:
         with self._changed:
             now_s = monotonic()
-            return Statistics(
+            return NotifierStatistics(
                 pending=len(self._inodes) + self._names,
                 calls=self._kernel_calls,
                 unknown=self._unknown,
@@ -281,8 +292,10 @@ class Notifier:
                 _count_down(self._old_pages, inode)
 
     def _take(self) -> _Work | None:
-        """What a thread may do now. Names first: the inodes behind them are told when they mean the right
-        thing again. But one thread never waits for a name."""
+        """Takes the next batch from the queue, or returns None. Names come first, so that they lead to the
+        right inodes when those are invalidated. One thread is always kept free of names, which can block for
+        long.
+        """
         if self._everything:
             self._everything = False
             return _Work(everything=True, periods=[self._noted.pop(_EVERYTHING)])
@@ -354,7 +367,7 @@ class Notifier:
                 self._finished(work)
 
     def _tell(self, work: _Work) -> Iterator[int]:
-        """Makes the calls; how each ended."""
+        """Sends a batch to the kernel, and yields the errno of each call, or 0."""
         for name, changed in work.names.items():
             if changed:
                 yield self._call(self._invalidate_entry, work.directory, name)
@@ -373,7 +386,7 @@ class Notifier:
                 yield self._call(self._invalidate_inode, inode, False)
 
     def _call(self, invalidate: Callable[..., None], inode: int, what: bytes | bool) -> int:
-        """Makes one call; its errno, 0 if it did something."""
+        """Sends one invalidation. Returns its errno, or 0 on success."""
         thread = threading.get_ident()
         self._began_s[thread] = monotonic()
         try:

@@ -1,7 +1,7 @@
-"""pyfuse3's requests, answered by `vfs.FileSystem`. The only place where our errors become errnos.
+"""Answers pyfuse3's requests with `vfs.FileSystem`, and converts aspenfs errors to errnos.
 
-Belongs here: translation between pyfuse3's objects and ours, and what is a matter of the mount (owner
-mapping, timeouts, -o sync). Not here: any rule about files.
+It translates between pyfuse3's objects and ours, and applies the mount options (owner mapping, timeouts, -o
+sync). It has no rules about files.
 """
 
 import contextlib
@@ -18,8 +18,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.fuse import tap
-from aspenfs.fuse.endless import EndlessFiles
-from aspenfs.fuse.listed import Listed
+from aspenfs.fuse.listing_ages import ListingAges
+from aspenfs.fuse.streaming_files import StreamingFiles
 from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, CacheTimeouts
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
@@ -46,8 +46,9 @@ FOPEN_NOFLUSH: Final = 1 << 5  # Linux 5.16; older kernels pass over it
 
 
 class AttributeOverrides(NamedTuple):
-    """The mount options that change what the kernel gets: a fixed owner, permission bits that are removed,
-    and upper limits for the timeouts. `sync`: each call returns after its change is committed."""
+    """The mount options that change the attributes reported to the kernel: a fixed owner, a umask, and upper
+    limits for the timeouts. With `sync` each call returns only after its change is committed.
+    """
 
     uid: int | None = None
     gid: int | None = None
@@ -63,7 +64,9 @@ class AttributeOverrides(NamedTuple):
 
 
 def errors_to_errno(method: Method) -> Method:
-    """Our errors become errnos; what is not ours is a bug: logged, EIO to this caller, the mount lives."""
+    """Decorates a handler so that its errors become errnos. An unexpected exception is logged and gives the
+    caller EIO; the mount keeps running.
+    """
 
     @functools.wraps(method)
     async def wrapped(*arguments: Any) -> Any:
@@ -86,7 +89,7 @@ def errors_to_errno(method: Method) -> Method:
 
 
 class Operations(pyfuse3.Operations):
-    """One mount's answers to the kernel."""
+    """The pyfuse3 request handlers of one mount."""
 
     supports_dot_lookup = False
     enable_writeback_cache = False  # not coherent between hosts (docs/design/fuse-kernel.md)
@@ -99,16 +102,17 @@ class Operations(pyfuse3.Operations):
         acl: bool = False,
         directories_without_open: bool = True,
     ) -> None:
-        """`directories_without_open`: the kernel may keep listings and open directories unasked, where no
-        opendir must wait for others. It learns of changes by this mount's own calls and by the notifier."""
+        """`directories_without_open` lets the kernel skip OPENDIR and cache listings, if no opendir must wait
+        for other nodes. The kernel then learns of changes from this mount's own calls and from the notifier.
+        """
         super().__init__()
         self.enable_acl = acl
         self.directories_without_open = directories_without_open
         self.fs, self.show = filesystem, overrides
         self.plain = overrides._replace(sync=False) == AttributeOverrides()
         timeouts = filesystem.coherence.timeouts
-        self.listed = Listed(lambda ino: timeouts(filesystem.inodes.locate(ino)[0]).attr_timeout_s)
-        self.endless = EndlessFiles()
+        self.listed = ListingAges(lambda ino: timeouts(filesystem.inodes.locate(ino)[0]).attr_timeout_s)
+        self.endless = StreamingFiles()
         self._negative: dict[float, pyfuse3.EntryAttributes] = {}
 
     # --- attributes ---
@@ -118,7 +122,7 @@ class Operations(pyfuse3.Operations):
         _, mode, nlink, uid, gid, rdev, size, blocks, atime, mtime, ctime = attr
         entry.st_ino = inode
         entry.entry_timeout = timeouts.entry_timeout_s
-        entry.attr_timeout = 0.0 if self.fs.asks_anew(mode) else timeouts.attr_timeout_s
+        entry.attr_timeout = 0.0 if self.fs.forbids_attr_caching(mode) else timeouts.attr_timeout_s
         entry.st_mode = mode
         entry.st_nlink = nlink
         entry.st_uid = uid
@@ -146,7 +150,9 @@ class Operations(pyfuse3.Operations):
             entry.entry_timeout = min(entry.entry_timeout, show.entry_timeout_s)
 
     async def _done(self, inode: int) -> None:
-        """-o sync: an answer waits until its change is committed. On several nodes it is."""
+        """Waits for the commit of a change under `-o sync` on a single node. In a cluster the change has
+        already waited.
+        """
         if self.show.sync and self.fs.coherence.store.alone:
             await self.fs.inodes.locate(inode)[0].sync()
 
@@ -190,7 +196,9 @@ class Operations(pyfuse3.Operations):
         return self.attributes(inode, timeouts, attr)
 
     def _absent(self, timeout_s: float) -> pyfuse3.EntryAttributes:
-        """A negative entry, which the kernel keeps: inode 0 (fuse_lowlevel.h, fuse_reply_entry)."""
+        """Returns a negative entry for the kernel to cache: one with inode 0 (fuse_lowlevel.h,
+        fuse_reply_entry).
+        """
         entry = self._negative.get(timeout_s)
         if entry is None:
             entry = pyfuse3.EntryAttributes()
@@ -212,8 +220,9 @@ class Operations(pyfuse3.Operations):
         return await self.fs.readlink(inode, ctx)
 
     def masked(self, parent_inode: int, mode: int, umask: int) -> int:
-        """The mode of a new inode. With ACLs the kernel leaves the umask to the daemon: a default ACL of the
-        directory takes its place (acl(5))."""
+        """Returns the mode of a new inode after the umask. With ACLs the kernel leaves the umask to the
+        daemon, because a default ACL of the directory takes its place (acl(5)).
+        """
         return mode if self.enable_acl and self.fs.has_default_acl(parent_inode) else mode & ~umask
 
     @errors_to_errno
@@ -357,9 +366,9 @@ class Operations(pyfuse3.Operations):
         tree, ino = self.fs.inodes.locate(inode)
         same = await tree.compare_listing(ino)
         fh = await self.fs.directories.opendir(inode, ctx)
-        if coherence.keeps_listings():
+        if coherence.may_cache_listings():
             fresh = self.listed.is_fresh(inode) if same is None else same
-            fresh = fresh and coherence.listing_is_kept(inode)
+            fresh = fresh and coherence.is_cached_listing_current(inode)
             tap.patch(request, OPEN_FLAGS_AT, FOPEN_CACHE_DIR | (FOPEN_KEEP_CACHE if fresh else 0))
         return fh
 
@@ -370,15 +379,18 @@ class Operations(pyfuse3.Operations):
             self.listed.began(inode)
         if await self._list(inode, start_id, size, token):
             return
-        # At this answer the kernel takes all that readers up to here were given for the whole, and keeps it.
+        # At this reply the kernel caches all entries that readers have received so far as the complete
+        # listing.
         if not self.fs.directories.end_listing(inode, start_id) and (
-            not fh or self.fs.coherence.keeps_listings()
+            not fh or self.fs.coherence.may_cache_listings()
         ):
             with contextlib.suppress(OSError):
                 await trio.to_thread.run_sync(pyfuse3.invalidate_inode, inode, abandon_on_cancel=True)
 
     async def _list(self, inode: int, start_id: int, size: int, token: Any) -> bool:
-        """Gives entries behind a position, as many as there is room for; False: there are none."""
+        """Adds as many entries after `start_id` to a READDIR reply as fit. Returns False if there
+        are none.
+        """
         fs, reply, attributes = self.fs, pyfuse3.readdir_reply, self.attributes
         given = False
         for at, (child, tree, name, attr) in enumerate(
@@ -394,7 +406,7 @@ class Operations(pyfuse3.Operations):
             found = await fs.directories.lookup_all(inode, [name for name, _ in listed])
             for (name, position), entry in zip(listed, found, strict=True):
                 if entry is None:
-                    fs.directories.passed_over(inode)
+                    fs.directories.note_skipped(inode)
                     continue
                 child, tree, attr = entry
                 if not reply(token, name, attributes(child, tree, attr), position):

@@ -1,7 +1,7 @@
-"""Serves the requests that pyfuse3 does not carry, each in a task of its own.
+"""Serves the requests that pyfuse3 does not pass on, each in a task of its own.
 
-Belongs here: tasks, interrupts, errnos. Not here: what a request means, which its handler knows.
-A request is answered exactly once, whatever its handler does.
+It manages tasks, interrupts and errnos; the handlers interpret the requests. A request is answered exactly
+once, whatever its handler does.
 """
 
 import errno
@@ -15,7 +15,7 @@ import pyfuse3
 import trio
 
 from aspenfs.fuse import tap
-from aspenfs.fuse.endless import EndlessFiles
+from aspenfs.fuse.streaming_files import StreamingFiles
 
 log = logging.getLogger(__name__)
 
@@ -24,8 +24,8 @@ INTERRUPT: Final = 36
 _INTERRUPTED: Final = struct.Struct("=Q")
 
 
-class Request(NamedTuple):
-    """`arguments` begin behind struct fuse_in_header."""
+class RawRequest(NamedTuple):
+    """An undecoded FUSE request. `arguments` are the bytes after struct fuse_in_header."""
 
     opcode: int
     unique: int
@@ -39,34 +39,39 @@ class Request(NamedTuple):
 # Returns the reply's payload, or raises FUSEError (`operations.errors_to_errno` makes one of an aspenfs
 # error). A handler that is cancelled, because a signal has come for its caller, may still return: its answer
 # counts.
-Handler = Callable[[Request], Awaitable[bytes]]
-# The same without a task, which costs more than many an answer; None: the handler is to do it.
-Shortcut = Callable[[Request], bytes | None]
+Handler = Callable[[RawRequest], Awaitable[bytes]]
+# A synchronous handler, which saves the cost of a task. It returns None to leave the request to the
+# `Handler`.
+FastPath = Callable[[RawRequest], bytes | None]
 
 
 class RawCalls:
-    """The handlers of one mount, by opcode."""
+    """Dispatches one mount's intercepted requests to their handlers, by opcode."""
 
     def __init__(
         self,
         handlers: Mapping[int, Handler],
-        initialised: tap.Taker | None = None,
-        shortcuts: Mapping[int, Shortcut] = MappingProxyType({}),
-        endless: EndlessFiles | None = None,
+        initialised: tap.Interceptor | None = None,
+        shortcuts: Mapping[int, FastPath] = MappingProxyType({}),
+        endless: StreamingFiles | None = None,
     ) -> None:
-        """`initialised` sees the kernel's INIT before libfuse answers it. `shortcuts` are tried first."""
+        """`initialised` receives the kernel's INIT before libfuse answers it. `shortcuts` are synchronous
+        handlers, which are tried before `handlers`.
+        """
         self._handlers, self._initialised, self._shortcuts = handlers, initialised, shortcuts
-        self.endless = endless or EndlessFiles()  # its reads are interrupted from here too
+        self.endless = endless or StreamingFiles()  # its reads are interrupted from here too
         self._under_way: dict[int, trio.CancelScope] = {}
         self._nursery: trio.Nursery | None = None
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Before `pyfuse3.main`. Whoever cancels `nursery` ends the requests under way, unanswered."""
+        """Starts intercepting requests; call it before `pyfuse3.main`. Cancelling `nursery` ends the requests
+        in flight without a reply.
+        """
         self._nursery = nursery
         self.endless.start(nursery)
         tap.take({*self._handlers, INIT, INTERRUPT}, self._take)
 
-    def _take(self, header: tap.Header, arguments: bytes) -> bool:
+    def _take(self, header: tap.FuseInHeader, arguments: bytes) -> bool:
         opcode, unique = header.opcode, header.unique
         try:
             if opcode == INIT:
@@ -79,7 +84,7 @@ class RawCalls:
                 scope.cancel()
                 return True
             assert self._nursery is not None
-            request = Request(opcode, unique, header.inode, header.uid, header.gid, header.pid, arguments)
+            request = RawRequest(opcode, unique, header.inode, header.uid, header.gid, header.pid, arguments)
             shortcut = self._shortcuts.get(opcode)
             if shortcut is not None and (payload := shortcut(request)) is not None:
                 tap.reply(unique, payload)
@@ -94,7 +99,7 @@ class RawCalls:
             tap.reply(unique, error=errno.EIO)
         return True
 
-    async def _serve(self, request: Request, scope: trio.CancelScope) -> None:
+    async def _serve(self, request: RawRequest, scope: trio.CancelScope) -> None:
         payload, error = b"", errno.EINTR
         try:
             with scope:

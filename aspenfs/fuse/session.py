@@ -21,7 +21,7 @@ READ_AHEAD_KIB: Final = 1024  # one READ per MiB instead of eight (reference mea
 
 
 class MountFailed(errors.AspenError):
-    """libfuse refused; its own message is on stderr."""
+    """libfuse could not mount. Its own message is on stderr."""
 
     errno = 5
 
@@ -38,9 +38,10 @@ async def serve(
     ready: Callable[[], None],
     stop: trio.Event,
 ) -> None:
-    """Mounts at `mountpoint`, serves until unmounted or `stop`; not mounted any more when it returns.
+    """Mounts at `mountpoint` and serves requests until it is unmounted or `stop` is set. The mount is gone
+    when this returns.
 
-    `options` are libfuse's. `ready` is called once the kernel's first question has been answered.
+    `options` are passed to libfuse. `ready` is called once the mount has answered its first request.
     """
     hooked = loop.install(spin_us=spin_us, no_spin=no_spin)
     tap.reset()
@@ -71,8 +72,10 @@ async def serve(
                 mounts.recover_stale(mountpoint)  # libfuse leaves an aborted mount where it is
 
 
-def _abort(notifier: Notifier, mount: mounts.Mount | None) -> None:
-    """The notifier waits in the kernel for an answer that nobody gives any more: end the connection."""
+def _abort(notifier: Notifier, mount: mounts.MountInfo | None) -> None:
+    """Aborts the FUSE connection, to free a notifier thread that is blocked on a request which will never be
+    answered.
+    """
     try:
         if mount is not None:
             log.info("the kernel holds up a thread of this daemon: aborting connection %d", mount.minor)
@@ -84,7 +87,9 @@ def _abort(notifier: Notifier, mount: mounts.Mount | None) -> None:
 
 
 async def _terminate_on(stop: trio.Event, calls: RawCalls, session: trio.CancelScope) -> None:
-    """Ends the session when the requests under way have been answered, or after LAST_REQUESTS_S."""
+    """Waits for `stop`, then ends the session once the requests in flight are answered, or after
+    LAST_REQUESTS_S.
+    """
     await stop.wait()
     calls.endless.stop()
     pyfuse3.terminate()
@@ -94,7 +99,9 @@ async def _terminate_on(stop: trio.Event, calls: RawCalls, session: trio.CancelS
 
 
 async def _announce(mountpoint: str, ready: Callable[[], None]) -> None:
-    """Asks the mount a question through the kernel, in a thread; then tells that it answers."""
+    """Calls statvfs on the mount to see that it answers, raises the read-ahead if running as root, then calls
+    `ready`.
+    """
     await trio.to_thread.run_sync(os.statvfs, mountpoint, abandon_on_cancel=True)
     if os.geteuid() == 0:
         try:

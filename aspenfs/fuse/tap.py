@@ -1,11 +1,12 @@
-"""Raw FUSE requests: reading the one in hand, answering some here, changing words of libfuse's replies.
+"""Raw access to FUSE traffic: reads the current request, intercepts chosen opcodes, and patches libfuse's
+replies.
 
-pyfuse3 carries neither every request nor every field of those that it carries. `tap.c` gives its session
-documented custom I/O functions of libfuse, through which each request and reply passes. Import this module
-before pyfuse3 (`aspenfs/fuse/__init__.py` does). docs/adr/0017 says why it is built so.
+pyfuse3 passes on neither every request nor every field of a request. `tap.c` installs libfuse's documented
+custom I/O functions in its session, through which each request and reply passes. Import this module before
+pyfuse3 (`aspenfs/fuse/__init__.py` does). docs/adr/0017 gives the reasons for this design.
 
-Layouts and opcodes are those of linux/fuse.h, in native byte order. All functions are called in the thread
-that runs `pyfuse3.main`.
+Layouts and opcodes are those of linux/fuse.h, in native byte order. All functions but `drop_pages` are called
+in the thread that runs `pyfuse3.main`.
 """
 
 import contextlib
@@ -27,8 +28,8 @@ _NOTIFY_INVAL_INODE: Final = 2
 ARGUMENTS: Final = _HEADER.size  # where a request's arguments begin
 
 
-class Header(NamedTuple):
-    """struct fuse_in_header."""
+class FuseInHeader(NamedTuple):
+    """The header of a FUSE request: struct fuse_in_header."""
 
     length: int
     opcode: int
@@ -41,7 +42,7 @@ class Header(NamedTuple):
     padding: int
 
 
-Taker = Callable[[Header, bytes], bool]  # of a request's header and arguments: whether it answers
+Interceptor = Callable[[FuseInHeader, bytes], bool]  # of a request's header and arguments: whether it answers
 
 
 class TapError(errors.AspenError):
@@ -75,12 +76,12 @@ _taker: Any = None  # the library keeps its address
 
 
 def reset() -> None:
-    """Before `pyfuse3.init`."""
+    """Forgets the previous session's descriptor. Call it before `pyfuse3.init`."""
     _fd.value = -1
 
 
 def check() -> None:
-    """After `pyfuse3.init`: TapError unless requests pass through the tap."""
+    """Raises TapError unless requests pass through the tap. Call it after `pyfuse3.init`."""
     if _fd.value < 0:
         raise TapError(
             "pyfuse3 mounted past aspenfs's tap, so locks and synced writes would not work: pyfuse3 was "
@@ -89,7 +90,7 @@ def check() -> None:
 
 
 def is_connected() -> bool:
-    """False once the kernel has ended the connection, as for `umount -f`."""
+    """Whether the FUSE connection is still open. The kernel ends it for `umount -f`, for example."""
     device = select.poll()
     device.register(_fd.value, select.POLLERR)
     return not device.poll(0)
@@ -99,23 +100,24 @@ def is_connected() -> bool:
 # It is that of the handler which runs now, until the handler awaits something for the first time.
 
 
-def header() -> Header:
-    return Header._make(_HEADER.unpack_from(_head))
+def header() -> FuseInHeader:
+    return FuseInHeader._make(_HEADER.unpack_from(_head))
 
 
 def unique() -> int:
-    """The number by which its reply names the request."""
+    """Returns the id of the current request, by which its reply refers to it."""
     return _unique.value
 
 
 def arguments(layout: struct.Struct) -> tuple[Any, ...]:
-    """The request's arguments, of which 88 bytes can be read."""
+    """Unpacks the arguments of the current request. Only their first 88 bytes are available."""
     return layout.unpack_from(_head, ARGUMENTS)
 
 
 def patch(unique: int, offset: int, set_bits: int, clear_bits: int = 0) -> None:
-    """Changes the 32-bit word at `offset` of the coming reply's payload, unless that is an error. Call it
-    right before the reply, with no await in between."""
+    """Sets and clears bits in the 32-bit word at `offset` of the coming reply's payload, unless the reply is
+    an error. Call it right before the reply, with no await in between.
+    """
     if _library.tap_patch(unique, offset, set_bits, clear_bits):
         raise TapError("replies that were to be changed were never sent")
 
@@ -123,21 +125,24 @@ def patch(unique: int, offset: int, set_bits: int, clear_bits: int = 0) -> None:
 # --- requests that are answered here ---
 
 
-def take(opcodes: Collection[int], function: Taker) -> None:
-    """From now on `function` sees each request with one of `opcodes` first. It must not raise."""
+def take(opcodes: Collection[int], function: Interceptor) -> None:
+    """Passes each later request with one of `opcodes` to `function` before libfuse. The function returns True
+    if it handles the request, and must not raise.
+    """
     global _taker
 
     def taker(address: int, size: int) -> int:
         request = ctypes.string_at(address, size)
-        return function(Header._make(_HEADER.unpack_from(request)), request[ARGUMENTS:])
+        return function(FuseInHeader._make(_HEADER.unpack_from(request)), request[ARGUMENTS:])
 
     _taker = _Function(taker)
     _library.tap_take(_taker, sum(1 << opcode for opcode in set(opcodes)))
 
 
 def reply(unique: int, payload: bytes = b"", error: int = 0) -> None:
-    """Answers a request that was taken, with an errno if `error` is not 0. Nothing happens if its caller is
-    gone."""
+    """Answers an intercepted request, with an errno if `error` is not 0. Does nothing if its caller
+    is gone.
+    """
     with contextlib.suppress(FileNotFoundError):
         os.write(_fd.value, _OUT_HEADER.pack(_OUT_HEADER.size + len(payload), -error, unique) + payload)
 
@@ -146,8 +151,9 @@ def reply(unique: int, payload: bytes = b"", error: int = 0) -> None:
 
 
 def drop_pages(inode: int, start: int, end: int) -> None:
-    """Makes the kernel forget a file's attributes and its pages of [start, end). Pages that a mapping has
-    written to come as WRITEs first, and this returns when they are answered: call it in a thread."""
+    """Drops a file's cached attributes and its pages in [start, end). Dirty mapped pages are first sent as
+    WRITEs, and this blocks until those are answered, so call it in a thread.
+    """
     payload = _INVAL_INODE_OUT.pack(inode, start, end - start)
     header = _OUT_HEADER.pack(_OUT_HEADER.size + len(payload), _NOTIFY_INVAL_INODE, 0)
     with contextlib.suppress(FileNotFoundError):  # the kernel does not know the inode

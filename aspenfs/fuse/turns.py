@@ -1,13 +1,13 @@
-"""Whose turn it is to read requests: the rules that take the place of pyfuse3's worker hand-over.
+"""Decides which of pyfuse3's workers reads the next request, replacing pyfuse3's own hand-over.
 
-Nouns. A *worker* is one `_session_loop` task of pyfuse3. One worker is the *holder*: it alone reads
-requests, and it keeps reading until a handler of its own really suspends; then another one becomes the
-holder. A *visit* is the holder's trip through trio's scheduler, which lets the other tasks run. When to
-visit is decided in `idle.py`; how all this gets into pyfuse3, in `loop.py`.
+A *worker* is one `_session_loop` task of pyfuse3. One worker is the *holder*: it alone reads requests, and it
+keeps reading until one of its handlers really suspends; then another worker becomes the holder. A *visit* is
+the holder's trip through trio's scheduler, which lets the other tasks run. `idle.py` decides when to visit;
+`loop.py` installs all this in pyfuse3.
 
-A holder that has waited for DOZE_S *dozes*: trio waits for the descriptor, as for any other, until a request
-comes. Else each turn of the loop of a daemon that does other work, such as following a leader, would pass
-through the holder (ADR 0003 has what that costs).
+A holder that has waited for DOZE_S *dozes*: it lets trio wait for the descriptor, as for any other, until a
+request comes. Otherwise each loop iteration of a daemon that does other work, such as following a leader,
+would pass through the holder (ADR 0003 has the cost).
 """
 
 import os
@@ -18,7 +18,7 @@ from typing import Any, Final, cast
 
 import trio
 
-from aspenfs.fuse.idle import Runnable, Waiter, private_parts_missing
+from aspenfs.fuse.idle import IdleWaiter, RunnableTasks, private_parts_missing
 
 SessionLoop = Callable[..., Coroutine[Any, Any, None]]
 DOZE_S: Final = 0.01
@@ -39,18 +39,19 @@ _DONE: Final = _Done()
 
 
 class _Worker:
-    """One task of pyfuse3's, by identity. `task` is set from its first step on."""
+    """The identity of one pyfuse3 worker task. `task` is set from its first step on."""
 
     __slots__ = ("task",)
 
     task: trio.lowlevel.Task
 
 
-class Session:
-    """Who reads, who waits for a turn, who is not born yet. One per run of `pyfuse3.main`.
+class WorkerTurns:
+    """Schedules the workers of one run of `pyfuse3.main`: the one that reads, the parked ones, and those not
+    started yet.
 
-    True between awaits: if `_holder` is None, then nobody is parked. `_serving` says that the holder is
-    inside a request, so a suspension of its task is a handler's.
+    Invariant between awaits: if `_holder` is None, no worker is parked. `_serving` means that the holder is
+    inside a request, so that a suspension of its task is a handler's.
     """
 
     def __init__(self, spin_us: int, no_spin: Callable[[], bool], doze_s: float = DOZE_S) -> None:
@@ -62,8 +63,8 @@ class Session:
         self._parked: list[_Worker] = []  # a stack: the last one's read buffer is the warmest
         self._unborn: list[tuple[SessionLoop, tuple[object, ...], str | None]] = []
         self._closing = False
-        self._runnable = Runnable()
-        self._waiter: Waiter | None = None
+        self._runnable = RunnableTasks()
+        self._waiter: IdleWaiter | None = None
         self._watching = False  # the instrument is there
         self._settling = 0  # visits until it has seen every task that is runnable
         self.direct = False
@@ -87,7 +88,9 @@ class Session:
     # --- workers ---
 
     def spawn(self, loop: SessionLoop, args: tuple[object, ...], name: str | None) -> None:
-        """pyfuse3 wants one more worker. Only the first is started now, the others when one is needed."""
+        """Registers a worker that pyfuse3 wants to start. It starts now only if no worker is reading,
+        otherwise when it is needed.
+        """
         if self._holder is None:
             self._start(loop, args, name)
         else:
@@ -110,7 +113,9 @@ class Session:
 
     @types.coroutine
     def _steps(self, worker: _Worker, coroutine: Coroutine[Any, Any, None]) -> Generator[Any, Any, None]:
-        """Drives one worker, so that we see each of its suspensions and nothing else has a cost."""
+        """Drives a worker's coroutine step by step, and hands the reading over when one of its handlers
+        suspends.
+        """
         step: Callable[[Any], Any] = coroutine.send
         argument: Any = None
         while True:
@@ -129,7 +134,9 @@ class Session:
                 step = coroutine.throw
 
     def _pass_on(self, *, born: bool) -> None:
-        """The holder stops reading: the last parked worker takes over, else a new one, else nobody."""
+        """Hands the reading to the most recently parked worker, or else, if `born` allows it, to a new one.
+        Otherwise no worker reads.
+        """
         self._serving = False
         if self._parked:
             self.hand_overs += 1
@@ -190,12 +197,13 @@ class Session:
         # read finds nothing, libfuse tries again (`tap.c`).
         os.set_blocking(fd, False)
         if self.direct:
-            self._waiter = Waiter(fd, self._runnable.tasks, self.spin_us, self.no_spin)
+            self._waiter = IdleWaiter(fd, self._runnable.tasks, self.spin_us, self.no_spin)
             self._watch(watching=True)
 
     def _watch(self, *, watching: bool) -> None:
-        """Tasks that were scheduled before the instrument was there get their step within two passes; from
-        then on an empty set means that nothing is runnable."""
+        """Starts or stops tracking trio's runnable tasks. Tasks scheduled before the start run within two
+        scheduler passes; only then does an empty set mean that nothing is runnable.
+        """
         if watching and not self._watching:
             trio.lowlevel.add_instrument(self._runnable)
             self._settling = _SETTLING_VISITS
@@ -204,7 +212,7 @@ class Session:
             self._runnable.tasks.clear()
         self._watching = watching
 
-    async def _visit(self, waiter: Waiter, task: trio.lowlevel.Task) -> None:
+    async def _visit(self, waiter: IdleWaiter, task: trio.lowlevel.Task) -> None:
         doze_s = monotonic() + self.doze_s
         while True:
             self.visits += 1
@@ -220,8 +228,8 @@ class Session:
                 await self._doze(waiter)
                 return
 
-    async def _doze(self, waiter: Waiter) -> None:
-        """Until a request comes."""
+    async def _doze(self, waiter: IdleWaiter) -> None:
+        """Waits for the next request through trio's ordinary scheduler, without tracking runnable tasks."""
         self.dozes += 1
         self._watch(watching=False)
         await trio.lowlevel.wait_readable(self._fd)
@@ -229,15 +237,17 @@ class Session:
         self._watch(watching=True)
 
     def notify_closing(self, fd: int) -> None:
-        """`pyfuse3.terminate` was called: the holder finds the session ended, and so do its successors."""
+        """Handles `pyfuse3.terminate`: makes the reading worker, and each one after it, find the session
+        ended.
+        """
         self._closing = True
         trio.lowlevel.notify_closing(fd)
 
 
 class ReadLock:
-    """What pyfuse3 takes for a `trio.Lock`: the session's turn taking."""
+    """Replaces the `trio.Lock` under which pyfuse3 reads requests, and forwards to `WorkerTurns`."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: WorkerTurns) -> None:
         self._acquire = session.acquire
         self._release = session.release
 
@@ -249,9 +259,11 @@ class ReadLock:
 
 
 class SessionNursery:
-    """A nursery for one session: `start_soon` goes to the session, the rest is trio's."""
+    """Replaces pyfuse3's nursery: `start_soon` goes to `WorkerTurns`, everything else to a real
+    trio nursery.
+    """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: WorkerTurns) -> None:
         self._manager = trio.open_nursery()
         self._session = session
 

@@ -8,10 +8,11 @@ the lease commands. Not here: transactions (`txn.py`), history, apply-once, dura
 from blake3 import blake3
 
 from aspenfs import errors
-from aspenfs.kv import commands, dedup, history, keys, leases, levels, records, rows, txn, writers
+from aspenfs.kv import commands, dedup, history, keys, leases, levels, records, rows, txn
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.leases import Lease
 from aspenfs.kv.overlay import Overlay
+from aspenfs.kv.speculative import writers
 from aspenfs.kv.state import Effect as Effect
 from aspenfs.kv.state import Outcome as Outcome
 from aspenfs.kv.state import State as State
@@ -23,10 +24,10 @@ _NS_PER_MS = 1_000_000
 
 
 def evaluate(state: State, index: int, command: Command) -> Outcome:
-    """The outcome of `command` as log entry `index` on `state`, which holds all entries before it.
+    """Returns the outcome of `command` as log entry `index`, on a `state` that holds all earlier entries.
 
-    The command must have been checked (`commands.check_size` or `decode`). An error of the store is the
-    outcome's result; StorageError from the state itself is raised, for it is not the command's doing.
+    The command must have been validated (`commands.check_size` or `decode`). An error caused by the command
+    becomes the outcome's result. A StorageError is raised instead, because it is a fault of this node.
     """
     kind, time_ns, request_id, body = command
     try:
@@ -38,7 +39,7 @@ def evaluate(state: State, index: int, command: Command) -> Outcome:
         if kind == commands.GROUP:
             return writers.run_group(state, index, *body)
         if kind == commands.LIFE:
-            return _begin_life(state, index, time_ns, *body)
+            return _begin_epoch(state, index, time_ns, *body)
         if kind == commands.LEASE_GRANT:
             return _grant(state, index, time_ns, *body)
         if kind == commands.LEASE_KEEPALIVE:
@@ -82,10 +83,11 @@ def _grant(state: State, index: int, time_ns: int, lease: int, ttl_ms: int) -> O
     return Outcome(lease, effects, ())
 
 
-def _begin_life(state: State, index: int, time_ns: int, node: int, lease: int, position: int) -> Outcome:
-    """Revokes the lease of the node's writer row, grants `lease`, and hangs a new row on it.
+def _begin_epoch(state: State, index: int, time_ns: int, node: int, lease: int, position: int) -> Outcome:
+    """Begins a writer epoch: revokes the node's previous lease, grants `lease`, and attaches a new writer
+    row.
 
-    It is one entry because a crash between them would leave a lease of ten years that no row leads to.
+    This is one entry, because a crash between the steps would leave a ten-year lease that no row refers to.
     """
     effects = list(_grant(state, index, time_ns, lease, LEASE_TTL_MS_MAX).effects)
     granted = Overlay(state)
@@ -106,9 +108,9 @@ def _keepalive(state: State, index: int, time_ns: int, lease: int) -> Outcome:
 
 
 def _expire(state: State, index: int, time_ns: int, candidates: tuple[int, ...]) -> Outcome:
-    """Ends those of `candidates` whose deadline has passed on log time; the result is their number.
+    """Ends the leases in `candidates` whose deadline has passed in log time. The result is their number.
 
-    The others were kept alive between the proposal and this entry: they live on.
+    Leases that were renewed between the proposal and this entry stay.
     """
     now, effects = leases.advanced(state, index, time_ns)
     found = [leases.find(state, lease) for lease in dict.fromkeys(candidates)]
@@ -117,7 +119,7 @@ def _expire(state: State, index: int, time_ns: int, candidates: tuple[int, ...])
 
 
 def _end(state: State, index: int, ended: list[Lease], effects: list[Effect]) -> Outcome:
-    """Removes the leases and every key that hangs on them."""
+    """Returns the outcome of removing the leases and all keys attached to them."""
     to_delete = [key for lease in ended for key in leases.attached(state, lease.lease)]
     removed = txn.removal(state, index, to_delete, None)
     gone: list[Effect] = [(leases.written(index, lease)[0], None) for lease in ended]
@@ -125,7 +127,10 @@ def _end(state: State, index: int, ended: list[Lease], effects: list[Effect]) ->
 
 
 def state_hash(state: State) -> bytes:
-    """The digest of all rows (`rows.py`): equal on all nodes that applied the same log. Walks everything."""
+    """Returns the digest of all rows (`rows.py`), which is equal on all nodes that applied the same log.
+
+    It reads the whole state.
+    """
     digest = blake3()
     for key, record in state.items(b"", b""):
         digest.update(rows.pack(key, records.pack(record)))

@@ -1,8 +1,7 @@
-"""Commands: what a log entry of the store says, and its bytes.
+"""Commands: the payloads of the store's log entries, with their encoding and validation.
 
-Belongs here: the kinds of command, encoding, decoding, and every check that needs nothing but the
-command. A command that passed `check_size` or `decode` is well-formed: evaluation trusts it. Not
-here: what a command does (`apply.py`). Byte by byte: `docs/design/store.md`.
+Every check that needs only the command is here. A command that has passed `check_size` or `decode` is
+well-formed, and evaluation (`apply.py`) trusts it. The bytes are specified in docs/design/store.md.
 """
 
 from collections.abc import Sequence
@@ -36,15 +35,18 @@ _LEASED_KEY_BYTES_MAX = STORE_KEY_BYTES_MAX - 10  # its attachment adds a prefix
 _GROUP_HEAD_BYTES = 64  # at most, encoded, beside fences and operations
 _INT64_MIN, _INT64_MAX = -(1 << 63), (1 << 63) - 1
 
-_packer = msgpack.Packer()  # one for all: a new one costs as much as a command
-
+_packer = msgpack.Packer()  # shared: creating a packer costs as much as packing a command
 
 
 class Command(NamedTuple):
-    """`time_ns` is log time in commands about leases (`log_clock.py`), else the proposer's wall clock.
+    """The payload of one log entry.
+
+    `time_ns` is log time in commands about leases (`log_clock.py`), and otherwise the proposer's wall clock.
+
     Bodies: TXN (compares, then, else_); LEASE_GRANT (lease, ttl_ms); LEASE_KEEPALIVE and LEASE_REVOKE
-    (lease,); LEASE_EXPIRE leases; COMPACT (revision,); LEVEL (level,); NOOP and
-    CHECKPOINT (); LIFE (node, lease, position); GROUP (node, lease, after, last, fences, operations)."""
+    (lease,); LEASE_EXPIRE leases; COMPACT (revision,); LEVEL (level,); NOOP and CHECKPOINT (); LIFE, which
+    begins a writer epoch, (node, lease, position); GROUP (node, lease, after, last, fences, operations).
+    """
 
     kind: int
     time_ns: int
@@ -53,14 +55,16 @@ class Command(NamedTuple):
 
 
 def operations_of(command: Command) -> Sequence[Operation]:
-    """All operations that a command may run."""
+    """Returns all operations that a command may run, from both branches of a transaction."""
     if command.kind == TXN:
         return [*command.body[1], *command.body[2]]
     return command.body[-1] if command.kind == GROUP else ()
 
 
 def encode(command: Command) -> bytes:
-    """The bytes that go into the log. InvalidArgument for what has no encoding."""
+    """Encodes a command for the log. Raises InvalidArgument if it contains a value that msgpack
+    cannot pack.
+    """
     kind, time_ns, dedup, body = command
     try:
         packed: bytes = _packer.pack((FORMAT, kind, time_ns, dedup, body))
@@ -70,8 +74,11 @@ def encode(command: Command) -> bytes:
 
 
 def decode(data: bytes | bytearray | memoryview) -> Command:
-    """The well-formed command in `data`; InvalidArgument for any other bytes, however hostile. NotSupported
-    for what only a newer release can have written: who goes on without it has another state than others."""
+    """Decodes and validates a command. Raises InvalidArgument for any malformed input, however hostile.
+
+    Raises NotSupported for a command from a newer release: a node that skipped it would diverge from the
+    others.
+    """
     try:
         fields = msgpack.unpackb(data, use_list=False)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
@@ -95,8 +102,11 @@ def decode(data: bytes | bytearray | memoryview) -> Command:
 
 
 def peek_group(data: bytes, start: int) -> Command | None:
-    """A GROUP that this node has encoded at `start`, with node and lease only as its body; None for other
-    kinds. Unlike `decode`, its cost does not grow with the group."""
+    """Decodes only the node and lease of a GROUP that this node encoded at `start`. Returns None for other
+    kinds.
+
+    Unlike `decode`, its cost does not grow with the group.
+    """
     head = msgpack.Unpacker(max_buffer_size=_GROUP_HEAD_BYTES)
     head.feed(data[start : start + _GROUP_HEAD_BYTES])
     with suppress(ValueError, msgpack.UnpackException):
@@ -108,7 +118,7 @@ def peek_group(data: bytes, start: int) -> Command | None:
 
 
 class _Newer(errors.InvalidArgument):
-    """What this release does not know, and a newer one may."""
+    """A command uses something that this release does not support, but a newer one may."""
 
 
 def _unknown(what: str) -> errors.NotSupported:
@@ -166,7 +176,9 @@ def _check_group(body: tuple[Any, ...], encoded_len: int) -> None:
 
 
 def check_accepted(fences: Sequence[Compare], operations: Sequence[Operation]) -> int:
-    """As `check_size`, for a transaction that will travel in a GROUP. Returns its size in bytes."""
+    """Validates a speculative transaction for a GROUP, like `check_size`. Returns its encoded size
+    in bytes.
+    """
     check_size(fences, operations, (), 0)
     size = len(_packer.pack((fences, operations))) + _GROUP_HEAD_BYTES
     if size > TXN_BYTES_MAX:
@@ -200,10 +212,10 @@ def check_lease(lease: int, ttl_ms: int) -> None:
 def check_size(
     compares: Sequence[Compare], then: Sequence[Operation], else_: Sequence[Operation], encoded_len: int
 ) -> None:
-    """Raises unless the transaction is well-formed and within bounds.
+    """Checks that a transaction is well-formed and within the limits.
 
-    TxnTooLarge: too many items or bytes. NameTooLong: a key. TooLarge: a value. InvalidArgument: an
-    empty or reserved key, a wrong type, a number out of 64 bits.
+    Raises TxnTooLarge for too many items or bytes, NameTooLong for a key, TooLarge for a value, and
+    InvalidArgument for an empty or reserved key, a wrong type, or a number beyond 64 bits.
     """
     if len(compares) > TXN_OPS_MAX or len(then) > TXN_OPS_MAX or len(else_) > TXN_OPS_MAX:
         raise errors.TxnTooLarge(f"more than {TXN_OPS_MAX} compares or operations")
@@ -222,7 +234,7 @@ def check_size(
 
 
 def _check_key(key: bytes) -> None:
-    # The usual key passes with one comparison chain; the words are found on the slow path.
+    # A valid key takes the fast path; only the slow path works out the error message.
     if type(key) is bytes and key >= b"\x01" and len(key) <= _HISTORY_KEY_BYTES_MAX:
         if len(key) > 2 or key not in keys.HISTORY_KEYSPACES:
             return

@@ -1,11 +1,11 @@
-"""Apply once: the last result of each client, kept in the state for retries.
+"""Deduplication of retried transactions: the state keeps each client's last result.
 
-A client numbers its transactions from 1 and has one under way at a time. A retry of the last number
-gets the first result again; a lower number is refused (its result is gone, applying it again would be
-wrong). A transaction that ended in an error changed nothing and is not remembered. Rows expire by log
-position, so all nodes forget alike; a second row by position finds those that are due.
+A client numbers its transactions from 1 and has one in flight at a time. A retry of the last number gets the
+original result. A lower number is refused, because its result is gone and it must not be applied twice. A
+transaction that ended in an error changed nothing and is not recorded. Rows expire by log index, so all nodes
+drop them at the same entry; a second row, ordered by index, finds the expired ones.
 
-Row: client -> msgpack (sequence, index, revision, succeeded, responses); (index, client) -> nothing.
+Rows: client -> msgpack (sequence, revision, succeeded, responses); (index, client) -> nothing.
 """
 
 from itertools import islice
@@ -24,7 +24,9 @@ _EXPIRED_AT_ONCE = 4  # rows dropped by each entry that adds one, so the table s
 
 
 def first_result(state: State, index: int, client: bytes, sequence: int) -> TxnResult | None:
-    """The result of an earlier run of (client, sequence), None if it is new; Stale if it is too old."""
+    """Returns the recorded result of (client, sequence), or None if it is new. Raises Stale if it
+    is too old.
+    """
     row = state.get(keys.CLIENT + client)
     if row is None or row.mod_revision + DEDUP_REVISIONS <= index:
         return None
@@ -37,7 +39,9 @@ def first_result(state: State, index: int, client: bytes, sequence: int) -> TxnR
 
 
 def remembered(state: State, index: int, client: bytes, sequence: int, result: TxnResult) -> list[Effect]:
-    """The effects that keep `result` and let go of rows that are due. TxnTooLarge."""
+    """Returns the effects that record `result` and delete expired rows. Raises TxnTooLarge for a
+    huge result.
+    """
     responses = [_stored(response) for response in result.responses]
     value = msgpack.packb((sequence, result.revision, result.succeeded, responses))
     if len(value) > DEDUP_RESULT_BYTES_MAX:

@@ -1,12 +1,12 @@
-"""Everything of the Store port that does not depend on where the log is kept.
+"""The part of the Store port that does not depend on where the log is kept.
 
-An engine lives over a base state, the applied one. It gives each command its index, evaluates it on the
-overlay, shows it to reads and observers, and, once the owner reports how far the log is committed, to
-watchers and waiters. The owner does the input and output: it writes the entry to the log
-between `prepare` and `accept`, calls `committed_to` when it is durable, applies `overlay.pending` to the
-base, and calls `overlay.evict`.
+An engine works on top of the applied state. It assigns each command its index, evaluates it on the overlay,
+and shows the result to reads and observers. Watchers and waiters get it once it is committed. The engine's
+owner does all input and output: it writes the entry to the log between `prepare` and `accept`, calls
+`committed_to` when the entry is durable, writes `overlay.pending` to the applied state, and calls
+`overlay.evict`.
 
-All methods run in one thread. None suspends but the two marked async, so each is atomic.
+All methods run in one thread. Only async methods suspend, so all others are atomic.
 """
 
 from collections import deque
@@ -16,16 +16,17 @@ from heapq import heappop, heappush
 from itertools import islice
 
 from aspenfs import errors
-from aspenfs.kv import commands, history, journal, keys, leases, levels, writers
+from aspenfs.kv import commands, history, journal, keys, leases, levels
 from aspenfs.kv.apply import evaluate
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.history_size import HISTORY_BYTES_MAX, HistorySize
 from aspenfs.kv.leases import Lease
 from aspenfs.kv.log_clock import LogClock
 from aspenfs.kv.overlay import Overlay
+from aspenfs.kv.speculative import writers
 from aspenfs.kv.state import Effect, Outcome, State
 from aspenfs.kv.types import Batch, Compare, Event, Operation, Record
-from aspenfs.kv.watch import Hub, Signal, Watcher
+from aspenfs.kv.watch import Signal, Watcher, WatchHub
 from aspenfs.limits import LEASE_EXPIRE_MAX, LEASE_TIME_WRITE_MS, LEASE_TTL_MS_MAX
 from aspenfs.seams import Clock, Entropy
 
@@ -39,7 +40,7 @@ _CONCERNED_MAX = 256  # combinations of keyspaces whose observers are cached
 
 
 class Engine:
-    """The store of one node, without its log. `index` is that of the last entry in `base`."""
+    """One node's key-value store, without its log. `index` is that of the last entry applied to `base`."""
 
     def __init__(
         self,
@@ -51,10 +52,12 @@ class Engine:
         index: int = 0,
         observer_failed: Callable[[Exception], object] | None = None,
     ) -> None:
-        """`observer_failed` gets the error of an observer, and the entry stands; without it the error
-        is raised from `accept`, after all observers were called (for tests)."""
+        """`observer_failed` receives any exception of an observer; the entry stays accepted.
+
+        Without it (in tests), `accept` raises the exception after it has called all observers.
+        """
         self.overlay = Overlay(base)
-        self.visible = self.overlay  # to reads: see `show`
+        self.visible = self.overlay  # what reads see; replaced by `show`
         self._shown_lease = 0
         self._shown_origin: object = None
         self._clock, self._entropy, self._event_factory = clock, entropy, event_factory
@@ -62,13 +65,13 @@ class Engine:
         self._observer_failed = observer_failed
         self._last = index
         self._uncommitted: deque[Batch] = deque()
-        self._hub = Hub(self.overlay, index, event_factory)
+        self._hub = WatchHub(self.overlay, index, event_factory)
         # Replaced, never changed in place: an observer may be added or ended during a notification.
         self._observers: list[tuple[Observer, frozenset[bytes]]] = []
         self._concerned: dict[frozenset[bytes], list[Observer]] = {}  # a cache, by an entry's keyspaces
         self._waiters: list[tuple[int, int, Signal]] = []  # a heap; the number keeps order among equals
         self._waited = 0
-        self._compacted_at = _NEVER  # the entry of a compaction that watchers have yet to learn of
+        self._compacted_at = _NEVER  # index of a compaction not yet reported to watchers
         self._closed: errors.AspenError | None = None
         self.level = levels.FIRST  # in force, as local reads see it
         self.level_changed: list[Callable[[], object]] = []
@@ -83,7 +86,10 @@ class Engine:
         else_: Sequence[Operation] = (),
         dedup: Dedup | None = None,
     ) -> tuple[Command, bytes]:
-        """The checked command and its bytes. TxnTooLarge, NameTooLong, TooLarge, InvalidArgument."""
+        """Builds and validates a transaction command. Returns it with its encoding.
+
+        Raises TxnTooLarge, NameTooLong, TooLarge or InvalidArgument.
+        """
         command = _new(Command, (TXN, self._clock.time_ns(), dedup, (compares, then, else_)))
         encoded = commands.encode(command)
         commands.check_size(compares, then, else_, len(encoded))
@@ -92,7 +98,7 @@ class Engine:
         return command, encoded
 
     def grant_command(self, ttl_ms: int, lease: int = 0) -> Command:
-        """`lease` 0 picks a free id."""
+        """Builds the command that grants a lease. If `lease` is 0, picks an unused id."""
         while not lease:
             lease = int.from_bytes(self._entropy.random_bytes(8), "big") >> 1
             if leases.find(self.overlay, lease) is not None:
@@ -100,7 +106,8 @@ class Engine:
         commands.check_lease(lease, ttl_ms)
         return self._command(commands.LEASE_GRANT, lease, ttl_ms)
 
-    def life_command(self, node: int, position: int) -> Command:
+    def epoch_command(self, node: int, position: int) -> Command:
+        """Builds the command that begins a new writer epoch for `node`."""
         lease, _ = self.grant_command(LEASE_TTL_MS_MAX).body
         return self._command(commands.LIFE, node, lease, position)
 
@@ -113,35 +120,44 @@ class Engine:
         return self._command(commands.LEASE_REVOKE, lease)
 
     def expire_command(self) -> Command | None:
-        """Ends leases whose time is over, LEASE_EXPIRE_MAX at a time; None if there are none. Cheap."""
+        """Builds the command that ends up to LEASE_EXPIRE_MAX expired leases; None if there are none. It is
+        cheap.
+        """
         due = self.expired_leases()[:LEASE_EXPIRE_MAX]
         return self._command(commands.LEASE_EXPIRE, *due) if due else None
 
     def time_command(self) -> Command | None:
-        """Writes log time down, if a crash would otherwise give a lease much of its time back; else None.
+        """Builds a command that records log time if a crash would otherwise extend a lease by much; else
+        None.
 
-        For a node alone, after `expire_command`. In a cluster the sessions of mounts write it often."""
+        A single node calls it after `expire_command`. In a cluster, the sessions of mounts record log time
+        often.
+        """
         now = self.log_clock.now_ns()
         period_ns = max(LEASE_TIME_WRITE_MS * _NS_PER_MS, (self._expiry_ns - now) // 100)
         is_due = self._expiry_ns != _NEVER and now - leases.log_time(self.overlay) >= period_ns
         return self._command(commands.LEASE_EXPIRE) if is_due else None
 
     def compact_command(self, revision: int) -> Command:
-        """To be repeated while the outcome's result is 1: each entry forgets a bounded part."""
+        """Builds a command that compacts a bounded part of the history. Repeat it while its result is 1."""
         commands.check_natural(revision)
         return self._command(commands.COMPACT, revision)
 
     def checkpoint_command(self) -> Command:
-        """Changes nothing; its index is the result. Every node digests its state at that index."""
+        """Builds a command at whose index every node digests its state. It changes nothing, and returns that
+        index.
+        """
         return self._command(commands.CHECKPOINT)
 
     def level_command(self, level: int) -> Command:
-        """Every member must support that level, including those that join later."""
+        """Builds the command that raises the feature level. All present and future members must support the
+        level.
+        """
         commands.check_level(level)
         return self._command(commands.LEVEL, level)
 
     def compaction_due(self, bytes_max: int = HISTORY_BYTES_MAX, *, is_strict: bool = False) -> int | None:
-        """See `HistorySize.due`."""
+        """Returns the revision at which to compact the history now, or None. See `HistorySize.due`."""
         return self._history.due(bytes_max, is_strict=is_strict)
 
     def _command(self, kind: int, *body: int) -> Command:
@@ -149,9 +165,9 @@ class Engine:
 
     # --- changing ---
     def prepare(self, command: Command) -> tuple[int, Outcome]:
-        """The index and outcome of `command` as the next entry. Changes nothing.
+        """Evaluates `command` as the next entry, and returns its index and outcome. Changes nothing.
 
-        An outcome without effects need not be logged: raise or return its result and go on.
+        An outcome without effects need not be logged: the caller can just return or raise its result.
         """
         index = self._last + 1
         outcome = evaluate(self.overlay, index, command)
@@ -160,7 +176,9 @@ class Engine:
         return index, outcome
 
     def accept(self, index: int, outcome: Outcome, origin: object = None) -> None:
-        """Stages the result of `prepare`. Nothing may have been prepared or accepted in between."""
+        """Stages the result of `prepare` and notifies observers. No other entry may have been
+        accepted since.
+        """
         assert index == self._last + 1, f"entry {index} after {self._last}"
         _, effects, events = outcome
         self._last = index
@@ -174,15 +192,16 @@ class Engine:
             self._notify(index, events, origin)
 
     def submit(self, command: Command, origin: object = None) -> tuple[int, Outcome]:
-        """`prepare` and `accept` in one: for entries that are in the log already, or need none."""
+        """Calls `prepare` and `accept`, for an entry that is in the log already or needs no log."""
         index, outcome = self.prepare(command)
         self.accept(index, outcome, self._shown_origin if self.is_shown(command) else origin)
         return index, outcome
 
     def show(self, ahead: Overlay, lease: int, origin: object, observer: Observer) -> Callable[[], None]:
-        """Shows reads the work that the life `lease` accepts ahead of the log, until the result is called.
+        """Makes reads see `ahead`, the speculative writes of the epoch `lease`. Returns a function that
+        undoes this.
 
-        `observer` runs before all others, to evict from `ahead`. Evaluation never sees `ahead`.
+        `observer` runs before all other observers, to evict from `ahead`. Evaluation never sees `ahead`.
         """
         self.visible, self._shown_lease, self._shown_origin = ahead, lease, origin
         end = self.observe(observer, (writers.PREFIX[:2],))
@@ -199,7 +218,7 @@ class Engine:
         return command.kind == commands.GROUP and command.body[1] == self._shown_lease
 
     def committed_to(self, index: int) -> None:
-        """Everything up to `index` is durable: feeds watchers, wakes waiters."""
+        """Marks all entries up to `index` as committed: publishes them to watchers, and wakes waiters."""
         if index <= self._hub.committed:
             return
         assert index <= self._last, f"commit {index} beyond {self._last}"
@@ -219,10 +238,10 @@ class Engine:
             heappop(waiters)[2].set()
 
     def rebase(self, index: int) -> None:
-        """Continues on a replaced base, the state of entry `index`, which is not below `revision`.
+        """Continues on a replaced base state that includes entry `index`, which must not be below `revision`.
 
-        The overlay is emptied. Waiters for a revision up to `index` return; watchers get Lagged, and watch
-        again from their last revision. Observers are not called: the owner has them read the state anew.
+        Empties the overlay. Waiters for revisions up to `index` return; watchers get Lagged and must watch
+        again. Observers are not called: the owner must make them reload the state.
         """
         assert index >= self._last, f"a state of entry {index} after {self._last}"
         self.overlay.clear()
@@ -258,7 +277,7 @@ class Engine:
             raise failure
 
     def _reload_caches(self) -> None:
-        """Reads from the state everything that the engine caches of it."""
+        """Reloads every value that the engine caches from the state."""
         self._history = HistorySize(self.overlay)
         self._expiry_ns = 0  # no lease ends before; 0 = unknown
         self._note_level()
@@ -267,7 +286,7 @@ class Engine:
     def _note_journal(self, *_: object) -> None:
         """Caches whether the journal runs, so that evaluation reads no row for it while it does not."""
         self.may_journal = True
-        with suppress(errors.Corrupt):  # evaluation meets the damage then, and does not guess
+        with suppress(errors.Corrupt):  # then evaluation reads the row and reports the damage
             self.may_journal = self.overlay.get(journal.HEAD) is not None
 
     def _note(self, effects: Sequence[Effect]) -> None:
@@ -282,7 +301,7 @@ class Engine:
             elif kind == keys.LEASE:  # a renewal must not cost a walk through all leases
                 self._expiry_ns = min(self._expiry_ns, leases.deadline_of(record)) if record else 0
             elif kind == keys.LOG_TIME:
-                self.log_clock.now_ns()  # which continues it from here on
+                self.log_clock.now_ns()  # makes the log clock continue from the new value
             elif kind == keys.COMPACTED:
                 self._compacted_at = self._last
             elif kind == keys.LEVEL:
@@ -297,7 +316,7 @@ class Engine:
 
     # --- waiting ---
     async def committed(self, revision: int | None = None) -> int:
-        """See Store.committed."""
+        """Waits until `revision` is committed. See `Store.committed`."""
         self._check_open()
         wanted = self._last if revision is None else revision
         if wanted > self._hub.committed:
@@ -360,7 +379,10 @@ class Engine:
         return iter(()) if end and start >= end else self.visible.items(start, end)
 
     def _is_old(self, revision: int, kept: bool) -> bool:
-        """Whether a read as of `revision` needs history; `kept`: the keyspace has it. Compacted."""
+        """Whether a read at `revision` needs the history. `kept` is whether the keyspace has one.
+
+        Raises Compacted or FutureRevision if that revision cannot be read.
+        """
         if revision == self._last:
             return False
         history.check_readable(self.overlay, revision, self._last)
@@ -369,14 +391,15 @@ class Engine:
         return True
 
     def watch(self, start: bytes, end: bytes, *, from_revision: int | None = None) -> Watcher:
-        """See Store.watch. The watcher is registered when this returns; errors are raised at once.
+        """Starts a watch; see `Store.watch`. The watcher is registered, or an error raised, before this
+        returns.
 
-        Revision 0 is before the first entry. A revision to come is waited for. `aclose` ends it early.
+        Revision 0 precedes the first entry. A future revision is waited for. `aclose` ends the watch.
         """
         return self._hub.watch(start, end, from_revision)
 
     def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:
-        """See Store.observe. An observer must not submit commands."""
+        """Registers an observer; see `Store.observe`. An observer must not submit commands."""
         entry = observer, frozenset(keyspaces)
         self._observers = [*self._observers, entry]
         self._concerned.clear()
@@ -388,21 +411,21 @@ class Engine:
         return end
 
     def leases(self) -> list[tuple[int, int, int]]:
-        """(id, ttl_ms, remaining_ms) by id."""
+        """Returns (id, ttl_ms, remaining_ms) of every lease, ordered by id."""
         now = self.log_clock.now_ns()
         return [
             (lease.lease, lease.ttl_ms, max(0, self._end_ns(lease) - now) // _NS_PER_MS)
-            for lease in leases.everyone(self.overlay)
+            for lease in leases.all_leases(self.overlay)
         ]
 
     def expired_leases(self) -> list[int]:
-        """The leases whose time is over."""
+        """Returns the ids of the leases whose deadline has passed."""
         now = self.log_clock.now_ns()
         if now < self._expiry_ns:
             return []
         due = []
         self._expiry_ns = _NEVER
-        for lease in leases.everyone(self.overlay):
+        for lease in leases.all_leases(self.overlay):
             end_ns = self._end_ns(lease)
             if end_ns <= now:
                 due.append(lease.lease)
@@ -410,18 +433,22 @@ class Engine:
         return due
 
     def _end_ns(self, lease: Lease) -> int:
-        """Its deadline, for a user's lease later by the outages since its renewal."""
+        """Returns a lease's deadline. That of a user's lease is extended by the outages since its renewal."""
         end_ns = self.log_clock.outages.prolonged(lease.renewed_ns, lease.deadline_ns)
         is_prolonged = end_ns != lease.deadline_ns and leases.is_of_user(self.overlay, lease.lease)
         return end_ns if is_prolonged else lease.deadline_ns
 
     def forget_outages(self, since_ns: int) -> None:
-        """The cluster has had a leader since then, although this node saw none."""
+        """Drops the outages after `since_ns`: the cluster had a leader, although this node could not reach
+        it.
+        """
         self.log_clock.outages.keep_between(0, since_ns)
         self._expiry_ns = 0
 
     def oldest_renewal_ns(self) -> int:
-        """Of all users' leases; far in the future if there is none."""
+        """Returns the earliest renewal time of all users' leases, or a time far in the future if there are
+        none.
+        """
         state = self.overlay
-        of_users = (one for one in leases.everyone(state) if leases.is_of_user(state, one.lease))
+        of_users = (one for one in leases.all_leases(state) if leases.is_of_user(state, one.lease))
         return min((lease.renewed_ns for lease in of_users), default=_NEVER)

@@ -1,12 +1,12 @@
-"""Old versions of user keys: kept when replaced, read by revision, forgotten by compaction.
+"""The history of keys (MVCC): old versions are stored when replaced, read by revision, and compacted away.
 
-When a key of a keyspace with history changes, the record that it *had* is stored under (key, its mod
-revision); the current one is only in its usual place. A deletion also leaves a tombstone (a record of
-version 0) under (key, revision of the deletion). A row per revision names the keys that it changed,
-for each the mod revision that it replaced: that is what a watch replays and compaction walks.
+When a key in a keyspace with history changes, its previous record is stored under (key, mod revision); the
+current record is only under the key itself. A deletion also stores a tombstone (a record of version 0) under
+(key, revision of the deletion). One row per revision lists the changed keys, each with the mod revision that
+it replaced. Watches replay these rows, and compaction walks them.
 
-Compaction at C forgets each version whose successor is *below* C: what C and later revisions can show
-stays, with the previous values of the events at C itself and the deletions made there.
+Compaction at C drops each version whose successor is *below* C. Everything visible at C or later stays,
+including the previous values of the events at C and its deletions.
 """
 
 import struct
@@ -23,9 +23,9 @@ from aspenfs.kv.types import NO_ATTRIBUTES, Batch, Event, Record, prefix_end
 from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX
 
 CHANGED_END = prefix_end(keys.CHANGED_AT)
-_packer = msgpack.Packer()  # one for all: a new one costs three times what there is to pack
+_packer = msgpack.Packer()  # shared: creating a packer costs three times as much as packing
 _LEAP = struct.Struct(">QQ")  # the first revision that was left out, and the one at which history goes on
-_MANY = 100  # changes that are not packed by it: it would keep the memory
+_MANY = 100  # from so many changes on, a fresh packer is used: `_packer` would keep the memory
 
 
 class ChangedKey(NamedTuple):
@@ -37,7 +37,9 @@ class ChangedKey(NamedTuple):
 
 
 def recorded(index: int, events: Sequence[Event]) -> list[Effect]:
-    """The history of `events`, all made by the entry `index`; those of other keyspaces are left out."""
+    """Returns the effects that add the `events` of entry `index` to the history, for keyspaces that
+    have one.
+    """
     effects: list[Effect] = []
     changes: list[tuple[bytes, int, bool]] = []  # the fields of `ChangedKey`
     for key, record, previous in events:
@@ -57,13 +59,15 @@ def recorded(index: int, events: Sequence[Event]) -> list[Effect]:
 
 
 def compacted(state: State) -> int:
-    """The oldest revision that can be read; 0 before the first compaction."""
+    """Returns the oldest readable revision, or 0 before the first compaction."""
     mark = state.get(keys.COMPACTED)
     return int.from_bytes(mark.value, "big") if mark is not None else 0
 
 
 def leapt(state: State, first: int, index: int) -> Effect:
-    """Records that the revisions from `first` to below `index` are those of a lost cluster, and unknown."""
+    """Returns the effect that marks revisions [first, index) as unknown, because they belong to a lost
+    cluster.
+    """
     row = state.get(keys.LEAPS)
     return keys.LEAPS, internal(index, (row.value if row else b"") + _LEAP.pack(first, index))
 
@@ -74,14 +78,15 @@ def _leaps(state: State) -> Iterator[tuple[int, int]]:
 
 
 def oldest_watchable(state: State) -> int:
-    """Returns the revision from which on no change is unknown. A watch from before it would have a gap."""
+    """Returns the oldest revision from which a watch can start without missing a change."""
     return max([compacted(state), *(end for _, end in _leaps(state))])
 
 
 def compaction(state: State, index: int, revision: int) -> tuple[int, list[Effect]]:
-    """Forgets what is below `revision`, a bounded part of it: (1 if more is left else 0, effects).
+    """Drops a bounded part of the history below `revision`. Returns (1 if more is left, else 0; the effects).
 
-    The mark moves at once, so reads below it fail alike on all nodes; leftovers are never visible.
+    The compacted revision moves at once, so older reads fail alike on all nodes, and leftovers are never
+    visible.
     """
     mark = compacted(state)
     if revision >= index:
@@ -101,7 +106,7 @@ def compaction(state: State, index: int, revision: int) -> tuple[int, list[Effec
 
 
 def version_keys(row: Record) -> Iterator[bytes]:
-    """The keys of the former records and tombstones that were stored with the row of a revision."""
+    """Yields the keys of the old versions and tombstones that were stored with a revision's row."""
     for key, replaced, deleted in msgpack.unpackb(row.value):
         if replaced:
             yield keys.version_key(key, replaced)
@@ -110,7 +115,7 @@ def version_keys(row: Record) -> Iterator[bytes]:
 
 
 def check_readable(state: State, revision: int, newest: int) -> None:
-    """Raises unless the keyspaces with history can be read as of `revision`."""
+    """Raises Compacted, FutureRevision or InvalidArgument unless the history can be read at `revision`."""
     if revision < 0:
         raise errors.InvalidArgument(f"revision {revision}")
     if revision > newest:
@@ -124,7 +129,7 @@ def check_readable(state: State, revision: int, newest: int) -> None:
 
 
 def get_at(state: State, key: bytes, revision: int) -> Record | None:
-    """The record of `key` as of `revision`, which must be readable."""
+    """Returns the record of `key` as of `revision`, which must be readable."""
     live = state.get(key)
     if live is not None and live.mod_revision <= revision:
         return live
@@ -136,7 +141,7 @@ def get_at(state: State, key: bytes, revision: int) -> Record | None:
 def items_at(
     state: State, start: bytes, end: bytes, revision: int, *, reverse: bool = False
 ) -> Iterator[tuple[bytes, Record]]:
-    """The items of [start, end), within one keyspace with history, as of `revision`."""
+    """Yields the items of [start, end) as of `revision`. The range must lie in one keyspace with history."""
     live = state.items(start, end, reverse=reverse)
     old = _versions_at(state, start, end, revision, reverse)
     here, there = next(live, None), next(old, None)
@@ -158,7 +163,7 @@ def items_at(
 def _versions_at(
     state: State, start: bytes, end: bytes, revision: int, reverse: bool
 ) -> Iterator[tuple[bytes, Record]]:
-    """For each key with stored versions the newest of them at or below `revision`."""
+    """Yields, for each key with old versions, the newest one at or below `revision`."""
     best: tuple[bytes, Record] | None = None
     # A bound sorts as the first key of its kind does, so it is escaped like a key, without revision.
     escaped = [keys.versions_prefix(bound)[:-2] for bound in (start, end)]
@@ -176,9 +181,9 @@ def _versions_at(
 def next_batch(
     state: State, start: bytes, end: bytes, from_revision: int, upto: int
 ) -> tuple[int, Batch | None]:
-    """The first batch with events in [start, end) in revisions [from_revision, upto], and where to go on.
+    """Finds the first revision in [from_revision, upto] that changed a key in [start, end).
 
-    None when there is none; then all of them have been looked at. Looks at a bounded number of rows.
+    Returns the revision at which to continue, and the batch or None. One call reads a bounded number of rows.
     """
     rows = state.items(keys.changed_key(from_revision), keys.changed_key(upto + 1))
     for _, row in islice(rows, COMPACT_REVISIONS_MAX):

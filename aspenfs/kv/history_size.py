@@ -1,8 +1,8 @@
-"""How much history there is, by revision, and where to compact it so that it stays within its bounds.
+"""Tracks the size of the history by revision, and chooses where to compact it to keep it within its limits.
 
-Belongs here: a cache that follows the effects on the rows of history. It is no part of the replicated state:
-nodes may count differently, because only the COMPACT entry that one of them proposes has an effect.
-Not here: the rows (`history.py`), when a node proposes (`runtime/store/compaction.py`).
+This is a cache, not part of the replicated state. Nodes may count differently, because only a proposed
+COMPACT entry has an effect. The rows are in `history.py`; `cluster/store/history_compaction.py` decides when
+to propose.
 """
 
 from bisect import bisect_left
@@ -25,7 +25,9 @@ _EXCESS_SHARE: Final = 8  # and so does an eighth more than the bytes allowed
 
 class HistorySize:
     def __init__(self, state: State) -> None:
-        """Measures the history in `state`, from its newest revision until it is surely too large."""
+        """Measures the history in `state`, newest revision first. Old versions count until it is surely too
+        large.
+        """
         # Each revision with history, and the bytes counted before it.
         self._revisions: deque[tuple[int, int]] = deque()
         self._counted = self._completed = 0  # bytes: of all rows noted; of all revisions noted
@@ -41,11 +43,11 @@ class HistorySize:
             self._revisions.appendleft((row.mod_revision, before))
 
     def note_version(self, key: bytes, record: Record) -> None:
-        """A former record was stored. The row of its revision follows."""
+        """Counts an old version that was just stored. `note_revision` is called for its revision next."""
         self._counted += len(key) + len(record.value) + _ROW_OVERHEAD_BYTES
 
     def note_revision(self, row: Record | None) -> None:
-        """The row of a revision was stored, or with None the oldest one was deleted."""
+        """Counts the new row of a revision. None means that the oldest such row was deleted."""
         if row is not None:
             self._revisions.append((row.mod_revision, self._completed))
             self._counted = self._completed = self._counted + _row_bytes(keys.CHANGED_AT, row)
@@ -57,10 +59,10 @@ class HistorySize:
         return self._completed - self._revisions[0][1] if self._revisions else 0
 
     def due(self, bytes_max: int, *, is_strict: bool) -> int | None:
-        """The revision to compact at so that HISTORY_REVISIONS and `bytes_max` are left; None while it is not
-        worth it. It may be the revision after the newest.
+        """Returns the revision at which compaction leaves at most HISTORY_REVISIONS and `bytes_max`.
 
-        Unless `is_strict`, the revision that crosses `bytes_max` stays: watchers may be reading it.
+        Returns None while compacting is not worthwhile. The result may be one above the newest revision.
+        Unless `is_strict`, the revision that crosses `bytes_max` stays, because watchers may be reading it.
         """
         revisions = self._revisions
         excess = len(revisions) - HISTORY_REVISIONS

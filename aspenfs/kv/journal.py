@@ -1,10 +1,11 @@
-"""The journal: a digest of what each revision changed, written by evaluation while the row HEAD exists.
+"""The journal: a summary of what each revision changed, which evaluation writes while the row HEAD exists.
 
-Files, secrets and repositories keep no history, so their events could not be read again without it. Its rows
-are in the ordinary keyspace j/: snapshots carry them, and a transaction starts, trims or stops the journal.
+Files, secrets and repositories keep no history, so their events could not be replayed without it. Its rows
+are in the ordinary keyspace j/: state transfers carry them, and transactions start, trim and stop the
+journal.
 
-Belongs here: what is kept of a change, and its bytes. Both are part of the log's format: another rule needs
-another feature level. Not here: what a change means (`events/stream/`). See docs/design/events.md.
+What is kept of a change, and its encoding, are part of the log's format: changing a rule needs a new feature
+level. `events/core/` interprets the changes. See docs/design/events.md.
 """
 
 from collections.abc import Mapping, Sequence
@@ -57,8 +58,11 @@ _RULES: Final[Mapping[bytes, _Rule]] = {
 
 
 class Change(NamedTuple):
-    """One key. `new` and `old` are the beginnings of its values, None where it is absent. `old_revision` is
-    the mod revision that was replaced. `size`, `version` and `lease` are those of the key's last record."""
+    """The journaled change of one key.
+
+    `new` and `old` are prefixes of its values, or None if it is absent. `old_revision` is the mod revision
+    that was replaced. `size`, `version` and `lease` come from the key's last record.
+    """
 
     key: bytes
     new: bytes | None
@@ -69,8 +73,8 @@ class Change(NamedTuple):
     lease: int
 
 
-class Entry(NamedTuple):
-    """One revision. `kind` and `time_ns` are those of its command."""
+class JournalEntry(NamedTuple):
+    """The journaled changes of one revision. `kind` and `time_ns` come from its command."""
 
     revision: int
     kind: int
@@ -83,22 +87,22 @@ def row_key(revision: int, part: int = 0) -> bytes:
 
 
 def row_bytes(row: Record) -> int:
-    """What a row counts in HEAD."""
+    """Returns the number of bytes that a journal row adds to the total in HEAD."""
     return len(row.value) + _ROW_OVERHEAD_BYTES
 
 
-def unpack(row: Record) -> Entry:
-    """The part of an entry that one row holds."""
+def unpack(row: Record) -> JournalEntry:
+    """Decodes one journal row, which may hold only a part of its revision's changes."""
     kind, time_ns, changes = msgpack.unpackb(row.value)
-    return Entry(row.mod_revision, kind, time_ns, [Change(*fields) for fields in changes])
+    return JournalEntry(row.mod_revision, kind, time_ns, [Change(*fields) for fields in changes])
 
 
 def recorded(state: State, index: int, command: Command, outcome: Outcome) -> Outcome:
-    """`outcome`, with the effects that put it into the journal."""
+    """Returns `outcome` extended by the effects that write its changes to the journal."""
     changes: dict[bytes, Change] = {}
     for key, record, previous in outcome.events:
         if key == HEAD:
-            return outcome  # upkeep of the journal; a key has at most one effect
+            return outcome  # this entry maintains the journal; a key has at most one effect
         rule = _RULES.get(key[:3]) or _RULES.get(key[:2])
         if rule is not None:
             changes[key[: rule.key_bytes]] = _change(rule, key, record, previous)
@@ -117,7 +121,7 @@ def recorded(state: State, index: int, command: Command, outcome: Outcome) -> Ou
     grown = head._replace(value=HEAD_FIELDS.pack(floor, size), mod_revision=index, version=head.version + 1)
     if outcome.events:
         return Outcome(outcome.result, [*effects, (HEAD, grown)], outcome.events)
-    # A lease without keys has expired. Only an event wakes those who wait for the journal.
+    # A lease without keys has expired. Readers of the journal are woken only by an event, so add one.
     return Outcome(outcome.result, [(HEAD, grown), *effects], [Event(HEAD, grown, head)])
 
 
@@ -137,7 +141,9 @@ def _change(rule: _Rule, key: bytes, record: Record | None, previous: Record | N
 
 
 def _expired_leases(outcome: Outcome) -> list[Change]:
-    """Without those that held keys outside k/: they are the daemons' own."""
+    """Returns a change for each expired user's lease. A lease with keys outside k/ is a daemon's, and is
+    omitted.
+    """
     own = {previous.lease for key, _, previous in outcome.events if previous and key[:2] != keys.KEYS}
     ended = [int.from_bytes(key[2:]) for key, _ in outcome.effects if key[:2] == keys.LEASE]
     return [Change(keys.lease_key(lease), None, b"", 0, 0, 0, lease) for lease in ended if lease not in own]

@@ -1,9 +1,8 @@
-"""The store's own keys: where history, leases, retries and the compaction mark live.
+"""The store's internal keys: those of history, leases, deduplication and the compacted revision.
 
-They share the one ordered keyspace with everything else, under the prefix 0x00 that no user key may
-have, so that a snapshot, a state hash and a replay cover them without further ado. Belongs here: how
-such a key is built and taken apart (byte by byte in `docs/design/store.md`). Not here: what is stored
-under it (`history.py`, `leases.py`, `dedup.py`).
+They share the ordered keyspace with all other keys, under the prefix 0x00 that no user key may have. So state
+transfers, state hashes and replays cover them without special code. This module builds and parses the keys
+(docs/design/store.md); their values are defined in `history.py`, `leases.py` and `dedup.py`.
 """
 
 from aspenfs import errors
@@ -28,7 +27,7 @@ _END_OF_KEY = b"\x00\x00"
 
 
 def pack_u64(value: int) -> bytes:
-    """Eight bytes whose byte order is the order of the numbers."""
+    """Encodes a number as eight big-endian bytes, which sort in numeric order."""
     return value.to_bytes(8, "big")
 
 
@@ -37,15 +36,15 @@ def lease_key(lease: int) -> bytes:
 
 
 def attached_prefix(lease: int) -> bytes:
-    """What comes before each key that hangs on `lease`."""
+    """Returns the prefix of the rows that list the keys attached to `lease`."""
     return ATTACHED + lease.to_bytes(8, "big")
 
 
 def versions_prefix(key: bytes) -> bytes:
-    """What comes before the revision in the history keys of `key`.
+    """Returns the prefix of the history keys of `key`; the revision follows it.
 
-    A zero byte is escaped as 00 ff and the key ends with 00 00: so the order of user keys is kept,
-    and the versions of a key are never mixed with those of a longer one.
+    A zero byte is escaped as 00 ff, and the key ends with 00 00. This keeps the order of user keys, and keeps
+    a key's versions apart from those of longer keys.
     """
     return VERSION_OF + key.replace(b"\x00", b"\x00\xff") + _END_OF_KEY
 
@@ -55,7 +54,7 @@ def version_key(key: bytes, revision: int) -> bytes:
 
 
 def split_version_key(stored: bytes) -> tuple[bytes, int]:
-    """The user key and the revision of a history key."""
+    """Splits a history key into the user key and the revision."""
     if not stored.startswith(VERSION_OF) or stored[-10:-8] != _END_OF_KEY:
         raise errors.Corrupt("state", 0, f"not a history key: {stored!r}", "run `aspen check`")
     return stored[2:-10].replace(b"\x00\xff", b"\x00"), int.from_bytes(stored[-8:], "big")

@@ -1,9 +1,8 @@
-"""Leases: a lifetime on log time, and the keys that end with it.
+"""Leases, as in etcd: a lifetime in log time, and the keys that are deleted when it ends.
 
-Log time is the greatest time stamped into a command that concerns leases. A deadline is kept in it,
-and a lease ends by an entry in the log (LEASE_EXPIRE, proposed by the runtime), never by a clock: so
-all nodes end it at the same revision. A lease is advisory: it may end while its holder believes in it,
-so a holder compares the create revision of its key in each transaction (fencing).
+Log time is the greatest time stamped into any lease command. A lease ends through a log entry (LEASE_EXPIRE,
+proposed by the leader), never through a local clock, so all nodes end it at the same revision. A lease may
+end without its holder noticing, so a holder compares its key's create revision in each transaction (fencing).
 
 Rows: lease -> u64 ttl_ms, u64 deadline_ns. Attachments: lease, key -> nothing. Log time -> u64 ns.
 """
@@ -34,13 +33,13 @@ class Lease(NamedTuple):
 
 
 def log_time(state: State) -> int:
-    """The greatest time of the lease commands so far, ns."""
+    """Returns log time in ns: the greatest timestamp of all lease commands so far."""
     row = state.get(keys.LOG_TIME)
     return _TIME.unpack(row.value)[0] if row is not None else 0
 
 
 def advanced(state: State, index: int, time_ns: int) -> tuple[int, list[Effect]]:
-    """Log time after a command stamped `time_ns`, and the effect that keeps it."""
+    """Returns log time after a command stamped `time_ns`, and the effects that store it."""
     now = log_time(state)
     if time_ns <= now:
         return now, []
@@ -59,21 +58,21 @@ def require(state: State, lease: int) -> Lease:
     return found
 
 
-def everyone(state: State) -> Iterator[Lease]:
-    """Every lease, by id."""
+def all_leases(state: State) -> Iterator[Lease]:
+    """Yields every lease, ordered by id."""
     for key, row in state.items(keys.LEASE, _LEASES_END):
         yield Lease(int.from_bytes(key[len(keys.LEASE) :], "big"), *_ROW.unpack(row.value))
 
 
 def attached(state: State, lease: int) -> Iterator[bytes]:
-    """The keys that hang on `lease`, in order."""
+    """Yields the keys attached to `lease`, in order."""
     prefix = keys.attached_prefix(lease)
     for key, _ in state.items(prefix, prefix_end(prefix)):
         yield key[len(prefix) :]
 
 
 def is_of_user(state: State, lease: int) -> bool:
-    """False for a lease of a daemon, which holds a key outside `k/`."""
+    """Whether a lease belongs to a user. A daemon's own leases have a key outside `k/`."""
     prefix = keys.attached_prefix(lease)
     outside = (prefix, prefix + keys.KEYS), (prefix + prefix_end(keys.KEYS), prefix_end(prefix))
     return all(next(iter(state.items(start, end)), None) is None for start, end in outside)
@@ -89,7 +88,7 @@ def written(index: int, lease: Lease) -> Effect:
 
 
 def moved(index: int, key: bytes, old: int, new: int) -> Sequence[Effect]:
-    """The attachments that change when `key` goes from lease `old` to `new` (0 = none)."""
+    """Returns the effects that move `key` from lease `old` to lease `new` (0 = none)."""
     effects: list[Effect] = []
     if old != new:
         if old:

@@ -1,11 +1,10 @@
-"""Feature levels: what no member may use before all of them know it.
+"""Feature levels: they keep members from using a feature before all members support it.
 
-A cluster has one level in force, a row of the state that only a LEVEL command changes, so every node has
-it from the same entry on. It never goes down. A release knows all levels up to `KNOWN`; a node that knows
-less than the level in force can neither evaluate the log nor open the state (docs/design/levels.md).
+A cluster has one level in force. It is a row of the state that only a LEVEL command changes, so it changes at
+the same entry on every node. It never goes down. A release supports all levels up to `KNOWN`; a node that
+does not support the level in force can neither evaluate the log nor open the state (docs/design/levels.md).
 
-Belongs here: the levels with their names, and the row. Not here: when a level is raised
-(`runtime/membership/upgrades.py`), what a feature does (its own files, which compare `Store.level`).
+`cluster/members/upgrades.py` raises the level. Each feature compares `Store.level` itself.
 """
 
 from collections.abc import Mapping
@@ -15,7 +14,7 @@ from aspenfs.kv import keys
 from aspenfs.kv.state import Effect, State, internal
 
 FIRST: Final = 1  # release 0.1.0, and every state without the row
-FIRST_RELEASE: Final = "0.1.0"  # the only one that knows no other level
+FIRST_RELEASE: Final = "0.1.0"  # the only release that supports just level 1
 SHARED_LOCKS: Final = 2  # flock and fcntl locks hold between the mounts of all members
 READ_LEASES: Final = 3  # followers read under a lease, and commits wait for them
 DELEGATIONS: Final = 3  # a node may hold inodes, and change them ahead of the log
@@ -28,9 +27,9 @@ HOOK_SETTINGS: Final = 4  # hooks with headers, proxies, several keys, jitter, a
 KV_VERSION_1: Final = 4  # mounts of KV version 1, which older releases would serve as version 2
 POLICY_SYNTAX: Final = 4  # policies with bare CR line ends, or with objects as values of parameters
 
-KNOWN: Final = SAFE_PASSES  # the highest one that this release knows
+KNOWN: Final = SAFE_PASSES  # the highest level that this release supports
 
-# What holds as long as a cluster is below a level, for people: behind "until then".
+# What a cluster below each level lacks. Messages for users show it after "until then".
 MISSING: Final[Mapping[int, str]] = {
     SHARED_LOCKS: "flock and fcntl locks hold between the processes of one mount only",
     DELEGATIONS: "files are slower: followers ask the leader before reads, and changes wait for a commit",
@@ -44,7 +43,7 @@ def in_force(state: State) -> int:
 
 
 def raised(state: State, index: int, level: int) -> tuple[Effect, ...]:
-    """The effects of LEVEL: none if that level is in force already."""
+    """Returns the effects of a LEVEL command: none if that level is already in force."""
     if level <= in_force(state):
         return ()
     return ((keys.LEVEL, internal(index, keys.pack_u64(level))),)

@@ -1,12 +1,12 @@
-"""LogClock: how far log time has come since a command last wrote it down.
+"""The clock that extrapolates log time from the last command that recorded it.
 
-Log time (`leases.py`) goes on at the pace of real time, whichever node proposes. No wall clock may set it:
-one that is a year ahead for a minute would end every lease of the cluster at once; and as log time never goes
-back, no lease would end in the year that follows. So a node continues the latest log time in its state by
-its boot-time clock. Nodes of release 0.1.0 stamp their wall clock; what they write is continued likewise.
+Log time (`leases.py`) advances at the pace of real time, whichever node proposes. No wall clock may set it:
+one that is a year ahead for a minute would end every lease at once, and since log time never goes back, no
+lease would end in the following year. So a node extrapolates the log time in its state with its boot-time
+clock. Nodes of release 0.1.0 stamp their wall clock, and those stamps are extrapolated likewise.
 
-Log time stands still while no node runs. A node that is alone catches up with `count_downtime`, so that the
-events of its leases bear the time of day. Users' leases lose nothing by that (`outages.py`).
+Log time stands still while no node runs. A single node catches up with `count_downtime`, so that its lease
+events carry the time of day. That does not shorten users' leases (`outages.py`).
 """
 
 from aspenfs.kv import leases
@@ -16,10 +16,10 @@ from aspenfs.seams import Clock
 
 
 class LogClock:
-    """Of one node. Never goes back."""
+    """One node's estimate of the current log time. It never goes back."""
 
     def __init__(self, clock: Clock, state: State) -> None:
-        """`state`: where log time is written down."""
+        """`state` holds the last recorded log time."""
         self._clock, self._state = clock, state
         self._known_ns = self._known_at_ns = 0  # log time, and the boot time at which it was that
         self.outages = Outages()
@@ -31,11 +31,11 @@ class LogClock:
         return leases.log_time(self._state) > 0
 
     def boot_ns(self) -> int:
-        """The clock that continues log time."""
+        """Returns the time of the boot-time clock, with which log time is extrapolated."""
         return self._clock.monotonic_ns()
 
     def now_ns(self) -> int:
-        """Log time as of now. Cheap."""
+        """Returns the current log time. It is cheap."""
         boot_ns, written_ns = self._clock.monotonic_ns(), leases.log_time(self._state)
         if not self._known_ns:
             # The first lease of a cluster begins log time at the wall clock's.
@@ -46,7 +46,7 @@ class LogClock:
         return now_ns
 
     def count_downtime(self) -> None:
-        """Takes the wall clock for log time, if it is ahead: at the start of a node that is alone."""
+        """Advances log time to the wall clock, if that is ahead. A single node calls this when it starts."""
         self.downtime_ns = leases.log_time(self._state)
         ahead_ns = self._clock.time_ns() - self.now_ns()
         if ahead_ns > 0:

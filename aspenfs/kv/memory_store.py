@@ -8,11 +8,11 @@ from typing import cast
 
 from aspenfs import errors
 from aspenfs.kv import commands
-from aspenfs.kv.ahead import Ahead
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
-from aspenfs.kv.groups import Link
-from aspenfs.kv.memory import MemoryState
+from aspenfs.kv.memory_state import MemoryState
+from aspenfs.kv.speculative.group_queue import ProposalPort
+from aspenfs.kv.speculative.writes import SpeculativeWrites
 from aspenfs.kv.state import Outcome
 from aspenfs.kv.store import Dedup, Observer
 from aspenfs.kv.types import Compare, Operation, Record, TxnResult
@@ -22,18 +22,21 @@ from aspenfs.seams import Clock, Entropy
 Journal = Callable[[int, bytes], None]
 
 
-class _NoLink:
-    """As much of `Link` as a node uses that is always alone, and so never begins a life."""
+class _NullProposalPort:
+    """The part of `ProposalPort` that a single node uses. Such a node never begins a writer epoch."""
 
     alone = True
 
     def check(self, operations: Sequence[Operation]) -> None:
-        """Memory refuses nothing."""
+        """Accepts all operations."""
 
 
 class MemoryStore:
-    """A Store without a log. `event_factory` makes one-shot events of the caller's loop (trio.Event);
-    `journal`, if given, gets the index and the bytes of each entry before it is accepted."""
+    """A Store in memory, without a log.
+
+    `event_factory` creates one-shot events for the caller's loop (trio.Event). `journal`, if given, is called
+    with the index and bytes of each entry before it is accepted.
+    """
 
     node_id = 1
     alone = True
@@ -47,7 +50,9 @@ class MemoryStore:
     ) -> None:
         self.state = MemoryState()
         self.engine = Engine(self.state, clock, entropy, event_factory)
-        self.ahead = Ahead(self.engine, self.node_id, clock, event_factory, cast(Link, _NoLink()))
+        self.ahead = SpeculativeWrites(
+            self.engine, self.node_id, clock, event_factory, cast(ProposalPort, _NullProposalPort())
+        )
         self._journal = journal
         self.get = self.engine.get
         self.range = self.engine.range
@@ -58,7 +63,7 @@ class MemoryStore:
 
     @property
     def replay_floor(self) -> int:
-        return self.engine.revision  # nothing is left after its end
+        return self.engine.revision  # a restart replays nothing
 
     @property
     def level(self) -> int:
@@ -122,7 +127,7 @@ class MemoryStore:
 
     # --- not of the port ---
     async def expire_leases(self) -> None:
-        """Ends the leases whose time is over by the clock: what a node does now and then."""
+        """Ends the expired leases, as a real node does periodically."""
         command = self.engine.expire_command()
         if command is not None:
             self._run_command(command)

@@ -1,7 +1,7 @@
-"""Edits of a MERGE, applied to a value as it stands at apply.
+"""Applies the edits of a MERGE operation to a value.
 
-Pure bytes to bytes. The hot ones are PATCH and APPEND on file extents (large values, so copies
-count) and ADD and MAX on inode fields (small values, so calls count).
+The functions are pure. The hot edits are PATCH and APPEND on file extents (large values, so copies matter),
+and ADD and MAX on inode fields (small values, so calls matter).
 """
 
 from collections.abc import Sequence
@@ -18,7 +18,7 @@ _INT64_MIN, _INT64_MAX = -(1 << 63), (1 << 63) - 1
 
 
 def apply_edits(value: bytes, attributes: Attributes, edits: Sequence[Edit]) -> tuple[bytes, Attributes]:
-    """Value and attributes after `edits`, in order. TooLarge, OutOfRange; nothing is changed then."""
+    """Returns the value and attributes after applying `edits` in order. Raises TooLarge or OutOfRange."""
     if len(edits) == 1:
         edit = edits[0]
         code = edit[0]
@@ -70,7 +70,10 @@ def apply_edits(value: bytes, attributes: Attributes, edits: Sequence[Edit]) -> 
 
 
 def changed_attributes(held: Attributes, changes: Attributes) -> Attributes:
-    """`changes` laid over `held`, sorted by name (so that equal maps have equal bytes); b'' removes."""
+    """Returns the attributes `held` updated with `changes`, in which b'' removes an attribute.
+
+    The result is sorted by name, so that equal maps encode to equal bytes.
+    """
     together = {**held, **changes}
     if len(together) > ATTRIBUTES_MAX and len(together) - list(together.values()).count(b"") > ATTRIBUTES_MAX:
         raise errors.TooLarge(f"more than {ATTRIBUTES_MAX} attributes")

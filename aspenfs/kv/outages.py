@@ -1,8 +1,8 @@
-"""Outages: stretches of log time in which the cluster had no leader, so no lease could be renewed.
+"""Outages: intervals of log time in which the cluster had no leader, so that no lease could be renewed.
 
-They do not count against a user's lease. The deadline in the state stays as it is; the leader only waits
-longer before it proposes LEASE_EXPIRE. So evaluation is the same on every release, and a node that knows of
-too many outages ends a lease late, never early. Not here: noticing them (`runtime/store/outage_watch.py`).
+They do not count against a user's lease. The deadline in the state stays unchanged; the leader only waits
+longer before it proposes LEASE_EXPIRE. So evaluation is the same in every release, and a node that has
+recorded too many outages ends a lease late, never early. `cluster/store/outage_detector.py` detects them.
 """
 
 from collections.abc import Iterator
@@ -23,7 +23,9 @@ class Outages:
         return iter(self._intervals)
 
     def add(self, start_ns: int, end_ns: int) -> None:
-        """Merges it with those that it touches. Beyond LEASE_OUTAGES_MAX the shortest one is dropped."""
+        """Adds an outage, merged with any that it touches. Beyond LEASE_OUTAGES_MAX, the shortest
+        is dropped.
+        """
         apart = []
         for first, last in self._intervals:
             if last < start_ns or end_ns < first:
@@ -35,12 +37,12 @@ class Outages:
         self._intervals = sorted([*apart, (start_ns, end_ns)])
 
     def keep_between(self, start_ns: int, end_ns: int) -> None:
-        """Forgets what lies outside these times."""
+        """Drops the parts of all outages that lie outside [start_ns, end_ns]."""
         cut = ((max(first, start_ns), min(last, end_ns)) for first, last in self._intervals)
         self._intervals = [(first, last) for first, last in cut if first < last]
 
     def prolonged(self, renewed_ns: int, deadline_ns: int) -> int:
-        """Returns when a lease ends. After an outage it lasts at least until its holder has reconnected."""
+        """Returns a lease's deadline, extended by the outages since its renewal and by time to reconnect."""
         for first, last in self._intervals:
             if renewed_ns < last and first < deadline_ns:
                 deadline_ns = max(deadline_ns + last - max(first, renewed_ns), last + _RETURN_NS)

@@ -1,10 +1,10 @@
-"""Accepted changes laid over the applied state, until that state has them itself.
+"""The overlay: accepted changes that are kept in memory until the applied state has them.
 
-A transaction is visible to this node's reads from the moment it is accepted; the applied state follows
-later, in batches. The overlay holds the difference. It is a `State`: the machine evaluates on it.
+A transaction is visible to this node's reads as soon as it is accepted; the applied state follows later, in
+batches. The overlay holds the difference. It is itself a `State`, on which commands are evaluated.
 
-All methods run in one thread, and each is atomic for the others. The base may be changed by another
-thread: it must show an entry before `evict` is called for it.
+All methods run in one thread. Another thread may change the base, which must show an entry before `evict` is
+called for it.
 """
 
 from collections import deque
@@ -22,8 +22,10 @@ _STALE_KEYS_MAX = 1_024
 
 
 class Overlay:
-    """A `State` made of a base and the effects staged on it. Each record that is staged under a key is an
-    object of its own: by that it is known again."""
+    """A `State` that consists of a base state and the effects staged on top of it.
+
+    Each staged record must be a distinct object, because eviction recognizes it by identity.
+    """
 
     __slots__ = ("_base", "_base_get", "_entries", "_evictions", "_fresh", "_order", "_staged", "bytes")
 
@@ -37,7 +39,7 @@ class Overlay:
         self._order: SortedList = SortedList()
         self._fresh: list[bytes] = []
         self._evictions = 0
-        self.bytes = 0  # held, an estimate
+        self.bytes = 0  # estimated memory use
 
     def get(self, key: bytes) -> Record | None:
         staged = self._staged.get(key)
@@ -46,13 +48,15 @@ class Overlay:
         return None if type(staged) is int else staged  # type: ignore[return-value]
 
     def items(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
-        """As State.items. A key that exists throughout the walk is given once, whatever happens meanwhile."""
+        """Iterates like `State.items`. A key that exists throughout is yielded exactly once, even during
+        evictions.
+        """
         if not self._staged or not self._staged_keys(start, end, reverse, 1):
             return self._base.items(start, end, reverse=reverse)
         return self._merged(start, end, reverse)
 
     def stage(self, index: int, effects: Sequence[Effect]) -> None:
-        """Lays the effects of entry `index`, greater than all before, over the state."""
+        """Stages the effects of entry `index`, which must be greater than all earlier indices."""
         staged = self._staged
         size = 0
         for key, record in effects:
@@ -68,7 +72,7 @@ class Overlay:
         self.bytes += size
 
     def evict(self, index: int) -> None:
-        """Drops what was staged at or below `index`: the base has it now."""
+        """Drops the effects of the entries up to `index`, which the base state now includes."""
         entries, staged = self._entries, self._staged
         while entries and entries[0][0] <= index:
             at, effects, size = entries.popleft()
@@ -92,7 +96,7 @@ class Overlay:
         self._trim_order()
 
     def pending(self, upto: int) -> list[Effect]:
-        """The newest staged effect of each key at or below `upto`, sorted by key."""
+        """Returns the newest staged effect of each key among the entries up to `upto`, sorted by key."""
         newest: dict[bytes, Record | None] = {}
         for index, effects, _ in self._entries:
             if index > upto:
@@ -109,7 +113,7 @@ class Overlay:
             self._fresh = list(self._staged)
 
     def _staged_keys(self, start: bytes, end: bytes, reverse: bool, limit: int) -> list[bytes]:
-        """Up to `limit` keys of the order in [start, end), some perhaps twice or no longer staged."""
+        """Returns up to `limit` staged keys in [start, end). Some may be duplicates, or no longer staged."""
         if self._fresh:
             self._order.update(self._fresh)
             self._fresh.clear()
@@ -152,7 +156,9 @@ class Overlay:
                 return
 
     def _walk(self, start: bytes, end: bytes, reverse: bool) -> Iterator[bytes]:
-        """The keys of the order in [start, end), each once, in chunks: the order may change between two."""
+        """Yields each staged key in [start, end) once. It reads slices, so the overlay may change
+        meanwhile.
+        """
         while chunk := self._staged_keys(start, end, reverse, _CHUNK):
             for key in chunk:
                 if reverse:

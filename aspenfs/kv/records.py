@@ -1,4 +1,4 @@
-"""Record <-> bytes, as the state database, snapshots and state hashes hold it.
+"""The encoding of a Record in the state database, in state transfers and in state hashes.
 
     u8 format (1), u8 flags, u16 ordinal, u64 create revision, u64 mod revision, u64 version,
     [flag 1: i64 lease] [flag 2: u32 n, then n bytes of msgpack map sorted by name], value to the end
@@ -29,7 +29,7 @@ _idle_packers: list[msgpack.Packer] = []
 
 
 def pack(record: Record) -> bytes:
-    """The stored bytes of `record`."""
+    """Encodes a record."""
     value, create, mod, version, lease, ordinal, attributes = record
     if not lease and not attributes:
         return _pack(_PLAIN, ordinal, create, mod, version) + value
@@ -53,7 +53,7 @@ def pack(record: Record) -> bytes:
 
 
 def unpack(data: bytes | memoryview, start: int = 0, end: int | None = None) -> Record:
-    """The record in `data[start:end]`, which may be a view of memory that goes away. Corrupt: none."""
+    """Decodes the record in `data[start:end]`, without keeping a reference to `data`. Raises Corrupt."""
     try:
         first, ordinal, create, mod, version = _unpack(data, start)
     except StructError as error:

@@ -1,11 +1,11 @@
-"""Rows <-> bytes: what a state is made of when it travels, and the digest that names the whole of it.
+"""The encoding of a whole state as a sequence of rows, which also defines the state's digest.
 
-A row is a key and its packed record (`records.py`). Rows stand one behind the other in key order:
+A row is a key and its packed record (`records.py`). Rows are concatenated in key order:
 
     u32 key length, key, u32 record length, record        both little-endian
 
-The digest of a state is BLAKE3 over all its rows. It does not depend on where they were cut into blocks,
-so what snapshots, backups and the state hash compare is one and the same number.
+The digest of a state is BLAKE3 over all its rows. It does not depend on how they are cut into blocks, so
+state transfers, backups and the state hash all use the same digest.
 """
 
 from collections.abc import Iterator
@@ -28,7 +28,9 @@ def pack(key: bytes, record: bytes) -> bytes:
 
 
 def unpack(block: bytes) -> Iterator[Row]:
-    """The rows of `block`, each with a record that decodes; Corrupt names the offset of what is not one."""
+    """Yields the rows of `block`, after checking that each record decodes. Raises Corrupt at a
+    malformed row.
+    """
     at, size = 0, len(block)
     while at < size:
         start = at

@@ -1,4 +1,4 @@
-"""What evaluation reads and what it gives: the port `State` and the noun `Outcome`."""
+"""The input and output of command evaluation: the `State` port and `Outcome`."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
@@ -6,11 +6,11 @@ from typing import Any, NamedTuple, Protocol
 from aspenfs.errors import AspenError
 from aspenfs.kv.types import NO_ATTRIBUTES, Event, Record, TxnResult
 
-Effect = tuple[bytes, Record | None]  # None: the key goes
+Effect = tuple[bytes, Record | None]  # None deletes the key
 
 
 class Scannable(Protocol):
-    """The part of a Store that a check needs."""
+    """The read methods of a Store that consistency checks use."""
 
     def get(self, key: bytes) -> Record | None: ...
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]: ...
@@ -22,17 +22,18 @@ class State(Protocol):
     def get(self, key: bytes) -> Record | None: ...
 
     def items(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
-        """Keys in [start, end) in byte order, descending with `reverse`; `end` b'' = no end.
+        """Yields the items in [start, end) in byte order, descending with `reverse`. An empty `end` means no
+        end.
 
-        The iterator may show the state of the moment when it was made; it need not follow changes.
+        The iterator need not reflect changes made after it was created.
         """
 
 
 class Outcome(NamedTuple):
-    """What a command does: its result, at most one effect per key, and the events of user keys.
+    """The evaluation of a command: its result, at most one effect per key, and the events of user keys.
 
-    An error as `result` is raised to the proposer; there are no effects then. Effects on user keys come
-    first, in the order of their events; behind them are those on internal keys and on the journal.
+    If `result` is an error, it is raised to the proposer and there are no effects. Effects on user keys come
+    first, in the order of their events, followed by those on internal keys and on the journal.
     """
 
     result: TxnResult | int | AspenError | None
@@ -41,12 +42,12 @@ class Outcome(NamedTuple):
 
 
 def internal(index: int, value: bytes) -> Record:
-    """The record of an internal key written by the entry `index`."""
+    """Returns the record for an internal key that entry `index` writes."""
     return tuple.__new__(Record, (value, index, index, 1, 0, 0, NO_ATTRIBUTES))
 
 
 def first(state: State, start: bytes, end: bytes, *, reverse: bool = False) -> tuple[bytes, Record] | None:
-    """The first item in [start, end), or the last one."""
+    """Returns the first item in [start, end), or the last with `reverse`; None if the range is empty."""
     return next(state.items(start, end, reverse=reverse), None)
 
 

@@ -1,12 +1,11 @@
-"""The Store port: the one narrow interface between everything above floor 1 and the replicated state.
+"""The Store port: the only interface between the features and the replicated state. Its names are etcd's.
 
-Names are etcd's. Reads are local and synchronous: a mount is a replica, so its applied state (with
-this node's accepted transactions laid over it) is in the process; `barrier` makes them linearizable.
-`txn` is the only way to change anything.
+Reads are local and synchronous: every node is a replica, and holds its applied state and its accepted
+transactions in the process. `barrier` makes reads linearizable. Keys are changed with `txn`.
 
-Two acknowledgement points: `txn` returns when the transaction is *accepted*: ordered, in
-the log's page cache (it survives the death of this process), visible to reads here. `committed`
-returns when it is durable on a majority and applied (it survives the loss of power).
+There are two points of acknowledgement. `txn` returns when the transaction is *accepted*: ordered, visible to
+local reads, and in the log's page cache, where it survives the end of this process. `committed` returns when
+it is applied and durable on a majority, where it survives a power failure.
 
 Every implementation passes `tests/kv/conformance.py`.
 """
@@ -14,9 +13,9 @@ Every implementation passes `tests/kv/conformance.py`.
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Protocol
 
-from aspenfs.kv.ahead import Ahead
 from aspenfs.kv.engine import Dedup as Dedup
 from aspenfs.kv.engine import Observer as Observer
+from aspenfs.kv.speculative.writes import SpeculativeWrites
 from aspenfs.kv.types import Compare, Operation, Record, TxnResult
 from aspenfs.kv.watch import Watcher
 
@@ -28,22 +27,30 @@ class Store(Protocol):
 
     @property
     def alone(self) -> bool:
-        """The cluster is this node: `txn` accepts by itself and does not suspend. While it is false, `txn`
-        returns when the transaction is committed and applied here, and others' come in between."""
+        """Whether this node is the only member. If so, `txn` accepts a transaction without suspending.
+
+        Otherwise `txn` returns once the transaction is committed and applied locally, and others may come
+        first.
+        """
 
     @property
-    def ahead(self) -> Ahead:
-        """Accepts transactions ahead of the log in a cluster. Reads show them, except reads that name a
-        `revision`. They get a revision, and reach observers and watchers, when they are applied."""
+    def ahead(self) -> SpeculativeWrites:
+        """The speculative writes of this node: transactions accepted ahead of the log in a cluster.
+
+        Reads without a `revision` see them. They get a revision, and reach observers and watchers, when
+        applied.
+        """
 
     @property
     def revision(self) -> int:
-        """The newest revision visible to reads here."""
+        """The newest revision that local reads see."""
 
     @property
     def replay_floor(self) -> int:
-        """No start of this node, whatever happens before it, evaluates an entry up to this one again.
-        Bytes beside the log that only such entries name may be destroyed. Never goes back."""
+        """The index up to which no restart of this node, even after a crash, evaluates entries again.
+
+        Chunks that only those entries reference may be deleted. It never decreases.
+        """
 
     @property
     def level(self) -> int:
@@ -51,16 +58,18 @@ class Store(Protocol):
 
     @property
     def level_changed(self) -> list[Callable[[], object]]:
-        """Called at once and synchronously when `level` has changed. They must not change anything."""
+        """Callbacks that run synchronously when `level` has changed. They must not change the store."""
 
     async def require_level(self, level: int) -> None:
-        """Returns when `level` is in force; raises it if all members know it. There is no way back.
+        """Waits until feature `level` is in force, raising the cluster's level if necessary. This is
+        irreversible.
 
-        UpgradeNeeded names the members that do not know it. NoQuorum: they do, and do not agree in time.
+        Raises UpgradeNeeded, naming the members that do not support it, or NoQuorum if it is not committed in
+        time.
         """
 
     def get(self, key: bytes, *, revision: int | None = None) -> Record | None:
-        """The record as of now, or as of `revision` (Compacted, FutureRevision).
+        """Returns the record of `key`, now or as of `revision`. Raises Compacted or FutureRevision.
 
         Only keyspaces with history (`k/`, `c/`, `t/`) can be read at an old revision; others raise Compacted.
         """
@@ -75,13 +84,14 @@ class Store(Protocol):
         keys_only: bool = False,
         reverse: bool = False,
     ) -> list[tuple[bytes, Record]]:
-        """Keys in [start, end) in byte order with their records; `end` b'' = no end; `limit` 0 = all.
+        """Returns the keys in [start, end) with their records, in byte order.
 
-        `reverse` starts at the greatest key. With `keys_only` the records carry empty values.
+        An empty `end` means no end, and `limit` 0 no limit. `reverse` starts at the greatest key. With
+        `keys_only` the records have empty values.
         """
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
-        """As `range`, lazily, for long walks. Changes made meanwhile may or may not be seen."""
+        """Iterates lazily over [start, end), for long ranges. Concurrent changes may or may not be seen."""
 
     async def txn(
         self,
@@ -92,59 +102,64 @@ class Store(Protocol):
         dedup: Dedup | None = None,
         origin: object = None,
     ) -> TxnResult:
-        """Evaluates all compares; runs `then` if they hold, else `else_`. Returns when *accepted*.
+        """Runs `then` if all compares hold, and `else_` otherwise. Returns once the transaction is
+        *accepted*.
 
-        On a node that may accept on its own it does not suspend: between reading state and the
-        return of this call no other transaction comes in between. `dedup` makes a retry apply once
-        and return the first result. `origin` is handed to local observers. TxnTooLarge, NoSpace.
+        On a single node it does not suspend, so no other transaction comes between the caller's reads and its
+        return. With `dedup`, a retry is applied only once and returns the original result. Local observers
+        receive `origin`. Raises TxnTooLarge or NoSpace.
         """
 
     async def committed(self, revision: int | None = None) -> int:
-        """Waits until `revision` (default: all accepted so far) is committed; the revision committed.
+        """Waits until `revision` (default: all accepted so far) is committed. Returns the committed revision.
 
-        The default includes `ahead.drain`. A loss of that work is reported by `ahead.wait` only."""
+        The default includes `ahead.drain`. Only `ahead.wait` reports the loss of speculative writes.
+        """
 
     def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:
-        """Calls `observer(revision, events, origin)` in order for every change visible here, at
-        once and synchronously; the returned function ends it. For cache coherence on this node.
+        """Registers `observer(revision, events, origin)` for local cache coherence. Returns a function that
+        removes it.
 
-        `keyspaces`, by the two bytes with which their keys begin: only for changes that have a key in one
-        of them; it gets all events of those."""
+        It is called synchronously and in order, as each change becomes visible on this node. With `keyspaces`
+        (two-byte key prefixes) it is called only for changes that touch one of them, but gets all their
+        events.
+        """
 
     def watch(self, start: bytes, end: bytes, *, from_revision: int | None = None) -> Watcher:
-        """Committed changes in [start, end), one batch per revision, never split, never a gap.
+        """Returns an iterator over the committed changes in [start, end): one batch per revision, without
+        gaps.
 
-        `from_revision` is inclusive and replays history (Compacted carries the oldest left);
-        None starts after what is committed now. A slow reader is served from history, and gets Lagged where
-        there is none.
+        `from_revision` is inclusive and replays history; Compacted carries the oldest revision left. None
+        starts after the current commit. A slow reader is served from history, or gets Lagged if the range has
+        none.
         """
 
     async def lease_grant(self, ttl_ms: int, lease: int = 0) -> int:
-        """A new lease id (`lease` 0 = the store picks one); AlreadyExists if taken."""
+        """Creates a lease and returns its id, chosen by the store if `lease` is 0. Raises AlreadyExists."""
 
     async def lease_keepalive(self, lease: int) -> int:
-        """Restarts the lease's time; its ttl in ms. LeaseNotFound."""
+        """Renews a lease and returns its TTL in ms. Raises LeaseNotFound."""
 
     async def lease_revoke(self, lease: int) -> None:
-        """Ends the lease and deletes its keys. LeaseNotFound."""
+        """Ends a lease and deletes its keys. Raises LeaseNotFound."""
 
     def leases(self) -> list[tuple[int, int, int]]:
-        """(id, ttl_ms, remaining_ms on log time) of every lease."""
+        """Returns (id, ttl_ms, remaining_ms in log time) of every lease."""
 
     async def compact(self, revision: int) -> None:
-        """Forgets history below `revision` (a replicated, deterministic entry)."""
+        """Drops the history below `revision`, on all nodes."""
 
     def is_current(self, inodes: Collection[int] | None = None) -> bool:
         """Whether local reads of these inodes of `files/` (None: of any key) see every committed change.
 
-        That takes a running lease, and no unapplied entry that changes them or ends a delegation. This
-        node's own groups do not count. Call it after reading, with no await in between. `inodes` may also
-        stand for single names (`filesystem/scopes.py`).
+        That requires a valid leader lease or read lease, and no unapplied entry that changes the inodes or
+        ends a delegation. This node's own groups do not count. Call it after reading, with no await in
+        between. `inodes` may also stand for single names (`features/files/core/scopes.py`).
         """
 
     async def barrier(self, inodes: Collection[int] | None = None) -> int:
-        """Waits until local reads of `inodes` see everything committed anywhere before the call.
+        """Waits until local reads of `inodes` see everything committed before the call. Returns the revision.
 
-        Does not suspend while `is_current(inodes)`. It obtains and renews the lease, but the leader may
-        refuse one, so `is_current` can be false afterwards. NoQuorum. Returns the revision.
+        Does not suspend while `is_current(inodes)`. It obtains and renews a read lease, but the leader may
+        refuse one, so `is_current` can be false afterwards. Raises NoQuorum.
         """

@@ -41,10 +41,10 @@ def run(
     then: Sequence[Operation],
     else_: Sequence[Operation],
 ) -> Outcome:
-    """The outcome of the transaction as entry `index`.
+    """Evaluates a transaction as entry `index`. Raises LeaseNotFound, TooLarge, OutOfRange or TxnTooLarge.
 
-    A key changed more than once counts as changed once: the last value wins, its version goes up by one,
-    and it has one event, at the place of its first change. LeaseNotFound, TooLarge, OutOfRange, TxnTooLarge.
+    A key that is changed several times counts as changed once: the last value wins, its version rises by one,
+    and it has one event, at the position of its first change.
     """
     before: Known = {}  # records as the state has them
     get = state.get
@@ -104,7 +104,9 @@ def run(
 
 
 def _outcome(index: int, result: TxnResult, before: Known, after: Known) -> Outcome:
-    """The outcome of changes `after`, with the history and the attachments that they entail."""
+    """Builds the outcome of the changes in `after`, with the history rows and lease attachments
+    they entail.
+    """
     effects: list[Effect] = []
     events: list[Event] = []
     leased = historic = False
@@ -131,14 +133,14 @@ def _outcome(index: int, result: TxnResult, before: Known, after: Known) -> Outc
 
 
 def removal(state: State, index: int, to_delete: Sequence[bytes], result: int | None) -> Outcome:
-    """The outcome of deleting the keys `to_delete`, all of them there, as entry `index`."""
+    """Returns the outcome of deleting the keys `to_delete`, all of which exist, as entry `index`."""
     before = {key: state.get(key) for key in to_delete}
     changes = _outcome(index, TxnResult(index, True, ()), before, dict.fromkeys(to_delete))
     return Outcome(result, changes.effects, changes.events)
 
 
 def _other(state: State, before: Known, after: Known, operation: Operation) -> Any:
-    """Runs an operation that is no write of one key; its response."""
+    """Runs a DELETE, DELETE_RANGE, GET or RANGE operation, and returns its response."""
     match operation:
         case (types.DELETE, key):
             if _current(state, before, after, key) is None:
@@ -171,7 +173,7 @@ def _current(state: State, before: Known, after: Known, key: bytes) -> Record | 
 
 
 def _visible(state: State, after: Known, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
-    """The user keys of [start, end) with the changes `after` laid over the state."""
+    """Yields the user keys in [start, end) with their records, including the pending changes in `after`."""
     start = max(start, USER_START)
     if end and start >= end:
         return
@@ -194,7 +196,7 @@ def _visible(state: State, after: Known, start: bytes, end: bytes) -> Iterator[t
 
 
 def _holds(state: State, compare: Compare) -> bool:
-    """For every target but EXISTS, which the caller tests itself."""
+    """Evaluates a compare with any target except EXISTS, which `run` handles inline."""
     target, operator, key, operand = compare
     if target == types.RANGE_EMPTY:
         start = max(key, USER_START)

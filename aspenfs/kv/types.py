@@ -1,10 +1,8 @@
-"""The nouns of the store: records, compares, operations, results, events.
+"""The values that cross the Store port: records, compares, operations, results and events.
 
-Belongs here: values that cross the Store port. Not here: how they are evaluated (`apply.py`).
-
-Compares and operations are tagged tuples, because that is their wire form (a command is packed
-as it stands) and because a request makes several of them: a frozen dataclass costs four times as
-much to build (ADR 0002). Make them with the functions below, never by hand.
+Compares and operations are tagged tuples, because that is their wire form and because a request builds
+several: a frozen dataclass costs four times as much (ADR 0002). Always build them with the functions below.
+`apply.py` evaluates them.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,7 +15,7 @@ NO_ATTRIBUTES: Attributes = {}
 
 
 class Record(NamedTuple):
-    """What a key holds. `ordinal` numbers the keys created by one transaction, from 0."""
+    """A key's value and metadata. `ordinal` numbers the keys created by one transaction, from 0."""
 
     value: bytes
     create_revision: int
@@ -33,7 +31,7 @@ class RowLookup(Protocol):
 
 
 class RowReader(RowLookup, Protocol):
-    """A store or a snapshot."""
+    """Read access to rows, as offered by a store or a read view."""
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]: ...
 
@@ -53,7 +51,7 @@ def absent(key: bytes) -> Compare:
 
 
 def compare_create_revision(key: bytes, operator: int, revision: int) -> Compare:
-    """An absent key has create and mod revision 0 and version 0, as in etcd."""
+    """Compares a key's create revision. As in etcd, an absent key has revisions and version 0."""
     return (CREATE_REVISION, operator, key, revision)
 
 
@@ -66,17 +64,19 @@ def compare_version(key: bytes, operator: int, version: int) -> Compare:
 
 
 def compare_value(key: bytes, operator: int, value: bytes) -> Compare:
-    """Bytewise order; false if the key is absent, whatever the operator."""
+    """Compares a key's value bytewise. It is false for an absent key, whatever the operator."""
     return (VALUE, operator, key, value)
 
 
 def range_empty(start: bytes, end: bytes) -> Compare:
-    """No key in [start, end)."""
+    """Returns a compare that holds if no key exists in [start, end)."""
     return (RANGE_EMPTY, EQUAL, start, end)
 
 
 def compare_field(key: bytes, offset: int, operator: int, number: int) -> Compare:
-    """The signed 64-bit little-endian number at `offset` of the value; false if absent or short."""
+    """Compares the signed 64-bit little-endian number at `offset` of a value. False if it is absent
+    or short.
+    """
     return (FIELD, operator, key, (offset, number))
 
 
@@ -90,12 +90,12 @@ Edit = tuple[Any, ...]
 
 
 def put(key: bytes, value: bytes, lease: int = 0, attributes: Attributes | None = None) -> Operation:
-    """Sets value and lease; `attributes` None keeps those that the key has."""
+    """Sets a key's value and lease. If `attributes` is None, the key keeps its attributes."""
     return (PUT, key, value, lease, attributes)
 
 
 def update(key: bytes, value: bytes, lease: int, changes: Attributes) -> Operation:
-    """Sets value and lease, and lays `changes` over the attributes that the key has (`set_attributes`)."""
+    """Sets a key's value and lease, and merges `changes` into its attributes like `set_attributes`."""
     return (UPDATE, key, value, lease, changes)
 
 
@@ -104,12 +104,12 @@ def delete(key: bytes) -> Operation:
 
 
 def delete_range(start: bytes, end: bytes) -> Operation:
-    """Every key in [start, end)."""
+    """Deletes every key in [start, end)."""
     return (DELETE_RANGE, start, end)
 
 
 def merge(key: bytes, *edits: Edit) -> Operation:
-    """Edits of the value in place, as it is at apply; an absent key starts as b''. Keeps the lease."""
+    """Edits the value that a key has at apply time; an absent key starts as b''. The key keeps its lease."""
     return (MERGE, key, edits)
 
 
@@ -118,7 +118,7 @@ def get(key: bytes) -> Operation:
 
 
 def range_(start: bytes, end: bytes, limit: int = 0) -> Operation:
-    """`limit` 0 = all."""
+    """Reads the keys in [start, end), at most `limit` of them unless that is 0."""
     return (RANGE, start, end, limit)
 
 
@@ -141,18 +141,21 @@ def max_(offset: int, number: int) -> Edit:
 
 
 def cut(size: int) -> Edit:
-    """Makes the value exactly `size` bytes: cut off or zero-filled."""
+    """Truncates or zero-extends the value to exactly `size` bytes."""
     return (CUT, size)
 
 
 def set_attributes(attributes: Attributes) -> Edit:
-    """Merged into those that the key has; a value of b'' removes one."""
+    """Merges `attributes` into those of the key. A value of b'' removes an attribute."""
     return (ATTRIBUTES, attributes)
 
 
 class TxnResult(NamedTuple):
-    """`responses` has one item per operation of the branch that ran: GET a Record or None, RANGE a
-    list of (key, Record), DELETE and DELETE_RANGE the number of keys removed, else None."""
+    """The result of a transaction.
+
+    `responses` has one item per operation of the branch that ran: a Record or None for GET, a list of (key,
+    Record) for RANGE, the number of removed keys for DELETE and DELETE_RANGE, and otherwise None.
+    """
 
     revision: int
     succeeded: bool  # all compares held, `then` ran
@@ -175,9 +178,9 @@ class Batch(NamedTuple):
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The least key greater than every key that begins with `prefix` (etcd's clientv3.WithPrefix).
+    """Returns the least key above every key that begins with `prefix` (etcd's clientv3.WithPrefix).
 
-    b'' means "no end": it is what a prefix of 0xff bytes only has.
+    For a prefix of only 0xff bytes it returns b'', which means "no end".
     """
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else b""

@@ -1,9 +1,8 @@
-"""Watches: committed changes of a range, in order, one batch per revision, never a gap.
+"""Watches: the committed changes of a key range, in order, one batch per revision, without gaps.
 
-Belongs here: the ring of recent batches, how far each watcher has read, and the iterator that a reader
-holds. All read from the one ring, so a watcher that does not read costs nothing. What the ring has no
-more, a watcher of a keyspace with history reads from stored history, until it has caught up; one of
-another range gets Lagged with the revision that it has not seen.
+All watchers read from one ring buffer of recent batches, so a watcher that does not read costs nothing. A
+watcher that falls behind the ring reads the stored history until it has caught up. If its range has no
+history, it gets Lagged with the first revision that it missed.
 """
 
 from bisect import bisect_left
@@ -17,7 +16,7 @@ from aspenfs.kv.state import State
 from aspenfs.kv.types import Batch, Event, prefix_end
 from aspenfs.limits import WATCH_BUFFER_BATCHES, WATCH_BUFFER_BYTES
 
-_TURNS = 64  # batches that a reader gets before others have a turn
+_TURNS = 64  # a watcher yields to other tasks after so many batches
 
 
 class Signal(Protocol):
@@ -39,20 +38,31 @@ def _bytes(events: Iterable[Event]) -> int:
     return size
 
 
-class _Reader:
-    """How far a watcher has read. It holds no batches: they are in the ring, or in stored history."""
+class _Cursor:
+    """A watcher's range and read position. The batches themselves are in the ring, or in the stored
+    history.
+    """
 
-    __slots__ = ("end", "error", "heeds_compaction", "idle", "is_exact", "next_revision", "replaying",
-                 "signal", "start")  # fmt: skip
+    __slots__ = (
+        "end",
+        "error",
+        "heeds_compaction",
+        "idle",
+        "is_exact",
+        "next_revision",
+        "replaying",
+        "signal",
+        "start",
+    )
 
     def __init__(self, start: bytes, end: bytes, next_revision: int) -> None:
         self.start, self.end = start, end
         # Whether all keys in the range begin with `start`.
         self.is_exact = end == start + b"\x00" or end == prefix_end(start) != b""
         self.next_revision = next_revision  # events below are not wanted, or were read
-        self.idle = False  # has read all there is for it
+        self.idle = False  # has caught up, and waits for a change in its range
         self.replaying = False  # began in the past, or fell behind the ring, and has not caught up yet
-        self.heeds_compaction = False  # is to be woken by the next one
+        self.heeds_compaction = False  # wake it at the next compaction
         self.error: errors.AspenError | None = None
         self.signal: Signal | None = None
 
@@ -65,19 +75,19 @@ class _Reader:
             self.signal = None
 
 
-class _Idle:
-    """The readers that have read all there is for them, found by a key that they want.
+class _IdleCursors:
+    """The cursors that have caught up, indexed by the keys that they watch.
 
-    Most ranges are a prefix or one key: those are found by the beginnings of the key, so a change costs
-    nothing for the watches of other keys, however many.
+    Most ranges are a prefix or a single key. Those are looked up by the prefixes of a changed key, so watches
+    on other keys add no cost to a change.
     """
 
     def __init__(self) -> None:
-        self._exact: dict[bytes, dict[_Reader, None]] = {}  # by start, in the order of their coming
+        self._exact: dict[bytes, dict[_Cursor, None]] = {}  # by start, in the order of their coming
         self._sizes: dict[int, int] = {}  # how many starts have this size
-        self._wide: dict[_Reader, None] = {}
+        self._wide: dict[_Cursor, None] = {}
 
-    def add(self, reader: _Reader) -> None:
+    def add(self, reader: _Cursor) -> None:
         reader.idle = True
         if not reader.is_exact:
             self._wide[reader] = None
@@ -89,7 +99,7 @@ class _Idle:
             self._sizes[size] = self._sizes.get(size, 0) + 1
         readers[reader] = None
 
-    def discard(self, reader: _Reader) -> None:
+    def discard(self, reader: _Cursor) -> None:
         reader.idle = False
         if not reader.is_exact:
             self._wide.pop(reader, None)
@@ -105,9 +115,9 @@ class _Idle:
             if not self._sizes[size]:
                 del self._sizes[size]
 
-    def take(self, batch: Batch) -> list[_Reader]:
-        """Those that want something of `batch`; they are idle no more."""
-        found: dict[_Reader, None] = {}
+    def take(self, batch: Batch) -> list[_Cursor]:
+        """Removes and returns the cursors whose range `batch` touches."""
+        found: dict[_Cursor, None] = {}
         for key, _, _ in batch.events:
             for size in self._sizes:
                 for reader in self._exact.get(key[:size], ()):
@@ -124,7 +134,7 @@ class _Idle:
         return taken
 
 
-class Hub:
+class WatchHub:
     """All watchers of a store, and the recent batches, from which all of them read."""
 
     def __init__(self, state: State, committed: int, signals: Callable[[], Signal]) -> None:
@@ -134,12 +144,14 @@ class Hub:
         self._ring: deque[tuple[Batch, int]] = deque()
         self._ring_bytes = 0
         self._ring_from = committed + 1  # the ring has every batch from here on
-        self._readers: dict[_Reader, None] = {}  # all, in the order of their coming
-        self._idle = _Idle()
+        self._readers: dict[_Cursor, None] = {}  # all, in the order of their coming
+        self._idle = _IdleCursors()
         self._closed: errors.AspenError | None = None
 
     def publish(self, committed: int, batches: Sequence[Batch]) -> None:
-        """Makes `batches`, all above the last commit, known; `committed` is the new commit."""
+        """Adds newly committed `batches` to the ring and wakes their watchers. `committed` is the new commit
+        index.
+        """
         ring = self._ring
         for batch in batches:
             size = _bytes(batch[1])
@@ -156,14 +168,14 @@ class Hub:
         self.committed = committed
 
     def report_compaction(self) -> None:
-        """Ends the waits of `Watcher.next_or_compaction`."""
+        """Wakes the watchers that wait in `Watcher.next_or_compaction`."""
         for reader in self._readers:
             if reader.heeds_compaction:
                 reader.heeds_compaction = False
                 reader.wake()
 
     def rebase(self, committed: int) -> None:
-        """The state has leapt to `committed`: the batches in between are in its history at best."""
+        """Skips to `committed` after the state was replaced. Live watchers that missed batches get Lagged."""
         leap = self.committed + 1
         self._ring.clear()
         self._ring_bytes, self._ring_from = 0, committed + 1
@@ -176,14 +188,14 @@ class Hub:
                 reader.wake()
 
     def watch(self, start: bytes, end: bytes, from_revision: int | None) -> "Watcher":
-        """A watcher that is registered at once; see Store.watch."""
+        """Registers a watcher and returns it. See `Store.watch`."""
         if self._closed is not None:
             raise self._closed
         if from_revision is None:
             from_revision = self.committed + 1
         if from_revision < 0:
             raise errors.InvalidArgument(f"revision {from_revision}")
-        reader = _Reader(max(start, keys.USER_START), end, from_revision)
+        reader = _Cursor(max(start, keys.USER_START), end, from_revision)
         if from_revision > self.committed:
             self._idle.add(reader)
         elif keys.keyspace_with_history(start, end):
@@ -199,9 +211,12 @@ class Hub:
         if revision < oldest:
             raise errors.Compacted(oldest)
 
-    def next(self, reader: _Reader) -> Batch | None:
-        """The next batch for it. None: there is none yet if it is idle now, else it is to call again after
-        others had their turn."""
+    def next(self, reader: _Cursor) -> Batch | None:
+        """Returns the next batch for `reader`, or None.
+
+        After None, the cursor is either idle and must wait, or it should call again after yielding to other
+        tasks.
+        """
         if reader.error is not None:
             raise reader.error
         if reader.next_revision < self._ring_from and not reader.idle:
@@ -223,26 +238,27 @@ class Hub:
             raise self._closed
         return None
 
-    def _replay(self, reader: _Reader) -> Batch | None:
-        """From stored history, up to where the ring begins."""
+    def _replay(self, reader: _Cursor) -> Batch | None:
+        """Reads the next batch from the stored history, for a cursor that is behind the ring."""
         if self._closed is not None:
             raise self._closed
         revision = reader.next_revision
         if not keys.keyspace_with_history(reader.start, reader.end):
             raise errors.Lagged(f"too slow: watch again from {revision}", revision)
-        # Between this check of the mark and the reads below nothing else runs.
+        # Nothing else runs between this check for compaction and the reads below.
         self._check_compacted(revision)
         reader.replaying = True
         reader.next_revision, batch = history.next_batch(
-            self._state, reader.start, reader.end, revision, self._ring_from - 1)  # fmt: skip
+            self._state, reader.start, reader.end, revision, self._ring_from - 1
+        )
         return batch
 
-    def leave(self, reader: _Reader) -> None:
+    def leave(self, reader: _Cursor) -> None:
         self._readers.pop(reader, None)
         self._idle.discard(reader)
 
     def close(self, error: errors.AspenError) -> None:
-        """Ends all watchers with `error`, once they have read what the ring has for them."""
+        """Ends all watchers with `error`, once they have read their remaining batches from the ring."""
         self._closed = error
         for reader in self._readers:
             reader.wake()
@@ -253,9 +269,11 @@ def _revision_of(item: tuple[Batch, int]) -> int:
 
 
 class Watcher(AsyncIterator[Batch]):
-    """The reader's end of a watch. For one task; `aclose` ends it, and so does dropping it."""
+    """An async iterator over the batches of one watch, for one task. `aclose` or dropping it ends
+    the watch.
+    """
 
-    def __init__(self, hub: Hub, reader: _Reader, signals: Callable[[], Signal]) -> None:
+    def __init__(self, hub: WatchHub, reader: _Cursor, signals: Callable[[], Signal]) -> None:
         self._hub, self._reader, self._signals = hub, reader, signals
         self._turns = 0
         self._ended = False
@@ -266,8 +284,10 @@ class Watcher(AsyncIterator[Batch]):
         return batch
 
     async def next_or_compaction(self) -> Batch | None:
-        """The next batch, or None once history has been compacted: a position that was handed out earlier
-        may be too old to watch from by then, and `next_revision` replaces it."""
+        """Waits for the next batch, or returns None when the history has been compacted.
+
+        A revision saved earlier may then be too old to resume from; replace it with `next_revision`.
+        """
         return await self._next(heeds_compaction=True)
 
     async def _next(self, *, heeds_compaction: bool) -> Batch | None:
@@ -295,12 +315,14 @@ class Watcher(AsyncIterator[Batch]):
         raise StopAsyncIteration
 
     def poll(self) -> Batch | None:
-        """The next batch, without waiting. None also if a bounded step through history has found none."""
+        """Returns the next batch without waiting, or None. During a replay of history, more may follow a
+        None.
+        """
         return None if self._ended else self._hub.next(self._reader)
 
     @property
     def next_revision(self) -> int:
-        """Every batch below this revision has been read."""
+        """The revision at which to resume: every batch below it has been read."""
         reader = self._reader
         return max(reader.next_revision, self._hub.committed + 1) if reader.idle else reader.next_revision
 
@@ -310,7 +332,7 @@ class Watcher(AsyncIterator[Batch]):
         await signal.wait()
 
     async def aclose(self) -> None:
-        """Ends the watch; a task that waits for its next batch finds it ended."""
+        """Ends the watch, and the iteration of a task that is waiting for a batch."""
         self._ended = True
         self._hub.leave(self._reader)
         self._reader.wake()

@@ -1,22 +1,22 @@
-"""One process that looks at the clocks of the other voters, as `runtime/consensus/clock_watch.py` does.
+"""Samples the clocks of the other voters for one simulated process, as `cluster/consensus/clock_watch.py`
+does.
 
-What follows from it is decided by the real `ClockRates`. A question that gets lost, either way, is not asked
-again before the next look.
+The real `ClockRates` evaluates the samples. A lost request or reply is not retried before the next round.
 """
 
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from aspenfs.cluster.clock_rates import ClockRates, Reading
-from aspenfs.cluster.raft import Raft
+from aspenfs.cluster.raft.clock_rates import ClockRates, ClockReading
+from aspenfs.cluster.raft.node import Raft
 from aspenfs.limits import CLOCK_READINGS, CLOCK_SAMPLE_S
-from aspenfs.sim.machine import Machine
+from aspenfs.sim.machine import SimMachine
 from aspenfs.sim.scheduler import SECOND
-from aspenfs.sim.world import World
+from aspenfs.sim.world import SimWorld
 
 
 class Sampler(Protocol):
-    """The `Process` that samples the clocks."""
+    """The part of `SimProcess` that clock sampling needs."""
 
     node: int
     raft: Raft
@@ -27,7 +27,7 @@ class Sampler(Protocol):
 
 
 class ClockExchange:
-    def __init__(self, process: Sampler, machine: Machine, world: World) -> None:
+    def __init__(self, process: Sampler, machine: SimMachine, world: SimWorld) -> None:
         self._process, self._clock, self._world = process, machine.clock, world
         self.rates = ClockRates(self._clock.monotonic_ns, self._clock.awake_ns)
 
@@ -48,7 +48,7 @@ class ClockExchange:
         for node in sorted(voters):
             self._ask(node, 0, ())
 
-    def _ask(self, node: int, life: int, readings: tuple[Reading, ...]) -> None:
+    def _ask(self, node: int, life: int, readings: tuple[ClockReading, ...]) -> None:
         sent_ns = self._clock.monotonic_ns()
         process, world = self._process, self._world
 
@@ -61,12 +61,12 @@ class ClockExchange:
             world.scheduler.after(after_ns, lambda: process.do(answered, of_life, peer_ns), "clocks")
 
         def answered(of_life: int, peer_ns: int) -> None:
-            reading = Reading(sent_ns, peer_ns, self._clock.monotonic_ns())
+            reading = ClockReading(sent_ns, peer_ns, self._clock.monotonic_ns())
             self._answered(node, of_life, (*(readings if of_life == life else ()), reading))
 
         world.scheduler.after(world.question_ns(), arrives, "clocks")
 
-    def _answered(self, node: int, life: int, readings: tuple[Reading, ...]) -> None:
+    def _answered(self, node: int, life: int, readings: tuple[ClockReading, ...]) -> None:
         if len(readings) < CLOCK_READINGS:
             self._ask(node, life, readings)
         else:

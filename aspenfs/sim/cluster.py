@@ -1,47 +1,51 @@
-"""A simulated cluster: machines, their processes, the network, and the invariants that watch them.
+"""A simulated cluster: its machines and their processes, the network, the invariants, and the transcript of a
+run.
 
-Belongs here: adding machines, starting and ending processes, the transcript. Not here: choosing faults
-(`faults.py`), clients (`workload.py`), the course of a run (`simulation.py`).
+Faults are chosen in `faults.py`, clients are in `workloads/`, and `simulation.py` drives the run.
 """
 
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from typing import Any
 
-from aspenfs.cluster.messages import Message
-from aspenfs.cluster.types import Configuration, Entry, Role
+from aspenfs.cluster.raft.messages import Message
+from aspenfs.cluster.raft.types import Configuration, Entry, Role
 from aspenfs.errors import Corrupt, NoSpace, StorageError
 from aspenfs.kv.types import Event
+from aspenfs.sim.consistency.revisions import LogChange
 from aspenfs.sim.disk import SimulatedCrash
 from aspenfs.sim.invariants import Invariants, Violation
 from aspenfs.sim.lease_checks import LeaseChecks
-from aspenfs.sim.machine import Machine
-from aspenfs.sim.network import Network
-from aspenfs.sim.process import Process
-from aspenfs.sim.revisions import LogChange
-from aspenfs.sim.scheduler import MS, Scheduler, Streams
-from aspenfs.sim.world import Settings
+from aspenfs.sim.machine import SimMachine
+from aspenfs.sim.network import SimNetwork
+from aspenfs.sim.process import SimProcess
+from aspenfs.sim.scheduler import MS, RandomStreams, SimScheduler
+from aspenfs.sim.world import SimSettings
 
 Sink = Callable[[str], object]
 
 
-class Cluster:
-    """Machines 1..n that begin with one configuration of which the first `voters` are the voters."""
+class SimCluster:
+    """A cluster that starts with the machines 1 to `voters`, all of them voters. `sink` receives the
+    transcript.
+    """
 
-    def __init__(self, streams: Streams, settings: Settings, voters: int, sink: Sink | None = None) -> None:
+    def __init__(
+        self, streams: RandomStreams, settings: SimSettings, voters: int, sink: Sink | None = None
+    ) -> None:
         self.settings = settings
-        self.scheduler = Scheduler()
+        self.scheduler = SimScheduler()
         self.invariants = Invariants(settings.ignored_checks)
-        self.network = Network(self.scheduler, streams, self._deliver, settings.quality)
-        self.machines: dict[int, Machine] = {}
-        self.running: dict[int, Process] = {}  # by node, paused ones included
+        self.network = SimNetwork(self.scheduler, streams, self._deliver, settings.quality)
+        self.machines: dict[int, SimMachine] = {}
+        self.running: dict[int, SimProcess] = {}  # by node, paused ones included
         self._lease_checks = LeaseChecks(self.running, self.scheduler, self.invariants)
         self.genesis = Configuration(tuple(range(1, voters + 1)))
         self.invariants.configurations[0] = self.genesis
         self.log: dict[int, LogChange] = {}  # by revision: what was evaluated first
-        self.went_down: Callable[[Machine], object] = lambda machine: None
+        self.went_down: Callable[[SimMachine], object] = lambda machine: None
         self.applied: list[Callable[[Entry, Sequence[Event]], object]] = []  # called by `first_applied`
-        self.write_of: dict[bytes, object] = {}  # command -> the client's write that it is
+        self.write_of: dict[bytes, object] = {}  # encoded command -> the client write that it carries
         self._streams = streams
         self._rng = streams.stream("durations")
         self._questions = streams.stream("questions")
@@ -50,23 +54,23 @@ class Cluster:
         for _ in range(voters):
             self.add_machine()
 
-    def add_machine(self) -> Machine:
+    def add_machine(self) -> SimMachine:
         """Adds a machine with an id that was never used."""
         node = len(self.machines) + 1
-        machine = Machine(self.scheduler, node, self._streams.fork(f"node {node}"), self.genesis)
+        machine = SimMachine(self.scheduler, node, self._streams.fork(f"node {node}"), self.genesis)
         self.machines[node] = machine
         return machine
 
     # --- starting and ending processes ---
 
     def start(self, node: int) -> None:
-        """Starts a process, unless one is running or the machine is gone."""
+        """Starts a process on the machine of `node`, unless one is running or the machine was destroyed."""
         machine = self.machines[node]
         if node in self.running or machine.gone:
             return
         machine.boot()
         try:
-            process = Process(machine, self)
+            process = SimProcess(machine, self)
         except SimulatedCrash:
             self._cannot_start(machine, machine.power, "it went down again")
         except Corrupt as error:
@@ -80,7 +84,7 @@ class Cluster:
             self.trace(f"node {node} starts, life {machine.incarnation}, {process.described()}")
             process.begin()
 
-    def _cannot_start(self, machine: Machine, power: bool, why: str) -> None:
+    def _cannot_start(self, machine: SimMachine, power: bool, why: str) -> None:
         self.trace(f"node {machine.node} cannot start: {why}")
         self.down(machine.node, power)
         self.went_down(machine)
@@ -106,8 +110,8 @@ class Cluster:
 
     # --- finding processes ---
 
-    def processes(self) -> list[Process]:
-        """All of `running`, ordered by node."""
+    def processes(self) -> list[SimProcess]:
+        """Returns all running processes, including paused ones, ordered by node id."""
         return [self.running[node] for node in sorted(self.running)]
 
     def newest_configuration(self) -> Configuration:
@@ -115,18 +119,20 @@ class Cluster:
         configurations = self.invariants.configurations
         return configurations[max(configurations)]
 
-    def members(self) -> list[Process]:
+    def members(self) -> list[SimProcess]:
         """The running processes of the members of the newest configuration."""
         members = self.newest_configuration().members
         return [one for one in self.processes() if one.node in members]
 
-    def leader(self) -> Process | None:
+    def leader(self) -> SimProcess | None:
         """The leader with the highest term among the processes that are not paused."""
         leading = [one for one in self.processes() if one.raft.role is Role.LEADER and not one.paused]
         return max(leading, key=lambda one: one.raft.term, default=None)
 
-    def source(self, node: int, to: int) -> Machine | None:
-        """The machine of `node`, if `to` could exchange requests with its process now."""
+    def source(self, node: int, to: int) -> SimMachine | None:
+        """Returns the machine of `node` if its process can exchange requests with node `to` now, otherwise
+        None.
+        """
         process = self.running.get(node)
         if process is None or process.paused:
             return None
@@ -134,7 +140,7 @@ class Cluster:
         return process.machine if linked else None
 
     def elected(self, node: int, term: int) -> None:
-        """No lease of another leader may outlive an election (Raft §6.4.1)."""
+        """Records an election, and checks that no lease from an earlier term is still valid (Raft §6.4.1)."""
         for other in self.processes():
             if other.raft.term < term and other.replica.reads.has_lease():
                 self.invariants.conflict(other.node, other.raft.term, node, term)
@@ -145,7 +151,7 @@ class Cluster:
         process = self.running.get(to)
         if process is not None:
             if self._sink is not None:
-                self._sink(self._stamped(f"{sender} -> {to} {shown(message)}"))
+                self._sink(self._stamped(f"{sender} -> {to} {format_message(message)}"))
             process.deliver(sender, message)
             self._lease_checks.delivered(process, message)
 
@@ -173,7 +179,7 @@ class Cluster:
         return self._drawn(self.settings.transfer_ns)
 
     def question_ns(self) -> int:
-        """One way of a request between nodes that takes no time itself."""
+        """Returns a random one-way network delay for a request or reply outside of Raft."""
         quality = self.network.quality
         return quality.delay_min_ns + int(self._questions.expovariate(1.0) * quality.delay_mean_ns)
 
@@ -192,10 +198,14 @@ class Cluster:
         return f"{self.scheduler.now_ns / MS:12.3f} {line}"
 
     def transcript_hash(self) -> str:
-        """Equal for equal courses of events: of all lines but those of single messages, and the totals."""
+        """Returns a hash that is equal for identical runs: of the transcript without single messages, and of
+        the totals.
+        """
         network, operations = self.network, [machine.disk.operations for machine in self.machines.values()]
-        self.trace(f"events={self.scheduler.events} sent={network.sent} delivered={network.delivered} "
-                   f"disk={operations} committed={self.invariants.commit}")  # fmt: skip
+        self.trace(
+            f"events={self.scheduler.events} sent={network.sent} delivered={network.delivered} "
+            f"disk={operations} committed={self.invariants.commit}"
+        )
         return self._hash.hexdigest()
 
     def close(self) -> None:
@@ -205,8 +215,8 @@ class Cluster:
             machine.thread.close()
 
 
-def shown(message: Message) -> str:
-    """A message as one line, without its zero fields."""
+def format_message(message: Message) -> str:
+    """Formats a Raft message as one line, and omits the fields that are zero."""
     fields: dict[str, Any] = message._asdict()
     parts = [f"{message.type.name} term={message.term}"]
     numbers = ("log_term", "index", "commit", "reject", "reject_hint")
@@ -215,6 +225,6 @@ def shown(message: Message) -> str:
         parts.append("entries=" + ",".join(f"{one.index}@{one.term}" for one in message.entries))
     if message.context:
         parts.append(f"context={message.context.hex()}")
-    if message.snapshot is not None:
-        parts.append(f"snapshot={message.snapshot.index}@{message.snapshot.term}")
+    if message.position is not None:
+        parts.append(f"snapshot={message.position.index}@{message.position.term}")
     return " ".join(parts)

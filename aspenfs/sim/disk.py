@@ -1,22 +1,23 @@
-"""A disk in memory that fails on request, in the ways in which real ones do, behind `seams.Disk`.
+"""An in-memory `seams.Disk` that injects the failures of real disks.
 
-Two images are kept: what a process reads now (the page cache) and what is on the platters. They
-differ by what was not synced: per file the sectors written and the sizes set since the last
-datasync, and per directory the names made, moved and removed since the last `sync_directory`.
+It keeps two images: what a process reads (the page cache) and what is durable. They differ by the unsynced
+changes: for each file, the sectors written and the sizes set since the last datasync; for each directory, the
+names created, moved and removed since the last `sync_directory`.
 
-`crash()` is a power failure: of the unsynced part a random but legal subset stays. A sector of
-512 bytes is atomic and shows any one of the versions it had since the last sync, each sector on
-its own (so writes are lost, torn and reordered); sizes are journalled, so a prefix of the size
-changes stays; of the names each change stays or not, on its own.
-`kill()` is the end of the process alone: everything issued stays.
-After either, every call raises `SimulatedCrash` until `restart()`, and handles opened before it
-raise it for ever, as the process that held them is gone.
+`crash()` is a power failure, which keeps a random but legal subset of the unsynced changes. Each 512-byte
+sector is atomic, and independently keeps any version that it had since the last sync, so writes are lost,
+torn and reordered. Sizes are journalled, so a prefix of the size changes survives. Each change of a name
+survives or not, independently. `kill()` ends only the process, so all changes survive.
 
-Faults can be planned at operation numbers: `operations` counts the calls that change something or
-make it durable, so a test runs once, reads the counter, and then sweeps every number below it.
-A `gate` makes datasyncs take time: it is called, with the file name and no lock held, between what a sync
-covers being settled and its being durable.
-All methods may be called from any thread; equal seeds and equal orders of calls give equal images.
+After either, every call raises `SimulatedCrash` until `restart()`. Handles that were opened before raise it
+forever, since their process is gone.
+
+Faults can be scheduled by operation number. `operations` counts the calls that change or sync something, so a
+test can run once, read the counter, and then try a fault at every lower number. The callback `gate` makes
+datasyncs take time: it is called with the file's name and no lock held, after the set of writes that the sync
+covers is fixed and before they are durable.
+
+All methods are thread-safe. The same seed and the same order of calls give the same images.
 """
 
 import errno
@@ -26,16 +27,26 @@ import threading
 from collections.abc import Callable
 from typing import Literal, NoReturn
 
-from aspenfs.sim.disk_image import Directory, Inode, NameChange, resize_image
+from aspenfs.sim.disk_image import NameChange, SimDirectory, SimInode, resize_image
 
 Operation = Literal[
-    "open", "pread", "pwrite", "allocate", "truncate", "datasync",
-    "rename", "unlink", "make_directory", "sync_directory",
-]  # fmt: skip
+    "open",
+    "pread",
+    "pwrite",
+    "allocate",
+    "truncate",
+    "datasync",
+    "rename",
+    "unlink",
+    "make_directory",
+    "sync_directory",
+]
 
 
 class SimulatedCrash(BaseException):
-    """The machine is down. Not an Exception, so that no handler of the code under test eats it."""
+    """Raised when the simulated machine is down. It is no Exception, so the code under test cannot swallow
+    it.
+    """
 
 
 class _Fault:
@@ -50,7 +61,7 @@ class SimFile:
 
     __slots__ = ("_disk", "closed", "epoch", "inode")
 
-    def __init__(self, disk: "SimDisk", inode: Inode, epoch: int) -> None:
+    def __init__(self, disk: "SimDisk", inode: SimInode, epoch: int) -> None:
         self._disk, self.inode, self.epoch = disk, inode, epoch
         self.closed = False
 
@@ -77,7 +88,9 @@ class SimFile:
 
 
 class SimDisk:
-    """See the head of this file. `capacity_bytes` may be changed at any time (space freed, used up)."""
+    """A fault-injecting disk, described in the module docstring. `capacity_bytes` may be changed at
+    any time.
+    """
 
     def __init__(self, seed: int = 0, *, capacity_bytes: int = 1 << 40) -> None:
         self.capacity_bytes = capacity_bytes
@@ -85,7 +98,7 @@ class SimDisk:
         self.gate: Callable[[str], object] | None = None
         self._rng = random.Random(seed)
         self._lock = threading.RLock()
-        self._root = Directory()
+        self._root = SimDirectory()
         self._names: list[NameChange] = []
         self._used = 0
         self._epoch = 0
@@ -96,7 +109,8 @@ class SimDisk:
     # --- planning and causing faults ---
 
     def fail(self, operation: Operation, errno_: int, *, at: int = 0, times: int = 1) -> None:
-        """The first `times` calls of `operation` from operation number `at` on raise OSError.
+        """Makes the first `times` calls of `operation`, from operation number `at` on, raise OSError with
+        `errno_`.
 
         A failed pwrite or allocate has written some prefix; a failed datasync has lost some of
         the unsynced data for good; the other calls change nothing. Negative `times`: until `heal()`.
@@ -105,17 +119,17 @@ class SimDisk:
             self._faults.append(_Fault(operation, at, errno_, times))
 
     def crash_at(self, operation: int) -> None:
-        """Power fails inside the call that would be number `operation` (the first is 1)."""
+        """Schedules a power failure during the operation with this number; the first one is 1."""
         with self._lock:
             self._down_at = (operation, True)
 
     def kill_at(self, operation: int) -> None:
-        """The process is killed inside the call that would be number `operation`."""
+        """Schedules the death of the process during the operation with this number."""
         with self._lock:
             self._down_at = (operation, False)
 
     def crash(self) -> None:
-        """Power fails now: keep a legal subset of what was not synced."""
+        """Simulates a power failure: only a random, legal subset of the unsynced changes survives."""
         with self._lock:
             self._lose_unsynced()
             self._epoch += 1
@@ -123,26 +137,28 @@ class SimDisk:
             self._down_at = None
 
     def kill(self) -> None:
-        """The process ends now: all that it had written is in the page cache and stays."""
+        """Simulates the death of the process: its handles become invalid, but its writes survive in the page
+        cache.
+        """
         with self._lock:
             self._epoch += 1
             self._down = True
             self._down_at = None
 
     def restart(self) -> None:
-        """The machine is up again: planned faults are forgotten, old handles stay dead."""
+        """Makes the disk usable again and cancels the scheduled faults. Old handles stay invalid."""
         with self._lock:
             self._down = False
             self.heal()
 
     def heal(self) -> None:
-        """Forget the planned faults."""
+        """Cancels all scheduled faults."""
         with self._lock:
             self._down_at = None
             self._faults.clear()
 
     def flip(self, path: str, offset: int, bit: int) -> None:
-        """Invert one bit of a file, in both images: what silent corruption of the medium does."""
+        """Inverts one bit of a file in both images, to simulate silent corruption of the medium."""
         with self._lock:
             inode = self._file(path)
             assert 0 <= offset < len(inode.data), (path, offset, len(inode.data))
@@ -150,7 +166,7 @@ class SimDisk:
 
     @property
     def used_bytes(self) -> int:
-        """Of the capacity; also while the machine is down."""
+        """The bytes of the capacity that are in use. It can be read while the machine is down."""
         return self._used
 
     # --- the port ---
@@ -160,13 +176,13 @@ class SimDisk:
             self._check_up(self._epoch)
             directory, name = self._parent(path)
             node = directory.entries.get(name)
-            if isinstance(node, Directory):
+            if isinstance(node, SimDirectory):
                 raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
             if node is None:
                 if not create:
                     self._raise_planned("open", count=False)
                     raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-                node = Inode()
+                node = SimInode()
                 down = self._down_now()
                 if not down:
                     self._raise_planned("open")
@@ -186,9 +202,9 @@ class SimDisk:
             replaced = directory.entries.get(name)
             if replaced is node:
                 return
-            if isinstance(replaced, Directory) and (isinstance(node, Inode) or replaced.entries):
+            if isinstance(replaced, SimDirectory) and (isinstance(node, SimInode) or replaced.entries):
                 raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), target)
-            if isinstance(replaced, Inode) and isinstance(node, Directory):
+            if isinstance(replaced, SimInode) and isinstance(node, SimDirectory):
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), target)
             down = self._down_now()
             if not down:
@@ -207,7 +223,7 @@ class SimDisk:
             self._change_names(NameChange(directory, (directory, name, node), None), down)
 
     def remove_directory(self, path: str) -> None:
-        """As `RealDisk.remove_directory`."""
+        """Removes an empty directory, like `RealDisk.remove_directory`."""
         with self._lock:
             self._check_up(self._epoch)
             node = self._directory(path)
@@ -231,12 +247,12 @@ class SimDisk:
             for name in _parts(path):
                 node = here.entries.get(name)
                 if node is None:
-                    node = Directory()
+                    node = SimDirectory()
                     down = self._down_now()
                     if not down:
                         self._raise_planned("make_directory")
                     self._change_names(NameChange(here, None, (here, name, node)), down)
-                if isinstance(node, Inode):
+                if isinstance(node, SimInode):
                     raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
                 here = node
 
@@ -355,7 +371,9 @@ class SimDisk:
             raise SimulatedCrash
 
     def _down_now(self) -> bool:
-        """Is the operation that starts now the one in which the machine goes down? Counts nothing."""
+        """Returns whether a scheduled crash or kill hits the next operation. Does not count that
+        operation.
+        """
         return self._down_at is not None and self.operations + 1 >= self._down_at[0]
 
     def _go_down(self) -> NoReturn:
@@ -368,7 +386,7 @@ class SimDisk:
         raise SimulatedCrash
 
     def _planned(self, operation: Operation, *, count: bool = True) -> int:
-        """Count the operation; the errno of the fault planned for it, or 0."""
+        """Counts the operation, and returns the errno of a fault scheduled for it, or 0."""
         if count:
             self.operations += 1
         for fault in self._faults:
@@ -387,22 +405,24 @@ class SimDisk:
     def _fail(self, errno_: int) -> NoReturn:
         raise OSError(errno_, os.strerror(errno_))
 
-    def _room(self, inode: Inode, size: int) -> int:
-        """The largest size up to `size` that the file can have."""
+    def _room(self, inode: SimInode, size: int) -> int:
+        """Returns `size`, or the largest size that the free space allows the file to grow to, if that is
+        less.
+        """
         return min(size, max(len(inode.data), len(inode.data) + self.capacity_bytes - self._used))
 
-    def _resize(self, inode: Inode, size: int) -> None:
+    def _resize(self, inode: SimInode, size: int) -> None:
         if inode.links:
             self._used += size - len(inode.data)
         inode.resize(size)
 
-    def _write(self, inode: Inode, content: bytes, offset: int) -> None:
+    def _write(self, inode: SimInode, content: bytes, offset: int) -> None:
         if content:
             if offset + len(content) > len(inode.data):
                 self._resize(inode, offset + len(content))
             inode.write(content, offset)
 
-    def _lose_size(self, inode: Inode) -> None:
+    def _lose_size(self, inode: SimInode) -> None:
         # The cached size outlives a failed sync; make the durable one catch up with zeros, so that
         # the next sync, which has nothing pending to say about it, leaves both images equal in size.
         resize_image(inode.durable, len(inode.data))
@@ -421,14 +441,14 @@ class SimDisk:
             if replaced is not None:
                 self._unlinked(replaced)
             directory.entries[name] = node
-            if isinstance(node, Inode):
+            if isinstance(node, SimInode):
                 node.links, node.name = 1, name
         self._names.append(change)
         if down:
             self._go_down()
 
-    def _unlinked(self, node: Inode | Directory) -> None:
-        if isinstance(node, Inode) and node.links:
+    def _unlinked(self, node: SimInode | SimDirectory) -> None:
+        if isinstance(node, SimInode) and node.links:
             node.links = 0
             self._used -= len(node.data)
 
@@ -443,7 +463,7 @@ class SimDisk:
         for directory in directories:
             directory.entries = dict(directory.durable)
             for node in directory.entries.values():
-                if isinstance(node, Directory):
+                if isinstance(node, SimDirectory):
                     directories.append(node)
                 else:
                     node.keep_some(self._rng)
@@ -451,28 +471,28 @@ class SimDisk:
                     node.links = 1
                     self._used += len(node.data)
 
-    def _parent(self, path: str) -> tuple[Directory, str]:
+    def _parent(self, path: str) -> tuple[SimDirectory, str]:
         parts = _parts(path)
         assert parts, path
         return self._directory("/".join(parts[:-1])), parts[-1]
 
-    def _directory(self, path: str) -> Directory:
-        here: Directory = self._root
+    def _directory(self, path: str) -> SimDirectory:
+        here: SimDirectory = self._root
         for name in _parts(path):
             node = here.entries.get(name)
             if node is None:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-            if isinstance(node, Inode):
+            if isinstance(node, SimInode):
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
             here = node
         return here
 
-    def _file(self, path: str) -> Inode:
+    def _file(self, path: str) -> SimInode:
         directory, name = self._parent(path)
         node = directory.entries.get(name)
         if node is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        if isinstance(node, Directory):
+        if isinstance(node, SimDirectory):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
         return node
 

@@ -1,7 +1,7 @@
-"""What a simulated disk holds: files and directories, each as seen now and as on the platters.
+"""The files and directories of a simulated disk, each with a cached and a durable image.
 
-Here belongs the rule which images a power failure may leave; who calls when, faults and locking
-are in `sim/disk.py`.
+This module decides which images a power failure may leave. The disk's API, faults and locking are in
+`disk.py`.
 """
 
 import random
@@ -10,8 +10,8 @@ from typing import Final
 SECTOR: Final = 512
 
 
-class Inode:
-    """A file: `data` is what is read now; `durable` plus some of `pending` is what a crash leaves.
+class SimInode:
+    """A file: reads see `data`, and a power failure leaves `durable` plus some of the changes in `pending`.
 
     `pending` holds, in order, either (first sector, bytes of whole sectors) or a new size.
     """
@@ -26,7 +26,9 @@ class Inode:
         self.name = ""  # the last one given to it
 
     def write(self, data: bytes | memoryview, offset: int) -> None:
-        """Within its size: the disk resizes it first, and counts the space."""
+        """Writes `data` within the file's current size. The disk extends the file first and accounts for the
+        space.
+        """
         end = offset + len(data)
         self.data[offset:end] = data
         first = offset // SECTOR
@@ -51,7 +53,7 @@ class Inode:
                     self.pending[at] = (first, bytes(flipped))
 
     def sync(self, changes: int) -> None:
-        """Make the first so many of `pending` durable."""
+        """Makes the first `changes` entries of `pending` durable."""
         for change in self.pending[:changes]:
             if isinstance(change, int):
                 resize_image(self.durable, change)
@@ -107,7 +109,7 @@ def resize_image(data: bytearray, size: int) -> None:
 
 
 def _cut(sectors: dict[int, bytes], size: int) -> None:
-    """A durable truncation: what had been written beyond it can not come back."""
+    """Applies a durable truncation to `sectors`, so that data written beyond `size` cannot reappear."""
     for sector in [s for s in sectors if (s + 1) * SECTOR > size]:
         keep = size - sector * SECTOR
         if keep <= 0:
@@ -116,30 +118,30 @@ def _cut(sectors: dict[int, bytes], size: int) -> None:
             sectors[sector] = sectors[sector][:keep].ljust(SECTOR, b"\0")
 
 
-class Directory:
-    """Names as seen now (`entries`) and as on the platters (`durable`)."""
+class SimDirectory:
+    """A directory: `entries` has the names that are visible now, `durable` those that are on disk."""
 
     __slots__ = ("durable", "entries")
 
     def __init__(self) -> None:
-        self.entries: dict[str, Inode | Directory] = {}
-        self.durable: dict[str, Inode | Directory] = {}
+        self.entries: dict[str, SimInode | SimDirectory] = {}
+        self.durable: dict[str, SimInode | SimDirectory] = {}
 
 
 class NameChange:
-    """One atomic change of names: `removed` and `added`, durable when `home` is synced.
+    """One atomic create, rename or removal, which becomes durable when the directory `home` is synced.
 
-    A removal holds only for the node that it removed: another change may have put a newer one
-    under that name and been synced first.
+    A removal applies only to the node that it removed: a later change may have reused the name and been
+    synced first.
     """
 
     __slots__ = ("added", "home", "removed")
 
     def __init__(
         self,
-        home: Directory,
-        removed: tuple[Directory, str, Inode | Directory] | None,
-        added: tuple[Directory, str, Inode | Directory] | None,
+        home: SimDirectory,
+        removed: tuple[SimDirectory, str, SimInode | SimDirectory] | None,
+        added: tuple[SimDirectory, str, SimInode | SimDirectory] | None,
     ) -> None:
         self.home, self.removed, self.added = home, removed, added
 

@@ -1,14 +1,13 @@
-"""What goes wrong, how often and for how long: chosen by a seed, and each fault can be left out.
+"""Injects faults and membership changes into a simulated cluster, restarts crashed nodes, and finally heals
+it.
 
-Belongs here: the kinds of fault, when each happens, bringing back what went down, changes of the
-membership, and the end of all trouble (`heal`). Not here: how a fault works inside (`machine.py`,
-`network.py`, `disk.py`).
+The mechanics of the faults are in `machine.py`, `network.py` and `disk.py`.
 
-Swarm testing (Groce et al., 2012): each seed switches each kind on or off, so that some runs have much of a
-few. Fault n draws from a stream of its own, and when it happens does not depend on whether others do: so a
-failing run can be shrunk by leaving out faults.
+Each seed enables a random subset of the kinds of fault, so some runs have many faults of a few kinds (swarm
+testing; Groce et al., 2012). Each fault has its own random stream, and its time does not depend on the other
+faults, so a failing run can be shrunk by omitting faults.
 
-The promises hold while a majority of the voters have their disks: no fault here destroys more than a
+Raft's guarantees need a majority of the voters to keep their disks, so faults never destroy more than a
 minority.
 """
 
@@ -19,19 +18,25 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.cluster.membership import ChangeKind, ConfigurationChange, MemberChange, Transition
-from aspenfs.cluster.types import Configuration
-from aspenfs.kv import levels, writers
-from aspenfs.runtime.log.recovery import recover
+from aspenfs.cluster.raft.configuration_changes import (
+    ChangeKind,
+    ConfigurationChange,
+    MemberChange,
+    Transition,
+)
+from aspenfs.cluster.raft.types import Configuration
+from aspenfs.cluster.wal.recovery import recover
+from aspenfs.kv import levels
+from aspenfs.kv.speculative import writers
 from aspenfs.sim import network
 from aspenfs.sim.clock import DRIFT_PPM_MAX
-from aspenfs.sim.cluster import Cluster
+from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.disk import Operation
 from aspenfs.sim.invariants import majority
-from aspenfs.sim.machine import Machine
-from aspenfs.sim.process import CLUSTER_ID, Process
-from aspenfs.sim.releases import Releases
-from aspenfs.sim.scheduler import MS, SECOND, Streams, log_uniform
+from aspenfs.sim.machine import SimMachine
+from aspenfs.sim.process import CLUSTER_ID, SimProcess
+from aspenfs.sim.releases import SimReleases
+from aspenfs.sim.scheduler import MS, SECOND, RandomStreams, log_uniform
 
 KINDS: Final = (
     "crash", "crash_in_effect", "crash_in_disk", "blackout", "pause", "partition", "slow", "lossy", "reset",
@@ -43,19 +48,27 @@ _MACHINES_MAX: Final = 12  # ever made in a run
 
 
 @dataclass(frozen=True, slots=True)
-class Swarm:
-    """Which kinds of fault a run has, and their mean distance in ns of virtual time."""
+class FaultMix:
+    """The kinds of fault that are enabled in a run, and the mean time between faults in ns of
+    virtual time.
+    """
 
     kinds: tuple[str, ...] = ()
     gap_ns: int = SECOND
     voters_min: int = 1
 
 
-class Faults:
-    """Lets things go wrong until `heal`. `done` tells what was done: (number of the fault, words)."""
+class FaultInjector:
+    """Injects faults until `heal` is called, except those numbered in `left_out`. `done` lists (number,
+    description).
+    """
 
     def __init__(
-        self, cluster: Cluster, streams: Streams, swarm: Swarm, left_out: frozenset[int] = frozenset()
+        self,
+        cluster: SimCluster,
+        streams: RandomStreams,
+        swarm: FaultMix,
+        left_out: frozenset[int] = frozenset(),
     ) -> None:
         self.cluster, self.swarm, self._left_out = cluster, swarm, left_out
         self._streams = streams.fork("faults")
@@ -64,12 +77,12 @@ class Faults:
         self._at_ns = 0
         self._healed = False
         self.done: list[tuple[int, str]] = []
-        self._releases: Releases | None = None
+        self._releases: SimReleases | None = None
         cluster.went_down = self._bring_back
 
     def start(self) -> None:
         is_mixed = UPGRADE in self.swarm.kinds
-        self._releases = Releases(self.cluster, self._streams.stream("releases"), is_mixed=is_mixed)
+        self._releases = SimReleases(self.cluster, self._streams.stream("releases"), is_mixed=is_mixed)
         for machine in list(self.cluster.machines.values()):
             self.cluster.start(machine.node)
         if self.swarm.kinds:
@@ -95,7 +108,7 @@ class Faults:
         self._plan()
 
     def heal(self) -> None:
-        """Nothing goes wrong any more; everything that has not been destroyed comes back."""
+        """Ends all faults, upgrades old releases, and restarts every machine that was not destroyed."""
         self._healed = True
         cluster = self.cluster
         cluster.trace("all faults end")
@@ -113,15 +126,15 @@ class Faults:
                 process.resume()
             self.cluster.start(machine.node)
 
-    # --- whom ---
+    # --- choosing targets ---
 
-    def _bring_back(self, machine: Machine) -> None:
-        """The supervisor of a machine: what goes down is started again."""
+    def _bring_back(self, machine: SimMachine) -> None:
+        """Schedules the restart of a machine that went down, as a service manager would."""
         delay = 10 * MS if self._healed else int(log_uniform(self._restarts, 20 * MS, 5 * SECOND))
         self.cluster.scheduler.after(delay, lambda: self.cluster.start(machine.node), "restart")
 
-    def _some_process(self, rng: random.Random) -> Process | None:
-        """Any that runs, the leader more often than others."""
+    def _some_process(self, rng: random.Random) -> SimProcess | None:
+        """Picks a random running process, with a bias towards the leader."""
         leader = self.cluster.leader()
         if leader is not None and rng.random() < 0.4:
             return leader
@@ -129,28 +142,35 @@ class Faults:
         return rng.choice(up) if up else None
 
     def _bearable(self, configuration: Configuration, without: Iterable[int] = ()) -> bool:
-        """Whether a majority of the voters would still have their disks."""
+        """Returns whether a majority of the voters would have intact disks after losing the nodes
+        `without`.
+        """
         machines = self.cluster.machines.items()
         there = {node for node, machine in machines if not machine.gone and not machine.flipped}
         return majority(configuration, there - set(without))
 
     def _may_lose(self, node: int) -> bool:
-        """A change of the configuration that is under way may count on that disk: not now."""
+        """Returns whether the disk of `node` may be destroyed: not if a majority or a pending membership
+        change needs it.
+        """
         leader = self.cluster.leader()
         if leader is None or leader.raft.as_leader().change_pending or not self._settled():
             return False
         return self._bearable(self.cluster.newest_configuration(), [node])
 
     def _settled(self) -> bool:
-        """Whether a majority of the newest configuration knows, for good, that it is that. Before, who was
-        removed may be needed for one more election: the others may not know that they can do without it."""
+        """Returns whether a majority of the newest configuration has that configuration in its durable state.
+
+        Until then a removed node may be needed for one more election, since the others may still count it as
+        a voter.
+        """
         invariants = self.cluster.invariants
         newest = max(invariants.configurations)
         know = [node for node, record in invariants.nodes.items() if record.state_durable >= newest]
         return majority(self.cluster.newest_configuration(), know)
 
     def _later(self, rng: random.Random, low_ns: int, high_ns: int, act: Callable[[], object]) -> int:
-        """`act` after a while, its length in ms."""
+        """Schedules `act` after a log-uniform random delay. Returns the delay in ms."""
         delay = int(log_uniform(rng, low_ns, high_ns))
         self.cluster.scheduler.after(delay, act, "fault ends")
         return delay // MS
@@ -217,7 +237,9 @@ class Faults:
         return f"{shape} of {nodes} around {one} for {lasts} ms"
 
     def _strand(self, rng: random.Random) -> str:
-        """Cuts off the leader together with the holder of a read lease: a rare shape for `_partition`."""
+        """Partitions the leader and one holder of a read lease from the rest, a case that `_partition` rarely
+        produces.
+        """
         leader = self.cluster.leader()
         holders = [one.node for one in self.cluster.processes() if one.replica.reads.has_read_lease()]
         if leader is None or not holders:
@@ -229,7 +251,9 @@ class Faults:
         return f"nodes {pair} for {lasts} ms"
 
     def _exile(self, rng: random.Random) -> str:
-        """Cuts off one holder, while a majority works, for long enough to lose its delegations."""
+        """Isolates one holder of delegations from a healthy majority, for long enough that they are
+        revoked.
+        """
         links, nodes = self.cluster.network, list(self.cluster.machines)
         holders = [one.node for one in self.cluster.processes() if writers.find(one.engine, one.node)]
         if not holders or not all(links.reachable(*link) for link in network.between(nodes, nodes)):
@@ -249,8 +273,13 @@ class Faults:
 
     def _lossy(self, rng: random.Random) -> str:
         before = self.cluster.network.quality
-        worse = replace(before, drop=rng.random() / 2, duplicate=rng.random() / 4, hold=rng.random() / 20,
-                        ordered=rng.random() < 0.5)  # fmt: skip
+        worse = replace(
+            before,
+            drop=rng.random() / 2,
+            duplicate=rng.random() / 4,
+            hold=rng.random() / 20,
+            ordered=rng.random() < 0.5,
+        )
         self.cluster.network.quality = worse
 
         def better() -> None:
@@ -299,7 +328,7 @@ class Faults:
         return self._disk_error(rng, "pwrite")
 
     def _disk_error(self, rng: random.Random, operation: Operation) -> str:
-        """The next few such operations of a disk go well, then one does not."""
+        """Schedules an EIO for `operation` on a random process's disk, a few disk operations from now."""
         process = self._some_process(rng)
         if process is None:
             return ""
@@ -328,7 +357,9 @@ class Faults:
         return f"node {process.node} for {lasts // MS} ms"
 
     def _flip(self, rng: random.Random) -> str:
-        """A bit of a log at rest. Whatever of it was promised must be there, or the node must not start."""
+        """Stops a node and flips a bit in the synced part of its log. It must then lose nothing or refuse to
+        start.
+        """
         process = self._some_process(rng)
         if process is None or not self._may_lose(process.node):
             return ""
@@ -339,8 +370,11 @@ class Faults:
         found = recover(machine.disk, "wal", CLUSTER_ID)
         found.close()
         number, offset = found.synced
-        ends = [(one.name, offset if one.number == number else one.end)
-                for one in found.segments if one.number <= number]  # fmt: skip
+        ends = [
+            (one.name, offset if one.number == number else one.end)
+            for one in found.segments
+            if one.number <= number
+        ]
         if ends:
             name, end = rng.choice(ends)
             at, bit = rng.randrange(end), rng.randrange(8)
@@ -353,7 +387,7 @@ class Faults:
         return words
 
     def _wipe(self, rng: random.Random) -> str:
-        """A disk is lost. A node without it must not come back under its id: a new one joins."""
+        """Destroys a node's disk. That node id never returns; only a new node can take its place."""
         process = self._some_process(rng)
         if process is None or not self._may_lose(process.node):
             return ""
@@ -370,14 +404,14 @@ class Faults:
         leader.do(self._try, leader, lambda: leader.replica.transfer_leader(to))
         return f"from {leader.node} to {to}"
 
-    def _try(self, process: Process, ask: Callable[[], object]) -> None:
+    def _try(self, process: SimProcess, ask: Callable[[], object]) -> None:
         try:
             ask()
         except (errors.NotLeader, errors.Busy, errors.InvalidArgument, errors.PeerRefused) as error:
             self.cluster.trace(f"node {process.node} refuses: {error}")
         process.replica.pump()
 
-    def _change(self, leader: Process, *changes: MemberChange, transition: int = Transition.AUTO) -> str:
+    def _change(self, leader: SimProcess, *changes: MemberChange, transition: int = Transition.AUTO) -> str:
         change = ConfigurationChange(changes, transition)
 
         def ask() -> None:
@@ -388,8 +422,10 @@ class Faults:
         leader.do(self._try, leader, ask)
         return ", ".join(f"{ChangeKind(kind).name} {node}" for kind, node in changes)
 
-    def _settled_leader(self) -> Process | None:
-        """A leader with no change under way, as an operator sees one."""
+    def _settled_leader(self) -> SimProcess | None:
+        """Returns the leader if no membership change is in progress, else None. Ends an explicit joint
+        configuration.
+        """
         leader = self.cluster.leader()
         if leader is None or leader.raft.configuration != self.cluster.newest_configuration():
             return None
@@ -399,8 +435,10 @@ class Faults:
             return None
         return None if leader.raft.as_leader().change_pending else leader
 
-    def _bearable_after(self, leader: Process, *changes: MemberChange) -> bool:
-        """Whether the voters that would be left have a majority of disks, and those of both halves too."""
+    def _bearable_after(self, leader: SimProcess, *changes: MemberChange) -> bool:
+        """Returns whether `changes` leave enough voters, and a majority of intact disks among both old and
+        new voters.
+        """
         voters = set(leader.raft.configuration.voters)
         for kind, node in changes:
             (voters.add if kind == ChangeKind.ADD_VOTER else voters.discard)(node)
@@ -425,13 +463,14 @@ class Faults:
         self._releases.upgrade(machine)
         return f"node {machine.node}"
 
-    def _caught_up(self, leader: Process) -> list[int]:
-        """Learners that a host would promote."""
+    def _caught_up(self, leader: SimProcess) -> list[int]:
+        """Returns the running learners that are close enough to the leader's log to be promoted."""
         progress, last = leader.raft.progress(), leader.raft.last_index
         return [
-            node for node in leader.raft.configuration.learners
+            node
+            for node in leader.raft.configuration.learners
             if last - progress[node].match < 50 and node in self.cluster.running
-        ]  # fmt: skip
+        ]
 
     def _promote(self, rng: random.Random) -> str:
         leader = self._settled_leader()
@@ -449,7 +488,7 @@ class Faults:
         return self._change(leader, change) if self._bearable_after(leader, change) else ""
 
     def _remove(self, rng: random.Random) -> str:
-        """One that is gone rather than one that lives. Later it is switched off."""
+        """Removes a member, preferably a destroyed one, and switches its machine off later."""
         leader = self._settled_leader()
         if leader is None:
             return ""
@@ -472,7 +511,7 @@ class Faults:
         return f"{words}, off after {self._later(rng, 100 * MS, 5 * SECOND, off)} ms"
 
     def _replace(self, rng: random.Random) -> str:
-        """Several changes at once, through a joint configuration."""
+        """Makes several membership changes at once, through a joint configuration."""
         leader = self._settled_leader()
         if leader is None:
             return ""

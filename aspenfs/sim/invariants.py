@@ -1,13 +1,10 @@
-"""What must be true of a cluster at every moment, whoever has crashed, and who finds out when it is not.
+"""Checks Raft's safety properties (figure 3, §5-6) at every step of a simulation.
 
-Belongs here: a record of everything that nodes wrote, made durable, said, committed and applied, kept by
-somebody who sees all of it and forgets nothing; and the checks of each new fact against that record (Raft
-figure 3, §5-6). Not here: histories of clients (`linearizability.py`, `revisions.py`), causing trouble
-(`faults.py`).
+An observer that survives all crashes records what each node wrote, synced, sent, committed and applied. Nodes
+report these facts in the order in which they occur, and a report that contradicts the record raises
+Violation. Durability is derived from completed syncs, never from a node's own claims.
 
-Nodes report facts in the order in which they become true; a report that contradicts the record raises
-Violation, which names the check. What is durable is known from the syncs that ended, never from what a node
-believes.
+Client histories are checked separately, in `consistency/`.
 """
 
 from bisect import bisect_left
@@ -15,8 +12,8 @@ from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from aspenfs.cluster.messages import Message, MessageType
-from aspenfs.cluster.types import Configuration, Entry, EntryKind, HardState, Role
+from aspenfs.cluster.raft.messages import Message, MessageType
+from aspenfs.cluster.raft.types import Configuration, Entry, EntryKind, HardState, Role
 from aspenfs.kv import records
 from aspenfs.kv.state import Effect, State
 from aspenfs.kv.types import Record
@@ -24,21 +21,26 @@ from aspenfs.limits import ELECTION_TICKS, TICK_MS
 from aspenfs.sim.node_record import NodeRecord
 from aspenfs.sim.scheduler import MS
 
-# A node that heard from its leader grants no vote for so long, by its own clock; a tick may be cut short.
+# After one of these messages a node grants no vote for STICKY_NS, by its own clock; one tick may be cut
+# short.
 _FROM_LEADER: Final = frozenset((MessageType.APP, MessageType.HEARTBEAT, MessageType.SNAP))
 STICKY_NS: Final = (ELECTION_TICKS - 1) * TICK_MS * MS
 
 
 class Violation(Exception):
-    """The cluster broke a promise. `check` is a name for machines, the message says what happened."""
+    """Raised when a check of the simulator fails. `check` is the check's name; the message has the
+    details.
+    """
 
     def __init__(self, check: str, message: str) -> None:
         super().__init__(f"{check}: {message}")
         self.check = check
 
 
-class Written(NamedTuple):
-    """What an entry is, wherever it is found: (index, term) names it (log matching, Raft §5.3)."""
+class EntryFingerprint(NamedTuple):
+    """The identity of a log entry, which must be equal on all nodes for one (index, term) (log matching, Raft
+    §5.3).
+    """
 
     term_before: int
     kind: int
@@ -46,15 +48,16 @@ class Written(NamedTuple):
 
 
 class Invariants:
-    """The record of a whole cluster; see the head of this file.
+    """The record of a whole cluster, with a method for each kind of fact that a node reports.
 
-    Checks named in `ignored` find nothing, to see whether those behind them find what they would have."""
+    Checks named in `ignored` never fail, which lets a test see whether later checks catch the same bug.
+    """
 
     def __init__(self, ignored: frozenset[str] = frozenset()) -> None:
         self._ignored = ignored
         self.nodes: dict[int, NodeRecord] = {}
         self.leaders: dict[int, int] = {}  # term -> node
-        self.written: dict[tuple[int, int], Written] = {}
+        self.written: dict[tuple[int, int], EntryFingerprint] = {}
         self.told: set[tuple[int, int]] = set()  # those of `written` that were sent to anybody
         self.committed: dict[int, int] = {}  # index -> term
         self.commit = 0
@@ -65,7 +68,7 @@ class Invariants:
         self.votes: dict[tuple[int, int], int] = {}  # (term, voter) -> candidate
         self.pre_votes: dict[tuple[int, int], set[int]] = {}  # (term to come, candidate) -> voters
         self.called: set[tuple[int, int]] = set()  # (term, node) that was told to stand for election at once
-        self._accepting = 0  # who last evaluated ahead of its disk
+        self._accepting = 0  # the node that last applied an entry before its sync
         self.acknowledged = 0  # the highest revision of which any client was told
         self._state_sums: list[int] = [0]  # by index: sum of the hashes of all rows of the state
         self._state: dict[bytes, int] = {}  # key -> hash of its row
@@ -81,7 +84,7 @@ class Invariants:
     # --- the log and the disk ---
 
     def wrote(self, node: int, entries: Sequence[Entry], hard_state: HardState | None, role: Role) -> None:
-        """Into the log of `node`; nothing of it is durable yet."""
+        """Records that `node` wrote entries or a hard state to its log. They are not durable yet."""
         record = self.node(node)
         if hard_state is not None:
             self._voted(node, record, hard_state)
@@ -91,7 +94,7 @@ class Invariants:
             self._configuration_proposed(node, record)
 
     def truncates(self, node: int, after: int, role: Role) -> None:
-        """It is about to: from here on, nothing above `after` needs to be found there."""
+        """Records that `node` is about to remove its entries above `after`. Checks that none is committed."""
         record = self.node(node)
         if after >= record.last:
             return
@@ -128,24 +131,28 @@ class Invariants:
         if entry.term < before:
             self._wrong("log-terms", f"node {node}: term {entry.term} at {index} follows term {before}")
         digest = blake2b(entry.data, digest_size=8).digest()
-        written = Written(before, entry.kind, digest)
+        written = EntryFingerprint(before, entry.kind, digest)
         known = self.written.setdefault((index, entry.term), written)
-        # What precedes the first entry after a snapshot may not be known here.
+        # The term before the first entry after a state transfer may be unknown.
         if known != written and not (index - 1 == record.base and known[1:] == written[1:]):
             self._wrong("log-matching", f"node {node} has another entry {index} of term {entry.term}")
         record.terms[index] = entry.term
         record.last = index
 
     def _configuration_proposed(self, node: int, record: NodeRecord) -> None:
-        pending = [index for index in range(self.commit + 1, record.last + 1)
-                   if self.written[index, record.terms[index]].kind == EntryKind.CONFIGURATION]  # fmt: skip
+        pending = [
+            index
+            for index in range(self.commit + 1, record.last + 1)
+            if self.written[index, record.terms[index]].kind == EntryKind.CONFIGURATION
+        ]
         if len(pending) > 1:
             self._wrong("one-configuration", f"leader {node} has uncommitted configurations at {pending}")
         term = record.terms[record.last]
         alone = record.voters.voters == (node,) and not record.voters.outgoing
         if pending and record.committed_own_term != term and not alone:
-            self._wrong("configuration-after-commit",
-                            f"leader {node} changes it before it committed in term {term}")  # fmt: skip
+            self._wrong(
+                "configuration-after-commit", f"leader {node} changes it before it committed in term {term}"
+            )
 
     def sync_started(self, node: int) -> None:
         record = self.node(node)
@@ -159,27 +166,42 @@ class Invariants:
     def state_synced(self, node: int, index: int) -> None:
         self.node(node).state_durable = index
 
-    def snapshot_installed(self, node: int, index: int, term: int) -> None:
-        """The state is durably that of `index`, and the log begins behind it, durably."""
+    def state_installed(self, node: int, index: int, term: int) -> None:
+        """Records a state transfer: the node's state is durable at `index`, and its log starts right after
+        it.
+        """
         record = self.node(node)
         if self.committed.get(index) != term:
             self._wrong("snapshot-committed", f"node {node} takes a snapshot of {index} in term {term}")
         for after in range(index + 1, min(record.last, self.commit) + 1):
             if record.terms.get(after) == self.committed[after]:
-                self._wrong("committed-kept",
-                                f"node {node} drops committed {after} for a snapshot of {index}")  # fmt: skip
+                self._wrong(
+                    "committed-kept", f"node {node} drops committed {after} for a snapshot of {index}"
+                )
         record.terms = {index: term}
         record.base = record.last = record.durable = record.covered = index
         record.state_durable = index
         record.applied = max(record.applied, index)
 
-    # --- lives ---
+    # --- restarts ---
 
-    def started(self, node: int, base: int, entries: Sequence[Entry], hard: HardState, applied: int,
-                applied_term: int, configuration: Configuration, own_ns: int) -> None:  # fmt: skip
-        """A life begins with what was found on the disk: the log's `entries`, which begin behind `base`,
-        and a state. All that was durable must be there. `own_ns` 0: no life before could have promised
-        anybody anything."""
+    def started(
+        self,
+        node: int,
+        base: int,
+        entries: Sequence[Entry],
+        hard: HardState,
+        applied: int,
+        applied_term: int,
+        configuration: Configuration,
+        own_ns: int,
+    ) -> None:
+        """Records a node's start, and checks that it recovered everything that was durable.
+
+        `entries` is the recovered log, which starts after `base`; `applied` is the index of the recovered
+        state. `own_ns` is the node's clock, or 0 at its first start, when it cannot have promised anything to
+        a leader.
+        """
         record = self.node(node)
         if hard < record.hard_durable:
             self._wrong("term-monotone", f"node {node} forgot {record.hard_durable}, it has {hard}")
@@ -197,7 +219,7 @@ class Invariants:
             self._forget_accepted(record.last)
         for index, its in before.items():
             if index > record.last and (index, its) not in self.told:
-                # Nobody else ever knew of it, nor of that term, perhaps: it may come again, as another.
+                # No other node saw this entry, so the same index and term may be reused for a different one.
                 self.written.pop((index, its), None)
         if record.last < durable:
             self._wrong("log-durable", f"node {node} lost entries {record.last + 1} to {durable}")
@@ -208,8 +230,10 @@ class Invariants:
             self._wrong("applied-in-log", f"node {node}: state of {applied}, log up to {record.last}")
         expected = self.configuration_at(applied)
         if configuration != expected:
-            self._wrong("configuration-kept", f"node {node} starts at {applied} with {configuration}, "
-                                                  f"it was {expected}")  # fmt: skip
+            self._wrong(
+                "configuration-kept",
+                f"node {node} starts at {applied} with {configuration}, it was {expected}",
+            )
         record.durable = record.covered = record.last
         record.hard = record.hard_durable = record.hard_covered = hard
         record.commit, record.applied, record.role = applied, applied, Role.FOLLOWER
@@ -218,7 +242,7 @@ class Invariants:
         record.committed_own_term = 0
 
     def decides(self, node: int, upto: int) -> None:
-        """The only voter starts, and calls committed what its log has, durably."""
+        """Records that the only voter, at its start, treats its durable log up to `upto` as committed."""
         record = self.node(node)
         for index in range(record.commit + 1, upto + 1):
             if index > self.commit:
@@ -228,37 +252,49 @@ class Invariants:
         record.commit = upto
 
     def configuration_at(self, index: int) -> Configuration:
-        """As of that entry."""
+        """Returns the configuration in effect at the log index `index`."""
         return self.configurations[max(at for at in self.configurations if at <= index)]
 
     def level_met(self, node: int, index: int) -> None:
-        """`node`, whose release does not know the feature level that entry `index` has raised, got that entry
-        or its effect. Only who was removed before may: it stops, and nobody counts on it."""
+        """Checks that `node`, whose release is too old for the feature level raised at `index`, may receive
+        that entry.
+
+        Only a node that was removed earlier may: it stops, and no quorum depends on it.
+        """
         was_member = any(node in found.members for at, found in self.configurations.items() if at <= index)
         if node in self.configuration_at(index).members or not was_member:
             self._wrong("level", f"node {node} has an older release, and gets the feature level of {index}")
 
-    # --- saying ---
+    # --- messages ---
 
     def sent(self, node: int, message: Message) -> None:
-        """What `node` says is a promise: it must be true of its disk."""
+        """Checks that the vote or acknowledgement in a message that `node` sends is already durable on its
+        disk.
+        """
         kind = message.type
         record = self.node(node)
         if kind == MessageType.APP_RESP and not message.reject and message.term >= record.hard.term:
-            # To a leader of an earlier term it tells what was on the disk, and may be void by now. That does
-            # no harm: the one that made it void could not have been elected, had a majority written it.
+            # An acknowledgement to a leader of an earlier term is not checked: its entries may have been
+            # truncated since. That is harmless, because the new leader could not have been elected had a
+            # majority written them.
             if message.index > max(record.durable, record.state_durable):
-                self._wrong("ack-durable", f"node {node} acknowledges {message.index}, "
-                                               f"durable is {record.durable}")  # fmt: skip
+                self._wrong(
+                    "ack-durable", f"node {node} acknowledges {message.index}, durable is {record.durable}"
+                )
         elif kind == MessageType.VOTE_RESP and not message.reject:
             if record.hard_durable < (message.term, message.to):
-                self._wrong("vote-durable", f"node {node} votes for {message.to} in term {message.term}, "
-                                                f"durable is {record.hard_durable}")  # fmt: skip
+                self._wrong(
+                    "vote-durable",
+                    f"node {node} votes for {message.to} in term {message.term}, "
+                    f"durable is {record.hard_durable}",
+                )
             self._vote(node, message.term, message.to)
         elif kind == MessageType.VOTE:
             if record.hard_durable < (message.term, node):
-                self._wrong("vote-durable", f"node {node} stands in term {message.term}, "
-                                                f"durable is {record.hard_durable}")  # fmt: skip
+                self._wrong(
+                    "vote-durable",
+                    f"node {node} stands in term {message.term}, durable is {record.hard_durable}",
+                )
             self._vote(node, message.term, node)
         elif kind == MessageType.APP:
             self.told.update((entry.index, entry.term) for entry in message.entries)
@@ -266,20 +302,29 @@ class Invariants:
             self.pre_votes.setdefault((message.term, message.to), set()).add(node)
 
     def grants(self, node: int, candidate: int, own_term: int, own_ns: int) -> None:
-        """`node`, in `own_term` until now, grants a vote or pre-vote that no leader asked for: no lease
-        may rest on it (Raft §6.4.1)."""
+        """Checks a vote or pre-vote that `node` grants outside of a leadership transfer. `own_term` is its
+        term before.
+
+        It must not have started or heard from its leader recently, since a leader lease may rely on that
+        (Raft §6.4.1).
+        """
         record = self.node(node)
         since = own_ns - record.heard_ns
         if record.heard_term == own_term and since < STICKY_NS:
-            self._wrong("stickiness", f"node {node} grants {candidate} a vote "
-                                          f"{since // MS} ms after it heard of its leader")  # fmt: skip
+            self._wrong(
+                "stickiness",
+                f"node {node} grants {candidate} a vote {since // MS} ms after it heard of its leader",
+            )
         since = own_ns - record.started_ns
         if record.started_ns and since < STICKY_NS:
-            self._wrong("stickiness", f"node {node} grants {candidate} a vote "
-                                          f"{since // MS} ms after it started")  # fmt: skip
+            self._wrong(
+                "stickiness", f"node {node} grants {candidate} a vote {since // MS} ms after it started"
+            )
 
     def received(self, node: int, message: Message, term: int, own_ns: int) -> None:
-        """`term` is that of the node after it took the message in."""
+        """Records leader contact and TIMEOUT_NOW from a received message. `term` is the node's term after
+        handling it.
+        """
         record = self.node(node)
         if message.type == MessageType.TIMEOUT_NOW:
             self.called.add((message.term, node))
@@ -287,14 +332,20 @@ class Invariants:
             record.heard_ns, record.heard_term = own_ns, term
 
     def conflict(self, node: int, term: int, leader: int, later: int) -> None:
-        """`node` could read under a lease of `term` when `leader` was elected in a later one."""
-        self._wrong("lease-conflict", f"node {node} has a lease in term {term} when node {leader} "
-                                      f"is elected in term {later}")  # fmt: skip
+        """Reports that `node` still had a leader lease of `term` when `leader` was elected in the term
+        `later`.
+        """
+        self._wrong(
+            "lease-conflict",
+            f"node {node} has a lease in term {term} when node {leader} is elected in term {later}",
+        )
 
     # --- roles, commits ---
 
     def looked_at(self, node: int, role: Role, term: int, commit: int, configuration: Configuration) -> bool:
-        """What a node is after something happened to it; True if it has just become leader."""
+        """Records and checks a node's role, term and commit index after an event. Returns True if it just
+        became leader.
+        """
         record = self.node(node)
         elected = False
         if role is not record.role:
@@ -316,8 +367,9 @@ class Invariants:
             return
         for_it = self.pre_votes.get((term, node), set()) | {node}
         if not majority(configuration, for_it):
-            self._wrong("pre-vote", f"node {node} stands for election in term {term}, "
-                                        f"for it were {sorted(for_it)}")  # fmt: skip
+            self._wrong(
+                "pre-vote", f"node {node} stands for election in term {term}, for it were {sorted(for_it)}"
+            )
 
     def _elected(self, node: int, record: NodeRecord, term: int) -> None:
         other = self.leaders.setdefault(term, node)
@@ -329,8 +381,9 @@ class Invariants:
         if last > record.base and record.terms.get(last) != self.committed[last]:
             self._wrong("leader-completeness", f"leader {node} of term {term} lacks committed {last}")
 
-    def _commits(self, node: int, record: NodeRecord, role: Role, term: int, commit: int,
-                 configuration: Configuration) -> None:  # fmt: skip
+    def _commits(
+        self, node: int, record: NodeRecord, role: Role, term: int, commit: int, configuration: Configuration
+    ) -> None:
         if commit < record.commit:
             self._wrong("commit-monotone", f"node {node} goes back from {record.commit} to {commit}")
         for index in range(max(record.commit, record.base) + 1, commit + 1):
@@ -344,18 +397,25 @@ class Invariants:
             elif known != its:
                 self._wrong("state-machine-safety", f"{index} is committed in terms {known} and {its}")
         if role is Role.LEADER and record.terms.get(commit) != term:
-            self._wrong("commit-own-term", f"leader {node} of term {term} commits {commit} "
-                                               f"of term {record.terms.get(commit)} by counting")  # fmt: skip
+            self._wrong(
+                "commit-own-term",
+                f"leader {node} of term {term} commits {commit} "
+                f"of term {record.terms.get(commit)} by counting",
+            )
         record.commit = commit
         record.committed_own_term = max(record.committed_own_term, record.terms.get(commit, 0))
 
     def _newly_committed(self, index: int, term: int, in_term: int, *configurations: Configuration) -> None:
-        """An entry of `term`, by a leader of `in_term`."""
+        """Records the first commit of an entry of `term`, by a leader of `in_term`. Checks that a majority
+        has it on disk.
+        """
         have = {one for one, record in self.nodes.items() if record.holds_durably(index, term)}
         # The configuration may have changed in the very event in which this was committed.
         if not any(majority(configuration, have) for configuration in configurations):
-            self._wrong("commit-durable", f"{index} is committed, on the disks of {sorted(have)} "
-                                              f"of {configurations[-1]}")  # fmt: skip
+            self._wrong(
+                "commit-durable",
+                f"{index} is committed, on the disks of {sorted(have)} of {configurations[-1]}",
+            )
         if index != self.commit + 1:
             self._wrong("commit-contiguous", f"{index} is committed after {self.commit}")
         self.committed[index] = term
@@ -365,18 +425,23 @@ class Invariants:
     # --- applying ---
 
     def applies(self, node: int, entry: Entry, effects: Sequence[Effect], *, accepted: bool = False) -> bool:
-        """`node` evaluated `entry`; True if it was the first one. `accepted`: alone, ahead of its disk."""
+        """Records that `node` applied `entry`, and checks that all nodes get the same effects. Returns True
+        for the first.
+
+        `accepted` means that a single node applied the entry before it was durable.
+        """
         record = self.node(node)
         index = entry.index
         if index != record.applied + 1:
             self._wrong("applied-in-order", f"node {node} applies {index} after {record.applied}")
         if not accepted:
             if self.committed.get(index) != entry.term:
-                self._wrong("applied-committed", f"node {node} applies {index} of term {entry.term}, "
-                                                     "which is not committed")  # fmt: skip
+                self._wrong(
+                    "applied-committed",
+                    f"node {node} applies {index} of term {entry.term}, which is not committed",
+                )
             if index > max(record.durable, record.state_durable):
-                self._wrong("applied-durable",
-                                f"node {node} applies {index}, durable is {record.durable}")  # fmt: skip
+                self._wrong("applied-durable", f"node {node} applies {index}, durable is {record.durable}")
         else:
             self._accepting = node
         record.applied = index
@@ -409,7 +474,9 @@ class Invariants:
         self._undo.append(replaced)
 
     def _forget_accepted(self, after: int) -> None:
-        """What the only voter had evaluated ahead of its disk, and lost with it."""
+        """Rolls back the entries above `after`, which the only voter applied before their sync and then lost
+        in a crash.
+        """
         while self.applied_index > max(after, self.commit):
             del self.applied[self.applied_index]
             self.configurations.pop(self.applied_index, None)
@@ -422,7 +489,9 @@ class Invariants:
                     self._state.pop(key, None)
 
     def check_state(self, node: int, state: State, index: int) -> None:
-        """A whole state, as it is found on a disk or in a snapshot, is what the log makes up to `index`."""
+        """Checks that a recovered or transferred `state` equals the result of applying the log up
+        to `index`.
+        """
         total = sum(int.from_bytes(_row_hash(key, row), "big") for key, row in state.items(b"", b""))
         if total != self._state_sums[index]:
             self._wrong("state-hash", f"node {node}: its state of {index} is not what the log says")
@@ -430,17 +499,21 @@ class Invariants:
     # --- clients ---
 
     def answered(self, revision: int) -> None:
-        """A client was told of this revision."""
+        """Records that `revision` was acknowledged to a client."""
         self.acknowledged = max(self.acknowledged, revision)
 
     def lease_outlives(self, node: int, what: str) -> None:
         self._wrong("lease-conflict", f"the read lease of node {node} outlives {what}")
 
     def may_read(self, node: int, revision: int, at_call: int, how: str) -> None:
-        """`node` answers a linearizable read at `revision`; `at_call` had been acknowledged before it."""
+        """Checks that a linearizable read at `revision` is not older than `at_call`, acknowledged before the
+        read began.
+        """
         if revision < at_call:
-            self._wrong("stale-read", f"{how} at node {node} is answered as of {revision}; "
-                                          f"{at_call} had been acknowledged before")  # fmt: skip
+            self._wrong(
+                "stale-read",
+                f"{how} at node {node} is answered as of {revision}; {at_call} had been acknowledged before",
+            )
 
 
 def _row_hash(key: bytes, row: Record | None) -> bytes:
@@ -449,7 +522,11 @@ def _row_hash(key: bytes, row: Record | None) -> bytes:
 
 
 def majority(configuration: Configuration, nodes: Iterable[int]) -> bool:
-    """Whether `nodes` have a majority of each half. Written anew: what is checked must not check itself."""
+    """Returns whether `nodes` include a majority of the voters, and of the outgoing voters in a joint
+    configuration.
+
+    It deliberately shares no code with the Raft core that it checks.
+    """
     some = set(nodes)
     halves = [set(configuration.voters), set(configuration.outgoing)]
     return all(2 * len(half & some) > len(half) for half in halves if half)

@@ -1,42 +1,48 @@
-"""Checks that no node could read stale data under a read lease, whether or not a client reads just then.
+"""Checks that no node could serve stale data under a read lease, even when no client is reading.
 
-Belongs here: questions to the running processes at the moments that matter (docs/design/leases.md). Not here:
-the answers that clients get (`serving.py`, `linearizability.py`).
+It inspects the running processes at the critical moments (docs/design/leases.md). Actual reads are checked in
+`client_requests.py` and `consistency/`.
 """
 
 from collections import Counter
 from collections.abc import Mapping
 
-from aspenfs.cluster.messages import Message, MessageType
-from aspenfs.cluster.types import Entry
+from aspenfs.cluster.raft.messages import Message, MessageType
+from aspenfs.cluster.raft.types import Entry
 from aspenfs.limits import READ_LEASE_MS
 from aspenfs.sim.invariants import Invariants
-from aspenfs.sim.process import Process
-from aspenfs.sim.scheduler import MS, Scheduler
+from aspenfs.sim.process import SimProcess
+from aspenfs.sim.scheduler import MS, SimScheduler
 
 
 class LeaseChecks:
-    def __init__(self, running: Mapping[int, Process], scheduler: Scheduler, invariants: Invariants) -> None:
+    def __init__(
+        self, running: Mapping[int, SimProcess], scheduler: SimScheduler, invariants: Invariants
+    ) -> None:
         self._running, self._scheduler, self._invariants = running, scheduler, invariants
         self._requests: Counter[int] = Counter()  # that have arrived, by sender
 
-    def _holders(self) -> list[Process]:
+    def _holders(self) -> list[SimProcess]:
         return [one for one in self._running.values() if one.replica.reads.has_read_lease()]
 
     def first_applied(self, entry: Entry) -> None:
-        """Once a node shows an entry, no other may read without it."""
+        """Checks, when the first node applies `entry`, that no other node can still serve a local read that
+        misses it.
+        """
         for one in self._running.values():
             if one.revision < entry.index and one.replica.can_read() and one.affects(entry, None):
                 self._invariants.may_read(one.node, one.revision, entry.index, "any read under its lease")
 
-    def elected(self, leader: Process) -> None:
-        """A member's lease of an earlier term has ended, unless the new leader waits for that member."""
+    def elected(self, leader: SimProcess) -> None:
+        """Checks that each member's read lease from an earlier term has ended, unless the new leader waits
+        for it.
+        """
         awaited = leader.raft.as_leader().leases.holders
         for one in self._holders():
             if one.term < leader.term and one.node in leader.configuration.members - awaited.keys():
                 self._invariants.lease_outlives(one.node, f"the election of node {leader.node}")
 
-    def delivered(self, receiver: Process, message: Message) -> None:
+    def delivered(self, receiver: SimProcess, message: Message) -> None:
         if message.type is MessageType.LEASE:
             self._requests[message.sender] += 1
             node, count = message.sender, self._requests[message.sender]
@@ -52,7 +58,7 @@ class LeaseChecks:
         if self._requests[node] == request_count and self._running.get(node) in self._holders():
             self._invariants.lease_outlives(node, "the duration since its last request")
 
-    def _check_log(self, holder: Process) -> None:
+    def _check_log(self, holder: SimProcess) -> None:
         if holder.replica.can_read():
             known = max(holder.revision, holder.last_index)
             self._invariants.may_read(holder.node, known, self._invariants.commit, "any read under its lease")

@@ -1,28 +1,31 @@
-"""One simulated machine: the state that outlives a process.
+"""One simulated machine: the disk, state database, clock and scheduled faults that outlive a process.
 
-Belongs here: disk, state database, clock, planned faults. Not here: the process (`process.py`), starting and
-ending it (`cluster.py`), choosing faults (`faults.py`).
+The process is in `process.py`; `cluster.py` starts and ends it, and `faults.py` chooses the faults.
 """
 
-
-from aspenfs.cluster.types import Configuration
+from aspenfs.cluster.raft.types import Configuration
+from aspenfs.cluster.wal.recovery import SPARE
 from aspenfs.kv import levels
-from aspenfs.runtime.log.recovery import SPARE
 from aspenfs.sim.clock import DRIFT_PPM_MAX, SimClock
 from aspenfs.sim.disk import SimDisk
-from aspenfs.sim.scheduler import SECOND, Scheduler, Streams
+from aspenfs.sim.scheduler import SECOND, RandomStreams, SimScheduler
 from aspenfs.sim.state import SimState, meta_of
 from aspenfs.sim.threads import SyncThread
 
 
-class Machine:
+class SimMachine:
     """Disk, state and clock of one node. `faults.py` sets the fields that plan a fault."""
 
-    def __init__(self, scheduler: Scheduler, node: int, streams: Streams, genesis: Configuration) -> None:
+    def __init__(
+        self, scheduler: SimScheduler, node: int, streams: RandomStreams, genesis: Configuration
+    ) -> None:
         self.node = node
         self.rng = streams.stream("machine")
-        self.clock = SimClock(scheduler, boot_ns=self.rng.randrange(1_000 * SECOND),
-                              wall_offset_ns=self.rng.randrange(-2 * SECOND, 2 * SECOND))  # fmt: skip
+        self.clock = SimClock(
+            scheduler,
+            boot_ns=self.rng.randrange(1_000 * SECOND),
+            wall_offset_ns=self.rng.randrange(-2 * SECOND, 2 * SECOND),
+        )
         self.clock.set_drift(self.rng.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX))
         self.disk = SimDisk(self.rng.getrandbits(32))
         self.disk.gate = self._gate
@@ -31,11 +34,11 @@ class Machine:
         self.state.sync()
         self.incarnation = 0
         self.knows_level = levels.KNOWN  # its release: see releases.py
-        self.reset_at: int | None = None  # a snapshot has taken the state's place, the log must follow
+        self.reset_at: int | None = None  # the index of a transferred state to which the log is not reset yet
         self.thread = SyncThread()
         # Faults that wait for their moment:
-        self.crash_in: int | None = None  # effects until the process is torn out of one
-        self.power = True  # whether it takes the power with it
+        self.crash_in: int | None = None  # the process crashes after this many effects
+        self.power = True  # whether that crash is a power failure
         self.stall_until_ns = 0  # syncs end after it
         self.flipped = False  # a bit of its disk is not what was written
         self.gone = ""  # why it never comes back

@@ -1,25 +1,26 @@
-"""A network that delays, loses, repeats, reorders and withholds, one direction of one link at a time.
+"""A simulated network that delays, drops, duplicates and reorders messages, separately for each direction of
+a link.
 
-Belongs here: when and whether what one node sends reaches another. What is sent is handed on as it is:
-messages are immutable values. Who is up is not known here: what reaches a dead node is its owner's to drop.
+Messages are immutable and passed by reference. The network does not track which nodes are up: the `deliver`
+callback drops messages for dead ones.
 
-Reset breaks a connection: what is on its way is lost. A held message stays somewhere for seconds and
-arrives when its term may be long over.
+A reset breaks a connection and loses the messages in flight. A *held* message is a copy that arrives seconds
+later, when its term may be long over.
 """
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from aspenfs.sim.scheduler import MS, SECOND, Scheduler, Streams
+from aspenfs.sim.scheduler import MS, SECOND, RandomStreams, SimScheduler
 
 Link = tuple[int, int]  # from, to
 _HELD_NS_MAX: Final = 20 * SECOND
 
 
 @dataclass(frozen=True, slots=True)
-class Quality:
-    """How a link behaves. Probabilities are per message."""
+class LinkQuality:
+    """The delay and the failure rates of a link. Probabilities are per message."""
 
     delay_min_ns: int = MS // 4
     delay_mean_ns: int = 1 * MS  # beyond the least, exponentially distributed
@@ -29,15 +30,20 @@ class Quality:
     ordered: bool = True  # as over one connection
 
 
-class Network:
+class SimNetwork:
     """All links between nodes. `deliver(to, sender, message)` is called when something arrives."""
 
-    def __init__(self, scheduler: Scheduler, streams: Streams, deliver: Callable[[int, int, Any], object],
-                 quality: Quality | None = None) -> None:  # fmt: skip
+    def __init__(
+        self,
+        scheduler: SimScheduler,
+        streams: RandomStreams,
+        deliver: Callable[[int, int, Any], object],
+        quality: LinkQuality | None = None,
+    ) -> None:
         self._scheduler, self._deliver = scheduler, deliver
         self._rng = streams.stream("network")
-        self.quality = quality or Quality()
-        self._own: dict[Link, Quality] = {}  # links that are unlike the others
+        self.quality = quality or LinkQuality()
+        self._own: dict[Link, LinkQuality] = {}  # links that are unlike the others
         self._blocked: set[Link] = set()
         self._connection: dict[Link, int] = {}  # counts resets
         self._last_arrival: dict[Link, int] = {}
@@ -62,7 +68,7 @@ class Network:
         if quality.hold and rng.random() < quality.hold:
             self._plan(link, arrival + rng.randrange(_HELD_NS_MAX), message, None)
 
-    def _delay(self, quality: Quality) -> int:
+    def _delay(self, quality: LinkQuality) -> int:
         return quality.delay_min_ns + int(self._rng.expovariate(1.0) * quality.delay_mean_ns)
 
     def _plan(self, link: Link, arrival: int, message: Any, connection: int | None) -> None:
@@ -75,34 +81,34 @@ class Network:
         self._deliver(link[1], link[0], message)
 
     def reachable(self, sender: int, to: int) -> bool:
-        """Whether something sent now could arrive."""
+        """Returns whether the link from `sender` to `to` is not blocked."""
         return (sender, to) not in self._blocked
 
     # --- faults ---
 
     def block(self, links: Iterable[Link]) -> None:
-        """Nothing arrives over these any more, neither what is on its way."""
+        """Drops all messages on these links until `unblock`, including those already in flight."""
         self._blocked.update(links)
 
     def unblock(self, links: Iterable[Link]) -> None:
         self._blocked.difference_update(links)
 
     def reset(self, sender: int, to: int) -> None:
-        """The connection breaks: what is on its way, both ways, is lost."""
+        """Breaks the connection between two nodes, which loses the messages in flight in both directions."""
         for link in ((sender, to), (to, sender)):
             self._connection[link] = self._connection.get(link, 0) + 1
             self._last_arrival.pop(link, None)
 
-    def slow(self, links: Iterable[Link], quality: Quality) -> None:
+    def slow(self, links: Iterable[Link], quality: LinkQuality) -> None:
         for link in links:
             self._own[link] = quality
 
     def restore(self) -> None:
-        """No link is slower than others."""
+        """Undoes `slow` for all links."""
         self._own.clear()
 
     def heal(self) -> None:
-        """All links are as they were meant to be."""
+        """Unblocks all links and undoes `slow`."""
         self._blocked.clear()
         self._own.clear()
 
@@ -111,31 +117,31 @@ class Network:
 
 
 def between(some: Iterable[int], others: Iterable[int]) -> list[Link]:
-    """Both directions."""
+    """Returns the links between two sets of nodes, in both directions."""
     others = list(others)
     return [link for a in some for b in others if a != b for link in ((a, b), (b, a))]
 
 
 def halves(nodes: Sequence[int], first: Iterable[int]) -> list[Link]:
-    """`first` against the rest."""
+    """Returns the links to block to separate the nodes `first` from all others."""
     first = list(first)
     return between(first, [node for node in nodes if node not in first])
 
 
 def one_way(nodes: Sequence[int], deaf: int) -> list[Link]:
-    """`deaf` hears nobody and is heard."""
+    """Returns the links to block so that the node `deaf` can send but not receive."""
     return [(node, deaf) for node in nodes if node != deaf]
 
 
 def bridge(nodes: Sequence[int], middle: int) -> list[Link]:
-    """Two halves that only `middle` connects."""
+    """Returns the links to block to split the nodes into two halves that only `middle` connects."""
     rest = [node for node in nodes if node != middle]
     half = len(rest) // 2
     return between(rest[:half], rest[half:])
 
 
 def ring(nodes: Sequence[int]) -> list[Link]:
-    """Each node is connected with its two neighbours only."""
+    """Returns the links to block so that each node reaches only its two neighbours."""
     size = len(nodes)
     return [
         (nodes[a], nodes[b])

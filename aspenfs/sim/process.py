@@ -1,12 +1,12 @@
-"""One life of a simulated node: the real replica, Raft core, state machine and log, and a loop around them.
+"""One run of a simulated node, from start to crash: the real replica, Raft core, state machine and log.
 
-Belongs here: recovery from the disk, the loop, the replica's `Owner`, installing snapshots. The process
-reports each effect to the `Invariants`. Not here: state that outlives it (`machine.py`), delivering messages
-(`network.py`), serving clients (`serving.py`).
+It implements recovery from disk, the event loop, `ReplicaOwner` and state transfers, and reports each effect
+to the `Invariants`. State that outlives the process is in `machine.py`; client calls are in
+`client_requests.py`.
 
-Every call into a process goes through `Process.do`, which stands for the daemon's loop: a paused process runs
-it later, a dead one never. An exception that would stop the daemon ends the process; any other ends the
-simulation.
+Every call into a process goes through `SimProcess.do`, which stands in for the daemon's loop: a paused
+process runs it later, a dead one never. An exception that would stop the daemon ends the process; any other
+ends the simulation.
 """
 
 from collections import deque
@@ -14,59 +14,58 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, cast
 
-from aspenfs.cluster.messages import CAMPAIGN_TRANSFER, Message, MessageType
-from aspenfs.cluster.raft import Raft
-from aspenfs.cluster.types import Configuration, Entry, EntryKind, HardState, Role, Snapshot
+from aspenfs.cluster.consensus.driver import Consensus
+from aspenfs.cluster.raft.messages import CAMPAIGN_TRANSFER, Message, MessageType
+from aspenfs.cluster.raft.node import Raft
+from aspenfs.cluster.raft.types import Configuration, Entry, EntryKind, HardState, Role, StatePosition
+from aspenfs.cluster.state import recovery
+from aspenfs.cluster.state.applier import Applier
+from aspenfs.cluster.state.database import StateDb
+from aspenfs.cluster.state.read_view import TERM
+from aspenfs.cluster.wal.log import Wal
+from aspenfs.cluster.wal.syncer import Syncer
 from aspenfs.errors import AspenError, Corrupt, StorageError
 from aspenfs.kv import commands, levels
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.state import Effect
 from aspenfs.kv.types import Event
 from aspenfs.limits import TICK_MS
-from aspenfs.runtime.consensus.driver import Consensus
-from aspenfs.runtime.log.syncer import Syncer
-from aspenfs.runtime.log.wal import Wal
-from aspenfs.runtime.state import recovery
-from aspenfs.runtime.state.applier import Applier
-from aspenfs.runtime.state.database import StateDb
-from aspenfs.runtime.state.readers import TERM
 from aspenfs.sim.clock_exchange import ClockExchange
 from aspenfs.sim.disk import SimulatedCrash
 from aspenfs.sim.invariants import Violation
-from aspenfs.sim.machine import Machine
-from aspenfs.sim.scheduler import MS
-from aspenfs.sim.scheduler import Event as Planned
-from aspenfs.sim.state import Image, configuration_of, term_of
-from aspenfs.sim.threads import Signal, Task
-from aspenfs.sim.world import World
+from aspenfs.sim.machine import SimMachine
+from aspenfs.sim.scheduler import MS, ScheduledEvent
+from aspenfs.sim.state import StateImage, configuration_of, term_of
+from aspenfs.sim.threads import SimSignal, SimTask
+from aspenfs.sim.world import SimWorld
 
 CLUSTER_ID: Final = bytes(range(16))
-_IDLE_TICK_NS: Final = 250 * MS  # of a node alone, as `runtime/consensus/driver.py`
+_IDLE_TICK_NS: Final = 250 * MS  # of a node alone, as `cluster/consensus/driver.py`
 
 
 class _Evaluated:
-    """Stands for the daemon's applier: keeps each entry's effects until they are reported."""
+    """Stands in for the daemon's `Applier`: keeps each entry's effects and events until they are reported."""
 
     def __init__(self) -> None:
         self.effects: dict[int, Sequence[Effect]] = {}
         self.events: dict[int, Sequence[Event]] = {}
 
     def add(self, index: int, effects: Sequence[Effect]) -> None:
-        """As `Applier.add`."""
+        """Stores the effects of the entry at `index`, in place of `Applier.add`."""
         self.effects[index] = effects
 
     def checkpoint(self, index: int) -> None:
-        """As `Applier.checkpoint`: states are compared at every entry here."""
+        """Does nothing, unlike `Applier.checkpoint`: the simulator compares the states at every entry."""
 
     def changed(self, index: int, events: Sequence[Event], origin: object) -> None:
-        """An observer of the engine."""
+        """Stores the events of the entry at `index`. It is registered as an observer of the engine."""
         self.events[index] = events
 
 
-class Process(Consensus):
-    """One life of a node: `runtime.consensus.driver.Consensus` over simulated disk, network and time."""
+class SimProcess(Consensus):
+    """One run of a node: the real `Consensus` driver on a simulated disk, network and clock."""
 
-    def __init__(self, machine: Machine, world: World) -> None:
+    def __init__(self, machine: SimMachine, world: SimWorld) -> None:
         self.machine, self.world, self.node = machine, world, machine.node
         self.invariants, self.scheduler = self.world.invariants, self.world.scheduler
         self.settings = self.world.settings
@@ -74,38 +73,61 @@ class Process(Consensus):
         self._deferred: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._sync_number = 0  # of the sync under way: late events of earlier syncs are ignored
         self._sync_again = False
-        self._platters: Planned | None = None  # when it is done
+        self._platters: ScheduledEvent | None = None  # the end of the running disk sync
         self._when_committed: list[tuple[int, Callable[[], object]]] = []
         self.deaths: list[Callable[[], object]] = []  # called when the process ends
-        self.replaced: list[Callable[[], object]] = []  # called when a snapshot has replaced the state
-        self.tasks: list[Task] = []
+        self.replaced: list[Callable[[], object]] = []  # called after a state transfer
+        self.tasks: list[SimTask] = []
         self.evaluated = _Evaluated()
         state = machine.state
-        wal = Wal.open(machine.disk, "wal", CLUSTER_ID, segment_bytes=self.settings.segment_bytes,
-                       background=False)  # fmt: skip
+        wal = Wal.open(
+            machine.disk, "wal", CLUSTER_ID, segment_bytes=self.settings.segment_bytes, background=False
+        )
         if machine.reset_at is not None:
             self.reset_log(wal, machine.reset_at)
         applied = state.applied_index
         if not wal.first_index - 1 <= applied <= wal.last_index:
             cause = f"the log has {wal.first_index} to {wal.last_index}, the state is at {applied}"
-            raise Corrupt("wal", 0, cause, "see runtime/state/recovery.py")
+            raise Corrupt("wal", 0, cause, "see cluster/state/recovery.py")
         entries = [Entry(one.term, one.index, one.kind, one.payload) for one in wal.replay(wal.first_index)]
-        self.engine = engine = Engine(state, machine.clock, _Entropy(machine), Signal, index=applied)
+        self.engine = engine = Engine(state, machine.clock, _Entropy(machine), SimSignal, index=applied)
         engine.observe(self.evaluated.changed)
         self.wal = wal
         configuration = configuration_of(state)
-        super().__init__(wal, engine, cast(Applier, self.evaluated), cast(Syncer, self), self._stops,
-                         [(applied, term_of(state))], configuration)  # fmt: skip
+        super().__init__(
+            wal,
+            engine,
+            cast(Applier, self.evaluated),
+            cast(Syncer, self),
+            self._stops,
+            [(applied, term_of(state))],
+            configuration,
+        )
         self.run_inline = False
-        self.snapshot_wanted.append(self._fetch)
-        self.invariants.started(self.node, wal.first_index - 1, entries, hard_state_of(wal), applied,
-                                term_of(state), configuration,
-                                0 if machine.incarnation == 1 else machine.clock.monotonic_ns())  # fmt: skip
+        self.state_wanted.append(self._fetch)
+        self.invariants.started(
+            self.node,
+            wal.first_index - 1,
+            entries,
+            hard_state_of(wal),
+            applied,
+            term_of(state),
+            configuration,
+            0 if machine.incarnation == 1 else machine.clock.monotonic_ns(),
+        )
         self.invariants.check_state(self.node, state, applied)
         self.alone_at_start = configuration == Configuration((self.node,))
-        tail = recovery.replay(wal, "wal", cast(StateDb, state), engine, cast(Applier, self.evaluated),
-                               cast(Syncer, self), None, alone=self.alone_at_start,
-                               note_term=self.note_term)  # fmt: skip
+        tail = recovery.replay(
+            wal,
+            "wal",
+            cast(StateDb, state),
+            engine,
+            cast(Applier, self.evaluated),
+            cast(Syncer, self),
+            None,
+            alone=self.alone_at_start,
+            note_term=self.note_term,
+        )
         self._decided([entry for entry in entries if applied < entry.index <= engine.revision])
         self.raft = self._make_raft(configuration, tail)
         make = partial(self.settings.make_replica, proposal_timeout_ms=self.settings.proposal_timeout_ms)
@@ -115,21 +137,28 @@ class Process(Consensus):
         self._quietly = not tail and not configuration.learners
 
     def _decided(self, entries: Sequence[Entry]) -> None:
-        """Reports the entries of a node alone as committed: all that survived in its log."""
+        """Reports the entries that a single node recovered from its log as committed and applied."""
         if entries:
             self.invariants.decides(self.node, entries[-1].index)
         for entry in entries:
             self.report(entry)
 
     def _make_raft(self, configuration: Configuration, tail: Sequence[Entry]) -> Raft:
-        """As `NodeStore` does it."""
+        """Creates the Raft core from the recovered log and state, as `NodeStore` does."""
         revision = self.engine.revision
         written, last_term = hard_state_of(self.wal), tail[-1].term if tail else self.term_at(revision)
         hard = HardState(max(written.term, last_term), written.vote if written.term >= last_term else 0)
         return self.settings.make_raft(
-            self.node, configuration, hard_state=hard, entries=tail, base_index=revision,
-            base_term=self.term_at(revision), applied=revision, random=self.machine.rng.randrange,
-            fresh=self.is_fresh)  # fmt: skip
+            self.node,
+            configuration,
+            hard_state=hard,
+            entries=tail,
+            base_index=revision,
+            base_term=self.term_at(revision),
+            applied=revision,
+            random=self.machine.rng.randrange,
+            fresh=self.is_fresh,
+        )
 
     @property
     def is_fresh(self) -> bool:
@@ -148,17 +177,23 @@ class Process(Consensus):
         self.replica.pump()
 
     def run_hooks(self) -> None:
-        """As `Syncer.run_hooks`: nothing is named by entries here that must be durable before them."""
+        """Does nothing, unlike `Syncer.run_hooks`: simulated entries refer to no chunks that must be synced
+        first.
+        """
 
     def described(self) -> str:
         raft = self.raft
-        return (f"term={raft.term} {raft.role.name} log={raft.last_index} commit={raft.commit} "
-                f"revision={self.engine.revision} state={self.machine.state.applied_index}")  # fmt: skip
+        return (
+            f"term={raft.term} {raft.role.name} log={raft.last_index} commit={raft.commit} "
+            f"revision={self.engine.revision} state={self.machine.state.applied_index}"
+        )
 
     # --- the loop ---
 
     def do(self, action: Callable[..., object], *arguments: Any) -> None:
-        """Runs `action` in this process: now, or when it resumes."""
+        """Runs `action` in this process: at once, after it resumes if it is paused, or never if it
+        is dead.
+        """
         if not self.alive:
             return
         if self.paused:
@@ -255,7 +290,7 @@ class Process(Consensus):
     def _only_voter(self) -> bool:
         return self.raft.configuration.voters == (self.node,) and not self.raft.configuration.outgoing
 
-    # --- Owner: each of these is an effect, and the process may end in any of them ---
+    # --- ReplicaOwner: each method is an effect, during which the process may crash ---
 
     def _effect(self) -> None:
         machine = self.machine
@@ -285,7 +320,7 @@ class Process(Consensus):
                     self.invariants.level_met(self.node, entry.index)
 
     def request(self) -> None:
-        """As `Syncer.request`."""
+        """Starts a sync of the log, or queues one if a sync is running. Stands in for `Syncer.request`."""
         if self.machine.thread.busy:
             self._sync_again = True
         else:
@@ -307,7 +342,7 @@ class Process(Consensus):
             self.scheduler.after(0, lambda: self.do(self._sync_ended, number, ticket), "synced")
 
     def end_stall(self) -> None:
-        """A sync that hangs ends now."""
+        """Completes a stalled disk sync now."""
         if self._platters is not None and self._platters.action is not None:
             self.scheduler.at(self.scheduler.now_ns, self._platters.action, "disk")
             self._platters.cancel()
@@ -347,7 +382,9 @@ class Process(Consensus):
         return result
 
     def report(self, entry: Entry, *, accepted: bool = False) -> None:
-        """`entry` was just evaluated; `accepted`: ahead of its commit, by a node alone."""
+        """Reports an applied entry to the invariants. `accepted` means that a single node applied it before
+        its commit.
+        """
         effects = self.evaluated.effects.pop(entry.index, ())
         events = self.evaluated.events.pop(entry.index, ())
         if self.invariants.applies(self.node, entry, effects, accepted=accepted):
@@ -391,7 +428,9 @@ class Process(Consensus):
             self._plan_flush()
 
     def _flush(self) -> None:
-        """As applier and host: committed effects into the state, the log trimmed behind what is durable."""
+        """Writes the committed effects to the state database, and trims the log up to the durable state, as
+        the daemon does.
+        """
         machine, state, engine = self.machine, self.machine.state, self.engine
         upto = engine.committed_revision
         if upto > state.applied_index:
@@ -410,33 +449,35 @@ class Process(Consensus):
             if durable - keep > self.raft.log.compacted:
                 self.raft.compact(durable - keep)
 
-    # --- snapshots ---
+    # --- state transfers ---
 
-    def _fetch(self, snapshot: Snapshot, leader: int) -> None:
+    def _fetch(self, position: StatePosition, leader: int) -> None:
         delay = self.world.transfer_ns() // 4
-        self.scheduler.after(delay, lambda: self.do(self._fetch_open, snapshot, leader), "snapshot")
+        self.scheduler.after(delay, lambda: self.do(self._fetch_open, position, leader), "snapshot")
 
-    def _fetch_open(self, snapshot: Snapshot, leader: int) -> None:
+    def _fetch_open(self, position: StatePosition, leader: int) -> None:
         source = self.world.source(leader, self.node)
-        if source is None or source.state.applied_index < snapshot.index:
+        if source is None or source.state.applied_index < position.index:
             self._fetch_failed()
             return
         image, incarnation = source.state.image(), source.incarnation
         delay = self.world.transfer_ns()
         self.scheduler.after(delay, lambda: self.do(self._fetched, image, source, incarnation), "snapshot")
 
-    def _fetched(self, image: Image, source: Machine, incarnation: int) -> None:
+    def _fetched(self, image: StateImage, source: SimMachine, incarnation: int) -> None:
         if self.world.source(source.node, self.node) is source and source.incarnation == incarnation:
             self._install(image)
         else:
             self._fetch_failed()
 
     def _fetch_failed(self) -> None:
-        self.replica.snapshot_failed()
+        self.replica.state_transfer_failed()
         self.replica.pump()
 
-    def _install(self, image: Image) -> None:
-        """The state is replaced in one durable step, then the log; a start in between finishes it."""
+    def _install(self, image: StateImage) -> None:
+        """Installs a transferred state in one durable step, then resets the log. After a crash in between,
+        recovery does so.
+        """
         machine = self.machine
         index, term = image.applied_index, int.from_bytes(image.meta[TERM], "big")
         if index <= self.engine.revision:
@@ -452,17 +493,17 @@ class Process(Consensus):
         self.invariants.state_synced(self.node, index)
         self._effect()
         self.reset_log(self.wal, index)
-        self.invariants.snapshot_installed(self.node, index, term)
+        self.invariants.state_installed(self.node, index, term)
         self._effect()
         self.engine.rebase(index)
         if self.engine.level > machine.knows_level:
             self.invariants.level_met(self.node, index)
-        snapshot = Snapshot(index, term, configuration_of(machine.state))
-        self.rebase(snapshot, keeps_log=False)
+        position = StatePosition(index, term, configuration_of(machine.state))
+        self.rebase(position, keeps_log=False)
         self.world.trace(f"node {self.node} installs a snapshot of {index}")
         for notify in self.replaced:
             notify()
-        self.replica.snapshot_installed(snapshot)
+        self.replica.state_installed(position)
         self._tell_committed()
         self.request()  # replaces the sync that was cut short
 
@@ -476,7 +517,7 @@ class Process(Consensus):
 
 
 class _Entropy:
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: SimMachine) -> None:
         self._rng = machine.rng
 
     def random_bytes(self, size: int) -> bytes:

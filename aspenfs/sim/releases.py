@@ -1,8 +1,7 @@
-"""Which release each simulated machine runs, and the feature level that rises with the last upgrade.
+"""Simulates rolling upgrades: machines with older releases, their upgrade, and the rise of the feature level.
 
-Belongs here: older machines among new ones, upgrading one, what the leader's host does once a second
-(`runtime/membership/upgrades.py`). Not here: raising the level (`runtime/consensus/driver.py`), and the check
-that no older member gets to know of it (`invariants.py`).
+It stands in for the leader's periodic check (`cluster/members/upgrades.py`). The real `Consensus` raises
+the level, and `invariants.py` checks that no member with an older release receives it.
 """
 
 import random
@@ -10,40 +9,44 @@ from collections.abc import Sequence
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.cluster.membership import ChangeKind, MemberChange
+from aspenfs.cluster.raft.configuration_changes import ChangeKind, MemberChange
 from aspenfs.kv import levels
-from aspenfs.sim.cluster import Cluster
-from aspenfs.sim.machine import Machine
-from aspenfs.sim.process import Process
+from aspenfs.sim.cluster import SimCluster
+from aspenfs.sim.machine import SimMachine
+from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import SECOND
 
 _OLD: Final = 0.6  # of the machines, at first
 
 
-class Releases:
-    """With `is_mixed`, some machines begin with an older release. Otherwise the level rises at once."""
+class SimReleases:
+    """Assigns releases to machines. With `is_mixed`, some start with an older one; otherwise the level rises
+    at once.
+    """
 
-    def __init__(self, cluster: Cluster, rng: random.Random, *, is_mixed: bool = True) -> None:
+    def __init__(self, cluster: SimCluster, rng: random.Random, *, is_mixed: bool = True) -> None:
         self._cluster, self._is_mixed = cluster, is_mixed
         for machine in cluster.machines.values():
             self.install(machine, rng)
         self._plan()
 
-    def install(self, machine: Machine, rng: random.Random) -> None:
-        """On a new machine: the newest release, or an older one."""
+    def install(self, machine: SimMachine, rng: random.Random) -> None:
+        """Chooses the release of a new machine: the newest or, in a mixed cluster, possibly the first."""
         machine.knows_level = levels.FIRST if self._is_mixed and rng.random() < _OLD else levels.KNOWN
 
-    def outdated(self) -> list[Machine]:
+    def outdated(self) -> list[SimMachine]:
         machines = self._cluster.machines.values()
         return [one for one in machines if one.knows_level < levels.KNOWN and not one.gone]
 
-    def upgrade(self, machine: Machine) -> None:
-        """Its process ends, and the next one is of the newest release."""
+    def upgrade(self, machine: SimMachine) -> None:
+        """Installs the newest release on a machine, and kills its process so that it restarts."""
         machine.knows_level = levels.KNOWN
         self._cluster.down(machine.node, power=False)
 
-    def check_change(self, leader: Process, changes: Sequence[MemberChange]) -> None:
-        """As `Members` does it, right before the configuration is changed. PeerRefused."""
+    def check_change(self, leader: SimProcess, changes: Sequence[MemberChange]) -> None:
+        """Raises PeerRefused if a node to be added or promoted lacks the cluster's feature level, as
+        `MemberManager` does.
+        """
         for kind, node in changes:
             if kind != ChangeKind.REMOVE and self._cluster.machines[node].knows_level < leader.engine.level:
                 raise errors.PeerRefused(f"node {node} has an older release")
@@ -57,7 +60,7 @@ class Releases:
         if all(one.engine.level < levels.KNOWN for one in self._cluster.processes()):
             self._plan()
 
-    def _raise_level(self, process: Process) -> None:
+    def _raise_level(self, process: SimProcess) -> None:
         if not process.replica.alone:
             try:
                 process.raise_level(lambda node: self._cluster.machines[node].knows_level)

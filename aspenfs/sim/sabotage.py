@@ -1,7 +1,7 @@
-"""Ways to break the cluster on purpose, to see that the checks notice: mistakes that somebody once made.
+"""Deliberate bugs, many of them known from other systems, which prove that the simulator's checks catch them.
 
-Belongs here: the broken parts, put in the place of the right ones while a run lasts, and the search for a
-seed that shows it. `tests/sim/test_sabotage.py` has each caught; `tools/simulate --sabotage` shows it.
+A sabotage patches broken code in for the duration of a run, and `search` looks for a seed that exposes it.
+`tests/sim/test_sabotage.py` requires that each one is caught; `tools/simulate --sabotage` runs them by hand.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -10,40 +10,41 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from aspenfs.cluster import reads
-from aspenfs.cluster.clock_rates import ClockRates
-from aspenfs.cluster.leader import Leader
-from aspenfs.cluster.leases import FollowerLease, LeaseTable
-from aspenfs.cluster.log import RaftLog
-from aspenfs.cluster.messages import Message, MessageType, Ready
-from aspenfs.cluster.progress import ProgressTracker
-from aspenfs.cluster.raft import Raft
-from aspenfs.cluster.replica import Replica
-from aspenfs.cluster.types import Entry, EntryKind, HardState, Limits, Role
-from aspenfs.filesystem.delegations import Delegations, Gates
-from aspenfs.filesystem.grants import OwnGrants
-from aspenfs.filesystem.holder import Holder
-from aspenfs.filesystem.recalls import Recalls
-from aspenfs.kv import dedup, levels, writers
-from aspenfs.kv.watch import Hub
+from aspenfs.cluster.consensus.driver import Consensus
+from aspenfs.cluster.raft import reads
+from aspenfs.cluster.raft.clock_rates import ClockRates
+from aspenfs.cluster.raft.leader import Leader
+from aspenfs.cluster.raft.log import RaftLog
+from aspenfs.cluster.raft.messages import Message, MessageType, Ready
+from aspenfs.cluster.raft.node import Raft
+from aspenfs.cluster.raft.progress import ProgressTracker
+from aspenfs.cluster.raft.read_leases import FollowerLease, ReadLeaseTable
+from aspenfs.cluster.raft.replica import Replica
+from aspenfs.cluster.raft.types import Entry, EntryKind, HardState, RaftLimits, Role
+from aspenfs.cluster.state.read_view import CONFIGURATION
+from aspenfs.features.files.core.delegations.grants import OwnGrants
+from aspenfs.features.files.core.delegations.manager import Delegations, InflightInodes
+from aspenfs.features.files.core.delegations.recall_handler import RecallHandler
+from aspenfs.features.files.core.delegations.recalls import Recalls
+from aspenfs.features.files.tree.write_barrier import WriteBarrier
+from aspenfs.kv import dedup, levels
+from aspenfs.kv.speculative import writers
+from aspenfs.kv.watch import WatchHub
 from aspenfs.limits import READ_LEASE_MS
-from aspenfs.runtime.consensus.driver import Consensus
-from aspenfs.runtime.state.readers import CONFIGURATION
-from aspenfs.sim import file_mistakes, machine
-from aspenfs.sim.faults import Swarm
-from aspenfs.sim.files import FileMix
-from aspenfs.sim.process import Process
-from aspenfs.sim.releases import Releases
+from aspenfs.sim import delegation_sabotage, machine
+from aspenfs.sim.faults import FaultMix
+from aspenfs.sim.process import SimProcess
+from aspenfs.sim.releases import SimReleases
 from aspenfs.sim.scheduler import MS
-from aspenfs.sim.simulation import Plan, Result, plan, run
-from aspenfs.sim.workload import Mix
-from aspenfs.views.files_gate import Gate
+from aspenfs.sim.simulation import SimPlan, SimResult, plan, run
+from aspenfs.sim.workloads.files import FileMix
+from aspenfs.sim.workloads.key_value import KvMix
 
 Patch = tuple[Any, str, Any]  # (owner, name of its attribute, what is there meanwhile)
 
 _TROUBLE: Final = ("crash", "crash_in_effect", "blackout", "pause", "partition", "lossy", "reset", "transfer")
-_READERS: Final = Mix(clients=3, read=500, think_ns=30 * MS)
-_HOLDERS: Final = Mix(clients=8, read=150, think_ns=40 * MS)
+_READERS: Final = KvMix(clients=3, read=500, think_ns=30 * MS)
+_HOLDERS: Final = KvMix(clients=8, read=150, think_ns=40 * MS)
 _STALE: Final = frozenset({"lease-conflict", "stale-read"})
 _NOWSYNC: Final = FileMix(nowsync=1.0)
 _VISITORS: Final = FileMix(nowsync=1.0, roaming_changes=0.03, roaming_reads=0.6, think_s=0.02)
@@ -52,7 +53,9 @@ _MEMBERS: Final = ("add", "promote", "demote", "remove", "replace")
 
 @dataclass(frozen=True, slots=True)
 class Sabotage:
-    """`checks`: by which of them it may be caught. Runs are as the seeds say, but with these faults."""
+    """One deliberate bug: its `patches`, the `checks` that may catch it, and the faults and workload that
+    provoke it.
+    """
 
     name: str
     about: str
@@ -63,8 +66,8 @@ class Sabotage:
     nodes: int = 3
     seeds: int = 60
     steps: int = 4_000
-    mix: Mix | None = None
-    limits: Limits | None = None
+    mix: KvMix | None = None
+    limits: RaftLimits | None = None
     files: FileMix | None = None
 
     @contextmanager
@@ -80,12 +83,14 @@ class Sabotage:
 
 
 class Detection(NamedTuple):
-    result: Result
+    result: SimResult
     runs: int  # until it was found
 
 
 def search(sabotage: Sabotage, ignored: frozenset[str] = frozenset()) -> Detection | None:
-    """The first seed that shows it, to the checks that are not `ignored`; None if no seed does."""
+    """Runs seeds with the sabotage applied. Returns the first failure of a check that is not `ignored`, or
+    None.
+    """
     with sabotage.applied():
         for number in range(1, sabotage.seeds + 1):
             chosen = plan(number, sabotage.steps, sabotage.nodes, files=bool(sabotage.files))
@@ -97,14 +102,14 @@ def search(sabotage: Sabotage, ignored: frozenset[str] = frozenset()) -> Detecti
     return None
 
 
-def adjusted(chosen: Plan, sabotage: Sabotage) -> Plan:
+def adjusted(chosen: SimPlan, sabotage: Sabotage) -> SimPlan:
     mix = sabotage.mix or chosen.mix
     if sabotage.limits is not None:
         settings = replace(chosen.settings, make_raft=partial(Raft, limits=sabotage.limits))
         chosen = replace(chosen, settings=settings)
     if sabotage.files:  # proposals that time out are repeated, or stay in doubt
         chosen = replace(chosen, settings=replace(chosen.settings, proposal_timeout_ms=500))
-    return replace(chosen, swarm=Swarm(sabotage.kinds, sabotage.gap_ns), mix=mix, files=sabotage.files)
+    return replace(chosen, swarm=FaultMix(sabotage.kinds, sabotage.gap_ns), mix=mix, files=sabotage.files)
 
 
 # --- the broken parts ---
@@ -149,7 +154,7 @@ def _count_learners(self: ProgressTracker, figure: Callable[[Any], int]) -> int:
 
 
 def _count_those_who_left(self: ProgressTracker, figure: Callable[[Any], int]) -> int:
-    """The majority is that of the voters that are left, but anybody's disk will do."""
+    """Counts removed members towards a majority, whose size is still that of the remaining voters."""
     configuration = self.configuration
     seen: dict[int, int] = self.__dict__.setdefault("_ever_seen", {})
     for member, progress in self.progress.items():
@@ -179,7 +184,7 @@ def _apply_what_is_not_on_disk(self: RaftLog, bytes_max: int) -> list[Entry]:
 def _truncate_whatever_comes(
     self: RaftLog, index: int, log_term: int, entries: Sequence[Entry], term: int
 ) -> int | None:
-    """An old append that arrives late cuts off what came after it."""
+    """Truncates the log at every append, so that a delayed old append removes newer entries."""
     if not self.matches(index, log_term):
         return None
     if index < self.last_index:
@@ -248,7 +253,7 @@ def _any_clock_will_do(self: ClockRates) -> bool:
 
 
 def _propose_again_at_once(self: Replica, message: Message) -> None:
-    """A new leader is known: what was sent under the old one is lost, surely."""
+    """Retries earlier proposals as soon as a new leader is known, wrongly assuming that they were lost."""
     _right_receive(self, message)
     if self.raft.leader:
         self.proposals.retry_before(self.raft.term)
@@ -269,19 +274,19 @@ def _forget_configuration(self: Consensus, index: int) -> dict[str, bytes]:
     return meta
 
 
-def _keep_log_with_snapshot(self: Process, wal: Any, index: int) -> None:
-    """Only the state is replaced."""
+def _keep_log_after_transfer(self: SimProcess, wal: Any, index: int) -> None:
+    """Skips the reset of the log after a state transfer."""
     self.machine.reset_at = None
 
 
-def _by_node(self: Process, entry: Entry, context: object) -> object:
-    """Evaluation that depends on where it takes place."""
+def _by_node(self: SimProcess, entry: Entry, context: object) -> object:
+    """Applies some entries differently on node 2, which makes the state machine nondeterministic."""
     if entry.index % 50 == 0 and self.node == 2:
         entry = entry._replace(data=b"")
     return _right_apply(self, entry, context)
 
 
-def _lose_batches(self: Hub, committed: int, batches: Sequence[Any]) -> None:
+def _lose_batches(self: WatchHub, committed: int, batches: Sequence[Any]) -> None:
     _right_publish(self, committed, batches[1:] if len(batches) > 1 else batches)
 
 
@@ -294,134 +299,336 @@ _right_receive = Replica.receive
 _right_meta_at = Consensus.meta_at
 _right_apply = Consensus.apply
 _right_raise_level = Consensus.raise_level
-_right_publish = Hub.publish
+_right_publish = WatchHub.publish
 
 
-def _of_files(name: str, about: str, patches: Sequence[Patch], check: str, *kinds: str,
-              files: FileMix = _NOWSYNC) -> Sabotage:  # fmt: skip
+def _of_files(
+    name: str, about: str, patches: Sequence[Patch], check: str, *kinds: str, files: FileMix = _NOWSYNC
+) -> Sabotage:
     checks = frozenset({f"files-{check}"})
     return Sabotage(name, about, patches, checks, kinds, 1_500 * MS, seeds=200, steps=8_000, files=files)
 
 
 _ALL: Final = (
-    Sabotage("ack-before-sync", "acknowledge entries and votes before they are on disk (etcd #14370)",
-             [(Raft, "ready", _acknowledge_before_sync)], frozenset({"ack-durable", "vote-durable"})),
-    Sabotage("count-unsynced", "a leader counts its own disk before the sync (etcd #14370)",
-             [(Raft, "ready", _count_what_is_written),
-              (Replica, "accept", _count_what_is_accepted)],
-             frozenset({"commit-durable", "applied-durable"}), nodes=1),
-    Sabotage("forget-vote", "the term is written, the vote is not (Raft §5.2)",
-             [(Raft, "ready", _forget_vote)], frozenset({"vote-durable"})),
-    Sabotage("vote-before-sync", "no sync for a turn that has but a vote",
-             [(Raft, "ready", _no_sync_for_votes)], frozenset({"vote-durable"})),
-    Sabotage("no-pre-vote", "a node that was cut off raises its term and deposes the leader (Raft §9.6)",
-             [(Raft, "become_pre_candidate", Raft.become_candidate)], frozenset({"pre-vote"})),
-    Sabotage("commit-by-counting", "an entry of an earlier term is committed by counting (Raft §5.4.2)",
-             [(Leader, "can_commit_by_count", lambda *_: True)],
-             frozenset({"commit-own-term"}), kinds=("crash", "blackout"), gap_ns=1_500 * MS,
-             limits=Limits(append_bytes_max=1, inflight_messages_max=1)),  # old entries travel alone
-    Sabotage("count-learners", "a learner's disk counts for a majority",
-             [(ProgressTracker, "quorum_of", _count_learners)], frozenset({"commit-durable"}),
-             kinds=("add", "promote", "demote", "stall", "partition", "slow")),
-    Sabotage("count-removed", "a member that left counts for a majority",
-             [(ProgressTracker, "quorum_of", _count_those_who_left)], frozenset({"commit-durable"}),
-             kinds=("add", "remove", "stall", "partition", "slow"), nodes=5),
-    Sabotage("apply-uncommitted", "what is on this disk is applied",
-             [(RaftLog, "take_committed", _apply_what_is_not_committed)],
-             frozenset({"applied-committed", "commit-durable", "state-machine-safety", "commit-own-term"})),
-    Sabotage("apply-before-disk", "what is committed is applied before it is on this disk",
-             [(RaftLog, "take_committed", _apply_what_is_not_on_disk),
-              (RaftLog, "has_next_committed", property(lambda self: self.applying < self.committed))],
-             frozenset({"applied-durable"})),
-    Sabotage("truncate-committed", "a late append truncates what came after it (redis-raft)",
-             [(RaftLog, "maybe_append", _truncate_whatever_comes)],
-             frozenset({"committed-kept", "commit-monotone", "commit-durable", "applied-in-order",
-                        "assertion"}),
-             kinds=("lossy", "slow", "reset")),
-    Sabotage("no-stickiness", "a node that hears its leader votes for another (Raft §4.2.3)",
-             [(Raft, "is_sticky", property(_forgotten_promise))], frozenset({"stickiness"})),
-    Sabotage("promise-dies-with-process", "a node that was started again votes at once",
-             [(Process, "is_fresh", property(lambda self: True))], frozenset({"stickiness"})),
-    Sabotage("early-configuration", "a new configuration before a commit of the own term (Ongaro, 2015)",
-             [(Leader, "propose_configuration", _change_at_once)],
-             frozenset({"configuration-after-commit", "one-configuration"}),
-             kinds=("transfer", "transfer", *_MEMBERS), gap_ns=15 * MS),
-    Sabotage("level-during-change", "a node joins while the feature level is being raised",
-             [(Leader, "propose_to_members", _whoever_comes_meanwhile)], frozenset({"level"}),
-             kinds=("upgrade", "upgrade", "add", "stall", "slow"), gap_ns=150 * MS),
-    Sabotage("level-without-learners", "the feature level is raised though a learner does not know it",
-             [(Consensus, "raise_level", _ask_voters_alone)], frozenset({"level"}),
-             kinds=("upgrade", "add", "slow")),
-    Sabotage("join-with-older-release", "who joins is not asked for the feature level that it knows",
-             [(Releases, "check_change", lambda *_: None)], frozenset({"level"}),
-             kinds=("upgrade", "upgrade", "add", "slow"), gap_ns=500 * MS, steps=8_000),
-    Sabotage("lease-through-transfer", "a leader that hands over trusts its lease (braft #366)",
-             [(Leader, "transfer", _transfer_keeps_lease)],
-             frozenset({"lease-conflict", "stale-read"}), kinds=("transfer", "partition", "slow", "pause")),
-    Sabotage("stale-leader-reads", "who believes to lead reads without asking (etcd 0.4, Consul 2014)",
-             [(Replica, "can_read", _any_leader_reads)], frozenset({"stale-read"})),
-    Sabotage("no-barrier", "everybody reads what is there", [(Replica, "can_read", _anybody_reads)],
-             frozenset({"stale-read"})),
-    Sabotage("lease-too-long", "the lease outlives the promise that it rests on",
-             [(reads, "LEASE_NS", reads.LEASE_NS + 400 * MS)], frozenset({"lease-conflict", "stale-read"}),
-             kinds=("partition", "pause", "transfer")),
-    Sabotage("clock-beyond-bound", "clocks run at half or more than their speed, and nobody looks",
-             [(machine, "DRIFT_PPM_MAX", 500_000), (ClockRates, "leases_allowed", _any_clock_will_do)],
-             frozenset({"lease-conflict", "stale-read"}),
-             kinds=("partition",), gap_ns=900 * MS, steps=10_000, mix=_READERS),
-    Sabotage("read-lease-from-answer", "a follower counts its lease from the grant, not from its request",
-             [(FollowerLease, "on_grant", _count_from_grant)], _STALE, kinds=("slow",), mix=_HOLDERS),
-    Sabotage("read-lease-outlives-leader", "a new leader commits while leases of its predecessor run",
-             [(reads.ReadTracker, "_grantable_ms", lambda _: READ_LEASE_MS)], _STALE, kinds=("strand",),
-             gap_ns=900 * MS, nodes=5, steps=8_000, mix=_HOLDERS),
-    Sabotage("read-lease-through-transfer", "leadership is handed over while read leases run",
-             [(Leader, "transfer", _transfer_forgets_holders)], _STALE, kinds=("transfer",), mix=_HOLDERS),
-    Sabotage("commit-without-holders", "a majority commits without the nodes that have leases",
-             [(LeaseTable, "limit", lambda _, index: index)], _STALE),
-    Sabotage("read-lease-before-index", "a lease is used before the index of its grant is applied",
-             [(FollowerLease, "on_grant", _ignore_index)], _STALE, kinds=("lossy",), mix=_HOLDERS),
-    Sabotage("read-past-pending", "a holder ignores the entries that it has not applied",
-             [(reads.ReadTracker, "_last_affecting", lambda _, scope, revision, last: revision)], _STALE),
-    Sabotage("propose-again-at-once", "a retry under a new leader, though the first try may yet be applied",
-             [(Replica, "receive", _propose_again_at_once)],
-             frozenset({"answers", "violation", "assertion"})),
-    Sabotage("take-repetitions", "the leader takes a proposal as often as it comes",
-             [(Replica, "receive", _take_repetitions)], frozenset({"answers", "violation"}),
-             kinds=("lossy", "slow", "pause")),
-    Sabotage("no-dedup", "a client's retry is applied again",
-             [(dedup, "first_result", lambda *_: None)], frozenset({"answers", "violation"})),
-    Sabotage("forget-configuration", "the state does not keep the configuration (etcd #14571)",
-             [(Consensus, "meta_at", _forget_configuration)], frozenset({"configuration-kept"}),
-             kinds=("crash", *_MEMBERS)),
-    Sabotage("keep-log-with-snapshot", "a snapshot replaces the state and not the log",
-             [(Process, "reset_log", _keep_log_with_snapshot)],
-             frozenset({"assertion", "log-contiguous", "snapshot-log", "start"}),
-             kinds=("add", "partition", "pause", "crash")),
-    Sabotage("apply-by-node", "applying the same entry does not do the same everywhere",
-             [(Consensus, "apply", _by_node)], frozenset({"state-machine-safety"})),
-    Sabotage("lose-watch-batches", "a watch leaves out revisions without saying so (etcd #17529)",
-             [(Hub, "publish", _lose_batches)], frozenset({"watch"})),
-    _of_files("no-guard", "a group takes effect whenever it is applied",
-              [(writers, "is_next", lambda *_: True)], "prefix", "partition", "stall"),
-    _of_files("guard-without-position", "a group takes effect in its life, in any order and any number",
-              [(writers, "is_next", file_mistakes.is_of_this_life)], "prefix", "partition", "stall"),
-    _of_files("recall-not-awaited", "a node writes when it has sent a recall, not when the end is applied",
-              [(Delegations, "other_holder", file_mistakes.recall_without_waiting)], "owner"),
-    _of_files("holder-not-asked", "a reader ignores a holder with nowsync",
-              [(Delegations, "ask", file_mistakes.ask_nobody)], "violation"),
-    _of_files("former-holder-answers", "a node that has given an inode up answers its readers at once",
-              [(Holder, "answer_commit", file_mistakes.answer_as_former_holder)], "violation", "stall",
-              files=_VISITORS),
-    _of_files("holder-answer-alone", "a reader does not apply what the holder had applied at its answer",
-              [(Recalls, "demand", file_mistakes.trust_the_answer)], "violation"),
-    _of_files("gate-opens-early", "a holder accepts work while the outcome of its proposal is unknown",
-              [(Gates, "close", lambda *_: 0), (Gates, "open", lambda *_: None)], "effect", files=_VISITORS),
-    _of_files("fsync-when-sent", "fsync returns when the work is sent, not when it is committed",
-              [(Gate, "sync", file_mistakes.only_send)], "fsync"),
-    _of_files("number-used-again", "a grant gets the number of an ended one, whose marks count again",
-              [(OwnGrants, "_fresh_number", file_mistakes.first_free_number)], "owner", "crash", "pause"),
-    _of_files("silent-loss", "descriptors do not report a loss",
-              [(Gate, "take_error", lambda *_, **__: None)], "fsync", "exile"),
-)  # fmt: skip
+    Sabotage(
+        "ack-before-sync",
+        "acknowledge entries and votes before they are on disk (etcd #14370)",
+        [(Raft, "ready", _acknowledge_before_sync)],
+        frozenset({"ack-durable", "vote-durable"}),
+    ),
+    Sabotage(
+        "count-unsynced",
+        "a leader counts its own disk before the sync (etcd #14370)",
+        [(Raft, "ready", _count_what_is_written), (Replica, "accept", _count_what_is_accepted)],
+        frozenset({"commit-durable", "applied-durable"}),
+        nodes=1,
+    ),
+    Sabotage(
+        "forget-vote",
+        "the term is written, the vote is not (Raft §5.2)",
+        [(Raft, "ready", _forget_vote)],
+        frozenset({"vote-durable"}),
+    ),
+    Sabotage(
+        "vote-before-sync",
+        "no sync for a turn that has but a vote",
+        [(Raft, "ready", _no_sync_for_votes)],
+        frozenset({"vote-durable"}),
+    ),
+    Sabotage(
+        "no-pre-vote",
+        "a node that was cut off raises its term and deposes the leader (Raft §9.6)",
+        [(Raft, "become_pre_candidate", Raft.become_candidate)],
+        frozenset({"pre-vote"}),
+    ),
+    Sabotage(
+        "commit-by-counting",
+        "an entry of an earlier term is committed by counting (Raft §5.4.2)",
+        [(Leader, "can_commit_by_count", lambda *_: True)],
+        frozenset({"commit-own-term"}),
+        kinds=("crash", "blackout"),
+        gap_ns=1_500 * MS,
+        limits=RaftLimits(append_bytes_max=1, inflight_messages_max=1),
+    ),  # old entries travel alone
+    Sabotage(
+        "count-learners",
+        "a learner's disk counts for a majority",
+        [(ProgressTracker, "quorum_of", _count_learners)],
+        frozenset({"commit-durable"}),
+        kinds=("add", "promote", "demote", "stall", "partition", "slow"),
+    ),
+    Sabotage(
+        "count-removed",
+        "a member that left counts for a majority",
+        [(ProgressTracker, "quorum_of", _count_those_who_left)],
+        frozenset({"commit-durable"}),
+        kinds=("add", "remove", "stall", "partition", "slow"),
+        nodes=5,
+    ),
+    Sabotage(
+        "apply-uncommitted",
+        "what is on this disk is applied",
+        [(RaftLog, "take_committed", _apply_what_is_not_committed)],
+        frozenset({"applied-committed", "commit-durable", "state-machine-safety", "commit-own-term"}),
+    ),
+    Sabotage(
+        "apply-before-disk",
+        "what is committed is applied before it is on this disk",
+        [
+            (RaftLog, "take_committed", _apply_what_is_not_on_disk),
+            (RaftLog, "has_next_committed", property(lambda self: self.applying < self.committed)),
+        ],
+        frozenset({"applied-durable"}),
+    ),
+    Sabotage(
+        "truncate-committed",
+        "a late append truncates what came after it (redis-raft)",
+        [(RaftLog, "maybe_append", _truncate_whatever_comes)],
+        frozenset({"committed-kept", "commit-monotone", "commit-durable", "applied-in-order", "assertion"}),
+        kinds=("lossy", "slow", "reset"),
+    ),
+    Sabotage(
+        "no-stickiness",
+        "a node that hears its leader votes for another (Raft §4.2.3)",
+        [(Raft, "is_sticky", property(_forgotten_promise))],
+        frozenset({"stickiness"}),
+    ),
+    Sabotage(
+        "promise-dies-with-process",
+        "a node that was started again votes at once",
+        [(SimProcess, "is_fresh", property(lambda self: True))],
+        frozenset({"stickiness"}),
+    ),
+    Sabotage(
+        "early-configuration",
+        "a new configuration before a commit of the own term (Ongaro, 2015)",
+        [(Leader, "propose_configuration", _change_at_once)],
+        frozenset({"configuration-after-commit", "one-configuration"}),
+        kinds=("transfer", "transfer", *_MEMBERS),
+        gap_ns=15 * MS,
+    ),
+    Sabotage(
+        "level-during-change",
+        "a node joins while the feature level is being raised",
+        [(Leader, "propose_to_members", _whoever_comes_meanwhile)],
+        frozenset({"level"}),
+        kinds=("upgrade", "upgrade", "add", "stall", "slow"),
+        gap_ns=150 * MS,
+    ),
+    Sabotage(
+        "level-without-learners",
+        "the feature level is raised though a learner does not know it",
+        [(Consensus, "raise_level", _ask_voters_alone)],
+        frozenset({"level"}),
+        kinds=("upgrade", "add", "slow"),
+    ),
+    Sabotage(
+        "join-with-older-release",
+        "who joins is not asked for the feature level that it knows",
+        [(SimReleases, "check_change", lambda *_: None)],
+        frozenset({"level"}),
+        kinds=("upgrade", "upgrade", "add", "slow"),
+        gap_ns=500 * MS,
+        steps=8_000,
+    ),
+    Sabotage(
+        "lease-through-transfer",
+        "a leader that hands over trusts its lease (braft #366)",
+        [(Leader, "transfer", _transfer_keeps_lease)],
+        frozenset({"lease-conflict", "stale-read"}),
+        kinds=("transfer", "partition", "slow", "pause"),
+    ),
+    Sabotage(
+        "stale-leader-reads",
+        "who believes to lead reads without asking (etcd 0.4, Consul 2014)",
+        [(Replica, "can_read", _any_leader_reads)],
+        frozenset({"stale-read"}),
+    ),
+    Sabotage(
+        "no-barrier",
+        "everybody reads what is there",
+        [(Replica, "can_read", _anybody_reads)],
+        frozenset({"stale-read"}),
+    ),
+    Sabotage(
+        "lease-too-long",
+        "the lease outlives the promise that it rests on",
+        [(reads, "LEASE_NS", reads.LEASE_NS + 400 * MS)],
+        frozenset({"lease-conflict", "stale-read"}),
+        kinds=("partition", "pause", "transfer"),
+    ),
+    Sabotage(
+        "clock-beyond-bound",
+        "clocks run at half or more than their speed, and nobody looks",
+        [(machine, "DRIFT_PPM_MAX", 500_000), (ClockRates, "leases_allowed", _any_clock_will_do)],
+        frozenset({"lease-conflict", "stale-read"}),
+        kinds=("partition",),
+        gap_ns=900 * MS,
+        steps=10_000,
+        mix=_READERS,
+    ),
+    Sabotage(
+        "read-lease-from-answer",
+        "a follower counts its lease from the grant, not from its request",
+        [(FollowerLease, "on_grant", _count_from_grant)],
+        _STALE,
+        kinds=("slow",),
+        mix=_HOLDERS,
+    ),
+    Sabotage(
+        "read-lease-outlives-leader",
+        "a new leader commits while leases of its predecessor run",
+        [(reads.ReadTracker, "_grantable_ms", lambda _: READ_LEASE_MS)],
+        _STALE,
+        kinds=("strand",),
+        gap_ns=900 * MS,
+        nodes=5,
+        steps=8_000,
+        mix=_HOLDERS,
+    ),
+    Sabotage(
+        "read-lease-through-transfer",
+        "leadership is handed over while read leases run",
+        [(Leader, "transfer", _transfer_forgets_holders)],
+        _STALE,
+        kinds=("transfer",),
+        mix=_HOLDERS,
+    ),
+    Sabotage(
+        "commit-without-holders",
+        "a majority commits without the nodes that have leases",
+        [(ReadLeaseTable, "limit", lambda _, index: index)],
+        _STALE,
+    ),
+    Sabotage(
+        "read-lease-before-index",
+        "a lease is used before the index of its grant is applied",
+        [(FollowerLease, "on_grant", _ignore_index)],
+        _STALE,
+        kinds=("lossy",),
+        mix=_HOLDERS,
+    ),
+    Sabotage(
+        "read-past-pending",
+        "a holder ignores the entries that it has not applied",
+        [(reads.ReadTracker, "_last_affecting", lambda _, scope, revision, last: revision)],
+        _STALE,
+    ),
+    Sabotage(
+        "propose-again-at-once",
+        "a retry under a new leader, though the first try may yet be applied",
+        [(Replica, "receive", _propose_again_at_once)],
+        frozenset({"answers", "violation", "assertion"}),
+    ),
+    Sabotage(
+        "take-repetitions",
+        "the leader takes a proposal as often as it comes",
+        [(Replica, "receive", _take_repetitions)],
+        frozenset({"answers", "violation"}),
+        kinds=("lossy", "slow", "pause"),
+    ),
+    Sabotage(
+        "no-dedup",
+        "a client's retry is applied again",
+        [(dedup, "first_result", lambda *_: None)],
+        frozenset({"answers", "violation"}),
+    ),
+    Sabotage(
+        "forget-configuration",
+        "the state does not keep the configuration (etcd #14571)",
+        [(Consensus, "meta_at", _forget_configuration)],
+        frozenset({"configuration-kept"}),
+        kinds=("crash", *_MEMBERS),
+    ),
+    Sabotage(
+        "keep-log-with-snapshot",
+        "a snapshot replaces the state and not the log",
+        [(SimProcess, "reset_log", _keep_log_after_transfer)],
+        frozenset({"assertion", "log-contiguous", "snapshot-log", "start"}),
+        kinds=("add", "partition", "pause", "crash"),
+    ),
+    Sabotage(
+        "apply-by-node",
+        "applying the same entry does not do the same everywhere",
+        [(Consensus, "apply", _by_node)],
+        frozenset({"state-machine-safety"}),
+    ),
+    Sabotage(
+        "lose-watch-batches",
+        "a watch leaves out revisions without saying so (etcd #17529)",
+        [(WatchHub, "publish", _lose_batches)],
+        frozenset({"watch"}),
+    ),
+    _of_files(
+        "no-guard",
+        "a group takes effect whenever it is applied",
+        [(writers, "is_next", lambda *_: True)],
+        "prefix",
+        "partition",
+        "stall",
+    ),
+    _of_files(
+        "guard-without-position",
+        "a group takes effect in its life, in any order and any number",
+        [(writers, "is_next", delegation_sabotage.is_of_this_epoch)],
+        "prefix",
+        "partition",
+        "stall",
+    ),
+    _of_files(
+        "recall-not-awaited",
+        "a node writes when it has sent a recall, not when the end is applied",
+        [(Delegations, "other_holder", delegation_sabotage.recall_without_waiting)],
+        "owner",
+    ),
+    _of_files(
+        "holder-not-asked",
+        "a reader ignores a holder with nowsync",
+        [(Delegations, "ask", delegation_sabotage.ask_nobody)],
+        "violation",
+    ),
+    _of_files(
+        "former-holder-answers",
+        "a node that has given an inode up answers its readers at once",
+        [(RecallHandler, "answer_commit", delegation_sabotage.answer_as_former_holder)],
+        "violation",
+        "stall",
+        files=_VISITORS,
+    ),
+    _of_files(
+        "holder-answer-alone",
+        "a reader does not apply what the holder had applied at its answer",
+        [(Recalls, "demand", delegation_sabotage.trust_the_answer)],
+        "violation",
+    ),
+    _of_files(
+        "gate-opens-early",
+        "a holder accepts work while the outcome of its proposal is unknown",
+        [(InflightInodes, "close", lambda *_: 0), (InflightInodes, "open", lambda *_: None)],
+        "effect",
+        files=_VISITORS,
+    ),
+    _of_files(
+        "fsync-when-sent",
+        "fsync returns when the work is sent, not when it is committed",
+        [(WriteBarrier, "sync", delegation_sabotage.only_send)],
+        "fsync",
+    ),
+    _of_files(
+        "number-used-again",
+        "a grant gets the number of an ended one, whose marks count again",
+        [(OwnGrants, "_fresh_number", delegation_sabotage.first_free_number)],
+        "owner",
+        "crash",
+        "pause",
+    ),
+    _of_files(
+        "silent-loss",
+        "descriptors do not report a loss",
+        [(WriteBarrier, "take_error", lambda *_, **__: None)],
+        "fsync",
+        "exile",
+    ),
+)
 
 SABOTAGES: Final[dict[str, Sabotage]] = {one.name: one for one in _ALL}

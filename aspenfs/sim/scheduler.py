@@ -1,8 +1,8 @@
-"""Virtual time: what happens next, and where chance comes from. One seed, one course of events.
+"""Virtual time and seeded randomness: the event queue and the random streams that make a run deterministic.
 
-Belongs here: the heap of events, and streams of random numbers. Times are ns since the simulation began. Two
-events at one time happen in the order in which they were planned. Nothing here, and nothing that it calls,
-may look at a real clock, at the order of a set, or at a hash of a string.
+Times are in ns since the start of the simulation. Events with the same time run in the order in which they
+were scheduled. No simulated code may depend on a real clock, on the order of a set, or on the hash of a
+string.
 """
 
 import random
@@ -15,8 +15,8 @@ MS = 1_000_000
 SECOND = 1_000 * MS
 
 
-class Event:
-    """Something to come. `cancel` makes it not come."""
+class ScheduledEvent:
+    """An action that is scheduled for a point in virtual time, and can be cancelled until then."""
 
     __slots__ = ("action", "label", "time_ns")
 
@@ -31,26 +31,28 @@ class Event:
         return self.action is not None
 
 
-class Scheduler:
-    """Runs events in order of time."""
+class SimScheduler:
+    """Runs scheduled events in the order of virtual time."""
 
     def __init__(self) -> None:
         self.now_ns = 0
         self.events = 0  # that have happened
         self._planned = 0
-        self._heap: list[tuple[int, int, Event]] = []
+        self._heap: list[tuple[int, int, ScheduledEvent]] = []
 
-    def at(self, time_ns: int, action: Action, label: str = "") -> Event:
-        event = Event(max(time_ns, self.now_ns), action, label)
+    def at(self, time_ns: int, action: Action, label: str = "") -> ScheduledEvent:
+        event = ScheduledEvent(max(time_ns, self.now_ns), action, label)
         self._planned += 1
         heappush(self._heap, (event.time_ns, self._planned, event))
         return event
 
-    def after(self, delay_ns: int, action: Action, label: str = "") -> Event:
+    def after(self, delay_ns: int, action: Action, label: str = "") -> ScheduledEvent:
         return self.at(self.now_ns + delay_ns, action, label)
 
-    def step(self) -> Event | None:
-        """The next event happens; None when there is none."""
+    def step(self) -> ScheduledEvent | None:
+        """Advances virtual time to the next event, runs it and returns it. Returns None if no event
+        is left.
+        """
         while self._heap:
             time_ns, _, event = heappop(self._heap)
             action, event.action = event.action, None
@@ -62,8 +64,10 @@ class Scheduler:
         return None
 
 
-class Streams:
-    """Sources of chance, one a purpose: that one of them is used more often changes no other."""
+class RandomStreams:
+    """Independent random generators from one seed, one for each label, so that using one does not affect the
+    others.
+    """
 
     def __init__(self, seed: int | str) -> None:
         self._seed = seed
@@ -72,10 +76,10 @@ class Streams:
         # A str seeds through SHA-512, so it is the same in every interpreter.
         return random.Random(f"{self._seed}/{label}")
 
-    def fork(self, label: str) -> "Streams":
-        return Streams(f"{self._seed}/{label}")
+    def fork(self, label: str) -> "RandomStreams":
+        return RandomStreams(f"{self._seed}/{label}")
 
 
 def log_uniform(rng: random.Random, low: float, high: float) -> float:
-    """Between `low` and `high`, every order of magnitude equally likely."""
+    """Returns a random number between `low` and `high`, with every order of magnitude equally likely."""
     return float(low * (high / low) ** rng.random())

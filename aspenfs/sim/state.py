@@ -1,24 +1,25 @@
-"""The state database of a simulated node: what `runtime/state/database.py` promises, and nothing beyond it.
+"""The state database of a simulated node. It gives the guarantees of `cluster/state/database.py`, and no
+more.
 
-A batch is written with its applied index and its meta in one transaction. Power loss may undo the newest
-transaction, never more and never half; `sync` makes it stay. The end of the process alone undoes nothing. A
-state that came in as a snapshot takes the place of the old one in one durable step.
+A batch is written in one transaction with its applied index and metadata. A power failure may undo the latest
+transaction as a whole, unless `sync` was called; the death of the process undoes nothing. A transferred state
+replaces the old one in one durable step.
 """
 
 import random
 from collections.abc import Iterator, Mapping, Sequence
 
-from aspenfs.cluster.types import Configuration
+from aspenfs.cluster.consensus.driver import decode_configuration, encode_configuration
+from aspenfs.cluster.raft.types import Configuration
+from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
 from aspenfs.kv.apply import state_hash
-from aspenfs.kv.memory import MemoryState
+from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.state import Effect
 from aspenfs.kv.types import Record
-from aspenfs.runtime.consensus.driver import decode_configuration, encode_configuration
-from aspenfs.runtime.state.readers import CONFIGURATION, TERM
 
 
-class Image:
-    """A state standing still: what travels as a snapshot."""
+class StateImage:
+    """A frozen copy of a state, as a state transfer sends it to another node."""
 
     __slots__ = ("applied_index", "items", "meta")
 
@@ -29,7 +30,7 @@ class Image:
 
 
 class SimState:
-    """A `kv.state.State` that outlives the process that uses it."""
+    """An in-memory state database that outlives the simulated process which uses it."""
 
     def __init__(self) -> None:
         self._memory = MemoryState()
@@ -68,13 +69,13 @@ class SimState:
         self._undo = None
         self.durable_index = self.applied_index
 
-    # --- snapshots ---
+    # --- state transfers ---
 
-    def image(self) -> Image:
-        return Image(list(self._memory.items(b"", b"")), self.applied_index, self._meta)
+    def image(self) -> StateImage:
+        return StateImage(list(self._memory.items(b"", b"")), self.applied_index, self._meta)
 
-    def become(self, image: Image) -> None:
-        """The old state is gone, this one is durable."""
+    def become(self, image: StateImage) -> None:
+        """Replaces the whole state by `image`, atomically and durably."""
         self._memory = MemoryState()
         self._memory.apply(image.items)
         self._meta = dict(image.meta)
@@ -85,7 +86,7 @@ class SimState:
         return state_hash(self)
 
 
-# --- its meta, as `runtime/consensus/driver.py` writes it ---
+# --- its meta, as `cluster/consensus/driver.py` writes it ---
 
 
 def meta_of(term: int, configuration: Configuration) -> dict[str, bytes]:
@@ -93,7 +94,7 @@ def meta_of(term: int, configuration: Configuration) -> dict[str, bytes]:
 
 
 def term_of(state: SimState) -> int:
-    """Of the entry at the applied index."""
+    """Returns the term of the entry at the state's applied index."""
     return int.from_bytes(state.meta(TERM) or b"", "big")
 
 

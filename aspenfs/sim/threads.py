@@ -1,10 +1,9 @@
-"""What takes time beside the loop of a node, made part of virtual time.
+"""Runs threads and coroutines deterministically, in virtual time.
 
-A sync of the log runs in a thread of its own, as in the real host, because the code under test does so: it
-settles what it covers, waits for the disk, and notes what is durable then, while the loop goes on writing.
-Here such a thread runs only while the simulation waits for it, so chance has no part in who is first.
+A sync of the log runs in its own thread, as in the daemon, because the code under test blocks in it while the
+loop keeps writing. That thread runs only while the simulation waits for it, so there are no races.
 
-Coroutines of the code under test (watches) are driven by `Task`: they wait for a `Signal`, for nothing else.
+`SimTask` drives the coroutines of the code under test, which may await only a `SimSignal`.
 """
 
 import threading
@@ -13,7 +12,9 @@ from typing import Any
 
 
 class SyncThread:
-    """One thread that works in steps. Between two of them it stands in `gate`."""
+    """A worker thread that runs only during `begin` and `go_on`, and is otherwise idle or blocked
+    in `gate`.
+    """
 
     def __init__(self) -> None:
         self._turn, self._back = threading.Lock(), threading.Lock()
@@ -26,7 +27,7 @@ class SyncThread:
         self.busy = False
 
     def begin(self, work: Callable[[], int]) -> None:
-        """Runs `work` up to its first gate, or its end. Then, if it is `busy`, it stands in a gate."""
+        """Runs `work` until it first calls `gate`, or ends. `busy` stays true until it has ended."""
         assert not self.busy
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="sim-sync", daemon=True)
@@ -35,12 +36,12 @@ class SyncThread:
         self.go_on()
 
     def go_on(self) -> None:
-        """From one gate to the next, or to the end."""
+        """Resumes the work, and blocks until it reaches its next `gate` or ends."""
         self._turn.release()
         self._back.acquire()
 
     def result(self) -> int:
-        """Of work that ended; or what it raised."""
+        """Returns the result of the finished work, or raises its exception."""
         assert not self.busy
         error, self._error = self._error, None
         if error is not None:
@@ -48,13 +49,15 @@ class SyncThread:
         return self._result
 
     def gate(self) -> None:
-        """Where the work waits for the disk. In any other thread it does nothing."""
+        """Suspends the work until `go_on`, to simulate a wait for the disk. Does nothing in any
+        other thread.
+        """
         if threading.current_thread() is self._thread:
             self._back.release()
             self._turn.acquire()
 
     def close(self) -> None:
-        """The thread ends. It must not be busy."""
+        """Ends the thread, which must not be busy."""
         assert not self.busy
         if self._thread is not None:
             self._work = None
@@ -75,14 +78,14 @@ class SyncThread:
             self._back.release()
 
 
-class Signal:
-    """A one-shot event, as the engine wants them (`kv.watch.Signal`)."""
+class SimSignal:
+    """A one-shot event that a `SimTask` can await. It implements the event protocol of `kv/watch.py`."""
 
     __slots__ = ("_is_set", "_waiting")
 
     def __init__(self) -> None:
         self._is_set = False
-        self._waiting: list[Task] = []
+        self._waiting: list[SimTask] = []
 
     def set(self) -> None:
         self._is_set = True
@@ -94,26 +97,28 @@ class Signal:
         if not self._is_set:
             await _Wait(self)
 
-    def add(self, task: "Task") -> None:
+    def add(self, task: "SimTask") -> None:
         self._waiting.append(task)
 
 
 class _Wait:
     __slots__ = ("_signal",)
 
-    def __init__(self, signal: Signal) -> None:
+    def __init__(self, signal: SimSignal) -> None:
         self._signal = signal
 
     def __await__(self) -> Any:
         yield self._signal
 
 
-class Task:
-    """A coroutine that waits for signals. `soon` plans its next step, `ended` gets what it raised."""
+class SimTask:
+    """Drives a coroutine that awaits only signals. `soon` schedules each step; `ended` gets its exception, or
+    None.
+    """
 
     def __init__(
         self,
-        coroutine: Coroutine[Signal, None, None],
+        coroutine: Coroutine[SimSignal, None, None],
         soon: Callable[[Callable[[], object]], object],
         ended: Callable[[Exception | None], object],
     ) -> None:
@@ -125,7 +130,7 @@ class Task:
         self._soon(self._step)
 
     def cancel(self) -> None:
-        """Its process is gone: it takes no further step."""
+        """Closes the coroutine without calling `ended`, for example because its process has died."""
         self._over = True
         self._coroutine.close()
 

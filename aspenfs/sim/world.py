@@ -1,49 +1,49 @@
-"""The surroundings of a simulated process: the settings of the run, and its port to the other machines.
+"""The environment of a simulated process: the run's settings, and the interface to the rest of the cluster.
 
-Belongs here: all that a process may use beyond its own machine. Not here: the implementation (`cluster.py`).
+`cluster.py` implements the interface.
 """
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from aspenfs.cluster.raft import Raft
-from aspenfs.cluster.replica import Replica
-from aspenfs.cluster.types import Entry
+from aspenfs.cluster.raft.node import Raft
+from aspenfs.cluster.raft.replica import Replica
+from aspenfs.cluster.raft.types import Entry
 from aspenfs.kv.types import Event
 from aspenfs.limits import KIB
 from aspenfs.sim.invariants import Invariants
-from aspenfs.sim.machine import Machine
-from aspenfs.sim.network import Network, Quality
-from aspenfs.sim.scheduler import MS, Scheduler
+from aspenfs.sim.machine import SimMachine
+from aspenfs.sim.network import LinkQuality, SimNetwork
+from aspenfs.sim.scheduler import MS, SimScheduler
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class SimSettings:
     """The machines' parameters, from the seed. Times are means of exponential distributions, in ns."""
 
     segment_bytes: int = 16 * KIB  # small, so that the log rolls over and is trimmed
-    keep_entries: int = 50  # in memory behind the durable state; a follower that lags more gets a snapshot
+    keep_entries: int = 50  # kept before the durable state; more lag needs a state transfer
     sync_ns: int = 2 * MS
     flush_ns: int = 200 * MS
-    transfer_ns: int = 100 * MS  # of a snapshot
+    transfer_ns: int = 100 * MS  # of a state transfer
     proposal_timeout_ms: int = 3_000
-    quality: Quality = field(default_factory=Quality)
+    quality: LinkQuality = field(default_factory=LinkQuality)
     make_raft: Callable[..., Raft] = Raft
     make_replica: Callable[..., Replica] = Replica
     ignored_checks: frozenset[str] = frozenset()
 
 
-class World(Protocol):
-    """The part of `Cluster` that its processes use; the methods are described there."""
+class SimWorld(Protocol):
+    """The part of `SimCluster` that its processes use. The methods are documented in that class."""
 
-    settings: Settings
-    scheduler: Scheduler
+    settings: SimSettings
+    scheduler: SimScheduler
     invariants: Invariants
-    network: Network
+    network: SimNetwork
 
     def down(self, node: int, power: bool) -> None: ...
-    def source(self, node: int, to: int) -> Machine | None: ...
+    def source(self, node: int, to: int) -> SimMachine | None: ...
     def elected(self, node: int, term: int) -> None: ...
     def first_applied(self, entry: Entry, events: Sequence[Event]) -> None: ...
     def trace(self, line: str) -> None: ...

@@ -11,7 +11,7 @@ On a node alone the kernel may keep everything for the long timeouts of the tree
 through this mount. Other nodes may join while it is mounted: `refresh_membership` notices it, shortens the
 timeouts and invalidates everything.
 
-Belongs here: timeouts, and which invalidations are needed. Not here: sending them (`fuse/notifier.py`).
+This module chooses timeouts and invalidations; `fuse/notifier.py` sends them.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterable
@@ -28,7 +28,7 @@ PAUSES_MAX: Final = 100  # that an open waits for pending invalidations; then it
 
 
 class LinearizableReads(Protocol):
-    """What coherence needs of the store."""
+    """The part of the store that `Coherence` uses."""
 
     @property
     def alone(self) -> bool: ...
@@ -36,20 +36,22 @@ class LinearizableReads(Protocol):
     def revision(self) -> int: ...
     @property
     def leaderless(self) -> bool:
-        """Whether there has been no leader for as long as a call waits for one."""
+        """Whether the cluster has had no leader for longer than a call would wait for one."""
 
     async def barrier(self) -> int:
-        """Returns the applied revision when it includes all that was committed before the call. NoQuorum."""
+        """Waits until everything committed before the call is applied locally, and returns the applied
+        revision. May raise NoQuorum.
+        """
 
 
 class KernelCache(Protocol):
-    """The caches of the kernel. The invalidations are queued; only `write_back` waits."""
+    """Invalidates the kernel's caches. Invalidations are queued; only `write_back` waits."""
 
     def invalidate_inode(self, inode: int, data: bool) -> None:
         """Drops the attributes of `inode`; with `data` also its pages (of a directory: its listing)."""
 
     def invalidate_entry(self, parent_inode: int, name: bytes) -> None:
-        """Drops `name` in `parent_inode`, also if the kernel knows it to be absent."""
+        """Drops the cached entry `name` in `parent_inode`, including a negative one."""
 
     def invalidate_all(self) -> None:
         """Drops the attributes and pages of all inodes."""
@@ -58,23 +60,23 @@ class KernelCache(Protocol):
         """Whether an invalidation of `inode` is queued or under way."""
 
     def holds_old_pages(self, inode: int) -> bool:
-        """Whether an invalidation of its pages is queued or under way."""
+        """Whether an invalidation of the inode's pages is queued or in progress."""
 
     def drop_attributes(self, inode: int) -> None:
-        """Drops the attributes at once, before it returns."""
+        """Drops the inode's cached attributes synchronously."""
 
     def mark(self) -> int:
-        """Stands for all invalidations that were queued up to now; see `is_finished`."""
+        """Returns a token for all invalidations queued so far, to pass to `is_finished`."""
 
     def is_finished(self, mark: int) -> bool:
-        """Whether the kernel has carried out all invalidations up to that mark."""
+        """Whether the kernel has carried out all invalidations that were queued before `mark` was taken."""
 
     async def write_back(self, inode: int, start: int, end: int) -> None:
         """Returns when the pages of [start, end) that were changed through mappings have been written."""
 
 
 class CacheTimeouts(NamedTuple):
-    """How long the kernel may keep an answer, in seconds: a name, attributes, and that a name is absent."""
+    """How long the kernel may cache a name, attributes, and a negative entry, in seconds."""
 
     entry_timeout_s: float = 0.0
     attr_timeout_s: float = 0.0
@@ -84,8 +86,8 @@ class CacheTimeouts(NamedTuple):
 UNCACHED: Final = CacheTimeouts()  # for an answer that may have been overtaken while it was made
 
 
-class Alone:
-    """The store of a node that is alone."""
+class SingleNodeReads:
+    """A stand-in for the store of a single node, whose barrier never waits."""
 
     alone, revision, leaderless = True, 0, False
 
@@ -94,7 +96,7 @@ class Alone:
 
 
 class NoKernel:
-    """A file system that is not mounted: nothing is cached."""
+    """A `KernelCache` that does nothing, for a file system that is not mounted."""
 
     def invalidate_inode(self, inode: int, data: bool) -> None:
         pass
@@ -125,7 +127,9 @@ class NoKernel:
 
 
 class Coherence:
-    """The rules of one mount. `alone`: whether the node is the only member, as of `refresh_membership`."""
+    """Chooses the cache timeouts, barriers and invalidations of one mount. `alone` is whether the node was
+    the only member at the last `refresh_membership`.
+    """
 
     def __init__(
         self,
@@ -136,9 +140,10 @@ class Coherence:
         *,
         has_network: bool = False,
     ) -> None:
-        """`pause` returns after about as long as one invalidation takes. `has_network`: other nodes can join
-        this one while it is mounted."""
-        self.store, self.mode, self._pause = store or Alone(), mode, pause
+        """`pause` sleeps for about as long as one invalidation takes. `has_network` means that other nodes
+        can join this one while it is mounted.
+        """
+        self.store, self.mode, self._pause = store or SingleNodeReads(), mode, pause
         self.has_network = has_network
         self.kernel: KernelCache = kernel or NoKernel()
         self.alone = self.store.alone
@@ -157,7 +162,7 @@ class Coherence:
     # --- timeouts ---
 
     def timeouts(self, tree: Tree) -> CacheTimeouts:
-        """How long the kernel may keep answers of this tree, as of now."""
+        """Returns how long the kernel may currently cache replies of this tree."""
         try:
             return self._timeouts[tree]
         except KeyError:
@@ -179,7 +184,9 @@ class Coherence:
     # --- waiting for other nodes ---
 
     async def barrier(self) -> None:
-        """Returns when this node shows all that was committed anywhere before the call. NoQuorum."""
+        """Waits until this node shows everything committed anywhere before the call, except in mode `stale`.
+        May raise NoQuorum.
+        """
         if self.mode != STALE:
             await self.store.barrier()
 
@@ -203,17 +210,18 @@ class Coherence:
 
     @property
     def cut_off(self) -> bool:
-        """Whether a barrier would most probably wait in vain."""
+        """Whether a barrier would most probably time out, because there is no leader."""
         return self.mode != STALE and self.store.leaderless
 
     async def strict_barrier(self, tree: Tree, ino: int) -> None:
-        """Before any other request: a barrier in mode `strict`."""
+        """Waits for a barrier only in mode `strict`. For requests other than lookup, open and opendir."""
         if self.mode == STRICT:
             await self.before_read(tree, ino)
 
     async def catch_up_since(self, revision: int) -> bool:
-        """Waits for a barrier after an operation was refused at `revision`. True if more has been committed
-        since: then the operation must be tried again. NoQuorum."""
+        """Waits for a barrier after an operation was refused at `revision`. Returns True if more has been
+        committed since, so that the operation must be retried. May raise NoQuorum.
+        """
         if self.mode == STALE or self.store.alone:
             return False
         return await self.store.barrier() > revision
@@ -226,7 +234,7 @@ class Coherence:
         return self.mode != STALE and (self.has_network or not self.store.alone)
 
     def omit_opendir(self) -> None:
-        """OPENDIR is about to be answered with ENOSYS: the kernel sends none any more."""
+        """Records that OPENDIR is about to be answered with ENOSYS, after which the kernel sends no more."""
         self.opendir_omitted = True
 
     @property
@@ -235,12 +243,15 @@ class Coherence:
         return self.has_network or not self.store.alone
 
     def omit_flush(self) -> None:
-        """A file that may be written is opened without FLUSH: from now on each write waits for its commit."""
+        """Records that a writable file was opened without FLUSH. From now on each write waits for
+        its commit.
+        """
         self.flush_omitted = True
 
-    def keeps_listings(self) -> bool:
-        """Whether the kernel may keep the listing of a directory. Without OPENDIR it compares nothing but the
-        directory's times, and these can be set."""
+    def may_cache_listings(self) -> bool:
+        """Whether the kernel may cache directory listings. Without OPENDIR it validates a listing only by the
+        directory's times, which programs can set.
+        """
         if self.opendir_omitted:
             return self.mode == STALE or self.store.alone
         return self.mode != STRICT or self.store.alone
@@ -248,8 +259,9 @@ class Coherence:
     # --- the kernel's caches ---
 
     def absent(self, parent: int, name: bytes) -> None:
-        """Call it before the kernel gets a negative entry, and read the timeouts after it: when there are too
-        many such entries, they get shorter."""
+        """Records a negative entry that the kernel is about to get. Read the timeouts after this call: they
+        get shorter when there are too many such entries.
+        """
         now = self._absent[0]
         if now is None:
             return
@@ -264,13 +276,14 @@ class Coherence:
             self._absent = None, self._absent[1]
 
     def made(self, parent: int, name: bytes) -> None:
-        """On a node alone: the name exists now, and the kernel has seen it."""
+        """Forgets the negative entry of a name that this mount has just created. For a single node."""
         for names in filter(None, self._absent):
             names.discard((parent, name))
 
     def absent_names(self) -> Iterable[tuple[int, bytes]]:
-        """When other nodes have just joined: (directory, name) of all negative entries that the kernel may
-        keep for longer than a second."""
+        """Returns (directory, name) of all negative entries that the kernel may cache for longer than a
+        second. Used when other nodes have just joined.
+        """
         return list(chain.from_iterable(filter(None, self._absent)))
 
     def _may_know_absent(self, parent: int, name: bytes) -> bool:
@@ -278,21 +291,27 @@ class Coherence:
         return now is None or before is None or (parent, name) in now or (parent, name) in before
 
     def inode_changed(self, inode: int, data: bool) -> None:
-        """Another node, or a program that does not use the mount, has changed an inode that the kernel
-        knows."""
+        """Invalidates the attributes, and with `data` the pages, of an inode that was changed by another node
+        or outside the mount.
+        """
         self._invalidated[0].add(inode)
         self.kernel.invalidate_inode(inode, data)
 
     def entry_changed(self, parent: int, name: bytes, child_known: bool | None) -> None:
-        """The same for a name in a directory that the kernel knows. `child_known`: whether it knows the inode
-        that the name led to; False if there was none; None if that is not known."""
+        """Invalidates a name that was changed by another node or outside the mount, and its directory.
+
+        `child_known` is whether the kernel knows the inode that the name led to: False also if there was
+        none, None if that is not known.
+        """
         if child_known is not False or self._may_know_absent(parent, name):
             self.kernel.invalidate_entry(parent, name)
-        self.inode_changed(parent, self.keeps_listings() or self.opendir_omitted)
+        self.inode_changed(parent, self.may_cache_listings() or self.opendir_omitted)
 
     async def wait_invalidated(self, inode: int) -> None:
-        """Before an open is answered: returns when no invalidation of the file is pending. The kernel
-        discards the answer to a GETATTR that an invalidation overtakes, and goes on with the old size."""
+        """Waits, for a bounded time, until no invalidation of the file is pending. Call it before replying to
+        an open: the kernel discards a GETATTR reply that an invalidation overtakes, and goes on with the old
+        size.
+        """
         if self._pause is not None:
             for _ in range(PAUSES_MAX):
                 if not self.kernel.is_pending(inode):
@@ -300,8 +319,9 @@ class Coherence:
                 await self._pause()
 
     async def wait_all_invalidated(self, inode: int) -> None:
-        """Before a lock on `inode` is granted: returns when all invalidations up to now are carried out. What
-        a lock protects may be names or other files, so there is no limit of time."""
+        """Waits until all invalidations queued so far are carried out, before a lock on `inode` is granted. A
+        lock may protect names or other files, so the wait has no time limit.
+        """
         if self._pause is not None:
             mark = self.kernel.mark()
             while not self.kernel.is_finished(mark):
@@ -309,23 +329,26 @@ class Coherence:
         self.drop_old_attributes(inode)
 
     def drop_old_attributes(self, inode: int) -> None:
-        """When a file is opened: drops its attributes from the kernel if it was invalidated lately, because a
-        reply that was under way may have brought the old ones back."""
+        """Drops the kernel's attributes of a file that is being opened, if it was invalidated recently: a
+        reply that was in flight may have brought the old ones back.
+        """
         for inodes in self._invalidated:
             if inode in inodes:
                 inodes.discard(inode)
                 self.kernel.drop_attributes(inode)
 
-    def reads_past_pages(self, tree: Tree) -> bool:
-        """Whether files that are opened now bypass the kernel's pages. A read from pages ends at the size
-        that the kernel knew when it began; if another node changes the file meanwhile, the result may be cut
-        short or filled with zeros. Mode `strict` promises better. A shared mapping of such a file is
-        ENODEV."""
+    def bypasses_page_cache(self, tree: Tree) -> bool:
+        """Whether files that are opened now must use direct I/O, as in mode `strict` in a cluster.
+
+        A read from the page cache ends at the size that the kernel knew when it began. If another node
+        changes the file meanwhile, the result may be cut short or filled with zeros. The price is that a
+        shared mapping of such a file fails with ENODEV.
+        """
         return self.mode == STRICT and tree.shows_store and not self.store.alone
 
-    def listing_is_kept(self, inode: int) -> bool:
-        """Whether a listing that the kernel has kept of a directory is up to date."""
-        return self.keeps_listings() and not self.kernel.holds_old_pages(inode)
+    def is_cached_listing_current(self, inode: int) -> bool:
+        """Whether the kernel's cached listing of a directory is up to date."""
+        return self.may_cache_listings() and not self.kernel.holds_old_pages(inode)
 
     def forgotten(self, inode: int) -> None:
         for inodes in self._invalidated:
@@ -334,7 +357,9 @@ class Coherence:
     # --- periodic work ---
 
     def tick(self) -> None:
-        """To be called at intervals longer than SHARED_TIMEOUT_S."""
+        """Ages the records of recent invalidations and negative entries. Call it at intervals longer than
+        SHARED_TIMEOUT_S.
+        """
         self._invalidated = set(), self._invalidated[0]
         self._ticks += 1
         if not self.alone or self._ticks > LONGEST_TIMEOUT_S / SHARED_TIMEOUT_S:
@@ -344,8 +369,9 @@ class Coherence:
             self._timeouts.clear()
 
     def refresh_membership(self) -> bool:
-        """Notices whether the node is alone; True if that has changed since the last call. When other nodes
-        have joined, call `invalidate_all` next."""
+        """Updates `alone`, and returns True if it has changed. If other nodes have joined, call
+        `invalidate_all` next.
+        """
         alone = self.store.alone
         if alone is self.alone:
             return False
@@ -357,6 +383,6 @@ class Coherence:
         return True
 
     def invalidate_all(self, known: Iterable[int]) -> None:
-        """Any inode may have changed, of those that the kernel knows (`known`)."""
+        """Invalidates every inode. `known` lists those that the kernel knows."""
         self._invalidated[0].update(known)
         self.kernel.invalidate_all()

@@ -1,6 +1,6 @@
-"""Reading the directories of a mount: OPENDIR, READDIRPLUS, and the search for names that the kernel caches.
+"""Reads the directories of a mount: OPENDIR, READDIRPLUS, and the search for names that the kernel caches.
 
-Not here: positions in a listing (`listings.py`), operations on single names (`filesystem.py`).
+Positions in a listing are in `listings.py`, operations on single names in `filesystem.py`.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -9,19 +9,25 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.vfs.coherence import CacheTimeouts, Coherence
-from aspenfs.vfs.inodes import ROOT_INODE, Inodes
+from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
 from aspenfs.vfs.listings import Listings
-from aspenfs.vfs.paths import Paths
+from aspenfs.vfs.path_tracker import PathTracker
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, Tree
 
 HELD_NAMES_A_STEP: Final = 128
 
 
 class Directories:
-    """The directories of all trees, by the kernel's inode numbers."""
+    """Opens and lists the directories of all trees, by the kernel's inode numbers."""
 
-    def __init__(self, inodes: Inodes, coherence: Coherence, paths: Paths,
-                 yield_to_loop: Callable[[], Awaitable[None]] | None, page_bytes: int) -> None:  # fmt: skip
+    def __init__(
+        self,
+        inodes: MountInodes,
+        coherence: Coherence,
+        paths: PathTracker,
+        yield_to_loop: Callable[[], Awaitable[None]] | None,
+        page_bytes: int,
+    ) -> None:
         self.inodes, self.coherence, self._paths = inodes, coherence, paths
         self.listings, self._yield_to_loop = Listings(yield_to_loop, page_bytes=page_bytes), yield_to_loop
         self._handles: dict[int, OpenFile | None] = {}
@@ -40,7 +46,9 @@ class Directories:
         return self._last_handle
 
     def opened(self, inode: int, fh: int) -> OpenFile | None:
-        """As `Tree.open_directory`. `fh` is 0 if the kernel has opened the directory without OPENDIR."""
+        """Returns the object that serves fsync(2) of an open directory (`Tree.open_directory`). `fh` is 0 if
+        the kernel has opened the directory without OPENDIR.
+        """
         tree, ino = self.inodes.locate(inode)
         return self._handles.get(fh) or tree.open_directory(ino)
 
@@ -48,26 +56,29 @@ class Directories:
         self._handles.pop(fh, None)
 
     async def names(self, inode: int, position: int, limit: int) -> Sequence[tuple[bytes, int]]:
-        """Up to `limit` names after `position`, without . and .., see `Listings.after`."""
+        """Returns up to `limit` names after `position`, each with its own position, without . and ..
+        (`Listings.after`).
+        """
         tree, ino = self.inodes.locate(inode)
         await tree.prepare_listing(ino)
         return await self.listings.after(tree, ino, position, limit)
 
     def end_listing(self, inode: int, position: int) -> bool:
-        """A reader has reached the end of a directory, at `position`. Returns whether the kernel may cache
-        the listing, see `Listings.end`. Never with other nodes: the kernel compares only the directory's
-        times before it uses a listing, and these can be set."""
+        """Records that a reader has reached a directory's end at `position`. Returns whether the kernel may
+        cache the listing (`Listings.end`, `Coherence.may_cache_listings`).
+        """
         keep = self.listings.end(*self.inodes.locate(inode), position)
-        return keep and self.coherence.keeps_listings()
+        return keep and self.coherence.may_cache_listings()
 
-    def passed_over(self, inode: int) -> None:
-        self.listings.passed_over(*self.inodes.locate(inode))
+    def note_skipped(self, inode: int) -> None:
+        self.listings.note_skipped(*self.inodes.locate(inode))
 
     async def lookup_all(
         self, inode: int, names: Sequence[bytes]
     ) -> list[tuple[int, CacheTimeouts, Attr] | None]:
-        """The current entries of listed names, None for removed ones. Call `Inodes.remember` for each entry
-        that is sent to the kernel."""
+        """Returns the inode number, timeouts and attributes of each listed name; None for removed ones. Call
+        `MountInodes.remember` for each entry that is sent to the kernel.
+        """
         tree, ino = self.inodes.locate(inode)
         if tree is self.inodes.root_tree:
             below = [await self.inodes.walk(tree, ino, name) for name in names]
@@ -89,7 +100,7 @@ class Directories:
         return [None if attr is None else (base | attr[0], kept, attr) for attr in attributes]
 
     async def dots(self, inode: int) -> list[tuple[int, CacheTimeouts, bytes, Attr]]:
-        """The entries . and .. of a directory; none if it is gone."""
+        """Returns the entries . and .. of a directory; none if it is gone."""
         tree, ino = self.inodes.locate(inode)
         timeouts = self.coherence.timeouts
         try:
@@ -108,7 +119,9 @@ class Directories:
             return []
 
     async def names_held(self) -> AsyncIterator[tuple[int, bytes]]:
-        """(directory, name) of all entries that the kernel may have cached while this node was alone."""
+        """Yields (directory, name) of all entries that the kernel may have cached while this node
+        was alone.
+        """
         for number, absent in enumerate(self.coherence.absent_names()):
             yield absent
             if self._yield_to_loop is not None and not number % HELD_NAMES_A_STEP:
@@ -132,7 +145,7 @@ class Directories:
                     break
 
     async def names_held_absent(self) -> AsyncIterator[tuple[int, bytes]]:
-        """The negative entries among `names_held` whose names still do not exist."""
+        """Yields the cached negative entries whose names still do not exist."""
         for parent, name in self.coherence.absent_names():
             try:
                 if await self.lookup_all(parent, [name]) == [None]:

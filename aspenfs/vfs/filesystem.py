@@ -1,8 +1,8 @@
 """A mounted file system: routes the kernel's requests to trees, and invalidates its caches after changes.
 
-Belongs here: the barrier that each request waits for, the table of open handles, and the cache timeouts of
-each reply. Not here: inode numbers and lookup counts (`inodes.py`), listings (`directories.py`), the rules of
-caching (`coherence.py`), names that the kernel uses after another node has changed them (`paths.py`).
+This module has the barrier that each request waits for, the table of open handles, and the cache timeouts of
+each reply. Inode numbers and lookup counts are in `inodes.py`, listings in `directories.py`, caching rules in
+`coherence.py`, and the detection of outdated paths in `path_tracker.py`.
 """
 
 import os
@@ -12,16 +12,16 @@ from functools import partial
 from typing import Final, TypeVar
 
 from aspenfs import errors
-from aspenfs.filesystem.lock_table import Lock
-from aspenfs.filesystem.renaming import RENAME_EXCHANGE
+from aspenfs.features.files.core.rename import RENAME_EXCHANGE
 from aspenfs.kv.types import Event
 from aspenfs.kv.watch import Signal
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
 from aspenfs.vfs.dirents import PAGE_BYTES
-from aspenfs.vfs.inodes import Inodes
+from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
-from aspenfs.vfs.paths import Name, Paths
+from aspenfs.vfs.path_tracker import Name, PathTracker
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
 
 # Errors that may come from a state that lags behind the leader; see `_retrying`.
@@ -42,7 +42,7 @@ Result = TypeVar("Result")
 
 
 class Handle:
-    """An open file of the kernel's."""
+    """What a FUSE file handle refers to: the tree, the kernel's inode number, and the open file."""
 
     __slots__ = ("inode", "target", "tree")
 
@@ -63,13 +63,14 @@ class FileSystem:
         owners_shown: bool = True,
         page_bytes: int = PAGE_BYTES,
     ) -> None:
-        """`makers`: each makes one tree, which keeps the `Mount` if it needs it. `coherence`: by default that
-        of a node alone without a kernel. `yield_to_loop` is awaited between the steps of long work, so that
-        other tasks can run. `owners_shown`: the mount reports owners and modes as the trees do. `page_bytes`:
-        the size of the kernel's pages."""
+        """Each of `makers` builds one tree from its `Mount`. `coherence` defaults to that of a single node
+        without a kernel. `yield_to_loop` is awaited between the steps of long work, so that other tasks can
+        run. `owners_shown` means that the mount reports owners and modes as the trees do. `page_bytes` is the
+        kernel's page size.
+        """
         self.coherence = coherence or Coherence()
-        self.inodes = Inodes(makers, now_ns, self.coherence, owners_shown=owners_shown)
-        self.paths = Paths(self.inodes, self.coherence)
+        self.inodes = MountInodes(makers, now_ns, self.coherence, owners_shown=owners_shown)
+        self.paths = PathTracker(self.inodes, self.coherence)
         self.directories = Directories(self.inodes, self.coherence, self.paths, yield_to_loop, page_bytes)
         self.handles: dict[int, Handle] = {}
         self.next_handle = 1
@@ -82,7 +83,7 @@ class FileSystem:
         self._origins = [tree.origin for tree in trees if tree.origin is not None]
 
     def timeouts(self, inode: int) -> CacheTimeouts:
-        """How long the kernel may keep answers of the tree that an inode is in."""
+        """Returns the cache timeouts of the tree that contains an inode."""
         return self.coherence.timeouts(self.inodes.locate(inode)[0])
 
     # --- entries ---
@@ -128,13 +129,15 @@ class FileSystem:
     async def _lookup_local(
         self, tree: Tree, ino: int, name: bytes
     ) -> tuple[int, CacheTimeouts, Attr] | None:
-        """Looks a name up without a majority; None unless the kernel already knows its inode.
+        """Looks a name up in the local state when there is no majority. Returns None unless the kernel
+        already knows its inode.
 
         After an error the kernel would drop the name and detach all mounts on or below it. Programs that use
         such a mount would go on in the directory under it, which all nodes share. So directories can be
         traversed without a majority. A file found this way must pass `_confirm` before any other reply. That
         would fail for processes that have it open, so open files are left out. So are symbolic links, which
-        cannot be mounted on."""
+        cannot be mounted on.
+        """
         try:
             attr = await tree.lookup(ino, name)
         except errors.AspenError:
@@ -150,8 +153,9 @@ class FileSystem:
         return inode, UNCACHED, attr
 
     async def _confirm(self, inode: int) -> None:
-        """Before an answer about an inode: NoQuorum if it was looked up without a majority, and there still
-        is none."""
+        """Waits for a barrier if the inode was looked up without a majority. Raises NoQuorum if there still
+        is none.
+        """
         if inode in self.inodes.doubtful:
             await self.coherence.barrier()
             self.inodes.doubtful.discard(inode)
@@ -162,7 +166,9 @@ class FileSystem:
         return inode, self.inodes.timeouts(tree, attr.ino), attr
 
     def _made(self, tree: Tree, parent: int, name: bytes, attr: Attr) -> tuple[int, CacheTimeouts, Attr]:
-        """The entry that this mount has just made; uncached if another node has replaced it since."""
+        """Returns the reply for an entry that this mount has just created; uncached if another node has
+        replaced it since.
+        """
         inode, timeouts, attr = self._entry(tree, attr)
         if self.coherence.alone:
             self.coherence.made(self.inodes.inode_of(tree, parent), name)
@@ -173,9 +179,17 @@ class FileSystem:
             timeouts = self.paths.given((above, name), inode, attr.mode, timeouts)
         return inode, timeouts, attr
 
-    def _changing(self, caller: Caller | None, operation: Callable[[], Awaitable[Result]], *names: Name,
-                  inode: int | None = None, moves: bool = False) -> Awaitable[Result]:  # fmt: skip
-        """Runs a change that a call by path has requested; the arguments are those of `Paths.call`."""
+    def _changing(
+        self,
+        caller: Caller | None,
+        operation: Callable[[], Awaitable[Result]],
+        *names: Name,
+        inode: int | None = None,
+        moves: bool = False,
+    ) -> Awaitable[Result]:
+        """Runs a change for a system call that takes a path, with the checks and arguments of
+        `PathTracker.call`.
+        """
         if self.coherence.alone:
             return self._retrying(operation)
         retrying = partial(self._retrying, operation)
@@ -200,21 +214,25 @@ class FileSystem:
         if tree.shows_store:
             await self.coherence.strict_barrier(tree, ino)
         attr = await tree.getattr_by(ino, caller)
-        if tree.shows_store and self.asks_anew(attr.mode):
+        if tree.shows_store and self.forbids_attr_caching(attr.mode):
             await self.coherence.before_listing(tree, ino)
             attr = await tree.getattr_by(ino, caller)
         return self.inodes.timeouts(tree, ino), attr
 
-    def asks_anew(self, mode: int) -> bool:
-        """Whether the attributes of such an inode must not be cached: a kernel that sends no OPENDIR keeps a
-        listing as long as the directory's times are unchanged."""
+    def forbids_attr_caching(self, mode: int) -> bool:
+        """Whether the attributes of an inode with this mode must not be cached. That applies to directories
+        when a kernel that sends no OPENDIR must not keep listings: it keeps one while the directory's times
+        are unchanged.
+        """
         coherence = self.coherence
-        return coherence.opendir_omitted and not coherence.keeps_listings() and stat.S_ISDIR(mode)
+        return coherence.opendir_omitted and not coherence.may_cache_listings() and stat.S_ISDIR(mode)
 
     async def setattr(
         self, inode: int, wanted: SetAttr, caller: Caller, *, by_path: bool = False
     ) -> tuple[CacheTimeouts, Attr]:
-        """`by_path`: the request has no handle. Only for a size does that show a call by path."""
+        """Changes attributes and returns the new ones. `by_path` means that the request has no file handle;
+        only for a size change does that prove that the system call took a path.
+        """
         tree, ino = self.inodes.locate(inode)
         change = partial(tree.setattr, ino, wanted, caller)
         try:
@@ -334,7 +352,9 @@ class FileSystem:
     # --- handles ---
 
     async def open(self, inode: int, flags: int, caller: Caller) -> tuple[int, OpenFile, bool]:
-        """The last item: whether the kernel's pages of the file are right."""
+        """Opens a file. Returns the handle, the open file, and whether the kernel may keep its
+        cached pages.
+        """
         tree, ino = self.inodes.locate(inode)
         if self.paths.may_refuse(tree, caller):
             opening = partial(self._open, tree, ino, inode, flags, caller)
@@ -358,7 +378,7 @@ class FileSystem:
         return self._opened(tree, inode, await tree.open(ino, flags, caller))
 
     def _opened(self, tree: Tree, inode: int, target: OpenFile) -> tuple[int, OpenFile, bool]:
-        if self.coherence.reads_past_pages(tree):
+        if self.coherence.bypasses_page_cache(tree):
             target.direct_io = True
         self.coherence.drop_old_attributes(inode)
         keeps = target.keep_cache and not self.coherence.kernel.holds_old_pages(inode)
@@ -396,7 +416,9 @@ class FileSystem:
         return handle
 
     async def seek(self, fh: int, offset: int, whence: int) -> int:
-        """lseek(2) with SEEK_DATA or SEEK_HOLE. NoDevice."""
+        """Implements lseek(2) with SEEK_DATA or SEEK_HOLE. Raises NoDevice (ENXIO) if there is no such
+        offset.
+        """
         handle = self._handle(fh)
         found = await handle.target.seek(offset, whence)
         if found is not None:
@@ -409,7 +431,9 @@ class FileSystem:
     async def copy(
         self, fh: int, offset: int, target: int, target_offset: int, length: int, unprivileged: bool
     ) -> int:
-        """copy_file_range(2) between two open files. NotSupported: then the kernel reads and writes."""
+        """Implements copy_file_range(2) between two open files. Raises NotSupported across trees; the kernel
+        then reads and writes instead.
+        """
         source, destination = self._handle(fh), self._handle(target)
         if source.tree is not destination.tree:
             raise errors.NotSupported("a copy between trees is read and written")
@@ -430,7 +454,7 @@ class FileSystem:
     # --- locks ---
 
     async def lock(self, inode: int, wanted: Lock, *, waits: bool) -> None:
-        """`wanted.handle` is the open file through which it is taken. As `Tree.lock`."""
+        """Takes a lock through the open file `wanted.handle`; see `Tree.lock`."""
         tree, ino = self.inodes.locate(inode)
         await self._retrying(partial(tree.lock, ino, wanted, waits=waits))
         if wanted.handle in self.handles:
@@ -441,7 +465,7 @@ class FileSystem:
         await tree.unlock(ino, owner)
 
     def lock_now(self, inode: int, wanted: Lock, *, waits: bool) -> bool:
-        """As `Tree.lock_now`."""
+        """Tries to take a lock without suspending; see `Tree.lock_now`."""
         tree, ino = self.inodes.locate(inode)
         return tree.lock_now(ino, wanted, waits=waits)
 
@@ -450,7 +474,9 @@ class FileSystem:
         return tree.unlock_now(ino, owner)
 
     def may_have_locks(self, inode: int) -> bool:
-        """Whether processes on this node may have locks on the file: then each close(2) matters."""
+        """Whether processes on this node may have locks on the file, so that each close(2) must be
+        reported.
+        """
         tree, ino = self.inodes.locate(inode)
         return tree.may_have_locks(ino)
 
@@ -461,7 +487,9 @@ class FileSystem:
         return tree.blocking_lock(ino, wanted)
 
     def closed(self, fh: int, owner: int) -> Signal | None:
-        """A process, `owner` of fcntl locks, closes a descriptor: as `Tree.release_locks`."""
+        """Releases the fcntl locks of the process `owner`, which closes a descriptor; see
+        `Tree.release_locks`.
+        """
         handle = self.handles.get(fh)
         if handle is None:
             return None
@@ -481,8 +509,9 @@ class FileSystem:
     # --- changes ---
 
     def observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
-        """An observer of the store. A change that did not come through this mount makes the kernel's cache
-        stale."""
+        """Receives the store's applied changes and passes them to `on_change`, noting whether this mount made
+        them.
+        """
         self.on_change(events, own=origin in self._origins)
 
     def on_change(self, events: Sequence[Event], *, own: bool) -> None:
@@ -522,15 +551,16 @@ class FileSystem:
                 self.paths.changed((above, name))
 
     def refresh_membership(self) -> bool:
-        """Checks whether this node is still alone; call it often. True if other nodes have joined: the kernel
-        may then still cache names for an hour (`Directories.names_held`)."""
+        """Checks whether this node is still alone; call it often. Returns True if other nodes have just
+        joined: the kernel may then still cache names for an hour (`Directories.names_held`).
+        """
         if not self.coherence.refresh_membership() or self.coherence.alone:
             return False
         self.coherence.invalidate_all(self.inodes.known)
         return True
 
     def replaced(self) -> None:
-        """The state was replaced as a whole, so everything in the kernel's cache may be stale."""
+        """Notifies the trees and invalidates all kernel caches, after the state was replaced as a whole."""
         for tree in self.inodes.trees:
             tree.replaced()
         self.paths.all_changed()

@@ -25,7 +25,7 @@ KNOWN_KEPT: Final = 1 << 16  # inodes for which the table's memory is kept, what
 
 
 class RootTree(Tree):
-    """The root directory of a whole mount: one entry per tree, nothing else, nothing to change."""
+    """The read-only root directory of a whole mount, with one entry per tree."""
 
     root = ROOT_INODE
     entry_timeout_s = attr_timeout_s = 3600.0
@@ -51,9 +51,9 @@ class RootTree(Tree):
 
 
 class _TreeMount(Mount):
-    """The `Mount` of one tree. `base`: the upper bits of its inode numbers."""
+    """The `Mount` given to one tree. `base` holds the upper bits of that tree's inode numbers."""
 
-    def __init__(self, inodes: "Inodes", base: int) -> None:
+    def __init__(self, inodes: "MountInodes", base: int) -> None:
         self._inodes, self._coherence, self._base = inodes, inodes.coherence, base
         self.owners_shown = inodes.owners_shown
 
@@ -90,11 +90,19 @@ class _TreeMount(Mount):
         await self._coherence.wait_all_invalidated(self.inode_of(ino))
 
 
-class Inodes:
-    """Makes the trees of a mount and numbers their inodes. The arguments are those of `FileSystem`."""
+class MountInodes:
+    """Builds the trees of a mount, maps the kernel's inode numbers to them, and keeps the lookup counts. The
+    arguments are those of `FileSystem`.
+    """
 
-    def __init__(self, makers: Sequence[Callable[[Mount], Tree]], now_ns: int, coherence: Coherence, *,
-                 owners_shown: bool) -> None:  # fmt: skip
+    def __init__(
+        self,
+        makers: Sequence[Callable[[Mount], Tree]],
+        now_ns: int,
+        coherence: Coherence,
+        *,
+        owners_shown: bool,
+    ) -> None:
         self.coherence, self.owners_shown = coherence, owners_shown
         self.known: dict[int, int] = {}  # inode number -> lookup count
         self._most_known = 0  # the largest size of `known` since it was last copied
@@ -108,7 +116,9 @@ class Inodes:
         self.numbers = {id(tree): index << INO_BITS for index, tree in enumerate(self.trees)}
 
     async def use_subtree(self, path: bytes) -> None:
-        """Makes the directory at `path` (from the whole mount's root) the root. NotFound, NotADirectory."""
+        """Makes the directory at `path`, relative to the whole mount's root, the root. Raises NotFound or
+        NotADirectory.
+        """
         parts = [part for part in path.split(b"/") if part]
         tree, ino = self.root
         shown = path.decode(errors="replace")
@@ -125,7 +135,9 @@ class Inodes:
         self.root_number = self.numbers[id(tree)] | ino
 
     async def walk(self, tree: Tree, ino: int, name: bytes) -> tuple[Tree, Attr]:
-        """Looks up one name, which in the root directory leads into another tree. Counts no reference."""
+        """Looks up one name, which in the root directory leads into another tree. Leaves the lookup count
+        unchanged.
+        """
         if tree is self.root_tree:
             below = self.root_tree.trees.get(name)
             if below is None:
@@ -134,7 +146,7 @@ class Inodes:
         return tree, await tree.lookup(ino, name)
 
     def locate(self, inode: int) -> tuple[Tree, int]:
-        """The tree of an inode number, and the number in that tree."""
+        """Returns the tree of a kernel inode number, and the inode's number within that tree."""
         if inode == ROOT_INODE:
             return self.root
         return self.trees[inode >> INO_BITS], inode & INO_MASK
@@ -144,18 +156,18 @@ class Inodes:
         return ROOT_INODE if inode == self.root_number else inode
 
     def timeouts(self, tree: Tree, ino: int) -> CacheTimeouts:
-        """How long the kernel may cache the name and the attributes of an inode."""
+        """Returns how long the kernel may cache the name and the attributes of an inode."""
         own = tree.timeouts_of(ino)
         return self.coherence.timeouts(tree) if own is None else CacheTimeouts(*own)
 
     # --- the kernel's references ---
 
     def knows(self, inode: int) -> bool:
-        """Whether the kernel may cache anything of an inode. The root needs no lookup for that."""
+        """Whether the kernel may have cached anything of an inode: it has a lookup count, or is the root."""
         return inode in self.known or inode == ROOT_INODE
 
     def remember(self, inode: int) -> None:
-        """A reply that carries this entry is about to be sent."""
+        """Increments an inode's lookup count. Call it for each reply that carries its entry."""
         known = self.known
         known[inode] = known.get(inode, 0) + 1
 

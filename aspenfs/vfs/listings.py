@@ -1,30 +1,30 @@
-"""Reading directories without open directories: positions that mean the same to everybody, for ever.
+"""Stateless directory listings, with positions that stay valid for all readers and for ever.
 
-The kernel keeps listings in its page cache and sends no OPENDIR (docs/adr/0008), so a reader is nobody
-we know: all that comes is a directory and a position. readdir(3) wants the entries behind a position to be
-given once each, however late it is asked and whatever has come and gone. So a position is made of the
-name alone: entries are listed in the order of a hash of their names, as ext4 does, and a position can
-neither be lost nor taken by another entry. Renames over a name do not move it.
+The kernel caches listings and sends no OPENDIR (docs/adr/0008), so a request identifies no reader: it has
+only a directory and a position. readdir(3) must return each entry after a position exactly once, however late
+it is called and whatever has changed. So a position is derived from the name alone: entries are listed in the
+order of a hash of their names, as in ext4. A position can neither be lost nor pass to another entry, and a
+rename over a name does not move it.
 
-Trees have their names in other orders. One pass over all names of a directory gathers the next ones behind a
-position, which are kept as a *stretch* for whoever reads on there; a directory with more names than a stretch
-has takes several passes. What is kept is a matter of speed only.
+Trees list their names in other orders. One pass over all names of a directory collects the next ones after a
+position, and caches them as a *stretch*. A directory with more names than a stretch holds takes several
+passes. The cache affects only speed.
 
-A reader who begins at the start must find what is there by then, in all that it reads. Nobody can
-tell readers apart, so each start ends the older stretches of its directory for everyone.
+A reader that starts at the beginning must see the directory as of then, in everything it reads. Readers
+cannot be distinguished, so each start discards the directory's older stretches for all of them.
 
-Bits of a position, from above: 47 of the hash; 3 that count names of equal hashes (in byte order: only if
-one of such a pair goes while another is being read, a reader may miss that other one); 12 that count
-generations and say nothing about the place.
+The bits of a position, from the top: 47 of the hash; 3 that number names with equal hashes, in byte order; 12
+for the generation, which do not affect the order. If one of two names with equal hashes is removed during a
+listing, a reader may miss the other.
 
-What the kernel keeps. It joins what several readers are given, wherever one goes on at the position at which
-another has stopped, and takes the whole for the listing when a reader is told that it is at the end. The
-times by which it tells that a listing is old may be newer than what it has joined. So all that is given out
-of a directory while its names are the same has one *generation*; if anything else was given under that
-number, or somebody comes with another one, the generation is *mixed*. At the end `ended` says whether
-all that may have been joined is the listing of now. If not, the kernel must drop it before it hears of
-the end, and the next generation begins. A reader that stops halfway leaves its generation open, for
-the next one to complete what the kernel has begun.
+The kernel's cache concatenates the replies to several readers wherever one continues at the position at which
+another stopped, and takes the result for the whole listing when a reader reaches the end. The times by which
+it detects an outdated listing may be newer than those parts. So all replies given while a directory's names
+are unchanged share one *generation*. A generation is *mixed* if anything else was returned under its number,
+or a request carries another number. `Listings.end` reports whether everything that the kernel may have
+concatenated is current. If not, the kernel must drop it before it receives the end, and the next generation
+begins. A reader that stops halfway leaves its generation open, so that the next one can complete the kernel's
+copy.
 """
 
 from array import array
@@ -49,12 +49,14 @@ _DIRECTORY_COST: Final = 8  # and as a directory
 
 
 def place_of(name: bytes) -> int:
-    """Where a name is listed, in the order of all names: 8 to 2^50, the lowest 3 bits 0. 0 is the start."""
+    """Returns a name's sort key in listings, a hash from 8 to 2^50 whose lowest 3 bits are 0. The key 0
+    stands for the start.
+    """
     return (int.from_bytes(blake2b(name, digest_size=6).digest(), "big") >> 1) + 1 << EQUAL_BITS
 
 
 class _Stretch:
-    """Names of a directory by place, without a gap from behind `low` to the last, or to the end."""
+    """A cached, gapless part of a listing: the names whose sort keys follow `low`, in order."""
 
     __slots__ = ("ends", "low", "names", "places", "used", "version")
 
@@ -75,7 +77,7 @@ class _Stretch:
 
 
 class _Directory:
-    """What is known of one directory."""
+    """The cached stretches and the current generation of one directory."""
 
     __slots__ = ("begun", "closed", "gathering", "generation", "mixed", "stretches", "version")
 
@@ -92,8 +94,9 @@ class _Directory:
 
 
 class Listings:
-    """The readers' side of directories. `yield_to_loop` is awaited between the steps of long passes;
-    `page_bytes` is the size of the kernel's pages."""
+    """Serves directory listings by position, from a bounded cache of names. `yield_to_loop` is awaited
+    between the steps of long passes; `page_bytes` is the kernel's page size.
+    """
 
     def __init__(
         self,
@@ -113,10 +116,10 @@ class Listings:
         self._page_bytes = page_bytes
 
     async def after(self, tree: Tree, ino: int, position: int, limit: int) -> Sequence[tuple[bytes, int]]:
-        """Up to `limit` names behind `position`, each with its own position; none: the end.
+        """Returns up to `limit` names after `position`, each with its own position; none at the end.
 
-        Position 0 is the start; so are, for those who are there already, the others below FIRST. A name
-        that is given may be gone: it was there when it was gathered.
+        Position 0 starts a listing. The other positions below FIRST continue it after . and .. with the first
+        name. A returned name may have been removed since it was cached.
         """
         key = tree, ino
         known = self._directories.pop(key, None)
@@ -150,9 +153,12 @@ class Listings:
         ]
 
     def end(self, tree: Tree, ino: int, position: int) -> bool:
-        """A reader has come to the end of a directory, at `position`. Whether the kernel may keep everything
-        that was given up to there; if not, it must drop its listing before the reader gets the end. Then the
-        next readers get positions of a new generation."""
+        """Records that a reader has reached a directory's end at `position`, and returns whether the kernel
+        may cache all that it has received.
+
+        If not, the kernel must drop its listing before the reader gets the end, and later readers get
+        positions of a new generation.
+        """
         known, version = self._directories.get((tree, ino)), tree.listing_version(ino)
         if known is None:
             return False
@@ -168,8 +174,10 @@ class Listings:
         self._drop(known)  # it is not read again soon: the kernel has it
         return keep
 
-    def passed_over(self, tree: Tree, ino: int) -> None:
-        """Names of the directory were not passed on to a reader, because they are gone."""
+    def note_skipped(self, tree: Tree, ino: int) -> None:
+        """Records that listed names were left out of a reply because they are gone, so that the kernel must
+        not cache this listing.
+        """
         known = self._directories.get((tree, ino))
         if known is not None:
             known.mixed = True
@@ -179,7 +187,9 @@ class Listings:
         known.begin(self._generations, version)
 
     async def _gather(self, key: tuple[Tree, int], known: _Directory, place: int) -> _Stretch:
-        """A new stretch behind `place`; kept, unless a reader began after this pass did."""
+        """Builds a new stretch after `place`. Caches it, unless a reader started the directory anew after
+        this pass began.
+        """
         tree, ino = key
         self._passes += 1
         number = self._passes
@@ -201,7 +211,9 @@ class Listings:
         return stretch
 
     async def _fill(self, stretch: _Stretch, tree: Tree, ino: int) -> None:
-        """One pass over the names, in the tree's order, then the sorting. Short ones do not suspend."""
+        """Fills a stretch by one pass over the tree's names, and sorts it. Does not suspend for a small
+        directory.
+        """
         buckets: dict[int, list[tuple[int, bytes]]] = {}
         low, below = stretch.low & _HASH, 1 << PLACE_BITS  # no bucket has so high a number
         count = 0
@@ -233,7 +245,7 @@ class Listings:
             self._take(stretch, buckets.pop(bucket))
 
     def _take(self, stretch: _Stretch, found: list[tuple[int, bytes]]) -> None:
-        """Adds names that lie behind all that it has."""
+        """Sorts names and appends them to a stretch. They must all come after its present names."""
         low, places, names = stretch.low, stretch.places, stretch.names
         last, had = 0, len(names)
         for place, name in sorted(found):
@@ -253,7 +265,9 @@ class Listings:
         self.names_kept -= len(known.stretches.pop(0).names) + _STRETCH_COST
 
     def _trim(self) -> None:
-        """The longest unused directory goes first, its oldest stretch before the others."""
+        """Evicts stretches until the cache is within its limit: least recently used directory first, and its
+        oldest stretch first.
+        """
         while self.names_kept > self._names_max:
             key, known = next(iter(self._directories.items()))
             if known.stretches:
@@ -267,7 +281,9 @@ class Listings:
 
 
 def _leads_to(position: int, stretch: _Stretch, known: _Directory) -> bool:
-    """Whether those who were given a whole stretch in this generation are at this position."""
+    """Whether `position` is where a reader stands after receiving the whole stretch in the current
+    generation.
+    """
     if not stretch.names:
         return position < FIRST
     return position == stretch.places[-1] << GENERATION_BITS | known.generation

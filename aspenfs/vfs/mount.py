@@ -1,12 +1,12 @@
-"""What a tree may ask of its mount: what the kernel has cached of the tree, and how to drop that.
+"""The services that a mount offers a tree: querying and invalidating what the kernel has cached of it.
 
-`FileSystem` makes one `Mount` for each tree and gives it to the tree's constructor (`views.Resources.mount`).
-All inode numbers are the tree's own.
+`FileSystem` makes one `Mount` for each tree and passes it to the tree's constructor (`Resources.mount`). All
+inode numbers are the tree's own.
 """
 
 
 class Mount:
-    """The defaults are those of a tree that no kernel sees, on a node without others."""
+    """A tree's access to its mount. The defaults describe an unmounted tree on a single node."""
 
     owners_shown = True  # the kernel checks permissions by the owners and modes that the tree reports
 
@@ -17,7 +17,7 @@ class Mount:
         return False
 
     def inode_of(self, ino: int) -> int:
-        """The inode number that stat(2) shows."""
+        """Returns the inode number that stat(2) shows for the tree's inode `ino`."""
         return ino
 
     def knows(self, ino: int) -> bool:
@@ -29,17 +29,22 @@ class Mount:
         kernel assumes."""
 
     def invalidate_name(self, parent: int, name: bytes, ino: int) -> None:
-        """Call it when the tree has given an inode a name that the kernel did not request."""
+        """Drops the kernel's cached entry for a name. Call it when the tree has linked an inode there without
+        a request from the kernel.
+        """
 
     def drop_attributes(self, ino: int) -> None:
-        """Drops the kernel's attributes of an inode before it returns."""
+        """Drops the kernel's cached attributes of an inode synchronously."""
 
     async def write_back(self, ino: int, start: int, end: int) -> None:
         """Returns when the pages of [start, end) that programs have changed through mappings were written."""
 
     async def barrier(self) -> None:
-        """Returns when reads on this node show all that was committed anywhere before the call. NoQuorum."""
+        """Waits until reads on this node show everything committed anywhere before the call. May raise
+        NoQuorum.
+        """
 
     async def wait_invalidated(self, ino: int) -> None:
-        """Returns when the kernel has dropped all that other nodes had changed before the call: of this file,
-        and of any other."""
+        """Waits until the kernel has carried out all invalidations queued so far, for this file and all
+        others.
+        """

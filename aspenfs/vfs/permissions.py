@@ -1,7 +1,7 @@
-"""Permission checks that the kernel leaves to us, because another node may have changed the file.
+"""Repeats permission checks of the kernel, for files that another node may have changed.
 
-The kernel checks modes and owners by the attributes in its cache (`default_permissions`). These functions
-repeat the check with what is stored, where the cached attributes may be older and the difference matters.
+The kernel checks modes and owners against its cached attributes (`default_permissions`). These functions
+repeat the check with the stored ones, where the cached attributes may be older and the difference matters.
 """
 
 import os
@@ -18,8 +18,8 @@ _NOW_NS: Final = 2_000_000_000  # between the kernel's request for "now" and our
 _ACCESS: Final = (stat.S_IRUSR, stat.S_IWUSR, stat.S_IRUSR | stat.S_IWUSR, stat.S_IRUSR | stat.S_IWUSR)
 
 
-class Process(Protocol):
-    """The part of a caller that leads to its groups."""
+class ProcessIds(Protocol):
+    """The ids of a calling process that are needed to find its groups."""
 
     @property
     def gid(self) -> int: ...
@@ -27,18 +27,22 @@ class Process(Protocol):
     def pid(self) -> int: ...
 
 
-def check_found(attr: Attr, flags: int, caller: Caller, *, owners_shown: bool) -> None:
-    """A file that was to be created exists: another node was faster. The kernel treats it as the caller's own
-    and skips the permission check. Stale, so that the kernel looks the name up and checks; not for root, and
-    not if the caller is the owner and the owner's bits allow the open."""
+def check_create_race(attr: Attr, flags: int, caller: Caller, *, owners_shown: bool) -> None:
+    """Checks a create that found the file already made by another node.
+
+    The kernel would treat the file as the caller's own and skip the permission check. So this raises Stale,
+    which makes the kernel look the name up and check. Root is exempt, and so is an owner whose permission
+    bits allow the open.
+    """
     wanted = _ACCESS[flags & os.O_ACCMODE] | (stat.S_IWUSR if flags & os.O_TRUNC else 0)
     owns = owners_shown and caller.uid == attr.uid and attr.mode & wanted == wanted
     if caller.uid and not owns:
         raise errors.Stale(f"inode {attr.ino} was created by another node")
 
 
-def check_change(attr: Attr, wanted: SetAttr, caller: Caller, now_ns: int) -> SetAttr:
-    """What setattr may change for `caller` of an inode whose attributes are `attr` now. NotPermitted.
+def check_setattr(attr: Attr, wanted: SetAttr, caller: Caller, now_ns: int) -> SetAttr:
+    """Returns the change that `caller` may make to an inode with the current attributes `attr`. Raises
+    NotPermitted if the change is forbidden.
 
     The rules are those of setattr_prepare in Linux. Linux applies them to the owner and group in its cache,
     and for an open descriptor it never refreshes these. Callers other than root count as having no
@@ -46,7 +50,8 @@ def check_change(attr: Attr, wanted: SetAttr, caller: Caller, now_ns: int) -> Se
 
     Users other than the owner may set the times to now if they may write, and remove set-user-ID and
     set-group-ID bits by writing. The kernel checks the former, and requests the latter in the writer's
-    name."""
+    name.
+    """
     mode = wanted.mode
     if not caller.uid:
         return wanted
@@ -64,13 +69,15 @@ def check_change(attr: Attr, wanted: SetAttr, caller: Caller, now_ns: int) -> Se
 
 
 def check_owner(attr: Attr, caller: Caller) -> None:
-    """NotPermitted, unless the caller is root or owns the inode."""
+    """Raises NotPermitted unless the caller is root or owns the inode."""
     if caller.uid not in (0, attr.uid):
         raise errors.NotPermitted(f"inode {attr.ino} is not that user's any more")
 
 
-def in_group(caller: Process, gid: int) -> bool:
-    """Whether a process belongs to a group. False if the process cannot be seen from here."""
+def in_group(caller: ProcessIds, gid: int) -> bool:
+    """Whether a process belongs to a group. False for a supplementary group if the daemon cannot see the
+    process in /proc.
+    """
     if caller.gid == gid:
         return True
     try:

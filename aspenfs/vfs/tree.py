@@ -1,8 +1,8 @@
-"""The interface of a tree: what a view must answer so that it can be mounted.
+"""The interface that a tree implements in order to be mounted.
 
-Belongs here: the nouns of a file system without a kernel (Attr, Caller, OpenFile), and the base class `Tree`,
-whose defaults are those of a read-only tree. Not here: what a tree may ask of its mount (`mount.py`), handles
-(`filesystem.py`), the kernel's inode numbers (`inodes.py`), pyfuse3 (`fuse/`), any single tree (`views/`).
+It has the kernel-independent types (Attr, Caller, OpenFile) and the base class `Tree`, whose defaults are
+those of a read-only tree. What a mount offers a tree is in `mount.py`, handles in `filesystem.py`, the
+kernel's inode numbers in `inodes.py`.
 
 A tree numbers its inodes itself (`ino`, 48 bits). The number of a stored inode is the same on every node and
 is never used again. Names are bytes. All methods raise `aspenfs.errors`. A method that does not need the
@@ -14,13 +14,15 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from aspenfs import errors
-from aspenfs.filesystem.lock_table import Lock
 from aspenfs.kv.types import Event
 from aspenfs.kv.watch import Signal
+from aspenfs.vfs.lock_table import Lock
 
 
 class Attr(NamedTuple):
-    """stat(2) of an inode; `mode` with the type bits, `blocks` in units of 512 bytes, times in ns."""
+    """The stat(2) attributes of an inode. `mode` includes the type bits, `blocks` counts 512 bytes, times are
+    in ns.
+    """
 
     ino: int
     mode: int
@@ -36,7 +38,9 @@ class Attr(NamedTuple):
 
 
 class SetAttr(NamedTuple):
-    """What setattr changes; None = leave. Applied in POSIX order: owner, size, times, mode last."""
+    """The changes of one setattr; None leaves a field as it is. They are applied in POSIX order: owner, size,
+    times, mode.
+    """
 
     mode: int | None = None  # permission bits only
     uid: int | None = None
@@ -64,7 +68,7 @@ class Caller(Protocol):
 
 
 class Usage(NamedTuple):
-    """statfs: bytes and inodes of the storage under a tree."""
+    """The statfs(2) figures of a tree's storage: total and free blocks and inodes."""
 
     block_bytes: int
     blocks: int
@@ -74,8 +78,9 @@ class Usage(NamedTuple):
 
 
 class Invalidation(NamedTuple):
-    """What a change made stale in the kernel's cache: the attributes of `ino`, with `data` its pages too; or
-    the entry `name` in the directory `parent`."""
+    """A stale item in the kernel's cache: the attributes of `ino`, with `data` also its pages; or the entry
+    `name` in the directory `parent`.
+    """
 
     ino: int | None = None
     data: bool = False
@@ -85,7 +90,9 @@ class Invalidation(NamedTuple):
 
 
 class NeverThere(errors.NotFound):
-    """A name that its directory never gets. The kernel may keep that as long as it knows the directory."""
+    """A NotFound for a name that can never exist in its directory. The kernel may cache the negative entry as
+    long as it knows the directory.
+    """
 
 
 PAGE_BYTES: Final = 4096
@@ -110,7 +117,7 @@ def is_write_back(flags: int, offset: int, length: int, size: int) -> bool:
 def must_append_whole(flags: int, alone: bool) -> bool:
     """Whether a file must be opened with direct I/O. Otherwise the kernel cuts each append at the end of a
     page, and an append by another node could come between the parts. A file that may be mapped cannot be
-    opened so; see `filesystem/joining.py` and docs/posix.md."""
+    opened so; see `features/files/core/write_buffer.py` and docs/posix.md."""
     return not alone and bool(flags & os.O_APPEND) and flags & os.O_ACCMODE == os.O_WRONLY
 
 
@@ -121,7 +128,7 @@ FALLOC_ZERO_RANGE: Final = 16
 
 
 class OpenFile:
-    """An open file of a tree. By default each operation is refused."""
+    """The base class of a tree's open files. By default reads and writes are refused."""
 
     direct_io = False  # the kernel must not cache its pages
     appends = False  # O_APPEND, as of the last write
@@ -131,76 +138,89 @@ class OpenFile:
     endless = False  # like a pipe: no offsets, and `read` is called once it is readable; needs `direct_io`
 
     async def prepare_read(self) -> bool:
-        """Of an endless file: fetches what is available, which may lease a message, and returns whether
-        `read` has bytes now. For poll(2) and O_NONBLOCK."""
+        """Fetches the available data of a streaming (`endless`) file, which may put a message in flight.
+        Returns whether `read` has bytes now. Used for poll(2) and O_NONBLOCK.
+        """
         return True
 
     async def wait_readable(self) -> None:
-        """Of an endless file: returns when `read` has bytes. A signal to the reader cancels it."""
+        """Waits until a streaming (`endless`) file has bytes to read. A signal to the reader cancels the
+        wait.
+        """
 
     async def read(self, offset: int, size: int) -> bytes:
-        """Up to `size` bytes; fewer only at the end of the file."""
+        """Returns up to `size` bytes at `offset`; fewer only at the end of the file."""
         raise errors.BadHandle("not open for reading")
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
-        """`mapped`: the kernel writes back pages of a mapping, so `offset` counts even if the handle appends;
-        None: not known, see `is_write_back`. `unprivileged`: the writer has no CAP_FSETID, so a set-user-ID
-        bit must go; None: not known."""
+        """Writes `data` at `offset` and returns the number of bytes written.
+
+        `mapped` means that the kernel writes back mapped pages, so `offset` counts even if the handle appends
+        (None: unknown, see `is_write_back`). `unprivileged` means that the writer lacks CAP_FSETID, so set-ID
+        bits must be cleared (None: unknown).
+        """
         raise errors.ReadOnly("read-only tree")
 
     async def allocate(self, mode: int, offset: int, length: int, unprivileged: bool) -> None:
-        """fallocate(2); `mode` of the flags above. `unprivileged` as in `write`."""
+        """Implements fallocate(2). `mode` combines the FALLOC_* flags; `unprivileged` is as in `write`."""
         raise errors.NotSupported("this tree reserves no space")
 
     async def seek(self, offset: int, whence: int) -> int | None:
-        """lseek(2) with SEEK_DATA or SEEK_HOLE. NoDevice. None: the file has no holes."""
+        """Implements lseek(2) with SEEK_DATA or SEEK_HOLE. Returns None if the file never has holes. Raises
+        NoDevice (ENXIO) if there is no such offset.
+        """
         return None
 
     async def copy(
         self, offset: int, target: "OpenFile", target_offset: int, length: int, unprivileged: bool
     ) -> int:
-        """copy_file_range(2) to a file of the same tree, perhaps this one; the number of bytes copied, which
-        may be less than `length`. NotSupported: the kernel reads and writes instead."""
+        """Implements copy_file_range(2) to a file of the same tree, possibly this one. Returns the bytes
+        copied, which may be fewer than `length`. If it raises NotSupported, the kernel reads and writes
+        instead.
+        """
         raise errors.NotSupported("this tree copies nothing by itself")
 
     def note_writer(self, is_member: Callable[[int], bool]) -> None:
-        """Directly before an `unprivileged` write, `allocate` or `copy` to this file: `is_member(gid)` tests
-        the groups of the calling process, which need not be the one that opened the file."""
+        """Receives a test for the calling process's groups, directly before an `unprivileged` write,
+        `allocate` or `copy` to this file. That process need not be the one that opened the file.
+        """
 
     def lock_granted(self) -> None:
-        """A process got a lock through this descriptor."""
+        """Called when a process has taken a lock through this open file."""
 
     def check_locks(self) -> None:
-        """Before bytes are changed through this descriptor. LockLost: this node was cut off and has lost a
-        lock that the caller may still rely on."""
+        """Raises LockLost if this node was cut off and has lost a lock that the caller may still rely on.
+        Called before bytes are changed through this open file.
+        """
 
     async def flush(self, thread: int = 0) -> None:
-        """close(2) of a descriptor; `thread`: the id of the calling thread, 0 if not known."""
+        """Handles close(2) of one descriptor. `thread` is the calling thread's id, or 0 if unknown."""
 
     async def sync(self, data_only: bool) -> None:
-        """fsync(2), fdatasync(2): returns when everything written is committed."""
+        """Implements fsync(2) and fdatasync(2): waits until everything written is committed."""
 
     async def release(self) -> None:
-        """The last descriptor is closed. Errors reach nobody."""
+        """Called when the last descriptor is closed. Its errors reach no process."""
 
 
 class ReadGate(Protocol):
-    """Barriers for single inodes of a tree. Each returns when this node shows the changes of these inodes
-    that were finished on any node before the call. NoQuorum."""
+    """Read barriers for single inodes of a tree. Each method waits until this node shows the changes to those
+    inodes that finished on any node before the call, and may raise NoQuorum.
+    """
 
     async def before_read(self, ino: int) -> None:
-        """For the attributes and the content of an inode."""
+        """Waits for changes to an inode's attributes and content."""
 
     async def before_lookup(self, parent: int, name: bytes) -> None:
-        """For a name and the inode that it leads to."""
+        """Waits for changes to a name and to the inode that it leads to."""
 
     async def before_listing(self, ino: int) -> None:
-        """For the names in a directory."""
+        """Waits for changes to the names in a directory."""
 
     async def before_entries(self, parent: int, names: Collection[bytes]) -> None:
-        """After `before_listing`: for the inodes of these names."""
+        """Waits for changes to the inodes of these listed names. Called after `before_listing`."""
 
 
 class Tree:
@@ -211,7 +231,7 @@ class Tree:
     keyspaces: Collection[bytes] = ()  # of two bytes, whose changes concern the tree
     shows_store = True  # it shows what is in the store, so requests may have to wait for a barrier
     read_gate: ReadGate | None = None  # None: a barrier waits for the whole store
-    checks_paths = False  # calls by path never use a name that another node has changed (`paths.py`)
+    checks_paths = False  # calls by path never use a name that another node has changed (`path_tracker.py`)
     writable = False
     # For how long the kernel may keep answers on a node alone, in seconds. With other nodes it is a second at
     # most.
@@ -226,21 +246,24 @@ class Tree:
         return None
 
     def timeouts_of(self, ino: int) -> tuple[float, float] | None:
-        """For how long the kernel may keep a name of this inode, and its attributes, if that differs from the
-        rest of the tree."""
+        """Returns the entry and attribute timeouts of an inode in seconds, or None to use those of
+        the tree.
+        """
         return None
 
     # --- other nodes ---
 
     async def prepare_listing(self, ino: int) -> None:
-        """Before `list_names`, which cannot wait: returns when the names can be listed."""
+        """Waits until a directory's names can be listed. Called before `list_names`, which cannot suspend."""
 
     def is_current(self) -> bool:
         """Whether this node is known to have applied every change that has returned on any node."""
         return False
 
     def before_path(self, steps: Sequence[Step], reads: Collection[int]) -> Awaitable[object] | None:
-        """A barrier for these names, and for the inodes `reads`. None: it takes one for the whole store."""
+        """Returns a barrier for these path components and the inodes `reads`, or None to request a barrier
+        for the whole store.
+        """
         return None
 
     def entry_is(self, parent: int, name: bytes, ino: int) -> bool:
@@ -274,41 +297,47 @@ class Tree:
         raise errors.NotFound(ino)
 
     def birth_time_ns(self, ino: int) -> int:
-        """When the inode was created; 0: not known. Called after `getattr`."""
+        """Returns an inode's creation time, or 0 if unknown. Called after `getattr`."""
         return 0
 
     async def readlink(self, ino: int) -> bytes:
         raise errors.InvalidArgument("not a symbolic link")
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
-        """`flags` of open(2), with O_TRUNC: the kernel leaves truncation to us."""
+        """Opens a file with the `flags` of open(2). The tree must handle O_TRUNC itself."""
         raise errors.NotFound(ino)
 
     def open_directory(self, ino: int) -> OpenFile | None:
-        """An object whose `sync` serves fsync(2) of this open directory. None: that syncs all trees."""
+        """Returns an object whose `sync` serves fsync(2) of this open directory, or None to sync all trees
+        instead.
+        """
         return None
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
-        """Up to `limit` names in a directory, without . and .., and the `behind` of the next call; None: no
-        more. The first call passes None.
+        """Returns up to `limit` names in a directory, without . and .., and the cursor to pass as `behind` in
+        the next call, or None at the end. The first call passes None.
 
         The tree chooses the order, but a name keeps its place as long as it exists: so a name that exists
         from the first call to the last is listed once, however the directory changes meanwhile. A removed
-        directory that is still some process's working directory is empty. NotADirectory.
+        directory that is still some process's working directory is empty. Raises NotADirectory for any other
+        type of inode.
         """
         raise errors.NotADirectory(ino)
 
     def listing_version(self, ino: int) -> int | None:
-        """A number that changes whenever the names in a directory change; None: not known."""
+        """Returns a number that changes whenever the names in a directory change, or None if there
+        is none.
+        """
         return None
 
     async def compare_listing(self, ino: int) -> bool | None:
-        """At OPENDIR: whether the names are unchanged since the last one, so that the kernel may use the
-        listing that it has. None: its age decides (`fuse/listed.py`)."""
+        """Returns whether a directory's names are unchanged since the last OPENDIR, so that the kernel may
+        use its cached listing. With None the listing's age decides (`fuse/listing_ages.py`).
+        """
         return None
 
     async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
-        """`lookup` of each name that `list_names` gave; None for those that are gone."""
+        """Looks up each name that `list_names` returned. The result has None for names that are gone."""
         found: list[Attr | None] = []
         for name in names:
             try:
@@ -318,14 +347,14 @@ class Tree:
         return found
 
     def parent_of(self, ino: int) -> int:
-        """The directory that `..` leads to; the root's own parent is the root."""
+        """Returns the directory that `..` leads to; the root is its own parent."""
         return ino
 
     async def statfs(self) -> Usage:
         return Usage(4096, 0, 0, 0, 0)
 
     def usage_at(self, ino: int, whole: Usage) -> Usage:
-        """What statfs(2) shows at an inode, given the usage of the whole mount."""
+        """Returns the statfs(2) figures at an inode, given those of the whole mount."""
         return whole
 
     # --- changing ---
@@ -336,12 +365,13 @@ class Tree:
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
     ) -> tuple[Attr, OpenFile]:
-        """A new regular file, open. An existing one is opened, unless O_EXCL (AlreadyExists)."""
+        """Creates and opens a regular file. If it exists, opens it, or raises AlreadyExists under O_EXCL."""
         raise errors.ReadOnly("read-only tree")
 
     async def make_unnamed(self, parent: int, mode: int, flags: int, caller: Caller) -> tuple[Attr, OpenFile]:
-        """open(2) with O_TMPFILE in the directory `parent`: a file without a name. `link` may give it one,
-        unless it was opened with O_EXCL."""
+        """Creates and opens a file without a name in `parent`, for O_TMPFILE. `link` may give it a name,
+        unless it was opened with O_EXCL.
+        """
         raise errors.NotSupported("every file of this tree has a name")
 
     async def mknod(self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller) -> Attr:
@@ -371,27 +401,31 @@ class Tree:
         flags: int,
         caller: Caller | None = None,
     ) -> None:
-        """`flags` of renameat2(2): RENAME_NOREPLACE (1), RENAME_EXCHANGE (2), RENAME_WHITEOUT (4), whose
-        whiteout belongs to `caller`. InvalidArgument for flags that the tree does not know."""
+        """Renames an entry, with the `flags` of renameat2(2): RENAME_NOREPLACE (1), RENAME_EXCHANGE (2),
+        RENAME_WHITEOUT (4), whose whiteout belongs to `caller`. Raises InvalidArgument for unsupported flags.
+        """
         raise errors.ReadOnly("read-only tree")
 
     # --- locks: flock(2), fcntl(2) ---
     # `Lock.handle` and `Lock.owner` are the kernel's; the tree fills in `host` and `since`.
 
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
-        """Returns when the lock is granted. WouldBlock, WouldDeadlock, NoLocks."""
+        """Takes a lock, waiting for it if `waits`. Raises WouldBlock, WouldDeadlock or NoLocks."""
         raise errors.NoLocks("this tree has no locks")
 
     async def unlock(self, ino: int, owner: Lock) -> None:
         """Releases what the owner has locked in that range."""
 
     def lock_now(self, ino: int, wanted: Lock, *, waits: bool) -> bool:
-        """`lock`, if no other node is needed and the lock is free. False: call `lock`; nothing has
-        happened."""
+        """Takes a lock without suspending, if it is free and no other node is needed. Otherwise returns False
+        with nothing changed, and the caller must use `lock`.
+        """
         return False
 
     def unlock_now(self, ino: int, owner: Lock) -> bool:
-        """`unlock`, if no other node is needed. False: call `unlock`; nothing has happened."""
+        """Releases a range without suspending, if no other node is needed. Otherwise returns False with
+        nothing changed, and the caller must use `unlock`.
+        """
         return False
 
     def may_have_locks(self, ino: int) -> bool:
@@ -399,13 +433,18 @@ class Tree:
         return False
 
     def blocking_lock(self, ino: int, wanted: Lock) -> Lock | None:
-        """A lock that conflicts with `wanted`; its pid is 0 if the owner is on another node."""
+        """Returns a lock that conflicts with `wanted`, or None. Its pid is 0 if the owner is on
+        another node.
+        """
         return None
 
     def release_locks(self, ino: int, *, owner: int = 0, handle: int = 0) -> Signal | None:
         """Releases all fcntl locks of `owner`, a process that closes the file, or all locks taken through
-        `handle`, an open file that ends. For this node that holds at once; the signal is set when other nodes
-        see it, None if there were no locks."""
+        `handle`, an open file that is released.
+
+        This node sees the release at once. Returns a signal that is set when other nodes see it, or None if
+        there is nothing to wait for.
+        """
         return None
 
     # --- extended attributes: names with their namespace, b"user.x" ---
@@ -426,29 +465,39 @@ class Tree:
     async def removexattr(self, ino: int, name: bytes, caller: Caller | None = None) -> None:
         raise errors.NotSupported("this tree has no extended attributes")
 
-    # --- life ---
+    # --- lifecycle ---
 
     async def sync(self) -> None:
-        """`aspen sync`: returns when everything accepted before the call is committed."""
+        """Waits until everything accepted before the call is committed, for `aspen sync`."""
 
     def forgotten(self, ino: int) -> None:
-        """The kernel has forgotten the inode, and no handle is open: what the tree keeps for it may go."""
+        """Called when the kernel has forgotten an inode and no handle is open. The tree may drop its state
+        for it.
+        """
 
     def before_changes(self, events: Sequence[Event]) -> None:
-        """All changes of one revision that did not come through this mount, before `on_change` gets each."""
+        """Receives all changes of one revision that did not come through this mount, before `on_change` gets
+        each of them.
+        """
 
     def on_change(self, event: Event, own: bool) -> None:
-        """A change in `keyspaces` was applied; `own`: it came through this mount. Not called on a node alone
-        for the mount's own changes. `invalidations` follows, if the change is not the mount's own."""
+        """Receives an applied change in `keyspaces`. `own` means that it came through this mount; a single
+        node skips those. For all other changes `invalidations` is called next.
+        """
 
     def replaced(self) -> None:
-        """The state of the store was replaced as a whole, without single changes."""
+        """Called after the store's state was replaced as a whole, for which no single changes are
+        reported.
+        """
 
     def inode_of_key(self, key: bytes) -> int | None:
-        """The only inode whose attributes, pages or entries a change of this key can make stale; None: not
-        known. If the kernel does not know that inode, `invalidations` is not called."""
+        """Returns the only inode whose cached attributes, pages or entries a change of this key can affect,
+        or None if unknown. If the kernel does not know that inode, `invalidations` is skipped.
+        """
         return None
 
     def invalidations(self, event: Event) -> Iterable[Invalidation]:
-        """What a change that did not come through this mount makes stale in the kernel's cache."""
+        """Returns what the kernel must drop from its cache after a change that did not come through this
+        mount.
+        """
         return ()

@@ -6,7 +6,7 @@ import pytest
 from click.shell_completion import ShellComplete
 
 from aspenfs.cli.aspen import COMMANDS, aspen
-from aspenfs.daemon import installed
+from aspenfs.host import installed
 from tests.cli.calling import REFUSED, USAGE, Aspen
 
 

@@ -15,22 +15,22 @@ import pytest
 from click.testing import CliRunner, Result
 
 from aspenfs import errors
+from aspenfs.backup.restore import restore
 from aspenfs.cli import mount
 from aspenfs.cli.aspen import aspen
-from aspenfs.cli.reporter import Reporter
-from aspenfs.daemon.lock import StateLock
-from aspenfs.daemon.options import parse_mount
-from aspenfs.daemon.paths import StateDirectory
-from aspenfs.runtime.backup.restoring import restore
-from aspenfs.runtime.control.command import Call
-from aspenfs.runtime.machine import identity, swap
-from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
-from aspenfs.runtime.state.database import StateDb
-from tests.runtime.backup.backed_up import FILES, a_backup, backup_of, on_a_node, taken
-from tests.runtime.backup.test_recovering import a_survivor
-from tests.runtime.backup.test_writing import damage
-from tests.runtime.controlled import Daemon, short_directory
-from tests.runtime.store.test_replay_floor import Node
+from aspenfs.cluster.state.database import StateDb
+from aspenfs.console.progress import ProgressReporter
+from aspenfs.control.command import Call
+from aspenfs.daemon.mount_options import parse_mount
+from aspenfs.daemon.state_lock import StateLock
+from aspenfs.host import identity, state_swap
+from aspenfs.host.paths import StateDirectory
+from aspenfs.host.system import SystemClock, SystemEntropy
+from tests.backup.backed_up import FILES, a_backup, backup_of, on_a_node, taken
+from tests.backup.test_online_backup import damage
+from tests.backup.test_quorum_recovery import a_survivor
+from tests.cluster.store.test_replay_floor import Node
+from tests.control.controlled import Daemon, short_directory
 
 REFUSED, USAGE, UNREACHABLE = 1, 2, 4
 
@@ -96,14 +96,21 @@ def test_options_reach_the_daemon_and_json_tells_what_is_in_it(
     assert sender.params == {"stale": True, "skip_damaged": True}
     told = json.loads(result.stdout)
     assert told.keys() == {
-        "file", "cluster", "cluster_id", "revision", "created", "rows", "blobs", "bytes", "lost"}  # fmt: skip
+        "file",
+        "cluster",
+        "cluster_id",
+        "revision",
+        "created",
+        "rows",
+        "blobs",
+        "bytes",
+        "lost",
+    }
     assert (told["cluster"], told["blobs"], told["lost"]) == ("aspen", 4, [])
     assert json.loads(run(place, "backup", "--verify", "--json", str(tmp_path / "b")).stdout) == told
 
 
-def test_a_file_that_is_there_stays_until_told_otherwise(
-    place: Path, sender: Sender, tmp_path: Path
-) -> None:
+def test_a_file_that_is_there_stays_until_told_otherwise(place: Path, sender: Sender, tmp_path: Path) -> None:
     target = tmp_path / "demo.aspen"
     target.write_text("dear")
     result = run(place, "backup", str(target))
@@ -114,8 +121,9 @@ def test_a_file_that_is_there_stays_until_told_otherwise(
     assert os.listdir(tmp_path) == ["demo.aspen"]
 
 
-def test_a_file_that_comes_meanwhile_stays_too(place: Path, sender: Sender, tmp_path: Path,
-                                               monkeypatch: pytest.MonkeyPatch) -> None:  # fmt: skip
+def test_a_file_that_comes_meanwhile_stays_too(
+    place: Path, sender: Sender, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     target = tmp_path / "demo.aspen"
     link = os.link
 
@@ -267,7 +275,6 @@ def test_where_no_node_is_there_is_nothing_to_recover(tmp_path: Path) -> None:
     assert not (tmp_path / "never").exists()
 
 
-
 def test_a_restore_killed_when_all_was_decided_is_finished_by_the_next_mount(
     tmp_path: Path, whole: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -278,7 +285,7 @@ def test_a_restore_killed_when_all_was_decided_is_finished_by_the_next_mount(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr(swap, "carry_out", killed)
+        patched.setattr(state_swap, "carry_out", killed)
         with pytest.raises(KeyboardInterrupt):
             restore(io.BytesIO(whole), "b", target, name="demo", clock=SystemClock(), entropy=SystemEntropy())
     assert identity.read(target) is None
@@ -336,7 +343,7 @@ def test_a_terminal_shows_progress_and_gets_its_cursor_back(monkeypatch: pytest.
     monkeypatch.setenv("COLUMNS", "100")
     for name in ("FORCE_COLOR", "TTY_COMPATIBLE", "TTY_INTERACTIVE"):
         monkeypatch.delenv(name, raising=False)
-    with redirect_stderr(Terminal()) as terminal, Reporter(quiet=False) as reporter:
+    with redirect_stderr(Terminal()) as terminal, ProgressReporter(quiet=False) as reporter:
         reporter.say("keys", 1, 2, "1,000")
     assert "keys 1,000" in terminal.getvalue()
     assert "\x1b[?25h" in terminal.getvalue()

@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
-from aspenfs.runtime.control.command import Call
-from tests.runtime.controlled import Daemon, short_directory
+from aspenfs.control.command import Call
+from tests.control.controlled import Daemon, short_directory
 
 REFUSED, USAGE, UNREACHABLE = 1, 2, 4
 S_NS = 1_000_000_000
@@ -37,9 +37,18 @@ class Answers:
         self.ticket = dict(TICKET)
         self.handlers = {
             method: self._handler(method)
-            for method in ("ticket.create", "ticket.list", "ticket.revoke", "member.list", "member.change",
-                           "member.find", "leader.transfer", "ca.rotate", "state.compare")
-        }  # fmt: skip
+            for method in (
+                "ticket.create",
+                "ticket.list",
+                "ticket.revoke",
+                "member.list",
+                "member.change",
+                "member.find",
+                "leader.transfer",
+                "ca.rotate",
+                "state.compare",
+            )
+        }
 
     def _handler(self, method: str) -> Any:
         async def answer(call: Call) -> Any:
@@ -71,12 +80,22 @@ class Answers:
 
     async def member_list(self, call: Call) -> Any:
         since_ns = time.time_ns() - 200 * S_NS
-        return {"members": [
-            row("db1", 1, "leader", "here"),
-            row("db2", 22, "voter", "unreachable", since_ns=since_ns, cause="Connection refused", lag=1_234),
-            row("db3", 33, "learner", "connected", lag=None),
-            row("db3", 34, "voter", "connected"),
-        ]}  # fmt: skip
+        return {
+            "members": [
+                row("db1", 1, "leader", "here"),
+                row(
+                    "db2",
+                    22,
+                    "voter",
+                    "unreachable",
+                    since_ns=since_ns,
+                    cause="Connection refused",
+                    lag=1_234,
+                ),
+                row("db3", 33, "learner", "connected", lag=None),
+                row("db3", 34, "voter", "connected"),
+            ]
+        }
 
     async def member_change(self, call: Call) -> Any:
         return {"node": 22, "name": "db2", "role": "learner"}
@@ -85,10 +104,14 @@ class Answers:
         return {"found": ["db2"], "missing": ["db3"]}
 
     async def state_compare(self, call: Call) -> Any:
-        return {"index": 9, "digest": "", "members": [
-            {"name": "db1", "id": 1, "digest": "ab" * 32, "differs": False, "cause": ""},
-            {"name": "db2", "id": 22, "digest": None, "differs": False, "cause": "unreachable"},
-        ]}  # fmt: skip
+        return {
+            "index": 9,
+            "digest": "",
+            "members": [
+                {"name": "db1", "id": 1, "digest": "ab" * 32, "differs": False, "cause": ""},
+                {"name": "db2", "id": 22, "digest": None, "differs": False, "cause": "unreachable"},
+            ],
+        }
 
     async def leader_transfer(self, call: Call) -> Any:
         return {"node": 22, "name": "db2"}

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.cli.mount import free_dying
-from aspenfs.daemon.lock import is_dying
-from aspenfs.daemon.paths import StateDirectory
+from aspenfs.cli.mount import unblock_killed_daemon
+from aspenfs.daemon.state_lock import is_dying
 from aspenfs.fuse import mounts
+from aspenfs.host.paths import StateDirectory
 from tests.fuse.toydaemon import ToyDaemon
 
 pytestmark = pytest.mark.mount
@@ -47,7 +47,7 @@ def test_killed_daemon_whose_thread_waits_for_a_directory_that_its_client_holds_
             # Linux 6.18 keeps the thread waiting; on 7.3 SIGKILL ends that wait.
             assert wait_until(lambda: is_dying(pid) or client.poll() is not None)
             begun = time.monotonic()
-            free_dying(str(toy.mountpoint), directory)
+            unblock_killed_daemon(str(toy.mountpoint), directory)
             assert time.monotonic() - begun < QUICK_S
             assert not is_dying(pid)
             assert client.wait(SECONDS)
@@ -62,8 +62,8 @@ def test_daemon_without_its_main_thread_loses_its_connection(tmp_path: Path) -> 
         directory.pid.write_text(f"{toy.process.pid}\n")
         toy.tell("linger")
         assert wait_until(lambda: is_dying(toy.process.pid))
-        assert mounts.probe(toy.mountpoint, timeout_s=1) is mounts.State.HUNG
-        free_dying(str(toy.mountpoint), directory)
+        assert mounts.probe(toy.mountpoint, timeout_s=1) is mounts.MountState.HUNG
+        unblock_killed_daemon(str(toy.mountpoint), directory)
         assert toy.ends() == 0
 
 
@@ -79,6 +79,6 @@ def test_mount_of_a_daemon_that_lives_or_has_ended_is_left_alone(tmp_path: Path)
     with ToyDaemon(tmp_path / "mnt") as toy:
         for pid in (toy.process.pid, 2**22 - 1):
             directory.pid.write_text(f"{pid}\n")
-            free_dying(str(toy.mountpoint), directory)
-        free_dying(str(toy.mountpoint), StateDirectory(tmp_path / "nowhere"))
-        assert mounts.probe(toy.mountpoint, timeout_s=SECONDS) is mounts.State.SERVED
+            unblock_killed_daemon(str(toy.mountpoint), directory)
+        unblock_killed_daemon(str(toy.mountpoint), StateDirectory(tmp_path / "nowhere"))
+        assert mounts.probe(toy.mountpoint, timeout_s=SECONDS) is mounts.MountState.SERVED

@@ -15,29 +15,21 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
-from aspenfs.cli import (
-    backup,
-    client,
-    forge_remotes,
-    git_remote,
-    install_system,
-    mount,
-    remount,
-    secrets_sops_files,
-    status,
-    unanswered,
-)
-from aspenfs.cli.client import Client
-from aspenfs.cli.founding import refuse_inhabited
-from aspenfs.cli.output import Failure
-from aspenfs.daemon import paths, ready
-from aspenfs.daemon.paths import StateDirectory
-from aspenfs.forge.remotes import read_listing
+from aspenfs.cli import backup, git_remote, install_system, mount, remount, status, status_diagnosis
+from aspenfs.cli.bootstrap import refuse_existing_node
+from aspenfs.console import client
+from aspenfs.console.client import ControlClient
+from aspenfs.console.output import Failure
+from aspenfs.daemon import readiness
+from aspenfs.features.forge.cli import remotes
+from aspenfs.features.forge.core.remotes import read_listing
+from aspenfs.features.secrets.cli import sops_files
 from aspenfs.fuse import mounts
-from aspenfs.runtime.machine import identity
-from aspenfs.runtime.machine.system import SystemEntropy
+from aspenfs.host import identity, paths
+from aspenfs.host.paths import StateDirectory
+from aspenfs.host.system import SystemEntropy
 from tests.cli.calling import REFUSED, Aspen
-from tests.runtime.controlled import short_directory
+from tests.control.controlled import short_directory
 
 STRANGER = 54_321  # has no entry in /etc/passwd
 
@@ -62,7 +54,7 @@ def mountpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     (path / "cluster/status").touch()
     (tmp_path / "mountinfo").write_text(f"9 1 0:77 / {path} rw - fuse.aspen aspen:c rw,user_id=0\n")
     monkeypatch.setattr(mounts, "MOUNTINFO", tmp_path / "mountinfo")
-    monkeypatch.setattr(mounts, "probe", lambda _: mounts.State.SERVED)
+    monkeypatch.setattr(mounts, "probe", lambda _: mounts.MountState.SERVED)
     return path
 
 
@@ -79,27 +71,27 @@ def mountpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 def test_status_points_to_the_node_of_another_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, uid: int, owner: Any, printed: str
 ) -> None:
-    replace_os(monkeypatch, unanswered, geteuid=lambda: uid)
-    monkeypatch.setattr(unanswered, "running_nodes", lambda: [tmp_path / "hidden"])
+    replace_os(monkeypatch, status_diagnosis, geteuid=lambda: uid)
+    monkeypatch.setattr(status_diagnosis, "running_nodes", lambda: [tmp_path / "hidden"])
     if owner is not None:
-        monkeypatch.setattr(unanswered, "_owner", lambda _: owner)
-    assert printed in str(unanswered.explain(StateDirectory(tmp_path)))
+        monkeypatch.setattr(status_diagnosis, "_owner", lambda _: owner)
+    assert printed in str(status_diagnosis.diagnose(StateDirectory(tmp_path)))
 
 
 def test_status_suggests_sudo_if_only_root_has_a_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    replace_os(monkeypatch, unanswered, geteuid=lambda: STRANGER)
-    monkeypatch.setattr(unanswered, "running_nodes", list)
-    monkeypatch.setattr(unanswered, "ROOT_STATE_DIR", tmp_path)
-    assert unanswered.explain(StateDirectory(tmp_path / "own")).advice == "sudo aspen status"
+    replace_os(monkeypatch, status_diagnosis, geteuid=lambda: STRANGER)
+    monkeypatch.setattr(status_diagnosis, "running_nodes", list)
+    monkeypatch.setattr(status_diagnosis, "ROOT_STATE_DIR", tmp_path)
+    assert status_diagnosis.diagnose(StateDirectory(tmp_path / "own")).advice == "sudo aspen status"
 
 
 def test_other_commands_suggest_sudo_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     replace_os(monkeypatch, client, geteuid=lambda: STRANGER)
     monkeypatch.setattr(paths, "ROOT_STATE_DIR", tmp_path)
     with pytest.raises(errors.Unreachable, match="with sudo"):
-        client.Client(str(tmp_path / "own/ctl.sock")).call("status")
+        client.ControlClient(str(tmp_path / "own/ctl.sock")).call("status")
 
 
 def test_status_suggests_the_mountpoint_of_the_killed_daemon(
@@ -109,24 +101,30 @@ def test_status_suggests_the_mountpoint_of_the_killed_daemon(
     directory.path.mkdir()
     identity.create(directory.path, "c", SystemEntropy())
     directory.lock.write_text("77")
-    monkeypatch.setattr(unanswered, "is_locked", lambda _: False)  # /proc/locks has other tests' locks
-    assert str(mountpoint) in unanswered.explain(directory).advice
+    monkeypatch.setattr(status_diagnosis, "is_locked", lambda _: False)  # /proc/locks has other tests' locks
+    assert str(mountpoint) in status_diagnosis.diagnose(directory).advice
 
 
 def test_status_tells_a_stopped_daemon_from_a_silent_one(tmp_path: Path) -> None:
     with subprocess.Popen(["sh", "-c", "kill -STOP $$"]) as child:
         try:
             os.waitid(os.P_PID, child.pid, os.WSTOPPED)
-            assert f"kill -CONT {child.pid}" in unanswered._silent(StateDirectory(tmp_path), child.pid).advice
+            assert (
+                f"kill -CONT {child.pid}"
+                in status_diagnosis._diagnose_unresponsive(StateDirectory(tmp_path), child.pid).advice
+            )
         finally:
             child.kill()
-    assert "does not answer" in unanswered._silent(StateDirectory(tmp_path), child.pid).cause
+    assert (
+        "does not answer"
+        in status_diagnosis._diagnose_unresponsive(StateDirectory(tmp_path), child.pid).cause
+    )
 
 
 def test_status_reports_a_hung_mount_and_a_nearly_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mounts, "probe", lambda _: mounts.State.HUNG)
+    monkeypatch.setattr(mounts, "probe", lambda _: mounts.MountState.HUNG)
     replace_os(monkeypatch, status, statvfs=lambda _: SimpleNamespace(f_bavail=1, f_blocks=999, f_frsize=512))
     hung, full = status._problems(StateDirectory(tmp_path), {"mountpoint": "/m"})
     assert "umount -l /m" in hung.advice
@@ -160,7 +158,7 @@ def test_a_verbose_mount_names_the_resolved_mountpoint(tmp_path: Path, run_mount
         ("cli.mount.FUSE_DEVICE", "/", 2, "cannot be opened: Is a directory"),
         ("cli.mount._start_daemon", failing(errno.EMFILE), 2, "Too many open files"),
         ("fuse.mounts.recover_stale", failing(errno.EPERM), 32, "cannot be removed"),
-        ("fuse.mounts.probe", lambda _: mounts.State.HUNG, 32, "umount -l"),
+        ("fuse.mounts.probe", lambda _: mounts.MountState.HUNG, 32, "umount -l"),
     ],
 )
 def test_mount_ends_with_the_cause_and_the_code_of_mount_8(
@@ -195,7 +193,7 @@ def test_init_leaves_a_damaged_identity_alone(tmp_path: Path) -> None:
     identity.create(tmp_path, "c", SystemEntropy())
     (tmp_path / identity.FILE_NAME).write_text("damaged")
     with pytest.raises(Failure, match=identity.FILE_NAME):
-        refuse_inhabited(StateDirectory(tmp_path), "/m", joining=False)
+        refuse_existing_node(StateDirectory(tmp_path), "/m", joining=False)
 
 
 def test_a_daemon_with_a_full_backlog_is_reported_as_present() -> None:
@@ -205,7 +203,7 @@ def test_a_daemon_with_a_full_backlog_is_reported_as_present() -> None:
         listener.bind(path)
         listener.listen(0)
         first.connect(path)
-        with pytest.raises(errors.Unreachable, match="accepts no connections"), Client(path) as client:
+        with pytest.raises(errors.Unreachable, match="accepts no connections"), ControlClient(path) as client:
             client.call("status")
 
 
@@ -213,7 +211,7 @@ def test_a_backup_replaces_no_file_where_there_are_no_hard_links(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replace_os(monkeypatch, backup, link=failing(errno.EPERM))
-    with pytest.raises(Failure), backup._written(str(tmp_path / "b"), False):
+    with pytest.raises(Failure), backup._open_output(str(tmp_path / "b"), False):
         (tmp_path / "b").write_text("came meanwhile")
     assert [path.read_text() for path in tmp_path.iterdir()] == ["came meanwhile"]
 
@@ -222,15 +220,15 @@ def test_a_failed_write_of_a_sops_file_leaves_the_old_one_and_no_draft(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "f").write_text("old")
-    replace_os(monkeypatch, secrets_sops_files, fsync=failing(errno.ENOSPC))
+    replace_os(monkeypatch, sops_files, fsync=failing(errno.ENOSPC))
     with pytest.raises(OSError, match="No space"):
-        secrets_sops_files.write_file(tmp_path / "f", b"new")
+        sops_files.write_file(tmp_path / "f", b"new")
     assert [path.read_text() for path in tmp_path.iterdir()] == ["old"]
 
 
 def test_no_directory_counts_as_memory_unless_it_is_writable(monkeypatch: pytest.MonkeyPatch) -> None:
-    replace_os(monkeypatch, secrets_sops_files, access=lambda *_: False)
-    assert secrets_sops_files.memory_directory({}) is None
+    replace_os(monkeypatch, sops_files, access=lambda *_: False)
+    assert sops_files.memory_directory({}) is None
 
 
 def test_an_installed_editor_replaces_a_missing_setting_but_not_a_broken_one(
@@ -238,9 +236,9 @@ def test_an_installed_editor_replaces_a_missing_setting_but_not_a_broken_one(
 ) -> None:
     (tmp_path / "vi").touch(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert secrets_sops_files.editor({}) == ["vi"]
+    assert sops_files.editor({}) == ["vi"]
     with pytest.raises(errors.InvalidArgument, match="EDITOR: No closing"):
-        secrets_sops_files.editor({"EDITOR": "'vi"})
+        sops_files.editor({"EDITOR": "'vi"})
 
 
 def test_an_import_tells_a_failing_git_from_a_missing_one(
@@ -248,7 +246,7 @@ def test_an_import_tells_a_failing_git_from_a_missing_one(
 ) -> None:
     for cause in ("could not fetch public", "has no git"):
         with pytest.raises(Failure, match=cause):
-            forge_remotes._fetch(str(tmp_path), str(tmp_path / "none"), "public", read_listing(b""))
+            remotes._fetch(str(tmp_path), str(tmp_path / "none"), "public", read_listing(b""))
         monkeypatch.setenv("PATH", str(tmp_path))
 
 
@@ -288,7 +286,7 @@ def test_install_system_suggests_sudo(tmp_path: Path, monkeypatch: pytest.Monkey
 
 def test_an_interrupted_mount_stops_its_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     waiting = Mock(side_effect=KeyboardInterrupt)
-    monkeypatch.setattr(ready, "await_report", waiting)
+    monkeypatch.setattr(readiness, "await_report", waiting)
     monkeypatch.setattr(mount, "_daemon_command", lambda: ["/bin/sleep", "100"])
     monkeypatch.setattr(mount, "_daemon_environment", lambda _: {})
     with pytest.raises(Exception, match="the daemon was stopped"):
@@ -304,10 +302,11 @@ def test_a_user_learns_how_root_frees_a_killed_daemon(
     monkeypatch.setattr(mount, "holder_pid", lambda _: 7)
     monkeypatch.setattr(mount, "_ends", lambda *_: False)
     monkeypatch.setattr(mounts, "abort", failing(errno.EPERM))
-    monkeypatch.setattr(mounts, "probe", Mock(side_effect=[mounts.State.SERVED, mounts.State.HUNG]))
-    mount.free_dying(str(mountpoint), StateDirectory(tmp_path))  # a mount that answers is not aborted
+    monkeypatch.setattr(mounts, "probe", Mock(side_effect=[mounts.MountState.SERVED, mounts.MountState.HUNG]))
+    # A mount that answers is not aborted.
+    mount.unblock_killed_daemon(str(mountpoint), StateDirectory(tmp_path))
     with pytest.raises(Exception, match="connections/77/abort"):
-        mount.free_dying(str(mountpoint), StateDirectory(tmp_path))
+        mount.unblock_killed_daemon(str(mountpoint), StateDirectory(tmp_path))
 
 
 @pytest.mark.usefixtures("mountpoint")

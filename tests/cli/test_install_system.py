@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 from aspenfs.cli import install_system
 from aspenfs.cli.aspen import aspen
 from aspenfs.cli.install_system import LINKS, UNIT, copies
-from aspenfs.daemon import installed
+from aspenfs.host import installed
 
 PAGE = "usr/local/share/man/man8/mount.aspen.8"
 
@@ -23,8 +23,10 @@ def install(root: Path, *arguments: str, code: int = 0) -> Result:
 def files(root: Path) -> dict[str, str]:
     """All that is below `root` and no directory, with what it holds or points to."""
     found = (path for path in root.rglob("*") if path.is_symlink() or not path.is_dir())
-    return {str(path.relative_to(root)): str(path.readlink()) if path.is_symlink() else path.read_text()
-            for path in found}  # fmt: skip
+    return {
+        str(path.relative_to(root)): str(path.readlink()) if path.is_symlink() else path.read_text()
+        for path in found
+    }
 
 
 def test_all_is_put_in_place_once_and_taken_away_again(tmp_path: Path) -> None:

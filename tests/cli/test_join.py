@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.runtime.peers.tickets import Ticket
+from aspenfs.cluster.peers.tickets import JoinTicket
 
-TICKET = Ticket(b"c" * 16, "demo", ("node1.example:7420",), b"f" * 32, b"s" * 20, 2_000_000_000).encode()
+TICKET = JoinTicket(b"c" * 16, "demo", ("node1.example:7420",), b"f" * 32, b"s" * 20, 2_000_000_000).encode()
 PRINTED = f"ticket 0e3f, good for one node until 12:00; on the host run:\r\n  aspen join {TICKET} /mnt\r\n"
 DEADLINE_S = 30
 
@@ -19,8 +19,9 @@ def test_a_ticket_is_read_from_a_pipe_that_stays_open(tmp_path: Path, text: str,
     command = "from aspenfs.cli.aspen import main; main()"
     with subprocess.Popen(
         [sys.executable, "-c", command, "join", "-", str(tmp_path), "--state-dir", str(tmp_path / "state")],
-        stdin=subprocess.PIPE, stderr=subprocess.PIPE,
-    ) as joining:  # fmt: skip
+        stdin=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+    ) as joining:
         assert joining.stdin is not None
         assert joining.stderr is not None
         joining.stdin.write(text.encode(encoding))

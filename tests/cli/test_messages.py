@@ -11,14 +11,15 @@ import pytest
 from click.testing import _NamedTextIOWrapper
 
 from aspenfs import errors
-from aspenfs.cli import backup, check, chunks, chunks_access, founding, join, kv_watch, lock, member
-from aspenfs.cli.client import Event
-from aspenfs.cli.output import Failure, shown
+from aspenfs.cli import backup, bootstrap, bucket_login, check, chunks, join, member
+from aspenfs.console.client import KeyEvent
+from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.features.kv.cli import lock, watch
+from aspenfs.host import identity
 from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.runtime.machine import identity
 from tests.cli.calling import REFUSED, USAGE, Aspen
 from tests.cli.test_join import TICKET
-from tests.runtime.controlled import Daemon, short_directory
+from tests.control.controlled import Daemon, short_directory
 
 HOOK = {"name": "h", "handler": "exec", "state": "failing", "node": "n1", "delivered": 0, "failed": 1,
         "dead": 0, "refusals": {}, "error": "exit code 3"}  # fmt: skip
@@ -89,7 +90,7 @@ def test_a_lease_gets_a_free_id_and_is_renewed_three_times_in_its_ttl(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     pauses = list[float]()
-    monkeypatch.setattr("aspenfs.cli.kv_lease.time", SimpleNamespace(sleep=pauses.append))
+    monkeypatch.setattr("aspenfs.features.kv.cli.lease.time", SimpleNamespace(sleep=pauses.append))
     with answering(store=Crowded) as aspen:
         lease = json.loads(aspen("kv lease grant 1h --json"))["lease"]
         aspen(f"kv lease keepalive {lease}", REFUSED)
@@ -103,11 +104,11 @@ FINDING = {"mended": False, "mendable": True, "part": "files", "where": "/a", "t
 @pytest.mark.parametrize(
     ("show", "printed"),
     [
-        (lambda: backup.tell_lost(((b"a", "gone"),) * 23), "and 3 more"),
+        (lambda: backup.print_lost(((b"a", "gone"),) * 23), "and 3 more"),
         (lambda: lock._print(None, True), "null\n"),
         (lambda: check._show([FINDING], {}, False), "unmount, then aspen check --offline --repair"),
-        (lambda: kv_watch._print_lines(7, [Event(b"a\n", None)]), "7 delete a\\n\n"),
-        (lambda: print(shown(b"abcdef", limit=2)), "ab… (6 bytes)"),
+        (lambda: watch._print_lines(7, [KeyEvent(b"a\n", None)]), "7 delete a\\n\n"),
+        (lambda: print(escape_bytes(b"abcdef", limit=2)), "ab… (6 bytes)"),
         (lambda: print(member.state_of({"state": "here", "cause": "disk full"})), "here, in trouble"),
     ],
 )
@@ -117,7 +118,7 @@ def test_a_report_has_the_line(capsys: pytest.CaptureFixture[str], show: Any, pr
 
 
 def test_init_prints_its_node_as_json(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(founding.Wanted, "mount", lambda _, options: None)
+    monkeypatch.setattr(bootstrap.NodePlan, "mount", lambda _, options: None)
     monkeypatch.setattr("aspenfs.cli.mount.FUSE_DEVICE", "/dev/null")
     with short_directory() as directory:
         line = f"init c {tmp_path} --listen 127.0.0.1:0 --advertise 127.0.0.1:1 --json"
@@ -131,20 +132,20 @@ def test_a_join_that_stops_waiting_says_that_the_host_is_a_member(
     monkeypatch.setattr(join, "_PATIENCE_S", -1)
     monkeypatch.setattr(join, "_show_status", Mock(side_effect=[None, KeyboardInterrupt]))
     with pytest.raises(Failure, match=r"is a member .* does not catch up"):
-        join._until_in_step(Mock(), Mock(), False, Mock())
+        join._wait_until_caught_up(Mock(), Mock(), False, Mock())
     with pytest.raises(SystemExit, match="130"):
-        join._until_in_step(Mock(), Mock(), False, Mock())
+        join._wait_until_caught_up(Mock(), Mock(), False, Mock())
     assert "catches up by itself" in capsys.readouterr().err
 
 
 @pytest.fixture
 def unmounted(monkeypatch: pytest.MonkeyPatch) -> Any:
     """The command. Its `init` and `join` start no daemon, bind no port and contact no object store."""
-    monkeypatch.setattr(founding.Wanted, "mount", lambda _, options: None)
-    monkeypatch.setattr(founding, "_check_listen", Mock())
+    monkeypatch.setattr(bootstrap.NodePlan, "mount", lambda _, options: None)
+    monkeypatch.setattr(bootstrap, "_check_listen", Mock())
     monkeypatch.setattr("aspenfs.cli.mount.FUSE_DEVICE", "/dev/null")
-    monkeypatch.setattr(chunks_access, "vet", Mock())
-    monkeypatch.setattr(chunks_access, "located", lambda _: Mock(endpoint="", region=""))
+    monkeypatch.setattr(bucket_login, "vet", Mock())
+    monkeypatch.setattr(bucket_login, "located", lambda _: Mock(endpoint="", region=""))
     with short_directory() as directory:
         yield Aspen(directory / "state")
 
@@ -152,7 +153,7 @@ def unmounted(monkeypatch: pytest.MonkeyPatch) -> Any:
 def test_init_warns_of_an_address_that_no_other_host_reaches(
     tmp_path: Path, unmounted: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aspenfs.runtime.peers.settings._reachable", lambda _: ())
+    monkeypatch.setattr("aspenfs.cluster.peers.settings._reachable", lambda _: ())
     assert "no other host finds it there" in unmounted(f"init c {tmp_path}")
 
 
@@ -179,7 +180,7 @@ def test_a_join_succeeds_with_warnings_of_a_failed_login_and_a_taken_name(
 
 
 def test_the_bar_of_a_join_shows_the_lag() -> None:
-    reporter = join._Joining(quiet=False)
+    reporter = join._JoinReporter(quiet=False)
     reporter.bar = bar = Mock()
     reporter.show({"role": "learner", "lag": 1200}, None)
     assert bar.call_args.args[0] == "catching up: 1,200 entries behind"
@@ -194,7 +195,7 @@ def test_an_interrupted_move_says_that_it_goes_on(monkeypatch: pytest.MonkeyPatc
 def test_a_share_that_is_typed_is_sent_and_not_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     status = {"initialized": True, "t": 3, "progress": 2}
     ask = Mock(side_effect=[{"data": {**status, "sealed": sealed}} for sealed in (True, False)])
-    monkeypatch.setattr("aspenfs.cli.secrets.ask", ask)
+    monkeypatch.setattr("aspenfs.features.secrets.cli.secrets.ask", ask)
     monkeypatch.setattr(_NamedTextIOWrapper, "isatty", lambda _: True)
     printed = Aspen(tmp_path)("secrets unseal", stdin="canary\n")
     assert "share 3 of 3" in printed
@@ -206,6 +207,6 @@ def test_allow_does_not_replace_a_policy_that_it_cannot_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ask = Mock(side_effect=Failure("permission denied", name="AccessDenied"))
-    monkeypatch.setattr("aspenfs.cli.secrets_access.ask", ask)
+    monkeypatch.setattr("aspenfs.features.secrets.cli.access.ask", ask)
     assert "permission denied" in Aspen(tmp_path)("secrets allow root secret/a", REFUSED)
     ask.assert_called_once()

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from aspenfs.cli.mount import main, user_allow_other
-from aspenfs.daemon.lock import StateLock
-from aspenfs.daemon.paths import StateDirectory
-from aspenfs.daemon.ready import READY_FD_VARIABLE
+from aspenfs.daemon.readiness import READY_FD_VARIABLE
+from aspenfs.daemon.state_lock import StateLock
 from aspenfs.fuse import mounts
-from aspenfs.runtime.machine import identity
-from aspenfs.runtime.machine.system import SystemEntropy
+from aspenfs.host import identity
+from aspenfs.host.paths import StateDirectory
+from aspenfs.host.system import SystemEntropy
 
 OK, USAGE, SYSTEM, MOUNT_FAILED = 0, 1, 2, 32  # mount(8)
 NOBODY = 65534

@@ -8,8 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
-from aspenfs.cli import claims, topic_messages
-from aspenfs.cli.client import Client
+from aspenfs.console.client import ControlClient
+from aspenfs.features.kv.cli import claims
+from aspenfs.features.topics.cli import messages
 
 
 @pytest.mark.parametrize(
@@ -27,10 +28,10 @@ def test_a_watch_resumes_after_its_last_item(
         yield {"events": [[b"a"]], "last": True, "revision": 7, "position": [8, 0]}
         raise failure
 
-    client, requests = Client(str(tmp_path / "none")), list[Any]()
+    client, requests = ControlClient(str(tmp_path / "none")), list[Any]()
     monkeypatch.setattr(client, "_exchange", exchange)
     monkeypatch.setattr(client, "_reconnect", Mock())
-    monkeypatch.setattr("aspenfs.cli.client._PAUSE_SECONDS_MAX", 0)
+    monkeypatch.setattr("aspenfs.console.client._PAUSE_SECONDS_MAX", 0)
     assert len(list(islice(follow(client), 2))) == 2
     assert requests[1] == requests[0] | resumed
 
@@ -39,11 +40,11 @@ def test_a_watch_resumes_after_its_last_item(
 def test_no_claim_is_made_on_a_lease_that_may_not_be_its_own(error: type[Exception]) -> None:
     client = Mock(repeated=False, call=Mock(side_effect=[error]))
     with pytest.raises(error):
-        claims.Claim(Mock(timeout_s=-1), b"locks/a/", b"me", 1000)._enter(client)
+        claims.LockClaim(Mock(timeout_s=-1), b"locks/a/", b"me", 1000)._enter(client)
     client.txn.assert_not_called()
 
 
 def test_a_producer_gives_up_after_its_timeout() -> None:
     client = Mock(timeout_s=-1, call=Mock(side_effect=[errors.NoQuorum]))
     with pytest.raises(errors.NoQuorum):
-        topic_messages.Link(client, "t")._call("publish")
+        messages.TopicClient(client, "t")._call("publish")

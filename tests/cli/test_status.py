@@ -13,18 +13,17 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from aspenfs.cli import unanswered
+from aspenfs.cli import status_diagnosis
 from aspenfs.cli.aspen import aspen
-from aspenfs.cli.unanswered import running_nodes
-from aspenfs.daemon import installed
-from aspenfs.daemon.lock import StateLock
-from aspenfs.daemon.paths import StateDirectory
+from aspenfs.cli.status_diagnosis import running_nodes
+from aspenfs.cluster.state import quarantine
+from aspenfs.cluster.state.database import StateDb
+from aspenfs.daemon.state_lock import StateLock
+from aspenfs.host import identity, installed
+from aspenfs.host.paths import StateDirectory
+from aspenfs.host.system import SystemEntropy
 from aspenfs.kv.types import Record
-from aspenfs.runtime.machine import identity
-from aspenfs.runtime.machine.system import SystemEntropy
-from aspenfs.runtime.state import quarantine
-from aspenfs.runtime.state.database import StateDb
-from tests.runtime.controlled import Daemon, short_directory
+from tests.control.controlled import Daemon, short_directory
 
 HEALTHY, NOT_HEALTHY, NOT_RUNNING = 0, 1, 4
 
@@ -40,7 +39,7 @@ def directory() -> Iterator[Path]:
 @pytest.fixture(autouse=True)
 def _no_other_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Other tests run nodes on this host."""
-    monkeypatch.setattr(unanswered, "running_nodes", list)
+    monkeypatch.setattr(status_diagnosis, "running_nodes", list)
 
 
 def status(directory: Path, *arguments: str, code: int) -> Result:
@@ -91,8 +90,17 @@ def test_a_daemon_without_problems_is_healthy(directory: Path) -> None:
         rows = [line.split() for line in lines]
         assert ["blob", "bytes", "5", "MiB"] in rows
         assert ["own", "state", "ok"] in rows
-        assert lines[-1].split() == ["db2", "2", "voter", "connected", "0", "3", "192.0.2.2:7420",
-                                     "[2001:db8::2]:7420", "-"]  # fmt: skip
+        assert lines[-1].split() == [
+            "db2",
+            "2",
+            "voter",
+            "connected",
+            "0",
+            "3",
+            "192.0.2.2:7420",
+            "[2001:db8::2]:7420",
+            "-",
+        ]
         body = json.loads(status(directory, "--json", code=HEALTHY).output)
     assert body["running"] is True
     assert body["healthy"] is True
@@ -117,10 +125,16 @@ def test_the_verdict_and_members_in_trouble_fit_on_a_terminal(directory: Path) -
     rows[27] |= {"state": "unreachable", "cause": "timed out", "since": "2026-01-01T00:00:00Z"}
     lost = {"cause": "1 of 29 voters unreachable: db28; writes go on", "advice": "words " * 70}
     figures = dict.fromkeys((f"figure_{number}" for number in range(60)), 1)
-    with Daemon(directory / "ctl.sock", lambda: {
-        "name": "demo", "members": rows, "problems": [lost], "figures": figures,
-        "upgrade": {"members": ["db3"], "until_then": ["locks hold on one host only"]},
-    }):  # fmt: skip
+    with Daemon(
+        directory / "ctl.sock",
+        lambda: {
+            "name": "demo",
+            "members": rows,
+            "problems": [lost],
+            "figures": figures,
+            "upgrade": {"members": ["db3"], "until_then": ["locks hold on one host only"]},
+        },
+    ):
         lines = status(directory, code=NOT_HEALTHY).output.splitlines()
     assert lines[0] == "not healthy"
     assert any(line.startswith("  db28  voter  unreachable for ") for line in lines)
@@ -179,7 +193,7 @@ def test_who_has_no_node_is_told_of_the_one_that_runs(
     none = directory / "none"
     with Daemon(directory / "ctl.sock"):
         assert directory in running_nodes()
-        monkeypatch.setattr(unanswered, "running_nodes", lambda: [directory])
+        monkeypatch.setattr(status_diagnosis, "running_nodes", lambda: [directory])
         (problem,) = json.loads(status(none, "--json", code=NOT_RUNNING).output)["problems"]
         assert problem["advice"] == f"aspen --state-dir {directory} status"
         run = CliRunner().invoke(aspen, shlex.split(problem["advice"])[1:])
@@ -220,7 +234,7 @@ def test_damage_in_the_state_of_a_stopped_node_is_named(directory: Path, change:
 
 
 def test_a_stopped_node_in_quarantine_says_so(directory: Path) -> None:
-    quarantine.write(directory, quarantine.Quarantine(7, b"", b"", (2,)))
+    quarantine.write(directory, quarantine.StateQuarantine(7, b"", b"", (2,)))
     assert "  ! the state database of this node is damaged\n" in status(directory, code=NOT_RUNNING).output
 
 

@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.cli import mount
 from aspenfs.cli.install_system import SYSTEM_FILES
 from aspenfs.daemon.process import exit_code
-from aspenfs.daemon.ready import watchdog_s
+from aspenfs.daemon.readiness import watchdog_s
 from tests.cli.test_mount_command import Place
 
 UNIT = dict(re.findall(r"^(\w+)=(.*)", (SYSTEM_FILES / "aspenfs@.service").read_text(), re.MULTILINE))

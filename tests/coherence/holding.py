@@ -6,9 +6,9 @@ from typing import Any
 
 import trio
 
-from aspenfs.filesystem import layout
-from aspenfs.filesystem.renaming import rename
-from aspenfs.kv.ahead import Loss
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.rename import rename
+from aspenfs.kv.speculative.writes import EpochEnd
 from aspenfs.limits import TAKE_QUIET_MS
 from tests.coherence.hosts import Host, Hosts
 
@@ -19,7 +19,7 @@ class Worker:
     def __init__(self, host: Host) -> None:
         self.host, self.store, self.volume, self.tree = host, host.store, host.volume, host.tree
         self.names, self.delegations, self.sent = host.tree.names, host.volume.delegations, host.peers.sent
-        self.holds, self.losses = self.delegations.holds, list[Loss]()
+        self.holds, self.losses = self.delegations.holds, list[EpochEnd]()
         self.delegations.on_loss.append(self.losses.append)
 
     async def mkdir(self, name: bytes, parent: int = layout.ROOT) -> int:

@@ -19,26 +19,26 @@ import trio
 import trio.testing
 
 from aspenfs import errors
-from aspenfs.filesystem.check import Check, Problem
-from aspenfs.filesystem.layout import named_by
-from aspenfs.filesystem.volume import Volume
+from aspenfs.features.files.core.check import FilesystemCheck, Problem
+from aspenfs.features.files.core.layout import named_by
+from aspenfs.features.files.core.volume import Volume
+from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.kv import commands
-from aspenfs.kv.ahead import Ahead
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.levels import DELEGATIONS
-from aspenfs.kv.memory import MemoryState
+from aspenfs.kv.memory_state import MemoryState
+from aspenfs.kv.speculative.writes import SpeculativeWrites
 from aspenfs.kv.state import Outcome
 from aspenfs.kv.store import Dedup, Observer
 from aspenfs.kv.types import Compare, Event, Operation, Record, TxnResult
 from aspenfs.kv.watch import Watcher
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
 from aspenfs.vfs.tree import Usage
-from aspenfs.views.files import FilesTree
 from tests.coherence.peers import HostPeers
-from tests.filesystem.volumes import MemoryBlobs
+from tests.features.files.core.volumes import MemoryChunks
+from tests.features.subject import Mounted
 from tests.vfs.mounts import TestMount
-from tests.views.subject import Mounted
 
 EPOCH_NS = 1_700_000_000_000_000_000
 TIMEOUT_S = PROPOSAL_TIMEOUT_MS / 1000
@@ -65,7 +65,7 @@ class Entry(NamedTuple):
 
 
 class HostLink:
-    """The `kv.groups.Link` of a HostStore."""
+    """The `kv.speculative.group_queue.ProposalPort` of a HostStore."""
 
     def __init__(self, store: "HostStore") -> None:
         self.store = store
@@ -124,7 +124,7 @@ class HostStore:
         self.engine = Engine(self.state, hosts.clock, hosts, trio.Event)
         self.get, self.range, self.scan = self.engine.get, self.engine.range, self.engine.scan
         self.link = HostLink(self)
-        self.ahead = Ahead(self.engine, node_id, hosts.clock, trio.Event, self.link)
+        self.ahead = SpeculativeWrites(self.engine, node_id, hosts.clock, trio.Event, self.link)
         self.outcomes: dict[int, Outcome] = {}  # of entries that somebody here waits for
         self.paused = False  # applies nothing: a slow host
         self.cut = False  # and reaches nobody: a partition
@@ -322,8 +322,15 @@ class Host:
         self.scope = trio.CancelScope()
         self.store = hosts.store(node_id, delay_s)
         self.tasks = Beside()
-        self.volume = Volume(self.store, hosts.blobs, hosts.clock, tasks=self.tasks, is_member=self.is_member,
-                             peers=self.peers if mode else None, nowsync=mode == "nowsync")  # fmt: skip
+        self.volume = Volume(
+            self.store,
+            hosts.blobs,
+            hosts.clock,
+            tasks=self.tasks,
+            is_member=self.is_member,
+            peers=self.peers if mode else None,
+            nowsync=mode == "nowsync",
+        )
         self.mount = TestMount()
         self.tree = FilesTree(self.volume, lambda: Usage(4096, 100, 50, 0, 0), self.mount)
         self.shown = self.mount.show(self.tree)  # for a FileSystem
@@ -386,7 +393,7 @@ class Hosts:
     def __init__(self, seed: int = 0) -> None:
         self.random = random.Random(seed)
         self.clock = VirtualClock()
-        self.blobs = MemoryBlobs()  # replicated beside the log: every host has every chunk
+        self.blobs = MemoryChunks()  # replicated beside the log: every host has every chunk
         self.log: list[Entry] = []
         self.alone = self.outdated = False
         self.changed = trio.Event()
@@ -438,7 +445,7 @@ class Hosts:
         """What is wrong with files/ after all that is agreed."""
         store = HostStore(self, 0, lambda: 0.0)
         store.catch_up()
-        return list(Check(store, self.blobs.has).problems())
+        return list(FilesystemCheck(store, self.blobs.has).problems())
 
     def rows(self, prefix: bytes) -> Iterator[tuple[bytes, Record]]:
         store = HostStore(self, 0, lambda: 0.0)

@@ -2,13 +2,13 @@
 
 import trio
 
-from aspenfs.filesystem import layout
-from aspenfs.filesystem.content import EXTENTS_A_STEP
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.content import EXTENTS_A_STEP
 from aspenfs.vfs.tree import OpenFile, SetAttr
 from tests.coherence.hosts import Host, Hosts
 from tests.coherence.test_locks import with_hosts
-from tests.filesystem.test_edges import scattered
-from tests.filesystem.volumes import CALLER, Setup, run
+from tests.features.files.core.test_edges import scattered
+from tests.features.files.core.volumes import CALLER, Setup, run
 
 
 async def opened(host: Host, name: bytes = b"f") -> tuple[int, OpenFile]:

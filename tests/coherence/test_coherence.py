@@ -8,16 +8,16 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.filesystem import layout
+from aspenfs.features.files.core import layout
+from aspenfs.features.status.tree.tree import ClusterTree
 from aspenfs.kv.types import Event
 from aspenfs.vfs import coherence
 from aspenfs.vfs.coherence import OPEN, SHARED_TIMEOUT_S, STALE, STRICT, UNCACHED, Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.tree import SetAttr
-from aspenfs.views.cluster import ClusterTree
 from tests.coherence.hosts import Host, Hosts, run, until
-from tests.filesystem.volumes import CALLER
+from tests.features.files.core.volumes import CALLER
 from tests.vfs.mounts import shown
 from tests.vfs.notices import Noted
 
@@ -484,10 +484,10 @@ def test_a_kernel_that_opens_directories_unasked_asks_for_their_times() -> None:
     async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
         for mount in (a, b):
             mount.coherence.omit_opendir()
-        assert not a.fs.asks_anew(stat.S_IFDIR | 0o755)
+        assert not a.fs.forbids_attr_caching(stat.S_IFDIR | 0o755)
         hosts.alone = False
-        assert a.fs.asks_anew(stat.S_IFDIR | 0o755)
-        assert not a.fs.asks_anew(stat.S_IFREG | 0o644)
+        assert a.fs.forbids_attr_caching(stat.S_IFDIR | 0o755)
+        assert not a.fs.forbids_attr_caching(stat.S_IFREG | 0o644)
         b.store.delay = lambda: 0.5
         _, before = await b.fs.getattr(b.files)
         await a.make(b"f")

@@ -6,10 +6,12 @@ import pytest
 import trio
 
 from aspenfs import errors, limits
-from aspenfs.filesystem import grants, layout, marks
-from aspenfs.filesystem.lock_table import Lock
-from aspenfs.filesystem.recalls import COMMIT, RECALL
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.delegations import grants
+from aspenfs.features.files.core.delegations import ids as marks
+from aspenfs.features.files.core.delegations.recalls import COMMIT, RECALL
 from aspenfs.kv.types import add, merge, patch, put
+from aspenfs.vfs.lock_table import Lock
 from tests.coherence.holding import QUIET_S, workers
 from tests.coherence.hosts import Hosts, run, together
 
@@ -27,7 +29,7 @@ def test_work_in_a_held_directory_does_not_wait_for_the_log() -> None:
         await a.tree.attributes.change(file, {"mode": 0o4700})
         await a.tree.attributes.drop_privileges(file, set_ids=True)
         await a.tree.attributes.set(file, b"user.a", b"1")
-        assert await a.tree.attributes.record_reads({file: 1 << 62})
+        assert await a.tree.attributes.write_atimes({file: 1 << 62})
         await a.names.unlink(d, b"g")
         await a.names.rmdir(d, b"below")
         assert len(hosts.log) == entries
@@ -263,7 +265,7 @@ def test_a_copy_of_a_chunk_that_this_node_lacks_waits_for_its_commit() -> None:
         hosts.blobs.delete([digest])
         extent = layout.pack_extent(layout.Extent(0, 1, None, 0, digest))
         sizes = merge(layout.inode_key(copy), patch(layout.SIZE, layout.I64(1) * 2))
-        count = merge(layout.BLOB_PREFIX + digest, add(0, 1))
+        count = merge(layout.CHUNK_PREFIX + digest, add(0, 1))
         await a.volume.txn([], [put(layout.extent_key(copy, 0), extent), sizes, count])
         assert not a.delegations.is_under_way(copy)
         hosts.blobs.put(data)

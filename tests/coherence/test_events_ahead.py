@@ -4,9 +4,9 @@ from pathlib import Path
 
 import trio
 
-from aspenfs.events.stream.selection import Selection
-from aspenfs.events.stream.stream import Stream
-from aspenfs.trees import files_events
+from aspenfs.events.core.selection import EventSelection
+from aspenfs.events.core.stream import EventStream
+from aspenfs.features.files.service import events
 from tests.coherence.hosts import Hosts, run
 
 
@@ -14,8 +14,8 @@ def test_each_change_keeps_its_event_and_its_path(tmp_path: Path) -> None:
     async def test(hosts: Hosts) -> None:
         host = await hosts.host(1, mode="nowsync")
         store, files = host.store, host.mounted
-        decoders = [files_events.decoder(store, tmp_path)]
-        stream = Stream(store, hosts.clock, "demo", decoders, trio.lowlevel.checkpoint)
+        decoders = [events.decoder(store, tmp_path)]
+        stream = EventStream(store, hosts.clock, "demo", decoders, trio.lowlevel.checkpoint)
         await files.mkdir(b"d")
         start, before = await stream.join(), store.ahead.position
         await files.create(b"d/a", b"data")
@@ -24,7 +24,7 @@ def test_each_change_keeps_its_event_and_its_path(tmp_path: Path) -> None:
         await store.committed()
         await files.rename(b"d", b"later")  # not committed when the names are indexed
         assert (store.ahead.settled, store.ahead.position) == (before + 4, before + 5)
-        page = await stream.read(start, Selection())
+        page = await stream.read(start, EventSelection())
         assert [(event.type, event.subject) for event in page.events] == [
             ("files.create", "files/d/a"),
             ("files.write", "files/d/a"),

@@ -7,11 +7,11 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, OpenFile, SetAttr, Tree
-from aspenfs.views.kv import KVTree
 from tests.coherence.hosts import Hosts, run, together
 from tests.coherence.test_locks import lock
-from tests.views.subject import ROOT, Mounted
+from tests.features.subject import ROOT, Mounted
 
 Call = Callable[[Tree, int, OpenFile], Awaitable[object]]
 CALLS: dict[str, Call] = {

@@ -7,13 +7,13 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.filesystem import acl
+from aspenfs.features.files.core import acl
+from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.vfs.tree import SetAttr, Usage
-from aspenfs.views.files import FilesTree
 from tests.coherence.holding import workers
 from tests.coherence.hosts import Hosts, run, together
-from tests.filesystem.volumes import CALLER, losing_races
-from tests.views.subject import Mounted, whole
+from tests.features.files.core.volumes import CALLER, losing_races
+from tests.features.subject import Mounted, whole
 
 SEEDS = range(20)
 DEFAULT_ACL = acl.pack([acl.AclEntry(1, 6, 0), acl.AclEntry(4, 0, 0), acl.AclEntry(32, 0, 0)])
@@ -206,10 +206,12 @@ def test_modes_and_times_set_at_once_are_those_of_one(seed: int) -> None:
     async def test(trees: Trees) -> None:
         await trees.hosts[0].create(b"f")
         await trees.everywhere()
-        await together(*(
-            lambda at=at, host=host: host.set(b"f", SetAttr(mode=0o600 + at, uid=at, size=at))
-            for at, host in enumerate(trees.hosts)
-        ))  # fmt: skip
+        await together(
+            *(
+                lambda at=at, host=host: host.set(b"f", SetAttr(mode=0o600 + at, uid=at, size=at))
+                for at, host in enumerate(trees.hosts)
+            )
+        )
         await trees.everywhere()
         attrs = [await host.stat(b"f") for host in trees.hosts]
         assert attrs[0] == attrs[1] == attrs[2]

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
+from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.kv.types import Event
-from aspenfs.views.kv import KVTree
 from tests.coherence.hosts import Hosts, HostStore, run, together, until
-from tests.filesystem.volumes import CALLER
+from tests.features.files.core.volumes import CALLER
+from tests.features.subject import Mounted, whole
 from tests.vfs.mounts import TestMount
-from tests.views.subject import Mounted, whole
 
 SEEDS = range(10)
 

@@ -8,15 +8,16 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.filesystem import layout, lock_rows
-from aspenfs.filesystem.lock_table import Lock
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.locks import rows as lock_rows
+from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.kv.types import put
 from aspenfs.limits import LOCK_HOSTS_MAX, LOCKS_MAX
-from aspenfs.views.kv import KVTree
+from aspenfs.vfs.lock_table import Lock
 from tests.coherence.hosts import Host, Hosts, run, together, until
 from tests.coherence.test_locks import CUT_OFF_S, lock, tries, with_hosts
-from tests.filesystem.volumes import losing_races
-from tests.views.subject import Mounted
+from tests.features.files.core.volumes import losing_races
+from tests.features.subject import Mounted
 
 INO, OTHER_INO = 100, 101  # a lock needs no inode
 

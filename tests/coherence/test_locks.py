@@ -9,13 +9,13 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.filesystem import layout
-from aspenfs.filesystem.lock_table import END_MAX, Lock
+from aspenfs.features.files.core import layout
 from aspenfs.kv.levels import SHARED_LOCKS
 from aspenfs.limits import SESSION_TTL_MS
+from aspenfs.vfs.lock_table import END_MAX, Lock
 from tests.coherence.hosts import Host, Hosts, run, together, until
-from tests.filesystem.volumes import CALLER
-from tests.views.subject import whole
+from tests.features.files.core.volumes import CALLER
+from tests.features.subject import whole
 
 SEEDS = range(6)
 CUT_OFF_S = 2 * SESSION_TTL_MS / 1000
@@ -287,8 +287,7 @@ def test_locks_of_a_host_that_was_alone_are_there_before_others_get_any() -> Non
         a.mount.sends_flush = True
         b = await hosts.host(2)
         assert (
-            await together(*[lambda ino=ino: tries(b, ino, lock()) for ino in files])
-            == [True] + [False] * 29
+            await together(*[lambda ino=ino: tries(b, ino, lock()) for ino in files]) == [True] + [False] * 29
         )
         assert not await tries(a, files[0], lock())
         hosts.alone = True  # and again: from now on they stay in rows

@@ -7,14 +7,14 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.filesystem import layout
-from aspenfs.filesystem.content import REFERENCES_A_STEP
-from aspenfs.filesystem.orphans import GRACE_ROUNDS
-from aspenfs.filesystem.session import HOLDS_A_STEP
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.content import REFERENCES_A_STEP
+from aspenfs.features.files.core.orphans import GRACE_ROUNDS
+from aspenfs.features.files.core.session import HOLDS_A_STEP
 from aspenfs.vfs.tree import OpenFile
 from tests.coherence.hosts import Host, Hosts, run, together
 from tests.coherence.test_orphans import LONG_S, inodes, left_over, with_hosts
-from tests.views.subject import whole
+from tests.features.subject import whole
 
 CHUNKS = [b"%04d" % number * 4096 for number in range(REFERENCES_A_STEP + 30)]
 

@@ -7,13 +7,13 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.filesystem import layout
+from aspenfs.features.files.core import layout
 from aspenfs.kv.types import absent, put
 from aspenfs.limits import LEASE_TTL_MS_MAX, SESSION_TTL_MS
 from aspenfs.vfs.tree import OpenFile
 from tests.coherence.hosts import Host, Hosts, run, together, until
-from tests.filesystem.volumes import CALLER
-from tests.views.subject import whole
+from tests.features.files.core.volumes import CALLER
+from tests.features.subject import whole
 
 SEEDS = range(10)
 DATA = b"z" * 30_000

@@ -8,7 +8,7 @@ from aspenfs import errors
 from aspenfs.vfs.tree import SetAttr
 from tests.coherence.hosts import Hosts
 from tests.coherence.test_coherence import Mount, with_mounts
-from tests.filesystem.volumes import CALLER
+from tests.features.files.core.volumes import CALLER
 
 
 async def cached_file(a: Mount, b: Mount, directory: bytes = b"d") -> tuple[int, int]:

@@ -7,13 +7,13 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.filesystem.orphans import GRACE_ROUNDS
+from aspenfs.features.files.core.orphans import GRACE_ROUNDS
 from aspenfs.limits import SESSION_TTL_MS
 from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, Attr, OpenFile
 from tests.coherence.hosts import Host, Hosts, together
 from tests.coherence.test_orphans import DATA, LONG_S, SEEDS, inodes, left_over, with_hosts
-from tests.filesystem.volumes import CALLER
-from tests.views.subject import whole
+from tests.features.files.core.volumes import CALLER
+from tests.features.subject import whole
 
 MIB = 1 << 20
 

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.filesystem import layout
-from aspenfs.filesystem.recalls import COMMIT, FAILED, LEAVE, RECALL
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.delegations.recalls import COMMIT, FAILED, LEAVE, RECALL
 from tests.coherence.holding import QUIET_S, Worker, workers
 from tests.coherence.hosts import Hosts, run, together
 

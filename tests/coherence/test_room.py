@@ -9,11 +9,11 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.features.files.tree.open_files import OpenInode
 from aspenfs.limits import KIB, MIB
 from aspenfs.vfs.tree import OpenFile
-from aspenfs.views.files_open import OpenInode
 from tests.coherence.hosts import Hosts, run, together
-from tests.filesystem.administering import Admin, admins, alone_and_in_a_cluster
+from tests.features.files.core.administration import Admin, admins, alone_and_in_a_cluster
 
 MODES = ["wsync", "nowsync"]
 Test = Callable[[Admin, Admin], Awaitable[None]]

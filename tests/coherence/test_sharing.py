@@ -11,14 +11,14 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.filesystem.joining import PAGE_BYTES, SHARED_RUN_BYTES
-from aspenfs.filesystem.recalls import RECALL
+from aspenfs.cluster.consensus.pending_entries import inodes_changed_by
+from aspenfs.features.files.core.delegations.recalls import RECALL
+from aspenfs.features.files.core.write_buffer import PAGE_BYTES, SHARED_RUN_BYTES
 from aspenfs.limits import KIB
-from aspenfs.runtime.consensus.pending import inodes_changed_by
 from aspenfs.vfs.tree import OpenFile, SetAttr
 from tests.coherence.holding import Worker, workers
 from tests.coherence.hosts import Hosts, run, together
-from tests.filesystem.volumes import CALLER
+from tests.features.files.core.volumes import CALLER
 
 
 async def shared_log(hosts: Hosts) -> tuple[Worker, Worker, int]:

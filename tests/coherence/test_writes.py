@@ -8,13 +8,13 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.filesystem import acl
+from aspenfs.features.files.core import acl
+from aspenfs.features.files.tree.open_files import OpenInode
 from aspenfs.limits import FILE_BYTES_MAX, MIB
 from aspenfs.vfs.tree import OpenFile, SetAttr
-from aspenfs.views.files_open import OpenInode
 from tests.coherence.hosts import Host, Hosts, run, together
-from tests.filesystem.volumes import CALLER
-from tests.views.subject import User, whole
+from tests.features.files.core.volumes import CALLER
+from tests.features.subject import User, whole
 
 SEEDS = range(10)
 CREATE = os.O_CREAT | os.O_RDWR
@@ -286,12 +286,20 @@ def test_many_at_a_time_from_both_hosts(seed: int) -> None:
                     await host.tree.unlink(1, name)
                 await close(file)
 
-        await together(*(lambda host=host, p=p: some(host, p) for host, p in
-                         ((a, b"a"), (a, b"b"), (b, b"c"), (a, b"d"))))  # fmt: skip
+        await together(
+            *(
+                lambda host=host, p=p: some(host, p)
+                for host, p in ((a, b"a"), (a, b"b"), (b, b"c"), (a, b"d"))
+            )
+        )
         await hosts.everywhere()
         names, _ = b.tree.list_names(1, None, 1000)
-        expected = {p + b"%d" % n + (b"r" if n % 3 == 0 else b"")
-                    for p in (b"a", b"b", b"c", b"d") for n in range(20) if n % 3 != 1}  # fmt: skip
+        expected = {
+            p + b"%d" % n + (b"r" if n % 3 == 0 else b"")
+            for p in (b"a", b"b", b"c", b"d")
+            for n in range(20)
+            if n % 3 != 1
+        }
         assert set(names) == expected
         for name in names:
             assert await b.mounted.read(name) == name.removesuffix(b"r")

@@ -8,7 +8,7 @@ import trio.testing
 
 from aspenfs import errors
 from aspenfs.daemon.acl import ClusterAcl
-from aspenfs.daemon.options import parse_mount
+from aspenfs.daemon.mount_options import parse_mount
 from aspenfs.kv.levels import CLUSTER_ACL
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import ACL_ANSWERS_S

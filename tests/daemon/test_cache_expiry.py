@@ -15,13 +15,13 @@ def test_a_name_waits_for_room_in_the_notifier() -> None:
 
     async def main() -> None:
         expire = Mock()
-        notifier = Mock(is_room_for_names=False, expire_entry=expire, invalidate_entry=expire)
+        notifier = Mock(has_room_for_names=False, expire_entry=expire, invalidate_entry=expire)
         filesystem = Mock(directories=Mock(names_held=names, names_held_absent=names))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(CacheExpiry(filesystem, notifier)._expire)
             await trio.sleep(0.1)
             expire.assert_not_called()
-            notifier.is_room_for_names = True
+            notifier.has_room_for_names = True
         expire.assert_called_once_with(1, b"a")
 
     trio.run(main, clock=MockClock(autojump_threshold=0))

@@ -8,22 +8,22 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from aspenfs.blobs.format import digest_of
-from aspenfs.blobs.store import BlobStore
-from aspenfs.daemon.checking import Finding, check_offline
-from aspenfs.daemon.paths import StateDirectory
-from aspenfs.filesystem.layout import BLOB_PREFIX
-from aspenfs.runtime.bucket import settings
-from aspenfs.runtime.bucket.port import Address
-from aspenfs.runtime.machine.disk import RealDisk
-from aspenfs.runtime.objects.rows import Manifest, registration
-from aspenfs.runtime.state.database import StateDb
-from tests.runtime.backup.backed_up import FILES, applied, on_a_node
-from tests.runtime.backup.test_recovering import a_survivor
-from tests.runtime.store.test_replay_floor import Node
+from aspenfs.chunks.bucket import settings
+from aspenfs.chunks.bucket.port import BucketAddress
+from aspenfs.chunks.local.format import digest_of
+from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.chunks.objects.rows import Manifest, registration
+from aspenfs.cluster.state.database import StateDb
+from aspenfs.daemon.check.node import CheckFinding, check_offline
+from aspenfs.features.files.core.layout import CHUNK_PREFIX
+from aspenfs.host.disk import RealDisk
+from aspenfs.host.paths import StateDirectory
+from tests.backup.backed_up import FILES, applied, on_a_node
+from tests.backup.test_quorum_recovery import a_survivor
+from tests.cluster.store.test_replay_floor import Node
 
 
-def check(directory: Path, *, repair: bool) -> list[Finding]:
+def check(directory: Path, *, repair: bool) -> list[CheckFinding]:
     return list(check_offline(StateDirectory(directory), repair=repair, done=lambda totals: None))
 
 
@@ -35,12 +35,12 @@ def damage(directory: Path, data: bytes) -> None:
 
 def test_a_repair_of_a_sound_node_deletes_only_chunks_without_a_name(tmp_path: Path) -> None:
     on_a_node(tmp_path, applied)
-    blobs = BlobStore.open(RealDisk(tmp_path))
+    blobs = ChunkStore.open(RealDisk(tmp_path))
     unnamed = blobs.put(b"stored just before a crash")
     blobs.close()
     for repair in (False, True):
         assert check(tmp_path, repair=repair) == []
-        blobs = BlobStore.open(RealDisk(tmp_path))
+        blobs = ChunkStore.open(RealDisk(tmp_path))
         assert blobs.has(unnamed) != repair
         blobs.close()
     assert check(tmp_path, repair=False) == []
@@ -74,10 +74,10 @@ def test_a_repair_gives_up_no_row_that_other_members_have(
     assert not any(finding.mended for finding in found)
 
 
-@pytest.mark.parametrize("key", [settings.KEY, settings.COPY, BLOB_PREFIX + digest_of(FILES[b"two"])])
+@pytest.mark.parametrize("key", [settings.KEY, settings.COPY, CHUNK_PREFIX + digest_of(FILES[b"two"])])
 def test_a_repair_loses_neither_the_key_of_the_objects_nor_a_location(tmp_path: Path, key: bytes) -> None:
     digest, values = digest_of(FILES[b"two"]), []
-    place = settings.Place(1, Address("storage", "demo"), b"owner", b"k" * 32)
+    place = settings.BucketPlace(1, BucketAddress("storage", "demo"), b"owner", b"k" * 32)
 
     async def upload(node: Node) -> None:
         await settings.change(node.store, lambda old: old.with_place(place))
@@ -91,5 +91,5 @@ def test_a_repair_loses_neither_the_key_of_the_objects_nor_a_location(tmp_path: 
         txn.put(key, bytes(txn.get(key, db=table) or b"")[::-1], db=table)
     assert {finding.mended for finding in check(tmp_path, repair=True)} == {True}
     assert check(tmp_path, repair=False) == []
-    with closing(StateDb(tmp_path / "state")) as repaired, repaired.snapshot() as snapshot:
-        assert [row.value for _, row in snapshot.scan(key, key + b"\0")] == values
+    with closing(StateDb(tmp_path / "state")) as repaired, repaired.read_view() as read_view:
+        assert [row.value for _, row in read_view.scan(key, key + b"\0")] == values

@@ -9,14 +9,14 @@ from unittest.mock import AsyncMock, Mock, patch
 import pytest
 
 from aspenfs import errors
-from aspenfs.blobs.store import BlobStore
-from aspenfs.cluster.clock_rates import ClockRates, Rate
-from aspenfs.daemon.cluster_status import BlobFacts
+from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.cluster.raft.clock_rates import ClockRates, RateBounds
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.daemon.mount_options import parse_mount
 from aspenfs.daemon.node import Node
-from aspenfs.daemon.options import parse_mount
-from aspenfs.daemon.paths import StateDirectory
-from aspenfs.runtime.store.node_store import NodeStore
-from tests.forge.hosted import in_trio
+from aspenfs.daemon.status.cluster import ChunkFacts
+from aspenfs.host.paths import StateDirectory
+from tests.features.forge.hosted import in_trio
 
 
 @contextmanager
@@ -38,10 +38,10 @@ def causes(node: Node) -> str:
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
-        ((ClockRates, "doubts", {2: Rate(90_000, 91_000, 1)}), "clocks run apart"),
-        ((Node, "_blob_facts", lambda _: BlobFacts(unavailable=3)), "3 chunks of files are on no node"),
-        ((Node, "_blob_facts", lambda _: BlobFacts(waiting_for_room=3)), "fetched when there is room"),
-        ((BlobStore, "stats", lambda _: Mock(damaged=2)), "2 blobs are damaged"),
+        ((ClockRates, "doubts", {2: RateBounds(90_000, 91_000, 1)}), "clocks run apart"),
+        ((Node, "_blob_facts", lambda _: ChunkFacts(unavailable=3)), "3 chunks of files are on no node"),
+        ((Node, "_blob_facts", lambda _: ChunkFacts(waiting_for_room=3)), "fetched when there is room"),
+        ((ChunkStore, "stats", lambda _: Mock(damaged=2)), "2 blobs are damaged"),
         ((NodeStore, "condition", "failed"), "the store has stopped"),
     ],
 )

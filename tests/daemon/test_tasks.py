@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 
-from aspenfs.daemon.tasks import Tasks
+from aspenfs.daemon.tasks import BackgroundTasks
 
 
 def test_work_that_fails_is_logged_and_does_not_end_the_daemon(caplog: pytest.LogCaptureFixture) -> None:
@@ -14,7 +14,7 @@ def test_work_that_fails_is_logged_and_does_not_end_the_daemon(caplog: pytest.Lo
         raise RuntimeError("a bug")
 
     async def main() -> None:
-        tasks = Tasks()
+        tasks = BackgroundTasks()
         async with trio.open_nursery() as nursery:
             await nursery.start(tasks.run)
             tasks.spawn(fail)
@@ -28,7 +28,7 @@ def test_work_that_fails_is_logged_and_does_not_end_the_daemon(caplog: pytest.Lo
 
 def test_work_that_a_callback_starts_while_the_node_stops_is_dropped() -> None:
     async def main() -> None:
-        tasks, work = Tasks(), AsyncMock()
+        tasks, work = BackgroundTasks(), AsyncMock()
         async with trio.open_nursery() as nursery:
             await nursery.start(tasks.run)
             nursery.cancel_scope.cancel()

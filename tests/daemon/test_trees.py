@@ -10,11 +10,11 @@ import trio.testing
 
 from aspenfs import errors
 from aspenfs.daemon import trees
-from aspenfs.trees import TreeRecord
+from aspenfs.features import TreeRecord
+from aspenfs.features.resources import Resources
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.tree import Tree
-from aspenfs.views import Resources
-from tests.filesystem.volumes import Setup
+from tests.features.files.core.volumes import Setup
 
 
 class Named(Tree):

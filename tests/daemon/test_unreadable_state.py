@@ -9,17 +9,17 @@ import trio
 from trio.testing import MockClock
 
 from aspenfs import errors
-from aspenfs.blobs.store import BlobStore
-from aspenfs.daemon import telemetry
-from aspenfs.daemon.checking import OnlineCheck
-from aspenfs.daemon.damaged import DamagedRows
-from aspenfs.forge import checking
-from aspenfs.runtime.state.database import StateDb
-from aspenfs.trees import cluster_stream
-from aspenfs.views.hook_files import HookFiles
+from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.cluster.state.database import StateDb
+from aspenfs.daemon.check.node import OnlineCheck
+from aspenfs.daemon.status import document
+from aspenfs.daemon.status.damaged_rows import DamagedRows
+from aspenfs.features.forge.core import consistency_check
+from aspenfs.features.hooks.tree.files import HookFiles
+from aspenfs.features.status.service import event_stream
+from tests.backup.backed_up import applied, on_a_node
+from tests.cluster.store.store_cluster import until
 from tests.daemon.test_checking_offline import check
-from tests.runtime.backup.backed_up import applied, on_a_node
-from tests.runtime.store_cluster import until
 
 
 def damaged(*arguments: Any, **options: Any) -> None:
@@ -28,13 +28,13 @@ def damaged(*arguments: Any, **options: Any) -> None:
 
 def test_figures_and_hooks_are_left_out() -> None:
     store = Mock(get=damaged, range=damaged)
-    assert checking.figures(store) == cluster_stream.figures(Mock(store=store)) == {}
-    assert telemetry._stored(Mock(inode_count=damaged)) == {}
+    assert consistency_check.figures(store) == event_stream.figures(Mock(store=store)) == {}
+    assert document._state_metrics(Mock(inode_count=damaged)) == {}
     assert not HookFiles(Mock(names=damaged), int, 0, 0).names()
 
 
 @pytest.mark.parametrize(
-    ("kind", "method", "part"), [(BlobStore, "open", "blobs"), (StateDb, "verify", "state")]
+    ("kind", "method", "part"), [(ChunkStore, "open", "blobs"), (StateDb, "verify", "state")]
 )
 def test_an_offline_check_reports_the_part_and_changes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: Any, method: str, part: Any
@@ -63,7 +63,7 @@ def test_a_damaged_row_whose_name_cannot_be_read_is_shown_by_its_key(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def main() -> None:
-        rows = DamagedRows(Mock(snapshot=damaged, damage=Mock(rows=[b"k/a"])))
+        rows = DamagedRows(Mock(read_view=damaged, damage=Mock(rows=[b"k/a"])))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(rows.run)
             await until(lambda: "they have no names" in caplog.text)

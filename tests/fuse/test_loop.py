@@ -279,10 +279,10 @@ def test_install_refuses_when_pyfuse3_has_another_loop_and_says_why(caplog: pyte
 
 
 async def _with_session(
-    serve: Callable[[bytes], Awaitable[None]], sent: bytes, *, until: int, hook: loop.Hook | None = None
+    serve: Callable[[bytes], Awaitable[None]], sent: bytes, *, until: int, hook: loop.LoopHook | None = None
 ) -> list[bytes]:
     """Serves the bytes of `sent` as requests, with a loop shaped like pyfuse3's; ends after `until`."""
-    hook = hook or loop.Hook(0)
+    hook = hook or loop.LoopHook(0)
     ours, theirs = socket.socketpair()
     served: list[bytes] = []
     done = trio.Event()
@@ -375,7 +375,7 @@ def test_a_guest_loop_falls_back_to_waiting_through_trio() -> None:
         async def serve(request: bytes) -> None:
             await trio.sleep(0.005)  # so that another worker waits when the last one ends the session
 
-        hook = loop.Hook(0)
+        hook = loop.LoopHook(0)
         assert sorted(await _with_session(serve, b"abcd", until=4, hook=hook)) == [b"a", b"b", b"c", b"d"]
         assert hook.session is not None
         assert not hook.session.direct
@@ -416,7 +416,7 @@ def test_a_handler_that_awaits_another_library_gets_trios_error_and_the_session_
 
 
 def test_the_hook_passes_on_the_names_that_it_does_not_replace() -> None:
-    hook = loop.Hook()
+    hook = loop.LoopHook()
     assert (hook.Event, hook.lowlevel.checkpoint) == (trio.Event, trio.lowlevel.checkpoint)
 
 

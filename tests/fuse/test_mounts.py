@@ -27,7 +27,7 @@ this is no mount
 def test_parse_reads_every_field_and_skips_what_it_does_not_understand() -> None:
     parsed = mounts.parse_mountinfo(TABLE)
     assert [mount.mount_id for mount in parsed] == [22, 55, 56, 57]
-    assert parsed[1] == mounts.Mount(
+    assert parsed[1] == mounts.MountInfo(
         mount_id=55,
         parent_id=22,
         major=0,
@@ -96,25 +96,25 @@ def test_find_mount_sees_through_a_linked_parent_but_not_inside_the_mount(
 @on_mount
 def test_probe_tells_absent_served_hung_and_stale_apart(mountpoint: Path) -> None:
     mountpoint.mkdir()
-    assert mounts.probe(mountpoint) is mounts.State.ABSENT
+    assert mounts.probe(mountpoint) is mounts.MountState.ABSENT
     with ToyDaemon(mountpoint, "--timeout", "60") as toy:
         toy.run_in_mount("os.stat(m)")  # the kernel now has the attributes, and would answer for the daemon
-        assert mounts.probe(mountpoint) is mounts.State.SERVED
+        assert mounts.probe(mountpoint) is mounts.MountState.SERVED
         toy.send_signal(signal.SIGSTOP)
         began_s = time.monotonic()
-        assert mounts.probe(mountpoint, timeout_s=0.3) is mounts.State.HUNG
+        assert mounts.probe(mountpoint, timeout_s=0.3) is mounts.MountState.HUNG
         assert time.monotonic() - began_s < 10.0
         toy.send_signal(signal.SIGKILL)
         toy.ends()
-        assert mounts.probe(mountpoint) is mounts.State.STALE
+        assert mounts.probe(mountpoint) is mounts.MountState.STALE
         assert mounts.is_stale(mountpoint)
         assert mounts.recover_stale(mountpoint) == 1
-        assert mounts.probe(mountpoint) is mounts.State.ABSENT
+        assert mounts.probe(mountpoint) is mounts.MountState.ABSENT
 
 
 def test_probe_leaves_mounts_of_others_alone() -> None:
     assert mounts.find_mount("/proc") is not None
-    assert mounts.probe("/proc") is mounts.State.ABSENT
+    assert mounts.probe("/proc") is mounts.MountState.ABSENT
     assert mounts.recover_stale("/proc") == 0
     assert os.path.ismount("/proc")
 

@@ -123,7 +123,7 @@ def test_names_outlast_an_overflow_of_inodes_and_those_beyond_the_bound_are_left
     kernel.hold(notifier)
     notifier.expire_entry(1, b"a")
     notifier.expire_entry(1, b"b")
-    assert not notifier.is_room_for_names
+    assert not notifier.has_room_for_names
     for inode in range(100, 105):
         notifier.invalidate_inode(inode, data=False)
     for name in (b"c", b"d", b"e", b"f"):

@@ -12,14 +12,14 @@ import trio
 from pyfuse3 import FUSEError
 
 from aspenfs.fuse import tap
-from aspenfs.fuse.endless import EndlessFiles
-from aspenfs.fuse.locking import GETLK, lock_calls
+from aspenfs.fuse.extra_requests import COPY_FILE_RANGE, ExtraRequests
+from aspenfs.fuse.locks import GETLK, lock_calls
 from aspenfs.fuse.operations import AttributeOverrides, Operations, errors_to_errno
-from aspenfs.fuse.ranges import COPY_FILE_RANGE, Ranges
-from aspenfs.fuse.raw import INTERRUPT, RawCalls, Request
+from aspenfs.fuse.raw import INTERRUPT, RawCalls, RawRequest
+from aspenfs.fuse.streaming_files import StreamingFiles
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
-from tests.filesystem.volumes import CALLER, Setup, run
+from tests.features.files.core.volumes import CALLER, Setup, run
 
 
 async def with_a_file(setup: Setup, flags: int = 0, **options: Any) -> tuple[Operations, int, int]:
@@ -69,8 +69,10 @@ def test_a_change_waits_for_the_disk_only_under_o_dsync_or_the_option_sync(flags
             awaited.append(store.revision)
 
         store.committed = committed  # type: ignore[method-assign,assignment]
-        request = Request(COPY_FILE_RANGE, 1, inode, 0, 0, 1, struct.pack("=7Q", fh, 0, inode, fh, 4, 4, 0))
-        assert await Ranges(operations).copy_file_range(request) == struct.pack("=II", 4, 0)
+        request = RawRequest(
+            COPY_FILE_RANGE, 1, inode, 0, 0, 1, struct.pack("=7Q", fh, 0, inode, fh, 4, 4, 0)
+        )
+        assert await ExtraRequests(operations).copy_file_range(request) == struct.pack("=II", 4, 0)
         assert (store.revision in awaited) == bool(flags or sync)
         await operations.unlink(ROOT_INODE, b"f", CALLER)
         assert (store.revision in awaited) == sync
@@ -81,7 +83,7 @@ def test_a_change_waits_for_the_disk_only_under_o_dsync_or_the_option_sync(flags
 def test_getlk_reports_a_free_range_as_unlocked() -> None:
     async def test(setup: Setup) -> None:
         operations, inode, fh = await with_a_file(setup)
-        request = Request(GETLK, 1, inode, 0, 0, 1, struct.pack("=4Q3I", fh, 7, 2, 9, fcntl.F_WRLCK, 1, 0))
+        request = RawRequest(GETLK, 1, inode, 0, 0, 1, struct.pack("=4Q3I", fh, 7, 2, 9, fcntl.F_WRLCK, 1, 0))
         assert await lock_calls(operations.fs)[GETLK](request) == struct.pack("=QQII", 2, 9, fcntl.F_UNLCK, 0)
 
     run(test)
@@ -115,7 +117,7 @@ def test_a_raw_request_whose_task_cannot_start_gets_one_eio(caplog: pytest.LogCa
             async with trio.open_nursery() as nursery:
                 calls.start(nursery)
                 nursery.cancel_scope.cancel()
-            taker, header = take.call_args.args[1], tap.Header(0, GETLK, 7, 1, 0, 0, 0, 0, 0)
+            taker, header = take.call_args.args[1], tap.FuseInHeader(0, GETLK, 7, 1, 0, 0, 0, 0, 0)
             assert taker(header, b"")
             assert not taker(header._replace(opcode=INTERRUPT, unique=8), struct.pack("=Q", 7))
         assert reply.call_args_list == [call(7, error=errno.EIO)]
@@ -126,7 +128,7 @@ def test_a_raw_request_whose_task_cannot_start_gets_one_eio(caplog: pytest.LogCa
 
 def test_an_unexpected_error_of_a_polled_file_wakes_its_poller(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        endless, woken = EndlessFiles(), trio.Event()
+        endless, woken = StreamingFiles(), trio.Event()
         file = Mock(prepare_read=AsyncMock(return_value=False), wait_readable=AsyncMock(side_effect=KeyError))
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:

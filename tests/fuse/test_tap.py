@@ -55,9 +55,7 @@ def test_the_flags_of_a_write_are_seen_whatever_its_size(
         assert max(size for size, _ in toy.ask("writes")["writes"]) > 512 << 10
 
 
-def test_the_flags_of_a_write_are_seen_where_libfuse_could_splice(
-    tmp_path: Path, small_writes: None
-) -> None:
+def test_the_flags_of_a_write_are_seen_where_libfuse_could_splice(tmp_path: Path, small_writes: None) -> None:
     with ToyDaemon(tmp_path / "mount", "--idle") as toy:
         check_written(toy)
         assert max(size for size, _ in toy.ask("writes")["writes"]) <= 512 << 10, "not imitated"
@@ -139,8 +137,7 @@ def test_writes_past_the_pages_are_done_when_they_return(tmp_path: Path) -> None
 def test_the_kernel_sends_no_flush_for_readers(tmp_path: Path) -> None:
     with ToyDaemon(tmp_path / "mount") as toy:
         toy.run_in_mount(
-            "for name in ('file', 'direct'):\n"
-            "    with open(f'{m}/{name}', 'w') as file: file.write('data')"
+            "for name in ('file', 'direct'):\n    with open(f'{m}/{name}', 'w') as file: file.write('data')"
         )
         asked = toy.ask("cpu")["flushes"]
         assert asked == 2

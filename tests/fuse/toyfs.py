@@ -175,7 +175,7 @@ class ToyOperations(pyfuse3.Operations):
         node.attributes.st_size = len(node.data)
         return len(buf)
 
-    async def fallocate(self, request: raw.Request) -> bytes:
+    async def fallocate(self, request: raw.RawRequest) -> bytes:
         """Sleeps for `offset` ms, then ends as `length` says."""
         _, offset, length, _, _ = FALLOCATE_IN.unpack(request.arguments)
         with trio.CancelScope(shield=length == 2):  # the signal comes too late

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from aspenfs.kv import commands
 from aspenfs.kv.apply import evaluate, state_hash
-from aspenfs.kv.memory import MemoryState
+from aspenfs.kv.memory_state import MemoryState
 
 
 def write_log(path: Path, entries: Sequence[bytes]) -> None:

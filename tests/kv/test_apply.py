@@ -8,7 +8,7 @@ from aspenfs import errors
 from aspenfs.kv import commands, history, keys, leases
 from aspenfs.kv.apply import evaluate
 from aspenfs.kv.commands import Command
-from aspenfs.kv.memory import MemoryState
+from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.state import Outcome
 from aspenfs.kv.types import Operation, append, delete, delete_range, merge, prefix_end, put
 from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX, DEDUP_REVISIONS, TXN_DELETED_KEYS_MAX
@@ -86,7 +86,7 @@ def test_an_expiry_spares_leases_kept_alive_before_it_and_unknown_ones() -> None
     outcome = log.run(commands.LEASE_EXPIRE, 2, 1, 1, 3, time_ns=11 * SECOND)
     assert outcome.result == 1
     assert [(event.key, event.record) for event in outcome.events] == [(b"k/1", None)]
-    assert [lease.lease for lease in leases.everyone(log.state)] == [2]
+    assert [lease.lease for lease in leases.all_leases(log.state)] == [2]
     assert log.run(commands.LEASE_EXPIRE, 2, time_ns=12 * SECOND).result == 1
     assert log.keys(b"k/") == log.keys(keys.LEASE) == log.keys(keys.ATTACHED) == []
 

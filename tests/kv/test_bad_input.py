@@ -8,7 +8,7 @@ import trio
 from aspenfs import errors
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import merge
-from tests.forge.hosted import in_trio
+from tests.features.forge.hosted import in_trio
 from tests.kv.subject import FakeClock, FakeEntropy
 
 

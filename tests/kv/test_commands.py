@@ -68,16 +68,14 @@ def test_what_is_encoded_decodes_to_the_same(command: Command) -> None:
 def test_the_bytes_of_format_1() -> None:
     """Entries written by any earlier version must stay readable: these bytes never change."""
     command = Command(
-        commands.TXN, 1_700_000_000_000_000_000, None,
+        commands.TXN,
+        1_700_000_000_000_000_000,
+        None,
         ([absent(b"f/d")], [put(b"f/d", b"1"), merge(b"f/i", add(8, 1))], ()),
-    )  # fmt: skip
+    )
     assert encode(command).hex() == (
-        "9501" "01" "cf17979cfe362a0000" "c0" "93"
-        "91" "94" "01" "01" "c403662f64" "c2"
-        "92" "95" "01" "c403662f64" "c40131" "00" "c0"
-        "93" "04" "c403662f69" "91" "93" "03" "08" "01"
-        "90"
-    )  # fmt: skip
+        "950101cf17979cfe362a0000c09391940101c403662f64c2929501c403662f64c4013100c09304c403662f69919303080190"
+    )
 
 
 def _packed(*fields: Any) -> bytes:
@@ -177,8 +175,9 @@ def test_a_transaction_of_the_largest_value_fits_and_one_byte_more_than_the_boun
         commands.check_size((), [], (), TXN_BYTES_MAX + 1)
 
 
-@pytest.mark.parametrize(("bound", "cause"), [("text", "bounds of a range"), (bytes(1 << 16), "bound of a")],
-                         ids=["text", "long"])  # fmt: skip
+@pytest.mark.parametrize(
+    ("bound", "cause"), [("text", "bounds of a range"), (bytes(1 << 16), "bound of a")], ids=["text", "long"]
+)
 def test_a_bad_bound_of_a_range_is_refused(bound: Any, cause: str) -> None:
     with pytest.raises(errors.AspenError, match=cause):
         decode(encode(Command(commands.TXN, 1, None, ((), (delete_range(b"k/", bound),), ()))))

@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.kv import commands, keys
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
-from aspenfs.kv.memory import MemoryState
+from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.types import Operation, put
 from aspenfs.limits import HISTORY_REVISIONS, LEASE_EXPIRE_MAX
 from tests.kv.subject import FakeClock, FakeEntropy, nothing_more

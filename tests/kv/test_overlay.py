@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock
 
-from aspenfs.kv.memory import MemoryState
+from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.overlay import Overlay
 from aspenfs.kv.state import Effect
 from aspenfs.kv.types import NO_ATTRIBUTES, Record

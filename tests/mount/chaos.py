@@ -19,10 +19,16 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from aspenfs.kv.types import prefix_end
-from aspenfs.sim import history, linearizability
-from aspenfs.sim.history import NEVER, Operation
-from aspenfs.sim.models import AppendList, Entries, Model, Register
-from aspenfs.sim.revisions import Answer, LogChange, Watched, check_answers, check_watch
+from aspenfs.sim.consistency import history, linearizability
+from aspenfs.sim.consistency.history import NEVER, HistoryOperation
+from aspenfs.sim.consistency.models import AppendListModel, DirectoryModel, RegisterModel, SequentialModel
+from aspenfs.sim.consistency.revisions import (
+    LogChange,
+    RevisionedCall,
+    WatchRecord,
+    check_answers,
+    check_watch,
+)
 from tests.mount.chaos_clients import PREFIX, THE_END, Job
 from tests.mount.chaos_faults import Fault, Nemesis
 from tests.mount.clusters import Cluster, Ended
@@ -34,9 +40,13 @@ CALM_S: Final = 60.0  # to become alike when nothing changes any more
 EPOCH_S: Final = 5.0
 COMPARE_EVERY: Final = 8  # faults
 _FINISH_S: Final = 300.0
-MODELS: Final[dict[str, Callable[[], Model]]] = {
-    "keys": Register, "files": Register, "names": Entries, "appends": AppendList, "locked": AppendList,
-}  # fmt: skip
+MODELS: Final[dict[str, Callable[[], SequentialModel]]] = {
+    "keys": RegisterModel,
+    "files": RegisterModel,
+    "names": DirectoryModel,
+    "appends": AppendListModel,
+    "locked": AppendListModel,
+}
 
 
 class Broken(AssertionError):
@@ -94,12 +104,25 @@ class Load:
 class Chaos:
     """One run. A context manager: nothing is left behind."""
 
-    def __init__(self, seed: int, *, nodes: int = 3, hurry: float = 1.0, usable_s: float = USABLE_S,
-                 mode: str = "wsync", say: Callable[[str], object] = lambda _: None) -> None:  # fmt: skip
+    def __init__(
+        self,
+        seed: int,
+        *,
+        nodes: int = 3,
+        hurry: float = 1.0,
+        usable_s: float = USABLE_S,
+        mode: str = "wsync",
+        say: Callable[[str], object] = lambda _: None,
+    ) -> None:
         """`hurry`: how much shorter than usual faults last."""
         self.seed, self.rng, self.say = seed, random.Random(seed), say
-        self.cluster = Cluster(nodes, network=usable_network(nodes), options="consistency=strict",
-                               mode=mode, deadline_s=_FINISH_S)  # fmt: skip
+        self.cluster = Cluster(
+            nodes,
+            network=usable_network(nodes),
+            options="consistency=strict",
+            mode=mode,
+            deadline_s=_FINISH_S,
+        )
         self.usable_within_s = usable_s
         self.loads: list[Load] = []
         self.faults: list[Fault] = []
@@ -170,15 +193,25 @@ class Chaos:
         except (Ended, AssertionError) as error:
             raise Broken(f"not usable after {fault}: {error}\n{self.cluster.describe()}") from error
         self.usable_s.append(round(time.monotonic() - healing, 2))
-        self.say(f"{fault.kind:10} nodes {', '.join(map(str, fault.nodes))}: {fault.seconds} s, usable "
-                 f"{self.usable_s[-1]} s after the heal")  # fmt: skip
+        self.say(
+            f"{fault.kind:10} nodes {', '.join(map(str, fault.nodes))}: {fault.seconds} s, usable "
+            f"{self.usable_s[-1]} s after the heal"
+        )
 
     # --- the load ---
 
     def _start_load(self, began: float) -> None:
         for node in self.cluster:
-            job = Job(node.number, self.seed, str(node.mountpoint), str(node.state / "ctl.sock"),
-                      str(node.base / "load"), began, EPOCH_S, node.is_nowsync)  # fmt: skip
+            job = Job(
+                node.number,
+                self.seed,
+                str(node.mountpoint),
+                str(node.state / "ctl.sock"),
+                str(node.base / "load"),
+                began,
+                EPOCH_S,
+                node.is_nowsync,
+            )
             self.loads.append(Load(job))
         for load in self.loads:
             load.done()
@@ -198,7 +231,7 @@ class Chaos:
             raise Broken(f"the states differ: {digests}\n{self.cluster.describe()}")
         self.compared += 1
 
-    def _finish(self) -> tuple[dict[str, list[Operation]], list[dict[str, Any]]]:
+    def _finish(self) -> tuple[dict[str, list[HistoryOperation]], list[dict[str, Any]]]:
         """Histories by client, and what each mount's process told besides."""
         self.cluster.extend()
         self._ask_all("pause")
@@ -210,7 +243,7 @@ class Chaos:
             found = node.run("aspen", "check", timeout_s=_FINISH_S, check=False)
             if found.returncode:
                 raise Broken(f"aspen check at {node}: {found.stdout.decode()}{found.stderr.decode()}")
-        histories: dict[str, list[Operation]] = {name: [] for name in MODELS}
+        histories: dict[str, list[HistoryOperation]] = {name: [] for name in MODELS}
         told = []
         for load in self.loads:
             base = Path(load.job.output)
@@ -221,7 +254,7 @@ class Chaos:
         return histories, told
 
 
-def _counted(operations: Sequence[Operation]) -> dict[str, int]:
+def _counted(operations: Sequence[HistoryOperation]) -> dict[str, int]:
     known = sum(one.known for one in operations)
     return {"acknowledged": known, "unknown": len(operations) - known}
 
@@ -229,7 +262,7 @@ def _counted(operations: Sequence[Operation]) -> dict[str, int]:
 # --- judging ---
 
 
-def judge(histories: dict[str, list[Operation]], told: Sequence[dict[str, Any]]) -> int:
+def judge(histories: dict[str, list[HistoryOperation]], told: Sequence[dict[str, Any]]) -> int:
     """Broken if anything is wrong; how many revisions were watched."""
     failures = [failure for one in told for failure in one["failures"]]
     if failures:
@@ -239,7 +272,7 @@ def judge(histories: dict[str, list[Operation]], told: Sequence[dict[str, Any]])
         if verdict.outcome != "linearizable":
             raise Broken(f"{name}: {verdict.explain()}\n{_kept(operations, verdict.keys, MODELS[name]())}")
     watches = [
-        Watched(
+        WatchRecord(
             PREFIX,
             prefix_end(PREFIX),
             from_revision,
@@ -250,7 +283,7 @@ def judge(histories: dict[str, list[Operation]], told: Sequence[dict[str, Any]])
     ]
     log = _log_of(watches)
     wrong = [line for watch in watches for line in check_watch(watch, log)]
-    answers = [Answer(*answer) for one in told for answer in one["answers"]]
+    answers = [RevisionedCall(*answer) for one in told for answer in one["answers"]]
     # Revisions are of everything: reads stand behind the last change of a key, too.
     end = LogChange(max(answer.revision for answer in answers) + 1, [])
     wrong += check_answers(answers, [*(log[revision] for revision in sorted(log)), end])
@@ -259,7 +292,7 @@ def judge(histories: dict[str, list[Operation]], told: Sequence[dict[str, Any]])
     return len(log)
 
 
-def _kept(operations: Sequence[Operation], keys: Sequence[object], model: Model) -> str:
+def _kept(operations: Sequence[HistoryOperation], keys: Sequence[object], model: SequentialModel) -> str:
     """Puts the history of these objects where a person can look at it."""
     wanted = [one for one in operations if set(model.keys(one)) & set(keys)]
     with tempfile.NamedTemporaryFile("w", prefix="aspen-chaos-", suffix=".history", delete=False) as file:
@@ -268,7 +301,7 @@ def _kept(operations: Sequence[Operation], keys: Sequence[object], model: Model)
     return f"the whole history of it: {file.name}"
 
 
-def _log_of(watches: Sequence[Watched]) -> dict[int, LogChange]:
+def _log_of(watches: Sequence[WatchRecord]) -> dict[int, LogChange]:
     """What happened, of all that was watched; a write is known by its value, which nobody else wrote."""
     log: dict[int, LogChange] = {}
     for watch in watches:

@@ -17,9 +17,9 @@ from abc import ABC, abstractmethod
 from typing import Any, Final, NamedTuple, NoReturn
 
 from aspenfs import errors
-from aspenfs.cli.client import Client
+from aspenfs.console.client import ControlClient
 from aspenfs.kv.types import prefix_end
-from aspenfs.sim.history import Call, History
+from aspenfs.sim.consistency.history import CallHistory, HistoryCall
 
 KEYS: Final = 4  # of an epoch
 PREFIX: Final = b"chaos/"
@@ -40,7 +40,7 @@ class Job(NamedTuple):
     is_nowsync: bool = False
 
 
-class _OnceClient(Client):
+class _OnceClient(ControlClient):
     """Does not ask again: what was not answered is unknown."""
 
     def _reconnect(self, deadline: float | None) -> NoReturn:
@@ -89,7 +89,7 @@ class Workload(ABC):
         self.job, self.gate = job, gate
         self.process = job.number * 100 + number
         self.rng = random.Random(job.seed * 1000 + self.process)
-        self.history = History(time.monotonic)
+        self.history = CallHistory(time.monotonic)
         self.over = threading.Event()
         self.failure = ""
         self._written = 0
@@ -229,8 +229,15 @@ class Keys(Workload):
         self.history.returns(call, result)
         self._note(call, name, key, values, result, revision)
 
-    def _note(self, call: Call, name: str, key: bytes, values: tuple[bytes | None, ...], result: Any,
-              revision: int) -> None:  # fmt: skip
+    def _note(
+        self,
+        call: HistoryCall,
+        name: str,
+        key: bytes,
+        values: tuple[bytes | None, ...],
+        result: Any,
+        revision: int,
+    ) -> None:
         if name == "read":
             self.seen[key] = result
             self.answers.append((call.called, call.returned, revision, None, key, result))
@@ -275,7 +282,7 @@ class Keys(Workload):
         self.history.returns(call, value)
 
     def read_all(self, epochs: int) -> None:
-        client = Client(self.job.socket, timeout_s=_CALL_S)
+        client = ControlClient(self.job.socket, timeout_s=_CALL_S)
         keys = [b"%be%d/k%d" % (PREFIX, epoch, number) for epoch in range(epochs) for number in range(KEYS)]
         calls = [self.history.call(self.process, "read", key) for key in keys]
         answer = client.call("kv.range", start=PREFIX, end=prefix_end(PREFIX))
@@ -302,7 +309,7 @@ class Watcher:
 
     def _run(self) -> None:
         try:
-            client = Client(self.job.socket, timeout_s=_CALL_S)
+            client = ControlClient(self.job.socket, timeout_s=_CALL_S)
             for revision, events in client.watch(PREFIX, prefix_end(PREFIX)):
                 if not events:
                     self.from_revision = revision + 1

@@ -12,7 +12,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any, Final
 
-from aspenfs.sim.history import Call
+from aspenfs.sim.consistency.history import HistoryCall
 from tests.mount.chaos_clients import Damage, Directories, Gate, Job, Workload, read_whole
 
 NAMES: Final = 3  # of an epoch
@@ -42,8 +42,15 @@ class InFiles(Workload):
     @abstractmethod
     def act(self, directory: int, epoch: int) -> None: ...
 
-    def attempt(self, call: Call, directory: int, act: Callable[[], object], *, result: object = True,
-                refused: int = 0) -> None:  # fmt: skip
+    def attempt(
+        self,
+        call: HistoryCall,
+        directory: int,
+        act: Callable[[], object],
+        *,
+        result: object = True,
+        refused: int = 0,
+    ) -> None:
         """Makes a call of the history: its result is `result`, or False for the errno `refused`.
 
         With `nowsync` the call includes an fsync of `directory`, without which it may be lost."""

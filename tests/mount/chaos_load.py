@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from aspenfs.sim import history
+from aspenfs.sim.consistency import history
 from tests.mount.chaos_clients import Gate, Job, Keys, Watcher, Workload
 from tests.mount.chaos_files import Appends, Files, Locked, Names
 from tests.mount.chaos_series import Builder, Visitor

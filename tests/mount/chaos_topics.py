@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.cli.client import Client
+from aspenfs.console.client import ControlClient
 from tests.mount.chaos import Broken
 from tests.mount.chaos_faults import Nemesis
 from tests.mount.clusters import Cluster, Node
@@ -96,8 +96,8 @@ def _overtaken(payloads: Sequence[bytes]) -> set[bytes]:
     return found
 
 
-def _client(node: Node) -> Client:
-    return Client(str(node.state / "ctl.sock"))
+def _client(node: Node) -> ControlClient:
+    return ControlClient(str(node.state / "ctl.sock"))
 
 
 def _keep_descriptors_private() -> None:

@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.cli.client import Client
-from aspenfs.daemon.lock import is_dying
+from aspenfs.console.client import ControlClient
+from aspenfs.daemon.state_lock import is_dying
 from aspenfs.fuse import mounts
 from tests.mount.mounting import BIN, Mount, alive, wait_for
 from tests.mount.networks import Network, usable_network
@@ -64,8 +64,9 @@ class Node(Mount):
 
     # --- commands at its place ---
 
-    def run(self, *command: str, timeout_s: float = COMMAND_S, check: bool = True,
-            stdin: bytes = b"") -> "subprocess.CompletedProcess[bytes]":  # fmt: skip
+    def run(
+        self, *command: str, timeout_s: float = COMMAND_S, check: bool = True, stdin: bytes = b""
+    ) -> "subprocess.CompletedProcess[bytes]":
         """Runs a command; Ended if it takes longer than `timeout_s`, or fails and `check` is set."""
         process = subprocess.Popen(
             [*self.network.place(self.number), *command],
@@ -115,7 +116,7 @@ class Node(Mount):
 
     def call(self, method: str, *, timeout_s: float = COMMAND_S, **params: Any) -> Any:
         """A request on the control socket; its result. An AspenError if the daemon is not well."""
-        with Client(str(self.state / "ctl.sock"), timeout_s=timeout_s) as client:
+        with ControlClient(str(self.state / "ctl.sock"), timeout_s=timeout_s) as client:
             return client.call(method, **params).result
 
     def status(self) -> dict[str, Any] | None:
@@ -237,8 +238,15 @@ class Node(Mount):
 class Cluster:
     """Nodes by number, from 1. Close it, whatever happens: `with Cluster(3) as cluster`."""
 
-    def __init__(self, nodes: int = 3, *, network: Network | None = None, options: str = "",
-                 mode: str = "wsync", deadline_s: float = 290.0) -> None:  # fmt: skip
+    def __init__(
+        self,
+        nodes: int = 3,
+        *,
+        network: Network | None = None,
+        options: str = "",
+        mode: str = "wsync",
+        deadline_s: float = 290.0,
+    ) -> None:
         """`mode`: one of MODES."""
         self.network = network or usable_network(nodes)
         numbers = range(1, nodes + 1)
@@ -418,9 +426,11 @@ class Cluster:
         lines = []
         for node in self:
             status = node.status()
-            told = None if status is None else {
-                name: status[name] for name in ("leader", "term", "members", "problems", "revision")
-            }  # fmt: skip
+            told = (
+                None
+                if status is None
+                else {name: status[name] for name in ("leader", "term", "members", "problems", "revision")}
+            )
             lines.append(f"{node} pid={node.pid} paused={node.paused}: {json.dumps(told)}")
             log = node.state / "daemon.log"
             if log.exists():

@@ -74,14 +74,38 @@ class Differential:
         # Open files: the descriptors in both places, in step, and the mount where the second one is open.
         self.handles: list[tuple[int, int, str]] = []
         self.actions: list[tuple[int, Callable[[], None]]] = [
-            (10, self.open), (4, self.close), (12, self.write), (8, self.read), (4, self.truncate_handle),
-            (3, self.truncate), (4, self.stat_handle), (4, self.map), (8, self.mkdir), (4, self.rmdir),
-            (8, self.unlink), (12, self.rename), (6, self.link), (4, self.symlink), (2, self.mkfifo),
-            (4, self.chmod), (2, self.chown), (3, self.utime), (4, self.set_xattr), (2, self.remove_xattr),
-            (3, self.list), (4, self.read_whole), (3, self.stat), (2, self.readlink), (1, self.fsync),
-            (4, self.allocate), (3, self.copy), (3, self.copy_on_handles), (3, self.read_data),
-            (2, self.unnamed), (2, self.create_and_rename),
-        ]  # fmt: skip
+            (10, self.open),
+            (4, self.close),
+            (12, self.write),
+            (8, self.read),
+            (4, self.truncate_handle),
+            (3, self.truncate),
+            (4, self.stat_handle),
+            (4, self.map),
+            (8, self.mkdir),
+            (4, self.rmdir),
+            (8, self.unlink),
+            (12, self.rename),
+            (6, self.link),
+            (4, self.symlink),
+            (2, self.mkfifo),
+            (4, self.chmod),
+            (2, self.chown),
+            (3, self.utime),
+            (4, self.set_xattr),
+            (2, self.remove_xattr),
+            (3, self.list),
+            (4, self.read_whole),
+            (3, self.stat),
+            (2, self.readlink),
+            (1, self.fsync),
+            (4, self.allocate),
+            (3, self.copy),
+            (3, self.copy_on_handles),
+            (3, self.read_data),
+            (2, self.unnamed),
+            (2, self.create_and_rename),
+        ]
         self.modes = MODES_OF_USERS if users else MODES
         self.owners = (-1, 0, 7, 1000, 1001) if users else (-1, 0, 7)
         self.groups = (-1, 0, 500, 7, 1000) if users else (-1, 0, 500)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from aspenfs.runtime.peers import ca
+from aspenfs.cluster.peers import ca
 
 
 class Received(NamedTuple):

@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
 
 from aspenfs import errors
-from aspenfs.cli.client import Client
-from aspenfs.cli.output import EXIT_UNREACHABLE
+from aspenfs.console.client import ControlClient
+from aspenfs.console.output import EXIT_UNREACHABLE
 from tests.mount.copying import copy_file_range
 from tests.mount.load_model import Model, Operation, Seen, pattern
 from tests.mount.posix.calls import KEEP_SIZE, PUNCH_HOLE, fallocate, name_file
@@ -47,7 +47,7 @@ class Job(NamedTuple):
     stop: str  # the worker ends when this file is there
 
 
-class _OnceClient(Client):
+class _OnceClient(ControlClient):
     """Does not ask again: what a killed daemon has not answered is unknown."""
 
     def _reconnect(self, deadline: float | None) -> NoReturn:
@@ -317,8 +317,10 @@ class Worker:
             os.close(descriptor)
 
     def _do_txn(self, puts: list[list[object]], deletes: list[str]) -> None:
-        then = [{"op": "put", "key": key(path), "value": pattern(int(str(seed)), int(str(size)))}
-                for path, seed, size in puts]  # fmt: skip
+        then = [
+            {"op": "put", "key": key(path), "value": pattern(int(str(seed)), int(str(size)))}
+            for path, seed, size in puts
+        ]
         self.client.txn([], [*then, *({"op": "delete", "key": key(path)} for path in deletes)])
 
     def _do_put(self, path: str, seed: int, size: int) -> None:

@@ -9,11 +9,11 @@ from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
 
-from aspenfs.cli.client import Client
-from tests.forge.gits import run
+from aspenfs.console.client import ControlClient
+from tests.features.forge.gits import run
 from tests.mount.mounting import Mount
 from tests.mount.networks import free_port
-from tests.runtime.http.test_certificate import make
+from tests.web.test_certificate import make
 
 EVERYTHING = 'path "forge/*" { capabilities = ["read", "update"] }'
 
@@ -31,7 +31,7 @@ class Server:
         self._numbers = itertools.count()
 
     def call(self, method: str, **params: Any) -> Any:
-        with Client(str(self.mount.state / "ctl.sock"), timeout_s=60) as client:
+        with ControlClient(str(self.mount.state / "ctl.sock"), timeout_s=60) as client:
             return client.call(method, **params).result
 
     def write(self, path: str, **data: Any) -> Any:

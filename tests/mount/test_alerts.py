@@ -5,10 +5,10 @@ from contextlib import closing
 from http.client import HTTPConnection
 from typing import Final
 
-from aspenfs.cli.client import Client
 from aspenfs.cli.install_system import SYSTEM_FILES
-from aspenfs.daemon.metric_help import HELP
-from aspenfs.daemon.metrics import SUCCESSORS
+from aspenfs.console.client import ControlClient
+from aspenfs.daemon.status.metric_help import HELP
+from aspenfs.daemon.status.metrics import SUCCESSORS
 from tests.mount.mounting import ROOT, Mount, wait_for
 from tests.mount.networks import free_port
 
@@ -22,14 +22,14 @@ def test_every_alert_is_explained() -> None:
 
 
 def test_a_scraper_gets_every_metric_of_the_alert_rules_and_help_for_all() -> None:
-    """Those of an object store are in tests/runtime/objects/test_writing.py."""
+    """Those of an object store are in tests/chunks/objects/test_writing.py."""
     address = f"127.0.0.1:{free_port()}"
     with (
         closing(Mount(f"metrics={address}")) as node,
         closing(HTTPConnection(address, timeout=90)) as scraper,
     ):
         node.start()
-        with Client(str(node.state / "ctl.sock"), timeout_s=60) as client:
+        with ControlClient(str(node.state / "ctl.sock"), timeout_s=60) as client:
             client.call("topic.create", topic="t", max_messages=1)
             client.call("topic.create_group", topic="t", group="g")
             client.call("topic.publish", topic="t", messages=[{"payload": b""}] * 3)
@@ -42,7 +42,7 @@ def test_a_scraper_gets_every_metric_of_the_alert_rules_and_help_for_all() -> No
         for served in text, (node.mountpoint / "cluster/metrics").read_text():
             assert '\naspen_topics_group_skipped_total{topic="t",group="g"} 2\n' in served
     names = set(re.findall(r"^aspen_(\w+)", text, re.MULTILINE))
-    assert names <= {*HELP, *SUCCESSORS}, "each needs a line in daemon/metric_help.py"
+    assert names <= {*HELP, *SUCCESSORS}, "each needs a line in daemon/status/metric_help.py"
     assert sorted(re.findall(r"^# HELP aspen_(\w+) .", text, re.MULTILINE)) == sorted(names)
     needed = set(re.findall(r"\baspen_(\w+)", RULES))
     assert needed

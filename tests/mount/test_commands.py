@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.cli.client import Client
+from aspenfs.console.client import ControlClient
 from tests.cli.calling import REFUSED, USAGE, Aspen
 from tests.mount.mounting import BIN, Mount
 
@@ -206,7 +206,10 @@ def test_a_refusal_ends_with_its_cause_or_advice_that_fits(
 def test_a_method_names_its_wrong_parameter(
     aspen: Aspen, method: str, params: dict[str, Any], named: str
 ) -> None:
-    with Client(str(aspen.state / "ctl.sock")) as client, pytest.raises(errors.InvalidArgument, match=named):
+    with (
+        ControlClient(str(aspen.state / "ctl.sock")) as client,
+        pytest.raises(errors.InvalidArgument, match=named),
+    ):
         client.call(method, **params)
 
 

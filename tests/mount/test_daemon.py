@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.runtime.peers.settings import host_name
+from aspenfs.cluster.peers.settings import host_name
 from tests.mount.copying import copy_file_range
 from tests.mount.mounting import BIN, ROOT, Mount, alive, wait_for
 from tests.mount.networks import free_port
@@ -241,8 +241,9 @@ def test_a_node_whose_log_and_state_are_gone_is_not_mounted_as_an_empty_cluster(
     for name in ("wal", "state", "blobs"):
         (own_mount.state / name).rename(away / name)
     for options in ("", ",create"):
-        done = mount_aspen(own_mount, "demo", str(own_mount.mountpoint), "-o",
-                           f"state_dir={own_mount.state}{options}")  # fmt: skip
+        done = mount_aspen(
+            own_mount, "demo", str(own_mount.mountpoint), "-o", f"state_dir={own_mount.state}{options}"
+        )
         assert done.returncode == MOUNT_FAILED
         assert "aspen restore" in done.stderr
         assert not own_mount.is_mounted()

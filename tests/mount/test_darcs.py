@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.forge.gits import run
+from tests.features.forge.gits import run
 from tests.mount.mounting import Mount
 
 

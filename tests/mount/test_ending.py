@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.daemon.lock import StateLock
-from aspenfs.daemon.paths import StateDirectory
+from aspenfs.daemon.state_lock import StateLock
+from aspenfs.host.paths import StateDirectory
 from tests.mount.broken.sitecustomize import BUG
 from tests.mount.mounting import ROOT, Mount, alive, wait_for
 from tests.mount.networks import without_mounts
@@ -53,8 +53,9 @@ def test_mount_right_after_umount_waits_for_the_daemon_that_ends(own_mount: Moun
 def test_who_still_has_the_mount_after_umount_is_named(own_mount: Mount) -> None:
     """A mount namespace that was made while it was mounted has a copy of it, and the daemon serves that."""
     script = f"{without_mounts(but=own_mount.mountpoint)}; echo; read x"
-    holder = subprocess.Popen(["unshare", "--mount", "sh", "-c", script], stdin=subprocess.PIPE,
-                              stdout=subprocess.PIPE)  # fmt: skip
+    holder = subprocess.Popen(
+        ["unshare", "--mount", "sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    )
     assert holder.stdout is not None
     holder.stdout.readline()
     subprocess.run(["umount", str(own_mount.mountpoint)], check=True, timeout=30)
@@ -71,8 +72,11 @@ def test_who_still_has_the_mount_after_umount_is_named(own_mount: Mount) -> None
 
 def test_systemd_starts_a_daemon_again_that_a_bug_has_ended() -> None:
     """The unit does not where a start has failed in a way that another one does not mend."""
-    (line,) = [line for line in (ROOT / "systemd/aspenfs@.service").read_text().splitlines()
-               if line.startswith("RestartPreventExitStatus=")]  # fmt: skip
+    (line,) = [
+        line
+        for line in (ROOT / "systemd/aspenfs@.service").read_text().splitlines()
+        if line.startswith("RestartPreventExitStatus=")
+    ]
     lasting = {int(code) for code in line.partition("=")[2].split()}
     mount = Mount()
     bug = mount.base / "bug"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.forge.gits import commit, git, make, refused, run
+from tests.features.forge.gits import commit, git, make, refused, run
 from tests.mount.mounting import Mount, wait_for
 
 NOBODY = 65534

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.forge.gits import commit, git, make, run
+from tests.features.forge.gits import commit, git, make, run
 from tests.mount.mounting import Mount, wait_for
 
 NOBODY = 65534

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.calling import REFUSED, Aspen
-from tests.forge.gits import commit, git, make, refused, run
+from tests.features.forge.gits import commit, git, make, refused, run
 from tests.mount.mounting import BIN, Mount
 
 _numbers = itertools.count(1)
@@ -17,8 +17,14 @@ ALICE, BOB = 1234, 2345
 
 
 def says_no(mount: Mount, *arguments: str) -> str:
-    done = subprocess.run([str(BIN / "aspen"), *arguments], env={**os.environ, **mount.environment},
-                          input=b"", capture_output=True, timeout=60, check=False)  # fmt: skip
+    done = subprocess.run(
+        [str(BIN / "aspen"), *arguments],
+        env={**os.environ, **mount.environment},
+        input=b"",
+        capture_output=True,
+        timeout=60,
+        check=False,
+    )
     assert done.returncode == 1, done
     return done.stderr.decode()
 

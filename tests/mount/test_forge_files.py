@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.forge.gits import commit, git, make, run
+from tests.features.forge.gits import commit, git, make, run
 from tests.mount.clusters import Cluster
 from tests.mount.mounting import Mount
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.forge.gits import commit, git, make, refused, run
-from tests.forge.sequences import first_difference
+from tests.features.forge.gits import commit, git, make, refused, run
+from tests.features.forge.sequences import first_difference
 from tests.mount.mounting import ROOT, Mount
 from tests.sizes import sized
 

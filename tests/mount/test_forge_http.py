@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.forge.pkt_line import FLUSH, NO_OBJECT, line
-from tests.forge.gits import commit, git, make, run
+from aspenfs.features.forge.core.pkt_line import FLUSH, NO_OBJECT, line
+from tests.features.forge.gits import commit, git, make, run
 from tests.mount.clusters import Cluster
 from tests.mount.mounting import Mount, wait_for
 from tests.mount.networks import ProxyNetwork

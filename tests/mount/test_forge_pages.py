@@ -10,9 +10,9 @@ from typing import Any, Final
 
 import pytest
 
-from aspenfs.cli.client import Client
+from aspenfs.console.client import ControlClient
 from tests.browser import ENTER, TAB, Browser, chromium
-from tests.forge.gits import commit, git, make, run
+from tests.features.forge.gits import commit, git, make, run
 from tests.mount.mounting import Mount
 from tests.mount.networks import free_port
 from tests.mount.visitors import Document, Visitor
@@ -51,7 +51,7 @@ class Site:
     ) -> tuple[str, Path]:
         """The address of a new repository, and a work tree for it."""
         name = name or f"r{next(_numbers)}"
-        with Client(str(self.mount.state / "ctl.sock"), timeout_s=60) as client:
+        with ControlClient(str(self.mount.state / "ctl.sock"), timeout_s=60) as client:
             client.call("forge.create", name=name, **{"writers": ["ann"], **settings})
         work = make(self.mount.base / name.replace("/", "-"), 0)
         git(work, "remote", "add", "origin", str(self.mount.mountpoint / f"forge/{name}.git"))
@@ -66,7 +66,7 @@ class Site:
     def patch(self, **rule: Any) -> tuple[str, Path]:
         """The address of a patch of root's in a new repository, and its work tree."""
         address, work = self.create(files={})
-        with Client(str(self.mount.state / "ctl.sock"), timeout_s=60) as client:
+        with ControlClient(str(self.mount.state / "ctl.sock"), timeout_s=60) as client:
             client.call("forge.set", name=work.name, rules=[{"refs": "refs/heads/main", **rule}])
         propose(work, "first")
         return f"{address}/-/patches/1", work

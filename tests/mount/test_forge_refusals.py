@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.forge.gits import commit, git, make, refused
+from tests.features.forge.gits import commit, git, make, refused
 from tests.mount.mounting import Mount
 
 _numbers = itertools.count(1)
@@ -141,8 +141,15 @@ def test_a_loose_object_must_be_what_its_name_says(mount: Mount, bare: Path, by_
     plain = b"blob 6\0right\n"
     name = hashlib.sha1(plain).hexdigest()
     packed = zlib.compress(plain)
-    wrong = [b"", b"garbage", packed[:-3], packed + b"x", zlib.compress(b"blob 6\0wrong\n"),
-             zlib.compress(b"blob 7\0right\n"), zlib.compress(b"x" * 100)]  # fmt: skip
+    wrong = [
+        b"",
+        b"garbage",
+        packed[:-3],
+        packed + b"x",
+        zlib.compress(b"blob 6\0wrong\n"),
+        zlib.compress(b"blob 7\0right\n"),
+        zlib.compress(b"x" * 100),
+    ]
     for data in wrong:
         with pytest.raises(OSError, match="Errno 5"):
             place_object(bare, name, data, by_link=by_link)

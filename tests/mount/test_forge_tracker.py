@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
-from tests.forge.gits import commit, git, make, refused
+from tests.features.forge.gits import commit, git, make, refused
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import Mount
 
@@ -38,8 +38,13 @@ def test_an_issue_from_its_opening_to_its_end(mount: Mount) -> None:
     body = "Grüße\r\n\x1b[2J".encode("utf-16")
     assert says(mount, f"issue create tracked Broken -F - --as {ANN}", stdin=body) == "1\n"
     assert says(mount, "issue create tracked Other --label idea") == "2\n"
-    for line in ("label tracked 1 bug ui", "label tracked 1 ui --remove", "assign tracked 1 bob",
-                 "comment tracked 1 -m Sen", "comment tracked 1 -m Seen --replace 1"):  # fmt: skip
+    for line in (
+        "label tracked 1 bug ui",
+        "label tracked 1 ui --remove",
+        "assign tracked 1 bob",
+        "comment tracked 1 -m Sen",
+        "comment tracked 1 -m Seen --replace 1",
+    ):
         says(mount, f"issue {line}")
     assert "save it as UTF-8" in says(mount, "issue comment tracked 1 -F -", stdin=b"caf\xe9", code=1)
     assert "not UTF-8" in says(mount, "issue comment tracked 1 -m caf\udce9", code=1)

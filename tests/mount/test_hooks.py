@@ -16,13 +16,13 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.cli.client import Client
-from aspenfs.events.hooks import declaration
-from aspenfs.events.hooks.declaration import FILE_BYTES_MAX
-from aspenfs.events.hooks.recording import Delivery
-from aspenfs.events.stream.envelope import Event
-from aspenfs.runtime.hooks import forward
-from aspenfs.runtime.peers import ca, tickets
+from aspenfs.cluster.peers import ca, tickets
+from aspenfs.console.client import ControlClient
+from aspenfs.events.core.envelope import StreamEvent
+from aspenfs.features.hooks.core import declaration
+from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX
+from aspenfs.features.hooks.core.delivery import HookDelivery
+from aspenfs.features.hooks.service import forward
 from tests.mount.commanding import expect
 from tests.mount.hooking import receiving
 from tests.mount.mounting import Mount, alive, wait_for
@@ -34,7 +34,7 @@ TEXT = 'events = ["kv.write"]\nexec.command = ["/bin/true"]\n'
 
 class Host(Mount):
     def ask(self, method: str, **params: Any) -> Any:
-        with Client(str(self.state / "ctl.sock"), timeout_s=60) as client:
+        with ControlClient(str(self.state / "ctl.sock"), timeout_s=60) as client:
             answer = client.call(method, **params)
         return answer.items if answer.result is None else answer.result
 
@@ -108,8 +108,21 @@ def test_files_declare_edit_and_remove_hooks(host: Host, tmp_path: Path) -> None
 
 def test_dead_letters_redrive_replay_dry_run_and_metrics(host: Host, tmp_path: Path) -> None:
     script = f"printf '\\033[31m'; test -e {tmp_path}/mended && cat >> {tmp_path}/got"
-    host.aspen("hook", "put", "h", "--on", "kv.write", "--where", "subject=kv/a*", "--shell", script,
-               "--attempts", "2", "--delay", "10ms")  # fmt: skip
+    host.aspen(
+        "hook",
+        "put",
+        "h",
+        "--on",
+        "kv.write",
+        "--where",
+        "subject=kv/a*",
+        "--shell",
+        script,
+        "--attempts",
+        "2",
+        "--delay",
+        "10ms",
+    )
     host.write(b"b")
     revision = host.write(b"a\xff\n$(id)")
     host.until(dead=1, failed=2)
@@ -198,14 +211,14 @@ def test_a_ticket_publishes_each_event_once_and_is_good_for_nothing_else(host: H
         for name, ttl in (("shop", "1h"), ("brief", "1s"))
     )
     packed = zlib.decompress(base64.urlsafe_b64decode(text.removeprefix(forward.TEXT_PREFIX)))
-    ticket, status = forward.Ticket(*msgpack.unpackb(packed)), host.ask("status")
-    event = Event("kv.write", "kv/a", {}, 7, source="/aspenfs/shop")
+    ticket, status = forward.ForwardTicket(*msgpack.unpackb(packed)), host.ask("status")
+    event = StreamEvent("kv.write", "kv/a", {}, 7, source="/aspenfs/shop")
 
-    async def send(text: str, *events: Event, revokes: bool = False) -> str:
-        with closing(forward.Link()) as link:
+    async def send(text: str, *events: StreamEvent, revokes: bool = False) -> str:
+        with closing(forward.ForwardLink()) as link:
             link.use(text)
             for one in events:
-                outcome = await link.send(Delivery("h", one, 1, 1, "series"))
+                outcome = await link.send(HookDelivery("h", one, 1, 1, "series"))
                 if revokes and one is event:
                     host.ask("hook.ticket.revoke", name="shop")
             return outcome.error
@@ -233,7 +246,7 @@ def test_a_ticket_publishes_each_event_once_and_is_good_for_nothing_else(host: H
     with pytest.raises(errors.TicketMalformed):
         tickets.decode(text)
     with pytest.raises(errors.NotPermitted):
-        forward.Link().use(text[:-40])
+        forward.ForwardLink().use(text[:-40])
     assert trio.run(lambda: send(text, event, new, revokes=True))
     assert [one["id"] for one in host.messages("inbox")] == ["7.0", "7.1"]
     host.ask("hook.ticket.revoke", name="brief")

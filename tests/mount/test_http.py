@@ -21,7 +21,7 @@ from urllib3.connectionpool import HTTPConnectionPool
 
 from tests.mount.mounting import Mount
 from tests.mount.networks import free_port
-from tests.runtime.http.test_certificate import make
+from tests.web.test_certificate import make
 
 NODE_VAULT: Final = "node-vault@0.12.0"
 

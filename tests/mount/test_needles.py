@@ -15,8 +15,13 @@ def test_a_secret_is_found_as_it_is_in_hex_and_in_base64(before: int, tmp_path: 
     needles = Needles()
     needles.add("it", SECRET)
     text = b"x" * before + SECRET + b"yz"
-    encoded = [text, text.hex().encode(), text.hex().upper().encode(), base64.b64encode(text),
-               base64.urlsafe_b64encode(text)]  # fmt: skip
+    encoded = [
+        text,
+        text.hex().encode(),
+        text.hex().upper().encode(),
+        base64.b64encode(text),
+        base64.urlsafe_b64encode(text),
+    ]
     for number, data in enumerate(encoded):
         assert needles.names_in(data) == {"it"}
         (tmp_path / str(number)).write_bytes(bytes(3 << 20) + data)

@@ -10,18 +10,18 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.chunks.bucket.port import Bucket
 from aspenfs.cli.chunks import follow_move
-from aspenfs.cli.client import Client
-from aspenfs.cli.output import Failure
-from aspenfs.cli.reporter import Reporter
+from aspenfs.console.client import ControlClient
+from aspenfs.console.output import Failure
+from aspenfs.console.progress import ProgressReporter
 from aspenfs.limits import MIB
-from aspenfs.runtime.bucket.port import Bucket
+from tests.chunks.bucket.proxy import Proxy, full, half_body, healthy, late_listing
+from tests.chunks.bucket.servers import ACCESS_KEY, SECRET_KEY, Rclone
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import ROOT
 from tests.mount.networks import ProxyNetwork
 from tests.mount.storing import ask, aspen, assert_reads, content, problems, refused, wait_moved, write
-from tests.runtime.bucket.proxy import Proxy, full, half_body, healthy, late_listing
-from tests.runtime.bucket.servers import ACCESS_KEY, SECRET_KEY, Rclone
 
 URL = "s3://chunks/demo"
 SIZE = 9 * MIB
@@ -107,10 +107,10 @@ def test_moves_survive_a_full_store_and_a_kill(hosts: Cluster, store: Rclone, pr
     proxy.always = lambda request: (full if "/objects/" in request.path else healthy)(request)
     assert aspen(node, "chunks", "move", second, "--no-wait").startswith(b"0 of ")
     hosts.wait_for(lambda: "raise its quota" in problems(node))
-    with Client(str(node.state / "ctl.sock")) as client:
+    with ControlClient(str(node.state / "ctl.sock")) as client:
         for target, words in ((second, "no chunk has moved"), (URL, "redirected")):
             with pytest.raises(Failure, match=words):
-                follow_move(client, target, Reporter(quiet=True), stalled_s=0)
+                follow_move(client, target, ProgressReporter(quiet=True), stalled_s=0)
     assert b"  ! object store: " in aspen(node, "chunks", "status", exit_code=None)
     assert_reads(node, "data", SIZE)
     node.kill()
@@ -214,7 +214,7 @@ def test_a_complete_backup_needs_no_old_object(hosts: Cluster, store: Rclone, bu
 
 def test_the_example_of_the_readme_runs_on_seaweedfs() -> None:
     (example,) = re.findall(r"(?s)```sh\nexport AWS_.*?\n(.*?)```", (ROOT / "README.md").read_text())
-    command = [sys.executable, "-m", "tests.runtime.bucket.servers"]  # what tools/object_store runs
+    command = [sys.executable, "-m", "tests.chunks.bucket.servers"]  # what tools/object_store runs
     with (
         subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as server,
         Cluster(1, network=ProxyNetwork(1)) as (node,),

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from aspenfs.cluster.types import EntryKind
+from aspenfs.cluster.raft.types import EntryKind
+from aspenfs.cluster.state.database import StateDb
+from aspenfs.cluster.state.read_view import SEALS_FROM
+from aspenfs.cluster.wal.log import Wal
+from aspenfs.host import identity
+from aspenfs.host.disk import RealDisk
 from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import Command
-from aspenfs.runtime.log.wal import Wal
-from aspenfs.runtime.machine import identity
-from aspenfs.runtime.machine.disk import RealDisk
-from aspenfs.runtime.state.database import StateDb
-from aspenfs.runtime.state.readers import SEALS_FROM
 from tests.mount import releases
 from tests.mount.mounting import Mount, wait_for
 
@@ -52,10 +52,14 @@ def described(root: Path, wanted: Mapping[str, Any]) -> dict[str, Any]:
     path = root / wanted["path"]
     found = path.lstat()
     told: dict[str, Any] = {
-        "path": wanted["path"], "type": next(kind for kind, holds in KINDS.items() if holds(found.st_mode)),
-        "mode": oct(stat.S_IMODE(found.st_mode)), "uid": found.st_uid, "gid": found.st_gid,
-        "nlink": found.st_nlink, "mtime_ns": found.st_mtime_ns,
-    }  # fmt: skip
+        "path": wanted["path"],
+        "type": next(kind for kind, holds in KINDS.items() if holds(found.st_mode)),
+        "mode": oct(stat.S_IMODE(found.st_mode)),
+        "uid": found.st_uid,
+        "gid": found.st_gid,
+        "nlink": found.st_nlink,
+        "mtime_ns": found.st_mtime_ns,
+    }
     if path.is_symlink():
         told["target"] = os.readlink(path)
     elif path.is_file():

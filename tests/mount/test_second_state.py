@@ -52,9 +52,12 @@ def files(mountpoint: Path) -> dict[str, Any]:
     for path in sorted((mountpoint / "files").rglob("*")):
         name, status = str(path.relative_to(mountpoint)), path.lstat()
         one = found[f"file {ascii(name)[1:-1]}"] = {
-            "mode": oct(status.st_mode), "uid": status.st_uid, "gid": status.st_gid,
-            "nlink": status.st_nlink, "mtime_ns": status.st_mtime_ns,
-        }  # fmt: skip
+            "mode": oct(status.st_mode),
+            "uid": status.st_uid,
+            "gid": status.st_gid,
+            "nlink": status.st_nlink,
+            "mtime_ns": status.st_mtime_ns,
+        }
         if stat.S_ISLNK(status.st_mode):
             one["target"] = os.readlink(path)
         else:
@@ -67,12 +70,20 @@ def files(mountpoint: Path) -> dict[str, Any]:
 
 def listings(mount: Mount) -> dict[str, Any]:
     commands = {
-        "keys": "kv ls", "leases": "kv lease list", "quotas": "quota list", "trash": "trash list",
-        "repositories": "forge list", "patch 1": "patch show team/app 1", "reviews": "review list team/app 1",
-        "issue 2": "issue show team/app 2", "issue 3": "issue show team/app 3", "topics": "topic list",
-        "messages of jobs": "topic consume jobs", "offsets of jobs": "topic lag jobs",
+        "keys": "kv ls",
+        "leases": "kv lease list",
+        "quotas": "quota list",
+        "trash": "trash list",
+        "repositories": "forge list",
+        "patch 1": "patch show team/app 1",
+        "reviews": "review list team/app 1",
+        "issue 2": "issue show team/app 2",
+        "issue 3": "issue show team/app 3",
+        "topics": "topic list",
+        "messages of jobs": "topic consume jobs",
+        "offsets of jobs": "topic lag jobs",
         "offsets of orders": "topic lag orders",
-    }  # fmt: skip
+    }
     found = {}
     for name, command in commands.items():
         lines = [json.loads(line) for line in mount.aspen(*command.split(), "--json").splitlines()]

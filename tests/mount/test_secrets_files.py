@@ -41,9 +41,16 @@ def here(mount: Mount) -> Path:
 
 def sh(here: Path, script: str, *, uid: int = 0) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        ["bash", "-c", script], cwd=here, user=uid, group=uid, extra_groups=[], capture_output=True,
-        text=True, timeout=30, check=False,
-    )  # fmt: skip
+        ["bash", "-c", script],
+        cwd=here,
+        user=uid,
+        group=uid,
+        extra_groups=[],
+        capture_output=True,
+        text=True,
+        timeout=30,
+        check=False,
+    )
 
 
 def versions(mount: Mount, path: str) -> int:
@@ -168,10 +175,17 @@ def test_several_users_at_once_get_their_own_answers(mount: Mount, here: Path) -
     mount.aspen("secrets", "allow", "nobody", "secret/shared")
     loop = "for i in $(seq 150); do cat secret/shared || exit 1; done"
     running = [
-        subprocess.Popen(["bash", "-c", loop], cwd=here, user=uid, group=uid, extra_groups=[],
-                         stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        subprocess.Popen(
+            ["bash", "-c", loop],
+            cwd=here,
+            user=uid,
+            group=uid,
+            extra_groups=[],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
         for uid in (0, NOBODY, 0, NOBODY)
-    ]  # fmt: skip
+    ]
     for process in running:
         out, err = process.communicate(timeout=60)
         assert (out, err, process.returncode) == (b"s" * 150, b"", 0)
@@ -179,19 +193,28 @@ def test_several_users_at_once_get_their_own_answers(mount: Mount, here: Path) -
 
 def test_transit_answers_by_the_file_that_was_written_to(here: Path) -> None:
     (here / "transit/app").mkdir()
-    said = sh(here, """
+    said = sh(
+        here,
+        """
         exec 3<>transit/app/encrypt; printf hello >&3; sealed=$(cat <&3)
         exec 4<>transit/app/decrypt; printf %s "$sealed" >&4; cat <&4
         printf again >&3; cat <&3 | cut -c -9
         printf %s "$sealed" | cut -c -9
-    """)  # fmt: skip
+    """,
+    )
     assert said.stdout == "hellovault:v1:\nvault:v1:\n", said
 
 
 def test_a_directory_is_a_certificate(mount: Mount, here: Path) -> None:
     mount.aspen("secrets", "write", "pki/root/generate/internal", "common_name=CA", "key_type=ec")
-    mount.aspen("secrets", "write", "pki/roles/web", "allowed_domains=example.com", "allow_subdomains=true",
-                "key_type=ec")  # fmt: skip
+    mount.aspen(
+        "secrets",
+        "write",
+        "pki/roles/web",
+        "allowed_domains=example.com",
+        "allow_subdomains=true",
+        "key_type=ec",
+    )
     issued = here / "pki/roles/web/www.example.com"
     issued.mkdir()
     verify = "cat pki/ca.pem pki/crl.pem > $0; openssl verify -crl_check -CAfile $0 /dev/stdin"
@@ -199,8 +222,15 @@ def test_a_directory_is_a_certificate(mount: Mount, here: Path) -> None:
     chain = mount.base / "chain.pem"
 
     def verified() -> str:
-        done = subprocess.run(["bash", "-c", verify, str(chain)], cwd=here, input=text, capture_output=True,
-                              text=True, timeout=30, check=False)  # fmt: skip
+        done = subprocess.run(
+            ["bash", "-c", verify, str(chain)],
+            cwd=here,
+            input=text,
+            capture_output=True,
+            text=True,
+            timeout=30,
+            check=False,
+        )
         return done.stdout + done.stderr
 
     assert "OK" in verified()
@@ -214,8 +244,10 @@ def test_a_directory_is_a_certificate(mount: Mount, here: Path) -> None:
 
 def test_a_request_that_is_dropped_in_is_signed(mount: Mount, here: Path) -> None:
     mount.aspen("secrets", "write", "pki/roles/any", "allow_any_name=true", "key_type=ec")
-    request = ("openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout /dev/null"
-               " -subj /CN=a.example.net > pki/roles/any/csr/a.csr")  # fmt: skip
+    request = (
+        "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout /dev/null"
+        " -subj /CN=a.example.net > pki/roles/any/csr/a.csr"
+    )
     assert not sh(here, request).returncode
     assert "a.example.net" in sh(here, "openssl x509 -noout -subject -in pki/roles/any/csr/a.pem").stdout
     assert sh(here, "echo nonsense > pki/roles/any/csr/b.csr; cat pki/roles/any/csr/b.pem").returncode
@@ -235,14 +267,31 @@ def test_a_group_that_may_read_does_not_open_the_door_for_the_same_user_without_
     mount.aspen("secrets", "allow", "@33", "secret/team")
 
     def reads(gid: int) -> bool:
-        done = subprocess.run(["cat", "secret/team"], cwd=here, user=1234, group=gid, extra_groups=[],
-                              capture_output=True, timeout=30, check=False)  # fmt: skip
+        done = subprocess.run(
+            ["cat", "secret/team"],
+            cwd=here,
+            user=1234,
+            group=gid,
+            extra_groups=[],
+            capture_output=True,
+            timeout=30,
+            check=False,
+        )
         return done.stdout == b"for the team"
 
     assert [reads(gid) for gid in (34, 33, 34, 33, 34)] == [False, True, False, True, False]
-    running = [subprocess.Popen(["bash", "-c", "for i in $(seq 100); do cat secret/team; done"], cwd=here,
-                                user=1234, group=gid, extra_groups=[], stdout=subprocess.PIPE,
-                                stderr=subprocess.DEVNULL) for gid in (33, 34)]  # fmt: skip
+    running = [
+        subprocess.Popen(
+            ["bash", "-c", "for i in $(seq 100); do cat secret/team; done"],
+            cwd=here,
+            user=1234,
+            group=gid,
+            extra_groups=[],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+        )
+        for gid in (33, 34)
+    ]
     allowed, refused = (process.communicate(timeout=60)[0] for process in running)
     assert (allowed, refused) == (b"for the team" * 100, b"")
 
@@ -253,10 +302,19 @@ def test_a_shell_completes_paths_of_secrets_and_never_values(mount: Mount) -> No
         mount.aspen("secrets", "put", f"complete/kv/{path}", "canary=canary")
 
     def offered(words: str) -> list[str]:
-        environment = {"_ASPEN_COMPLETE": "bash_complete", "COMP_WORDS": f"aspen secrets {words}",
-                       "COMP_CWORD": "3"}  # fmt: skip
-        done = subprocess.run(["aspen"], env={**mount.environment, **environment}, capture_output=True,
-                              text=True, timeout=30, check=True)  # fmt: skip
+        environment = {
+            "_ASPEN_COMPLETE": "bash_complete",
+            "COMP_WORDS": f"aspen secrets {words}",
+            "COMP_CWORD": "3",
+        }
+        done = subprocess.run(
+            ["aspen"],
+            env={**mount.environment, **environment},
+            capture_output=True,
+            text=True,
+            timeout=30,
+            check=True,
+        )
         assert done.stderr == ""
         return [line.removeprefix("plain,") for line in done.stdout.split()]
 

@@ -13,11 +13,11 @@ from typing import Any, ClassVar
 import pytest
 from click.testing import CliRunner
 
-from aspenfs.cli.secrets_source import read_token
+from aspenfs.features.secrets.cli.vault_import.source import read_token
 from tests.cli.calling import REFUSED, Aspen
 from tests.mount.mounting import Mount, wait_for
 from tests.mount.test_http import Api
-from tests.runtime.http.test_certificate import make
+from tests.web.test_certificate import make
 
 
 @pytest.fixture(scope="module")
@@ -80,7 +80,9 @@ def test_everything_comes_over_and_a_second_run_changes_nothing(there: Api, here
     assert first["policies"] == {"imported": 1}
     assert first["keys"] == {"imported": 1, "left out": 1}
     assert {note["path"]: note["reason"] for note in first["notes"]} == {
-        "pki": "of type pki", "transit/closed": "it may not be exported"}  # fmt: skip
+        "pki": "of type pki",
+        "transit/closed": "it may not be exported",
+    }
 
     left = {one["path"]: one["reason"] for one in first["left_behind"]}
     assert left.keys() >= {"auth/token", "auth/unix", "keys"}
@@ -100,7 +102,11 @@ def test_everything_comes_over_and_a_second_run_changes_nothing(there: Api, here
 
     again = take(here, there)
     assert [again[kind] for kind in ("secrets", "policies", "keys", "settings")] == [
-        {"unchanged": 3}, {"unchanged": 1}, {"unchanged": 1, "left out": 1}, {"unchanged": 3}]  # fmt: skip
+        {"unchanged": 3},
+        {"unchanged": 1},
+        {"unchanged": 1, "left out": 1},
+        {"unchanged": 3},
+    ]
 
     aspen, line = Aspen(here.state), f"secrets import {there.url} transit --token-file -"
     transit.rotate_key("app")
@@ -121,7 +127,8 @@ def test_what_differs_stays_until_it_may_be_overwritten(there: Api, here: Mount)
     told = take(here, there, "few", check=False)
     assert told["secrets"] == {"differs": 1, "imported": 1}
     assert told["notes"] == [
-        {"path": "few/a", "outcome": "differs", "reason": "version 1 is another one here"}]  # fmt: skip
+        {"path": "few/a", "outcome": "differs", "reason": "version 1 is another one here"}
+    ]
     assert "policies" not in told
     file = here.mountpoint / "secrets/few/a"
     assert file.read_text() == "ours"
@@ -164,9 +171,13 @@ def test_an_interrupted_import_goes_on(there: Api, here: Mount) -> None:
 
 def refused(here: Mount, *arguments: str, stdin: bytes = b"hvs.wrong") -> str:
     done = subprocess.run(
-        ["aspen", "secrets", "import", *arguments], env=here.environment, input=stdin, capture_output=True,
-        timeout=60, check=False,
-    )  # fmt: skip
+        ["aspen", "secrets", "import", *arguments],
+        env=here.environment,
+        input=stdin,
+        capture_output=True,
+        timeout=60,
+        check=False,
+    )
     assert done.returncode == 1
     assert b"Traceback" not in done.stderr
     return done.stderr.decode()

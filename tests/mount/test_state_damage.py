@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.cluster.state.old_state import compact
 from tests.mount.mounting import Mount, wait_for
-from tests.runtime.state.old_state import compact
 
 FLIPS = int(os.environ.get("ASPEN_MOUNTED_FLIPS", "5"))
 FILES = 60

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.cli.client import Client
+from aspenfs.console.client import ControlClient
 from tests.mount.commanding import expect
 from tests.mount.mounting import BIN, Mount, alive, wait_for
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.mount
 class Desk:
     """A mount with the topic `t`."""
 
-    def __init__(self, mount: Mount, client: Client) -> None:
+    def __init__(self, mount: Mount, client: ControlClient) -> None:
         self.mount, self.client = mount, client
 
     def start(self, words: str, *more: str) -> "subprocess.Popen[bytes]":
@@ -59,7 +59,7 @@ def alone() -> Iterator[Mount]:
 @pytest.fixture
 def desk(alone: Mount) -> Iterator[Desk]:
     alone.extend()
-    with Client(str(alone.state / "ctl.sock")) as client:
+    with ControlClient(str(alone.state / "ctl.sock")) as client:
         client.call("topic.create", topic="t", partitions=2)
         yield Desk(alone, client)
         for one in client.call("topic.list").items:
@@ -137,7 +137,7 @@ def test_a_consumer_learns_of_a_gap_and_a_moved_group_gets_messages_again(desk: 
     call("topic.publish", messages=[{"payload": b"%d" % number, "key": b"k"} for number in range(5)])
     call("topic.configure", max_messages=1)
     assert wait_for(lambda: call("topic.show").result["messages"] == 1, 60)
-    with desk.start("consume t -g g --exec", "cat; sleep 100 & echo \" $!\"") as worker:
+    with desk.start("consume t -g g --exec", 'cat; sleep 100 & echo " $!"') as worker:
         out, err = worker.communicate(timeout=60)
     assert (out.split()[0], alive(int(out.split()[1]))) == (b"4", False)
     assert err.count(b"retention removed 4 ") == 1

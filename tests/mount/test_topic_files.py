@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from aspenfs.cli.client import Client
-from aspenfs.fuse.endless import WAITING_READS_MAX
+from aspenfs.console.client import ControlClient
+from aspenfs.fuse.streaming_files import WAITING_READS_MAX
 from aspenfs.limits import MIB
 from tests.mount.mounting import Mount, wait_for
 from tests.mount.networks import free_port
@@ -46,7 +46,7 @@ def topic(host: Mount) -> Iterator[Path]:
 
 
 def call(topic: Path, method: str, **params: Any) -> Any:
-    with Client(str(topic.parents[2] / "state/ctl.sock")) as client:
+    with ControlClient(str(topic.parents[2] / "state/ctl.sock")) as client:
         return client.call(f"topic.{method}", topic=topic.name, **params).result
 
 
@@ -220,8 +220,7 @@ def test_open_files_do_not_reach_a_new_topic_of_the_same_name(topic: Path) -> No
 
 def test_users_do_what_the_lists_allow(topic: Path) -> None:
     publishing = ["echo x > publish", "echo y > tmp/y && mv tmp/y new/"]
-    consuming = ["cat 0/0", "cat stream", ": < groups/g/next", ": < groups/g/receive",
-                 ": > groups/g/ack"]
+    consuming = ["cat 0/0", "cat stream", ": < groups/g/next", ": < groups/g/receive", ": > groups/g/ack"]
     never = ["mkdir ../other", "mkdir groups/h", "cat tmp/own", "mv tmp/own new/", "rm -f tmp/own"]
 
     def allowed(uid: int, *groups: int) -> list[str]:

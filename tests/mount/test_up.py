@@ -13,8 +13,14 @@ def test_a_node_comes_back_where_it_was_mounted(tmp_path: Path) -> None:
     environment = {**os.environ, **mount.environment, "DESTDIR": str(tmp_path)}
 
     def tool(name: str, *arguments: str) -> str:
-        done = subprocess.run([ROOT / "tools" / name, *arguments], env=environment, capture_output=True,
-                              text=True, timeout=100, check=False)  # fmt: skip
+        done = subprocess.run(
+            [ROOT / "tools" / name, *arguments],
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=100,
+            check=False,
+        )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 

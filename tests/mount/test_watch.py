@@ -15,10 +15,10 @@ from click.testing import CliRunner
 
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
-from aspenfs.cli.client import Client
-from aspenfs.events.stream.envelope import Position
+from aspenfs.console.client import ControlClient
+from aspenfs.events.core.envelope import StreamPosition
 from aspenfs.fuse import mounts
-from tests.forge.gits import commit, git, make
+from tests.features.forge.gits import commit, git, make
 from tests.mount.clusters import Cluster
 from tests.mount.mounting import BIN, Mount, alive, wait_for
 
@@ -51,15 +51,15 @@ def sh(mount: Mount, script: str) -> None:
     subprocess.run(["bash", "-ec", script], cwd=mount.mountpoint, check=True, timeout=60, umask=0o022)
 
 
-def now(mount: Mount) -> Position:
-    with Client(str(mount.state / "ctl.sock")) as client:
-        return Position(*next(client.events("", [], None))["position"])
+def now(mount: Mount) -> StreamPosition:
+    with ControlClient(str(mount.state / "ctl.sock")) as client:
+        return StreamPosition(*next(client.events("", [], None))["position"])
 
 
-def since(mount: Mount, position: Position, prefix: str) -> list[Any]:
+def since(mount: Mount, position: StreamPosition, prefix: str) -> list[Any]:
     """All events up to now."""
     found = []
-    with Client(str(mount.state / "ctl.sock")) as client:
+    with ControlClient(str(mount.state / "ctl.sock")) as client:
         end = client.txn([], [{"op": "put", "key": b"end", "value": b""}]).result["revision"]
         for item in client.events(prefix, [], position):
             found += item["events"]
@@ -99,15 +99,28 @@ def waiting_reader(mount: Mount) -> Iterator[subprocess.Popen[bytes]]:
 def test_events_of_files_have_the_paths_of_their_time(mount: Mount) -> None:
     sh(mount, "mkdir -p files/d/e; echo old > files/d/e/old")
     start = now(mount)
-    sh(mount, """cd files; echo more >> d/e/old; cat d/e/old; mv d x; chmod 600 x/e/old; echo 1 > $'\\xff'
+    sh(
+        mount,
+        """cd files; echo more >> d/e/old; cat d/e/old; mv d x; chmod 600 x/e/old; echo 1 > $'\\xff'
                  mv $'\\xff' x/e/old; ln x/e/old link; truncate -s 9 link; touch link; rm -r x
-                 exec 3>> link; rm link; echo nameless >&3""")  # fmt: skip
+                 exec 3>> link; rm link; echo nameless >&3""",
+    )
     events = since(mount, start, "files/")
     assert [line.replace("files/", "").removeprefix("files.") for line in lines(events)] == [
-        "write d/e/old", "rename x", "attributes x/e/old", r"create \xff", r"write \xff", "rename x/e/old",
-        "create link", "write link", "attributes link", "unlink x/e/old", "unlink x/e", "unlink x",
+        "write d/e/old",
+        "rename x",
+        "attributes x/e/old",
+        r"create \xff",
+        r"write \xff",
+        "rename x/e/old",
+        "create link",
+        "write link",
+        "attributes link",
+        "unlink x/e/old",
+        "unlink x/e",
+        "unlink x",
         "unlink link",
-    ]  # fmt: skip
+    ]
     assert events[1]["data"] == {"path": "x", "old_path": "d", "kind": "directory"}
     assert (events[2]["data"]["changed"], events[2]["data"]["mode"]) == (["mode"], "0600")
     assert since(mount, start, "files/d/e/") == events[:2]
@@ -148,8 +161,14 @@ def test_events_of_a_repository_outlast_it(mount: Mount) -> None:
     git(work, "push", bare, "main")
     old, new = git(work, "rev-parse", "HEAD"), commit(work, "g", "text")
     git(work, "push", bare, "HEAD:refs/for/main")
-    for line in (f"review approve site 1 --as {ANN}", "patch merge site 1", "issue create site Broken",
-                 "forge rename site web", "issue comment web 2 -m Hi", "forge delete web --yes"):  # fmt: skip
+    for line in (
+        f"review approve site 1 --as {ANN}",
+        "patch merge site 1",
+        "issue create site Broken",
+        "forge rename site web",
+        "issue comment web 2 -m Hi",
+        "forge delete web --yes",
+    ):
         says(mount, line)
     assert [line for line in lines(since(mount, start, "forge/")) if "ref_update" not in line] == [
         "forge.repository.created forge/site",
@@ -179,7 +198,7 @@ def test_the_command_names_what_is_wrong_and_keeps_text_harmless(mount: Mount) -
     assert "begin it with" in says(mount, "watch app/", 2)
     assert "id of an event" in says(mount, "watch --after 7", 2)
     for params in ({"position": [1, -1]}, {"position": "ab"}, {"types": [1]}, {"prefix": b""}):
-        with Client(str(mount.state / "ctl.sock")) as client, pytest.raises(errors.InvalidArgument):
+        with ControlClient(str(mount.state / "ctl.sock")) as client, pytest.raises(errors.InvalidArgument):
             client.call("events.watch", **params)
 
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aspenfs.cluster.clock_rates import ClockRates, Reading
+from aspenfs.cluster.raft.clock_rates import ClockRates, ClockReading
 from aspenfs.limits import CLOCK_DOUBT_PPM, CLOCK_DRIFT_PPM_MAX, CLOCK_READINGS, CLOCK_SAMPLE_S
 
 MS = 1_000_000  # times are whole ms here, so that a gain in ppm is a whole number of ns
@@ -26,12 +26,12 @@ class World:
         self.own_ns += duration_ms * MS
         self.peer_ns += duration_ms * (MS + self.ppm)
 
-    def read(self, there_ms: int, back_ms: int) -> Reading:
+    def read(self, there_ms: int, back_ms: int) -> ClockReading:
         sent_ns = self.own_ns
         self.by(there_ms)
         peer_ns = self.peer_ns
         self.by(back_ms)
-        return Reading(sent_ns, peer_ns, self.own_ns)
+        return ClockReading(sent_ns, peer_ns, self.own_ns)
 
 
 Trip = tuple[int, int]  # there and back, ms

@@ -6,7 +6,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from aspenfs.kv.memory import MemoryState
+from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.overlay import Overlay
 from aspenfs.kv.state import Effect
 from aspenfs.kv.types import NO_ATTRIBUTES, Record

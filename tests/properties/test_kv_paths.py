@@ -4,8 +4,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
-from aspenfs.views.kv_paths import (
+from aspenfs.features.kv.tree.paths import (
     VALUE_NAME,
     child,
     escape,
@@ -17,6 +16,7 @@ from aspenfs.views.kv_paths import (
     place_of,
     unescape,
 )
+from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
 
 # Runs of one byte make the long components; the alphabet is what the escapes are about.
 pieces = st.one_of(

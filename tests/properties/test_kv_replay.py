@@ -16,7 +16,7 @@ from aspenfs.kv import commands
 from aspenfs.kv.apply import state_hash
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
-from aspenfs.kv.memory import MemoryState
+from aspenfs.kv.memory_state import MemoryState
 from aspenfs.kv.types import Record
 from tests.kv.replay import replayed, write_log
 from tests.kv.subject import FakeClock, FakeEntropy
@@ -57,8 +57,13 @@ def test_the_overlay_and_batches_make_no_difference(script: list[Command], seed:
 def test_interpreters_with_other_hash_seeds_get_the_same_state(tmp_path: Path) -> None:
     log: list[bytes] = []
 
-    @settings(max_examples=25, deadline=None, derandomize=True, database=None,
-              suppress_health_check=list(HealthCheck))  # fmt: skip
+    @settings(
+        max_examples=25,
+        deadline=None,
+        derandomize=True,
+        database=None,
+        suppress_health_check=list(HealthCheck),
+    )
     @given(st.lists(log_commands, min_size=20, max_size=40))
     def collect(script: list[Command]) -> None:
         log.extend(commands.encode(command) for command in script)

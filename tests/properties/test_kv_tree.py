@@ -5,14 +5,15 @@ import stat
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from aspenfs.features.kv.tree.paths import key_of, path_of
 from aspenfs.kv.types import delete, put
 from aspenfs.limits import KEY_BYTES_MAX
-from aspenfs.views.kv_paths import key_of, path_of
+from tests.features.subject import KVSetup, Mounted, run
 from tests.properties.test_kv_paths import keys
-from tests.views.subject import KVSetup, Mounted, run
 
-short = st.lists(st.sampled_from([b"/", b"a", b"a", b"b", b"-", b".", b"%", b"\0", b"0", b"\xff"]),
-                 min_size=1, max_size=5).map(b"".join)
+short = st.lists(
+    st.sampled_from([b"/", b"a", b"a", b"b", b"-", b".", b"%", b"\0", b"0", b"\xff"]), min_size=1, max_size=5
+).map(b"".join)
 key_sets = st.sets(st.one_of(short, keys), min_size=1, max_size=12)
 
 
@@ -93,8 +94,13 @@ def test_listing_gives_what_stays_once_across_changes(before: set[bytes], after:
         old = set(await kv.mounted.names())
         root = kv.tree.root
         first = await kv.mounted.after(root, 0, max(1, len(old) // 2))
-        await kv.store.txn([], [*(delete(b"k/" + key) for key in before - after),
-                                *(put(b"k/" + key, b"") for key in after - before)])
+        await kv.store.txn(
+            [],
+            [
+                *(delete(b"k/" + key) for key in before - after),
+                *(put(b"k/" + key, b"") for key in after - before),
+            ],
+        )
         new = set(await kv.mounted.names())
         given_names = [name for name, _ in first]
         cookie = first[-1][1]

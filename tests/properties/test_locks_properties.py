@@ -3,18 +3,18 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aspenfs.filesystem.lock_table import (
+from aspenfs.vfs.lock_table import (
     Lock,
     Table,
-    ahead,
+    blocking_locks,
     conflict,
-    granted,
-    holders,
-    promoted,
-    released,
-    restored,
+    earlier_requests,
     same_owner,
-    waiting,
+    with_lock,
+    with_request,
+    with_request_undone,
+    with_waiters_granted,
+    without_range,
 )
 
 BYTES = 12
@@ -50,7 +50,7 @@ def test_without_waiting_it_is_what_a_table_of_bytes_says(steps: list[tuple[str,
     for what, lock in steps:
         mine = [(lock.host, lock.owner, at) for at in range(lock.start, lock.end + 1)]
         if what == "unlock":
-            table = released(table, lock, lock.start, lock.end)
+            table = without_range(table, lock, lock.start, lock.end)
             for key in mine:
                 model.pop(key, None)
             continue
@@ -60,12 +60,12 @@ def test_without_waiting_it_is_what_a_table_of_bytes_says(steps: list[tuple[str,
             and (write or lock.is_exclusive)
             for (host, owner, at), write in model.items()
         )
-        assert free is (not holders(table, lock))
+        assert free is (not blocking_locks(table, lock))
         if free:
             before = table
-            table = granted(table, lock)
+            table = with_lock(table, lock)
             model.update(dict.fromkeys(mine, lock.is_exclusive))
-            undone = model_of(restored(table, lock, before))
+            undone = model_of(with_request_undone(table, lock, before))
             for key, write in undone.items():
                 assert model_of(before)[key] or not write, "never more than before"
         assert model_of(table) == model
@@ -78,23 +78,25 @@ def test_nobody_waits_without_a_reason_and_nobody_shares_what_is_exclusive(
     table: Table = ()
     for what, lock in steps:
         if what == "unlock":
-            table = released(table, lock, lock.start, lock.end)
-        elif not holders(table, lock) and not (what == "wait" and ahead(table, lock)):
-            table = granted(table, lock)
+            table = without_range(table, lock, lock.start, lock.end)
+        elif not blocking_locks(table, lock) and not (what == "wait" and earlier_requests(table, lock)):
+            table = with_lock(table, lock)
         elif what == "wait":
-            table = waiting(table, lock)
+            table = with_request(table, lock)
         before = model_of(table)
-        table = promoted(table)
+        table = with_waiters_granted(table)
         after = model_of(table)
         assert before.keys() <= after.keys(), "who gets a lock takes nothing from anybody"
         held = [one for one in table if not one.ticket]
         assert not any(conflict(one, other) for one in held for other in held)
         for one in table:
             if one.ticket:
-                assert holders(table, one) or ahead(table, one)
+                assert blocking_locks(table, one) or earlier_requests(table, one)
     # When all that is held is let go of, again and again, everybody has had his turn.
     while table:
         owners = [one for one in table if not one.ticket]
         assert owners, "somebody always has his lock"
         for one in owners:
-            table = promoted(tuple(other for other in table if other.ticket or not same_owner(one, other)))
+            table = with_waiters_granted(
+                tuple(other for other in table if other.ticket or not same_owner(one, other))
+            )

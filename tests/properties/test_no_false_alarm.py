@@ -1,6 +1,6 @@
 """No check that can stop or quarantine a node objects to what the engine wrote while growing and shrinking.
 
-The pages of the state alone: `tests/runtime/state/test_sound_files.py`. So many lives as ASPEN_LIVES says.
+The pages of the state alone: `tests/cluster/state/test_sound_files.py`. So many lives as ASPEN_LIVES says.
 """
 
 import os
@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 import trio
 
-from aspenfs.blobs.store import BlobStore
-from aspenfs.filesystem.collecting import Collector
+from aspenfs.chunks.core.collector import ChunkCollector
+from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.cluster.wal import log
+from aspenfs.host.disk import RealDisk
 from aspenfs.kv.types import delete_range, put
-from aspenfs.runtime.log import wal
-from aspenfs.runtime.machine.disk import RealDisk
+from tests.backup.backed_up import applied, read_file, write_file
+from tests.cluster.store.compared import compared_cluster
+from tests.cluster.store.test_replay_floor import Node
 from tests.daemon.test_checking_offline import check
-from tests.runtime.backup.backed_up import applied, read_file, write_file
-from tests.runtime.store.compared import compared_cluster
-from tests.runtime.store.test_replay_floor import Node
 
 LIVES = int(os.environ.get("ASPEN_LIVES", "2"))
 SEGMENT_BYTES = 1 << 16
@@ -40,7 +40,7 @@ async def shrink(node: Node, draw: random.Random, files: dict[bytes, bytes]) -> 
         del files[name]
     if draw.random() < 0.7:
         await applied(node)
-    await Collector(node.volume).collect()
+    await ChunkCollector(node.volume).collect()
     list(node.blobs.collect())
 
 
@@ -70,9 +70,9 @@ def test_log_state_and_chunks_are_sound_after_each_stop_and_kill(tmp_path: Path,
         trio.run(live, tmp_path / str(step), following, step)
         shutil.rmtree(tmp_path / str(step))
         shutil.copytree(following, checked)  # the check recovers, which the next life is to do itself
-        report = wal.verify(RealDisk(checked), "wal")
+        report = log.verify(RealDisk(checked), "wal")
         assert (report.problem, report.torn_bytes) == (None, 0)
-        blobs = BlobStore.open(RealDisk(checked))
+        blobs = ChunkStore.open(RealDisk(checked))
         assert blobs.stats().dropped_bytes == 0
         blobs.close()
         assert check(checked, repair=False) == []
@@ -89,8 +89,10 @@ def test_members_that_apply_in_different_batches_have_one_digest(tmp_path: Path,
                 for _ in range(25):
                     store = draw.choice(list(cluster.stores.values()))
                     space = draw.choice((b"k/", b"z/"))  # with history, and without
-                    keys = {space + b"%d" % draw.randrange(300) + b"x" * draw.choice((0, 0, 600))
-                            for _ in range(8)}  # fmt: skip
+                    keys = {
+                        space + b"%d" % draw.randrange(300) + b"x" * draw.choice((0, 0, 600))
+                        for _ in range(8)
+                    }
                     values = {key: bytes(draw.choice((0, 600, 9000))) for key in sorted(keys)}
                     await store.txn([], [put(*item) for item in values.items()])
                     if draw.random() < 0.3:

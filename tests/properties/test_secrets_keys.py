@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.runtime.machine.system import SystemEntropy
-from aspenfs.secrets.age.keys import read_identities, secret_text
-from aspenfs.secrets.age.x25519 import Identity
-from aspenfs.secrets.check import check_rows
-from aspenfs.secrets.keyholder import KeyHolder
-from aspenfs.secrets.seal import KEYRING
-from aspenfs.secrets.upkeep import Upkeep
-from tests.forge.hosted import in_trio
-from tests.secrets.cores import Secrets
-from tests.secrets.faults import FAULTS, FaultyStore, Killed, give, node_of, opened_by, rekey
+from aspenfs.features.secrets.core.age.keys import read_identities, secret_text
+from aspenfs.features.secrets.core.age.x25519 import X25519Identity
+from aspenfs.features.secrets.core.check import check_rows
+from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
+from aspenfs.features.secrets.core.seal.keyholder import KeyHolder
+from aspenfs.features.secrets.core.seal.state import KEYRING
+from aspenfs.host.system import SystemEntropy
+from tests.features.forge.hosted import in_trio
+from tests.features.secrets.core.cores import Secrets
+from tests.features.secrets.core.faults import FAULTS, FaultyStore, Killed, give, node_of, opened_by, rekey
 
 STEPS = 40
 FAILURES = (errors.NoQuorum, errors.Conflict, errors.Sealed)
@@ -102,7 +102,10 @@ class World:
         self.tokens.append(bytes(a ^ b for a, b in zip(mixed, begun["otp"].encode(), strict=True)).decode())
 
     async def opener(self, node: Secrets) -> None:
-        name, identity = self.random.choice("ab"), secret_text(Identity, self.random.randbytes(32)).encode()
+        name, identity = (
+            self.random.choice("ab"),
+            secret_text(X25519Identity, self.random.randbytes(32)).encode(),
+        )
         self.openers.pop(name, None)
         if self.random.random() < 0.3:
             await node("delete", f"sys/openers/{name}")
@@ -123,7 +126,7 @@ class World:
 
     async def upkeep(self, node: Secrets) -> None:
         await node.core.seal.sets.catch_up()
-        await Upkeep(node.core).seal_anew()
+        await SecretsMaintenance(node.core).reseal()
 
     async def deliver(self, node: Secrets) -> None:
         await self.store.deliver()
@@ -171,7 +174,18 @@ async def test_no_order_of_changes_and_faults_loses_a_key(seed: int) -> None:
         await world.step(world.init)
     for _ in range(STEPS):
         await world.verify()
-        await world.step(world.rekey, world.rekey, world.root_token, world.opener, world.write, world.write,
-                         world.rotate, world.upkeep, world.upkeep, world.deliver, world.restart)  # fmt: skip
+        await world.step(
+            world.rekey,
+            world.rekey,
+            world.root_token,
+            world.opener,
+            world.write,
+            world.write,
+            world.rotate,
+            world.upkeep,
+            world.upkeep,
+            world.deliver,
+            world.restart,
+        )
     await world.store.deliver()
     await world.verify()

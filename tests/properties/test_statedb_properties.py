@@ -6,31 +6,53 @@ from pathlib import Path
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from aspenfs.cluster.state.database import StateDb
+from aspenfs.cluster.state.longkeys import KEY_PART_BYTES
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import STORE_KEY_BYTES_MAX
-from aspenfs.runtime.state.database import StateDb
-from aspenfs.runtime.state.longkeys import CHUNK
 
 # Few letters and lengths around the multiples of CHUNK, so that keys share chunks, end where a
 # chunk ends, and are prefixes of one another.
-_edges = st.sampled_from([0, 1, 2, CHUNK - 2, CHUNK - 1, CHUNK, CHUNK + 1, 2 * CHUNK - 1, 2 * CHUNK,
-                          2 * CHUNK + 1, 3 * CHUNK, STORE_KEY_BYTES_MAX - 9])  # fmt: skip
+_edges = st.sampled_from(
+    [
+        0,
+        1,
+        2,
+        KEY_PART_BYTES - 2,
+        KEY_PART_BYTES - 1,
+        KEY_PART_BYTES,
+        KEY_PART_BYTES + 1,
+        2 * KEY_PART_BYTES - 1,
+        2 * KEY_PART_BYTES,
+        2 * KEY_PART_BYTES + 1,
+        3 * KEY_PART_BYTES,
+        STORE_KEY_BYTES_MAX - 9,
+    ]
+)
 _letters = st.sampled_from([b"\x00", b"a", b"\xff"])
 _tails = st.lists(st.sampled_from([0, 97, 255]), max_size=3).map(bytes)
 _long = st.builds(lambda letter, size, tail: letter * size + tail, _letters, _edges, _tails)
-_forks = st.builds(lambda letter, size, fork, more, tail: letter * size + fork * more + tail,
-                   _letters, st.sampled_from([1, CHUNK, CHUNK + 3]), _letters,
-                   st.sampled_from([CHUNK - 3, CHUNK, CHUNK * 2]), _tails)  # fmt: skip
+_forks = st.builds(
+    lambda letter, size, fork, more, tail: letter * size + fork * more + tail,
+    _letters,
+    st.sampled_from([1, KEY_PART_BYTES, KEY_PART_BYTES + 3]),
+    _letters,
+    st.sampled_from([KEY_PART_BYTES - 3, KEY_PART_BYTES, KEY_PART_BYTES * 2]),
+    _tails,
+)
 _bounds = st.one_of(_long, _forks, st.binary(max_size=4))
 _keys = _bounds.filter(bool)
 _batches = st.lists(st.tuples(_keys, st.one_of(st.none(), st.binary(max_size=3))), max_size=12)
 
 
 @settings(max_examples=120, deadline=None)
-@given(batches=st.lists(_batches, min_size=1, max_size=5),
-       ranges=st.lists(st.tuples(_bounds, _bounds), min_size=1, max_size=8))  # fmt: skip
-def test_state_is_a_sorted_dict(batches: list[list[tuple[bytes, bytes | None]]],
-                                ranges: list[tuple[bytes, bytes]]) -> None:
+@given(
+    batches=st.lists(_batches, min_size=1, max_size=5),
+    ranges=st.lists(st.tuples(_bounds, _bounds), min_size=1, max_size=8),
+)
+def test_state_is_a_sorted_dict(
+    batches: list[list[tuple[bytes, bytes | None]]], ranges: list[tuple[bytes, bytes]]
+) -> None:
     model: dict[bytes, Record] = {}
     with tempfile.TemporaryDirectory() as directory:
         db = StateDb(Path(directory) / "state")

@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from aspenfs.events.topics import rows
-from aspenfs.events.topics.group import Group, Lane, Receipt, assign
-from aspenfs.events.topics.model import COMPETING, PARTITIONED, GroupSettings
+from aspenfs.features.topics.core import rows
+from aspenfs.features.topics.core.group import ConsumerGroup, Lane, Receipt, assign
+from aspenfs.features.topics.core.model import COMPETING, PARTITIONED, GroupSettings
 
 KEYS: list[list[int]] = [[1, 1, 0, 2, 1, 2], [3, 0, 3, 3], []]  # of the messages in each lane
 TIMEOUT_MS = 100
@@ -29,7 +29,7 @@ def test_no_even_assignment_moves_fewer_partitions(former: list[int], members: s
 class Consumers(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.group = Group(GroupSettings(), [Lane(0) for _ in KEYS])
+        self.group = ConsumerGroup(GroupSettings(), [Lane(0) for _ in KEYS])
         self.now_ms, self.committed = 1, [0, 0, 0]
         self.given: list[tuple[Receipt, int]] = []  # with the member
         self.done: Counter[tuple[int, int]] = Counter()
@@ -47,7 +47,7 @@ class Consumers(RuleBasedStateMachine):
             lane.held = held.get((index, lane.token), 0)
         self.group.advance(self.now_ms, [0, 0, 0])
         for place in self.group.exhausted():
-            assert self.group.bury(place) == self.group.settings.max_deliveries
+            assert self.group.take_dead_letter(place) == self.group.settings.max_deliveries
             self.done[place] += 1
 
     @rule(name=st.sampled_from("abc"), restarts=st.booleans())

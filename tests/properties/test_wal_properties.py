@@ -7,9 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aspenfs.errors import Corrupt
-from aspenfs.limits import WAL_FRAME_BYTES_MAX
-from aspenfs.runtime.log.format import (
+from aspenfs.cluster.wal.format import (
     FIRST_FRAME,
     FRAME_HEADER_BYTES,
     decode_header,
@@ -20,9 +18,11 @@ from aspenfs.runtime.log.format import (
     segment_name,
     walk_frames,
 )
-from aspenfs.runtime.log.wal import Kind, Wal
+from aspenfs.cluster.wal.log import Wal, WalFrameKind
+from aspenfs.errors import Corrupt
+from aspenfs.limits import WAL_FRAME_BYTES_MAX
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
-from tests.runtime.log.wal_driver import Driver, open_wal
+from tests.cluster.wal.wal_driver import Driver, open_wal
 
 u16 = st.integers(0, (1 << 16) - 1)
 u32 = st.integers(0, (1 << 32) - 1)
@@ -148,10 +148,10 @@ def test_a_payload_that_looks_like_a_log_is_only_a_payload(size: int, seed: int)
     disk = SimDisk(seed)
     wal = open_wal(disk)
     for index in range(1, 6):
-        wal.append(Kind.ENTRY, 1, index, b"x" * 100)
+        wal.append(WalFrameKind.ENTRY, 1, index, b"x" * 100)
     wal.sync()
     image = disk.open(f"wal/{segment_name(1)}").pread(5000, FIRST_FRAME)
-    wal.append(Kind.ENTRY, 1, 6, image[:size])
+    wal.append(WalFrameKind.ENTRY, 1, 6, image[:size])
     disk.crash()
     disk.restart()
     wal = open_wal(disk)

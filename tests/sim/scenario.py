@@ -4,18 +4,18 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from aspenfs.cluster.types import Role
+from aspenfs.cluster.raft.types import Role
 from aspenfs.errors import AspenError
 from aspenfs.kv import types
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.types import Compare, Operation, TxnResult
 from aspenfs.limits import MIB
-from aspenfs.sim import network, serving
-from aspenfs.sim.cluster import Cluster
-from aspenfs.sim.process import Process
-from aspenfs.sim.scheduler import MS, Streams
-from aspenfs.sim.world import Settings
+from aspenfs.sim import client_requests, network
+from aspenfs.sim.cluster import SimCluster
+from aspenfs.sim.process import SimProcess
+from aspenfs.sim.scheduler import MS, RandomStreams
+from aspenfs.sim.world import SimSettings
 
 WITHIN_MS = 20_000
 
@@ -24,8 +24,8 @@ class Scenario:
     """Node ids count from 1. Everything that waits, waits in virtual time."""
 
     def __init__(self, nodes: int = 3, *, seed: int = 1, started: bool = True, **settings: Any) -> None:
-        roomy = Settings(segment_bytes=MIB)
-        self.cluster = Cluster(Streams(seed), replace(roomy, **settings), nodes)
+        roomy = SimSettings(segment_bytes=MIB)
+        self.cluster = SimCluster(RandomStreams(seed), replace(roomy, **settings), nodes)
         self.nodes = list(range(1, nodes + 1))
         if started:
             for node in self.nodes:
@@ -60,11 +60,11 @@ class Scenario:
 
     # --- nodes ---
 
-    def start(self, node: int) -> Process:
+    def start(self, node: int) -> SimProcess:
         self.cluster.start(node)
         return self[node]
 
-    def __getitem__(self, node: int) -> Process:
+    def __getitem__(self, node: int) -> SimProcess:
         process = self.cluster.running.get(node)
         assert process is not None, f"node {node} is down"
         return process
@@ -72,7 +72,7 @@ class Scenario:
     def down(self, node: int, *, power: bool = False) -> None:
         self.cluster.down(node, power)
 
-    def leader(self, *, of: Callable[[Process], bool] = lambda process: True) -> int:
+    def leader(self, *, of: Callable[[SimProcess], bool] = lambda process: True) -> int:
         """Waits for one that has committed in its term."""
 
         def there() -> list[int]:
@@ -110,11 +110,16 @@ class Scenario:
     def submit(self, node: int, command: Command) -> "Answer":
         answer = Answer(self)
         process = self[node]
-        process.do(serving.submit, process, command, answer.came)
+        process.do(client_requests.submit, process, command, answer.came)
         return answer
 
-    def txn(self, node: int, compares: list[Compare], then: list[Operation],
-            dedup: tuple[bytes, int] | None = None) -> "Answer":  # fmt: skip
+    def txn(
+        self,
+        node: int,
+        compares: list[Compare],
+        then: list[Operation],
+        dedup: tuple[bytes, int] | None = None,
+    ) -> "Answer":
         command, _ = self[node].engine.txn_command(compares, then, (), dedup)
         return self.submit(node, command)
 
@@ -131,7 +136,7 @@ class Scenario:
         def seen(what: Any, revision: int) -> None:
             answer.came(what)
 
-        process.do(serving.read, process, look, seen, lambda: answer.came(NO_QUORUM))
+        process.do(client_requests.read, process, look, seen, lambda: answer.came(NO_QUORUM))
         return answer
 
     def get(self, node: int, key: bytes) -> Any:

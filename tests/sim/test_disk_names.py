@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from aspenfs.runtime.machine.disk import RealDisk
+from aspenfs.host.disk import RealDisk
 from aspenfs.sim.disk import SimDisk
 
 

@@ -6,16 +6,17 @@ from unittest.mock import Mock
 import pytest
 import trio
 
-from aspenfs.filesystem import grants, layout
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.delegations import grants
 from aspenfs.kv import levels
 from aspenfs.kv.types import put
-from aspenfs.sim.faults import Swarm
-from aspenfs.sim.file_mistakes import first_free_number
-from aspenfs.sim.file_nodes import MemberStore
-from aspenfs.sim.files import FileMix, FileWorkload
+from aspenfs.sim.delegation_sabotage import first_free_number
+from aspenfs.sim.faults import FaultMix
 from aspenfs.sim.invariants import Violation
-from aspenfs.sim.scheduler import SECOND, Streams
+from aspenfs.sim.scheduler import SECOND, RandomStreams
 from aspenfs.sim.simulation import plan, run
+from aspenfs.sim.workloads.file_nodes import SimMemberStore
+from aspenfs.sim.workloads.files import FileMix, FileWorkload
 from tests.sim.scenario import Answer, Scenario
 
 STEPS = 10_000
@@ -32,7 +33,7 @@ def test_runs_accept_recall_revoke_and_lose(nowsync: float) -> None:
     missing = {"changes_accepted", "recalls", "revocations", "changes_lost"}
     for seed in range(1, 40):
         chosen = plan(seed, STEPS, 3, files=True)
-        result = run(replace(chosen, swarm=Swarm(("exile",), 2 * SECOND), files=FileMix(nowsync)))
+        result = run(replace(chosen, swarm=FaultMix(("exile",), 2 * SECOND), files=FileMix(nowsync)))
         assert not result.failed, result.message
         missing -= result.figures.keys()
         if not missing:
@@ -44,12 +45,12 @@ def test_a_damaged_row_fails_the_run() -> None:
     with Scenario(1) as scenario:
         scenario.put(scenario.leader(), layout.inode_key(layout.ROOT), b"no inode")
         with pytest.raises(Violation, match=r"^files-rows:"):
-            FileWorkload(scenario.cluster, Streams(1), FileMix()).check()
+            FileWorkload(scenario.cluster, RandomStreams(1), FileMix()).check()
 
 
 def test_the_store_reports_leader_and_level_of_its_process_and_no_chunks() -> None:
     with Scenario() as scenario:
-        store = MemberStore(scenario[1])
+        store = SimMemberStore(scenario[1])
         assert (store.has_leader, store.level) == (False, levels.FIRST)
         scenario[scenario.leader()].raise_level(lambda node: levels.KNOWN)
         scenario.put(1, b"k/a", b"")
@@ -60,7 +61,7 @@ def test_the_store_reports_leader_and_level_of_its_process_and_no_chunks() -> No
 def test_a_task_that_pauses_lets_virtual_time_pass() -> None:
     """Otherwise a loop that polls would stop the simulation."""
     with Scenario() as scenario:
-        store, answer = MemberStore(scenario[1]), Answer(scenario)
+        store, answer = SimMemberStore(scenario[1]), Answer(scenario)
         store.serve(store.pause, answer.came)
         answer.result()
         assert scenario.now_ms > 0

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from aspenfs.cluster.types import Configuration, Entry, EntryKind, HardState, Role
+from aspenfs.cluster.raft.types import Configuration, Entry, EntryKind, HardState, Role
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.sim.invariants import Invariants, Violation
 from aspenfs.sim.state import SimState
@@ -31,8 +31,8 @@ def restart(
     ("log-terms", lambda record: write(record, 1, 1, 4)),
     ("log-matching", lambda record: write(record, 3, 2, 1)),
     ("one-configuration", lambda record: write(record, 1, 2, 4, 5, kind=EntryKind.CONFIGURATION)),
-    ("snapshot-committed", lambda record: record.snapshot_installed(2, 3, 2)),
-    ("committed-kept", lambda record: record.snapshot_installed(1, 1, 2)),
+    ("snapshot-committed", lambda record: record.state_installed(2, 3, 2)),
+    ("committed-kept", lambda record: record.state_installed(1, 1, 2)),
     ("term-monotone", lambda record: restart(record, hard=HardState(2, 0))),
     ("state-durable", lambda record: restart(record, applied=0)),
     ("log-durable", lambda record: restart(record, LOG[:2])),
@@ -76,7 +76,7 @@ def test_an_ignored_commit_beyond_the_log_commits_nothing() -> None:
 
 def test_a_commit_after_a_gap_is_noticed() -> None:
     record = Invariants(frozenset({"snapshot-committed", "commit-durable"}))
-    record.snapshot_installed(1, 3, 2)
+    record.state_installed(1, 3, 2)
     write(record, 1, 2, 4)
     with pytest.raises(Violation, match=r"^commit-contiguous:"):
         record.looked_at(1, Role.FOLLOWER, 2, 4, ALONE)

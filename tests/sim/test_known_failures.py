@@ -1,7 +1,7 @@
 """Failures that other systems had, each with the test that we owe it (named after where it was found).
 
 Here are those that a cluster in virtual time can show. Those about one part are beside that part: the core in
-tests/cluster/, watches and compaction in tests/kv/, log, state and snapshots on disk in tests/runtime/.
+tests/cluster/raft/, watches and compaction in tests/kv/, log, state and snapshots on disk in tests/runtime/.
 """
 
 import functools
@@ -12,26 +12,26 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.cluster.membership import ChangeKind, ConfigurationChange, MemberChange
-from aspenfs.cluster.raft import Raft
-from aspenfs.cluster.replica import Replica
-from aspenfs.cluster.types import Limits, Role
+from aspenfs.cluster.raft.configuration_changes import ChangeKind, ConfigurationChange, MemberChange
+from aspenfs.cluster.raft.node import Raft
+from aspenfs.cluster.raft.replica import Replica
+from aspenfs.cluster.raft.types import RaftLimits, Role
 from aspenfs.kv import types
 from aspenfs.kv.types import Batch, TxnResult
 from aspenfs.limits import ELECTION_TICKS, TICK_MS, WATCH_BUFFER_BATCHES
-from aspenfs.sim import network, serving
-from aspenfs.sim.faults import Swarm
-from aspenfs.sim.process import Process
-from aspenfs.sim.revisions import LogChange, Watched, check_resumed
+from aspenfs.sim import client_requests, network
+from aspenfs.sim.consistency.revisions import LogChange, WatchRecord, check_resumed
+from aspenfs.sim.faults import FaultMix
+from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import MS
 from aspenfs.sim.simulation import plan, run
-from aspenfs.sim.threads import Task
+from aspenfs.sim.threads import SimTask
 from tests.sim.scenario import NO_QUORUM, Answer, Scenario, value
 
 ELECTION_MS = ELECTION_TICKS * TICK_MS
 SMALL: dict[str, Any] = {  # for small segments of the log
     "segment_bytes": 16 << 10,
-    "make_raft": functools.partial(Raft, limits=Limits(append_bytes_max=2 << 10)),
+    "make_raft": functools.partial(Raft, limits=RaftLimits(append_bytes_max=2 << 10)),
     "make_replica": functools.partial(Replica, batch_bytes=2 << 10),
 }
 
@@ -49,7 +49,7 @@ class Watch:
         self.batches: list[LogChange] = []
         self.ended: list[Exception | None] = []
         self.from_revision = from_revision
-        self.process: Process = scenario[node]
+        self.process: SimProcess = scenario[node]
         self._scheduler = scenario.cluster.scheduler
         watcher = self.process.engine.watch(b"k/", b"k0", from_revision=from_revision)
 
@@ -57,7 +57,7 @@ class Watch:
             async for batch in watcher:
                 self.batches.append(change(batch))
 
-        self.task = Task(follow(), self._soon, self.ended.append)
+        self.task = SimTask(follow(), self._soon, self.ended.append)
         self.process.tasks.append(self.task)
 
     def _soon(self, step: object) -> None:
@@ -131,8 +131,10 @@ def test_etcd_14571_every_kind_of_entry_moves_the_applied_index(three: Scenario)
         three.submit(leader, command).result()
         assert three.cluster.invariants.applied_index == before + 1
     before = three.cluster.invariants.applied_index
-    three[leader].do(three[leader].replica.change_configuration,
-                     ConfigurationChange((MemberChange(ChangeKind.ADD_LEARNER, 9),)))  # fmt: skip
+    three[leader].do(
+        three[leader].replica.change_configuration,
+        ConfigurationChange((MemberChange(ChangeKind.ADD_LEARNER, 9),)),
+    )
     three[leader].do(three[leader].replica.pump)
     three.until(lambda: three.cluster.invariants.applied_index == before + 1)
     three.settle()
@@ -183,7 +185,7 @@ def test_etcd_14098_14143_16596_node_starts_after_a_crash_anywhere_in_its_first_
             # `start` forgets planned faults, as it heals the disk: so the first process is made by hand.
             machine.incarnation = 1
             try:
-                process = scenario.cluster.running[2] = Process(machine, scenario.cluster)
+                process = scenario.cluster.running[2] = SimProcess(machine, scenario.cluster)
                 process.begin()
             except BaseException:
                 scenario.cluster.down(2, power)
@@ -233,7 +235,7 @@ def test_etcd_15271_reader_that_resumes_elsewhere_goes_not_back_and_misses_nothi
     for n in range(20, 25):
         three.put(leader, b"k/%d" % n, b"%d" % n)
     three.until(lambda: len(second.batches) == 5)
-    watches = [Watched(b"k/", b"k0", watch.from_revision, watch.batches) for watch in (first, second)]
+    watches = [WatchRecord(b"k/", b"k0", watch.from_revision, watch.batches) for watch in (first, second)]
     assert not check_resumed(watches, three.cluster.log)
 
 
@@ -261,8 +263,9 @@ def test_etcd_17247_17529_slow_reader_misses_nothing_and_a_retry_is_one_event(th
     watch = Watch(three, node, three[leader].engine.revision + 1)
     watch.process.pause()  # the reader's process takes nothing in
     for _ in range(3):
-        command, _ = three[leader].engine.txn_command([], [
-            types.merge(b"k/list", types.append(b"x"))], (), (b"c" * 16, 1))  # fmt: skip
+        command, _ = three[leader].engine.txn_command(
+            [], [types.merge(b"k/list", types.append(b"x"))], (), (b"c" * 16, 1)
+        )
         three.submit(leader, command).result()
     for n in range(WATCH_BUFFER_BATCHES + 10):
         three.txn(leader, [], [types.put(b"k/n", b"%d" % n)])
@@ -275,7 +278,7 @@ def test_etcd_17247_17529_slow_reader_misses_nothing_and_a_retry_is_one_event(th
     watch.task.wake()
     three.until(lambda: bool(watch.batches) and watch.revisions[-1] == three[node].engine.revision)
     assert sum(1 for batch in watch.batches for key, _ in batch.events if key == b"k/list") == 1
-    watched = Watched(b"k/", b"k0", watch.from_revision, watch.batches)
+    watched = WatchRecord(b"k/", b"k0", watch.from_revision, watch.batches)
     assert not check_resumed([watched], three.cluster.log)
 
 
@@ -368,8 +371,10 @@ def test_consul_7031_leadership_goes_to_up_to_date_voters_alone(three: Scenario)
     leader = three.leader()
     learner, voter = three.others(leader)
     process = three[leader]
-    process.do(process.replica.change_configuration,
-               ConfigurationChange((MemberChange(ChangeKind.ADD_LEARNER, learner),)))  # fmt: skip
+    process.do(
+        process.replica.change_configuration,
+        ConfigurationChange((MemberChange(ChangeKind.ADD_LEARNER, learner),)),
+    )
     process.do(process.replica.pump)
     three.until(lambda: process.raft.configuration.learners == (learner,))
     for target in (learner, 99):
@@ -403,7 +408,7 @@ def test_nomad_consul_storm_of_transfers_ends_in_a_leader(three: Scenario) -> No
     three.put(leader_node, b"k/after", b"")
 
 
-def transfer(process: Process, target: int) -> None:
+def transfer(process: SimProcess, target: int) -> None:
     if process.raft.role is Role.LEADER:
         process.replica.transfer_leader(target)
         process.replica.pump()
@@ -464,7 +469,7 @@ def test_ambiguous_timeout_retry_with_a_number_applies_once(three: Scenario) -> 
         [], [types.merge(b"k/list", types.append(b"x"))], (), (b"c" * 16, 1)
     )
     first = Answer(three)
-    three[leader].do(serving.submit, three[leader], command, first.came)
+    three[leader].do(client_requests.submit, three[leader], command, first.came)
     three.until(
         lambda: value(three[node].engine, b"k/list") == b"x" or value(three[leader].engine, b"k/list") == b"x"
     )
@@ -546,7 +551,7 @@ def test_redis_raft_2020_snapshots_membership_and_lost_logs_together(seed: int) 
         "wipe",
     )
     result = run(
-        replace(chosen, swarm=Swarm(kinds, 150 * MS), settings=replace(chosen.settings, keep_entries=0))
+        replace(chosen, swarm=FaultMix(kinds, 150 * MS), settings=replace(chosen.settings, keep_entries=0))
     )
     assert not result.failed, result.message
 
@@ -555,5 +560,5 @@ def test_redis_raft_2020_snapshots_membership_and_lost_logs_together(seed: int) 
 def test_braft_366_cockroach_133764_leases_pre_votes_and_transfers_together(seed: int) -> None:
     chosen = plan(91_000 + seed, 5_000, 3)
     kinds = ("transfer", "transfer", "pause", "partition", "drift", "leap", "slow")
-    result = run(replace(chosen, swarm=Swarm(kinds, 100 * MS)))
+    result = run(replace(chosen, swarm=FaultMix(kinds, 100 * MS)))
     assert not result.failed, result.message

@@ -4,16 +4,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from aspenfs.filesystem import layout
+from aspenfs.features.files.core import layout
 from aspenfs.kv.types import NO_ATTRIBUTES, Event, Record
 from aspenfs.sim.invariants import Violation
-from aspenfs.sim.ledger import Answer, Ledger
+from aspenfs.sim.workloads.delegation_checks import AcceptedTxnRecord, DelegationChecker
 
 KEY, UNMARKED = layout.inode_key(7), Record(bytes(256), 1, 1, 1, 0, 0, NO_ATTRIBUTES)
 
 
-def accept_without_a_grant(*, has_lease: bool) -> tuple[Ledger, Mock]:
-    ledger, host = Ledger(Mock()), Mock(node=1)
+def accept_without_a_grant(*, has_lease: bool) -> tuple[DelegationChecker, Mock]:
+    ledger, host = DelegationChecker(Mock()), Mock(node=1)
     host.store.ahead.accepted, host.store.is_current = [], lambda inodes: has_lease
     ledger.follow(host)
     host.store.ahead.accepted[0]([Event(KEY, None, UNMARKED)])
@@ -34,7 +34,7 @@ def test_a_revoked_host_may_accept_work_but_not_drop_it_silently() -> None:
 
 def test_a_group_must_leave_the_rows_that_its_host_has_shown() -> None:
     shown = Event(KEY, UNMARKED, None)
-    ledger, group = Ledger(Mock()), [Answer(1, [shown])]
+    ledger, group = DelegationChecker(Mock()), [AcceptedTxnRecord(1, [shown])]
     ledger._check_effect(5, group, [shown])
     with pytest.raises(Violation, match=r"^files-effect: entry 5 leaves"):
         ledger._check_effect(5, group, [])

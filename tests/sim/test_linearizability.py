@@ -8,18 +8,25 @@ from typing import Any
 
 import pytest
 
-from aspenfs.sim.history import NEVER, History, Operation, Unique, load, save
-from aspenfs.sim.linearizability import check, partition
-from aspenfs.sim.models import UNKNOWN, AppendList, Entries, Inode, Model, Register
+from aspenfs.sim.consistency.history import NEVER, CallHistory, HistoryOperation, UniqueValues, load, save
+from aspenfs.sim.consistency.linearizability import check, partition
+from aspenfs.sim.consistency.models import (
+    UNKNOWN,
+    AppendListModel,
+    DirectoryModel,
+    FileModel,
+    RegisterModel,
+    SequentialModel,
+)
 
 Row = tuple[Any, ...]  # process, name, arguments, result, called, returned (None: never)
 
 
-def history(*rows: Row) -> list[Operation]:
-    return [Operation._make((*row[:5], NEVER if row[5] is None else row[5])) for row in rows]
+def history(*rows: Row) -> list[HistoryOperation]:
+    return [HistoryOperation._make((*row[:5], NEVER if row[5] is None else row[5])) for row in rows]
 
 
-def outcome(model: Model, *rows: Row) -> str:
+def outcome(model: SequentialModel, *rows: Row) -> str:
     return check(history(*rows), model).outcome
 
 
@@ -28,12 +35,15 @@ def outcome(model: Model, *rows: Row) -> str:
 
 def test_overlapping_writes_may_come_in_either_order() -> None:
     for last in (1, 2):
-        assert outcome(
-            Register(),
-            (1, "write", ("k", 1), None, 1, 10),
-            (2, "write", ("k", 2), None, 2, 9),
-            (3, "read", ("k",), last, 11, 12),
-        ) == "linearizable"  # fmt: skip
+        assert (
+            outcome(
+                RegisterModel(),
+                (1, "write", ("k", 1), None, 1, 10),
+                (2, "write", ("k", 2), None, 2, 9),
+                (3, "read", ("k",), last, 11, 12),
+            )
+            == "linearizable"
+        )
 
 
 def test_stale_read_is_rejected() -> None:
@@ -43,7 +53,7 @@ def test_stale_read_is_rejected() -> None:
             (1, "write", ("k", 2), None, 3, 4),
             (2, "read", ("k",), 1, 5, 6),
         ),
-        Register(),
+        RegisterModel(),
     )
     assert verdict.outcome == "violation"
     assert verdict.keys == ("k",)
@@ -55,12 +65,15 @@ def test_stale_read_is_rejected() -> None:
 
 def test_read_that_overlaps_the_write_may_see_either() -> None:
     for seen in (1, 2):
-        assert outcome(
-            Register(),
-            (1, "write", ("k", 1), None, 1, 2),
-            (1, "write", ("k", 2), None, 3, 6),
-            (2, "read", ("k",), seen, 4, 5),
-        ) == "linearizable"  # fmt: skip
+        assert (
+            outcome(
+                RegisterModel(),
+                (1, "write", ("k", 1), None, 1, 2),
+                (1, "write", ("k", 2), None, 3, 6),
+                (2, "read", ("k",), seen, 4, 5),
+            )
+            == "linearizable"
+        )
 
 
 def test_lost_update_is_rejected() -> None:
@@ -69,22 +82,23 @@ def test_lost_update_is_rejected() -> None:
         (1, "cas", ("k", 0, 1), True, 3, 6),
         (2, "cas", ("k", 0, 2), True, 4, 5),
     ]
-    assert outcome(Register(), *rows) == "violation"
+    assert outcome(RegisterModel(), *rows) == "violation"
     rows[2] = (2, "cas", ("k", 0, 2), False, 4, 5)
-    assert outcome(Register(), *rows) == "linearizable"
+    assert outcome(RegisterModel(), *rows) == "linearizable"
 
 
 def test_read_of_a_refused_write_is_rejected() -> None:
-    recorded = History()
+    recorded = CallHistory()
     recorded.refused(recorded.call(1, "write", "k", 1))
     recorded.returns(recorded.call(2, "read", "k"), 1)
-    assert check(recorded.operations(), Register()).outcome == "violation"
+    assert check(recorded.operations(), RegisterModel()).outcome == "violation"
 
 
 def test_read_of_a_value_from_the_future_is_rejected() -> None:
-    assert outcome(
-        Register(), (2, "read", ("k",), 1, 1, 2), (1, "write", ("k", 1), None, 3, 4)
-    ) == "violation"  # fmt: skip
+    assert (
+        outcome(RegisterModel(), (2, "read", ("k",), 1, 1, 2), (1, "write", ("k", 1), None, 3, 4))
+        == "violation"
+    )
 
 
 def test_reads_that_go_back_in_time_are_rejected() -> None:
@@ -94,27 +108,28 @@ def test_reads_that_go_back_in_time_are_rejected() -> None:
         (2, "read", ("k",), 2, 4, 5),
         (3, "read", ("k",), 1, 6, 7),
     ]
-    assert outcome(Register(), *rows) == "violation"
+    assert outcome(RegisterModel(), *rows) == "violation"
     rows[2], rows[3] = (3, "read", ("k",), 1, 4, 5), (2, "read", ("k",), 2, 6, 7)
-    assert outcome(Register(), *rows) == "linearizable"
+    assert outcome(RegisterModel(), *rows) == "linearizable"
 
 
 def test_deletion_tells_whether_it_found_something() -> None:
     first: Row = (1, "write", ("k", 1), None, 1, 2)
-    assert outcome(Register(), first, (1, "delete", ("k",), True, 3, 4)) == "linearizable"
-    assert outcome(Register(), first, (1, "delete", ("k",), False, 3, 4)) == "violation"
+    assert outcome(RegisterModel(), first, (1, "delete", ("k",), True, 3, 4)) == "linearizable"
+    assert outcome(RegisterModel(), first, (1, "delete", ("k",), False, 3, 4)) == "violation"
     both: list[Row] = [(n, "delete", ("k",), True, 3, 5) for n in (1, 2)]
-    assert outcome(Register(), first, *both) == "violation"
+    assert outcome(RegisterModel(), first, *both) == "violation"
 
 
 def test_call_of_unknown_outcome_may_take_place_late_or_never() -> None:
     unknown: Row = (1, "write", ("k", 1), None, 1, None)
     for reads in ([], [None], [None, 1], [1, 1], [None, None, 1]):
         later: list[Row] = [(2, "read", ("k",), seen, 2 * n + 2, 2 * n + 3) for n, seen in enumerate(reads)]
-        assert outcome(Register(), unknown, *later) == "linearizable", reads
-    assert outcome(
-        Register(), unknown, (2, "read", ("k",), 1, 2, 3), (2, "read", ("k",), None, 4, 5)
-    ) == "violation"  # fmt: skip
+        assert outcome(RegisterModel(), unknown, *later) == "linearizable", reads
+    assert (
+        outcome(RegisterModel(), unknown, (2, "read", ("k",), 1, 2, 3), (2, "read", ("k",), None, 4, 5))
+        == "violation"
+    )
 
 
 def test_call_of_unknown_outcome_does_not_take_place_twice() -> None:
@@ -124,51 +139,56 @@ def test_call_of_unknown_outcome_does_not_take_place_twice() -> None:
         (2, "write", ("k", 2), None, 4, 5),
         (2, "read", ("k",), 1, 6, 7),
     ]
-    assert outcome(Register(), *rows) == "violation"
+    assert outcome(RegisterModel(), *rows) == "violation"
 
 
 def test_call_of_unknown_outcome_does_not_take_place_before_it_was_made() -> None:
-    assert outcome(
-        Register(), (2, "read", ("k",), 1, 1, 2), (1, "write", ("k", 1), None, 3, None)
-    ) == "violation"  # fmt: skip
+    assert (
+        outcome(RegisterModel(), (2, "read", ("k",), 1, 1, 2), (1, "write", ("k", 1), None, 3, None))
+        == "violation"
+    )
 
 
 def test_chain_of_unknown_calls_is_found() -> None:
-    assert outcome(
-        Register(),
-        (1, "cas", ("k", 2, 3), None, 1, None),
-        (2, "write", ("k", 1), None, 2, None),
-        (3, "cas", ("k", 1, 2), None, 3, None),
-        (4, "read", ("k",), 3, 4, 5),
-        (4, "read", ("k",), 3, 6, 7),
-    ) == "linearizable"  # fmt: skip
+    assert (
+        outcome(
+            RegisterModel(),
+            (1, "cas", ("k", 2, 3), None, 1, None),
+            (2, "write", ("k", 1), None, 2, None),
+            (3, "cas", ("k", 1, 2), None, 3, None),
+            (4, "read", ("k",), 3, 4, 5),
+            (4, "read", ("k",), 3, 6, 7),
+        )
+        == "linearizable"
+    )
 
 
 # --- lists ---
 
 
 def test_double_apply_is_rejected() -> None:
-    assert outcome(
-        AppendList(), (1, "append", ("l", 1), None, 1, 2), (1, "read", ("l",), (1, 1), 3, 4)
-    ) == "violation"  # fmt: skip
+    assert (
+        outcome(AppendListModel(), (1, "append", ("l", 1), None, 1, 2), (1, "read", ("l",), (1, 1), 3, 4))
+        == "violation"
+    )
 
 
 def test_double_apply_of_an_unknown_call_is_rejected() -> None:
     once: Row = (1, "append", ("l", 1), None, 1, None)
-    assert outcome(AppendList(), once, (2, "read", ("l",), (1,), 3, 4)) == "linearizable"
-    assert outcome(AppendList(), once, (2, "read", ("l",), (1, 1), 3, 4)) == "violation"
+    assert outcome(AppendListModel(), once, (2, "read", ("l",), (1,), 3, 4)) == "linearizable"
+    assert outcome(AppendListModel(), once, (2, "read", ("l",), (1, 1), 3, 4)) == "violation"
 
 
 def test_append_that_was_overwritten_is_rejected() -> None:
     appends: list[Row] = [(n, "append", ("l", n), None, 1, 3) for n in (1, 2)]
-    assert outcome(AppendList(), *appends, (3, "read", ("l",), (2, 1), 4, 5)) == "linearizable"
-    assert outcome(AppendList(), *appends, (3, "read", ("l",), (2,), 4, 5)) == "violation"
+    assert outcome(AppendListModel(), *appends, (3, "read", ("l",), (2, 1), 4, 5)) == "linearizable"
+    assert outcome(AppendListModel(), *appends, (3, "read", ("l",), (2,), 4, 5)) == "violation"
 
 
 def test_reads_that_disagree_on_the_order_are_rejected() -> None:
     appends: list[Row] = [(n, "append", ("l", n), None, 1, 9) for n in (1, 2)]
     reads: list[Row] = [(3, "read", ("l",), (1, 2), 2, 5), (4, "read", ("l",), (2,), 3, 6)]
-    assert outcome(AppendList(), *appends, *reads) == "violation"
+    assert outcome(AppendListModel(), *appends, *reads) == "violation"
 
 
 # --- directory entries ---
@@ -176,8 +196,8 @@ def test_reads_that_disagree_on_the_order_are_rejected() -> None:
 
 def test_only_one_of_two_exclusive_creators_wins() -> None:
     wins: Row = (1, "create", ("d/a", 7), True, 1, 4)
-    assert outcome(Entries(), wins, (2, "create", ("d/a", 8), False, 2, 3)) == "linearizable"
-    assert outcome(Entries(), wins, (2, "create", ("d/a", 8), True, 2, 3)) == "violation"
+    assert outcome(DirectoryModel(), wins, (2, "create", ("d/a", 8), False, 2, 3)) == "linearizable"
+    assert outcome(DirectoryModel(), wins, (2, "create", ("d/a", 8), True, 2, 3)) == "violation"
 
 
 def test_rename_that_is_seen_half_is_rejected() -> None:
@@ -187,21 +207,29 @@ def test_rename_that_is_seen_half_is_rejected() -> None:
         (2, "lookup", ("b",), 7, 4, 5),
     ]
     for half in ((2, "lookup", ("a",), 7, 6, 7), (2, "list", ("a", "b"), ("a", "b"), 6, 7)):
-        assert outcome(Entries(), *rows, half) == "violation"
+        assert outcome(DirectoryModel(), *rows, half) == "violation"
     neither: Row = (3, "list", ("a", "b"), (), 6, 7)
-    assert outcome(Entries(), *rows, neither) == "violation"
-    assert outcome(Entries(), *rows, (2, "lookup", ("a",), None, 6, 7)) == "linearizable"
+    assert outcome(DirectoryModel(), *rows, neither) == "violation"
+    assert outcome(DirectoryModel(), *rows, (2, "lookup", ("a",), None, 6, 7)) == "linearizable"
 
 
 def test_rename_replaces_and_link_does_not() -> None:
     rows: list[Row] = [(1, "create", ("a", 7), True, 1, 2), (1, "create", ("b", 8), True, 3, 4)]
     renamed: Row = (1, "rename", ("a", "b"), True, 5, 6)
-    assert outcome(Entries(), *rows, renamed, (1, "lookup", ("b",), 7, 7, 8)) == "linearizable"
-    assert outcome(Entries(), *rows, renamed, (1, "lookup", ("b",), 8, 7, 8)) == "violation"
-    assert outcome(Entries(), *rows, (1, "link", ("a", "b"), True, 5, 6)) == "violation"
+    assert outcome(DirectoryModel(), *rows, renamed, (1, "lookup", ("b",), 7, 7, 8)) == "linearizable"
+    assert outcome(DirectoryModel(), *rows, renamed, (1, "lookup", ("b",), 8, 7, 8)) == "violation"
+    assert outcome(DirectoryModel(), *rows, (1, "link", ("a", "b"), True, 5, 6)) == "violation"
     linked: Row = (1, "link", ("a", "c"), True, 5, 6)
-    assert outcome(Entries(), *rows, linked, (1, "unlink", ("a",), True, 7, 8),
-                   (1, "lookup", ("c",), 7, 9, 10)) == "linearizable"  # fmt: skip
+    assert (
+        outcome(
+            DirectoryModel(),
+            *rows,
+            linked,
+            (1, "unlink", ("a",), True, 7, 8),
+            (1, "lookup", ("c",), 7, 9, 10),
+        )
+        == "linearizable"
+    )
 
 
 def test_rename_of_a_name_onto_another_of_the_same_inode_keeps_both() -> None:
@@ -210,13 +238,13 @@ def test_rename_of_a_name_onto_another_of_the_same_inode_keeps_both() -> None:
         (1, "link", ("a", "b"), True, 3, 4),
         (1, "rename", ("a", "b"), True, 5, 6),
     ]
-    assert outcome(Entries(), *rows, (1, "list", ("a", "b"), ("a", "b"), 7, 8)) == "linearizable"
-    assert outcome(Entries(), *rows, (1, "list", ("a", "b"), ("b",), 7, 8)) == "violation"
+    assert outcome(DirectoryModel(), *rows, (1, "list", ("a", "b"), ("a", "b"), 7, 8)) == "linearizable"
+    assert outcome(DirectoryModel(), *rows, (1, "list", ("a", "b"), ("b",), 7, 8)) == "violation"
 
 
 def test_unlink_that_did_not_stay_is_rejected() -> None:
     rows: list[Row] = [(1, "create", ("a", 7), True, 1, 2), (1, "unlink", ("a",), True, 3, 4)]
-    assert outcome(Entries(), *rows, (2, "lookup", ("a",), 7, 5, 6)) == "violation"
+    assert outcome(DirectoryModel(), *rows, (2, "lookup", ("a",), 7, 5, 6)) == "violation"
 
 
 # --- inodes ---
@@ -224,9 +252,9 @@ def test_unlink_that_did_not_stay_is_rejected() -> None:
 
 def test_appends_of_two_hosts_do_not_overwrite_each_other() -> None:
     appends: list[Row] = [(1, "append", ("i", b"aa"), 0, 1, 5), (2, "append", ("i", b"b"), 2, 2, 4)]
-    assert outcome(Inode(), *appends, (3, "read", ("i",), b"aab", 6, 7)) == "linearizable"
-    assert outcome(Inode(), appends[0], (2, "append", ("i", b"b"), 0, 2, 4)) == "violation"
-    assert outcome(Inode(), *appends, (3, "size", ("i",), 2, 6, 7)) == "violation"
+    assert outcome(FileModel(), *appends, (3, "read", ("i",), b"aab", 6, 7)) == "linearizable"
+    assert outcome(FileModel(), appends[0], (2, "append", ("i", b"b"), 0, 2, 4)) == "violation"
+    assert outcome(FileModel(), *appends, (3, "size", ("i",), 2, 6, 7)) == "violation"
 
 
 def test_size_of_a_truncated_file_does_not_come_back() -> None:
@@ -235,9 +263,9 @@ def test_size_of_a_truncated_file_does_not_come_back() -> None:
         (2, "truncate", ("i", 1), None, 3, 4),
         (2, "write", ("i", 2, b"z"), None, 5, 6),
     ]
-    assert outcome(Inode(), *rows, (1, "read", ("i",), b"a\0z", 7, 8)) == "linearizable"
-    assert outcome(Inode(), *rows, (1, "read", ("i",), b"abz", 7, 8)) == "violation"
-    assert outcome(Inode(), *rows, (1, "size", ("i",), 3, 7, 8)) == "linearizable"
+    assert outcome(FileModel(), *rows, (1, "read", ("i",), b"a\0z", 7, 8)) == "linearizable"
+    assert outcome(FileModel(), *rows, (1, "read", ("i",), b"abz", 7, 8)) == "violation"
+    assert outcome(FileModel(), *rows, (1, "size", ("i",), 3, 7, 8)) == "linearizable"
 
 
 # --- partitions, limits, files ---
@@ -250,29 +278,29 @@ def test_calls_on_different_keys_are_checked_apart_and_renames_join_them() -> No
         (1, "create", ("c", 3), True, 5, 6),
         (1, "rename", ("b", "c"), True, 7, 8),
     )
-    assert [keys for keys, _ in partition(calls, Entries())] == [("a",), ("b", "c")]
+    assert [keys for keys, _ in partition(calls, DirectoryModel())] == [("a",), ("b", "c")]
     rows: list[Row] = [(1, "write", ("good", 1), None, 1, 2), (2, "read", ("bad",), 1, 3, 4)]
-    assert check(history(*rows), Register()).keys == ("bad",)
+    assert check(history(*rows), RegisterModel()).keys == ("bad",)
 
 
-def hard_history() -> list[Operation]:
+def hard_history() -> list[HistoryOperation]:
     """Twelve writes at once and a read of none of them."""
     rows: list[Row] = [(n, "write", ("k", n), None, 1, 50) for n in range(12)]
     return history(*rows, (20, "read", ("k",), "nothing", 60, 61))
 
 
 def test_too_long_a_search_is_unknown_and_not_a_pass() -> None:
-    verdict = check(hard_history(), Register(), steps_max=1_000)
+    verdict = check(hard_history(), RegisterModel(), steps_max=1_000)
     assert verdict.outcome == "unknown"
     assert verdict.keys == ("k",)
     assert verdict.explain().startswith("unknown")
     # A violation elsewhere is still found, and counts more.
     bad = history((1, "read", ("other",), 1, 1, 2))
-    assert check([*hard_history(), *bad], Register(), steps_max=1_000).outcome == "violation"
+    assert check([*hard_history(), *bad], RegisterModel(), steps_max=1_000).outcome == "violation"
 
 
 def test_history_survives_being_written_down() -> None:
-    recorded = History()
+    recorded = CallHistory()
     call = recorded.call(1, "write", "k", b"\xff\0")
     recorded.call(2, "append", "l", 3)
     recorded.returns(call, None)
@@ -285,7 +313,7 @@ def test_history_survives_being_written_down() -> None:
 
 
 def test_unique_values_are_unique() -> None:
-    unique, other = Unique(), Unique(b"w")
+    unique, other = UniqueValues(), UniqueValues(b"w")
     made = [unique() for _ in range(100)] + [other() for _ in range(100)]
     assert len(set(made)) == 200
 
@@ -293,7 +321,7 @@ def test_unique_values_are_unique() -> None:
 # --- against brute force ---
 
 
-def brute_force(operations: Sequence[Operation], model: Model) -> bool:
+def brute_force(operations: Sequence[HistoryOperation], model: SequentialModel) -> bool:
     """Tries every order of every subset that has all known calls."""
     known = [one for one in operations if one.known]
     loose = [one for one in operations if not one.known]
@@ -306,7 +334,7 @@ def brute_force(operations: Sequence[Operation], model: Model) -> bool:
     return False
 
 
-def runs(order: Sequence[Operation], model: Model) -> bool:
+def runs(order: Sequence[HistoryOperation], model: SequentialModel) -> bool:
     state: Any = model.initial()
     for one in order:
         fits, state = model.step(state, one, one.result if one.known else UNKNOWN)
@@ -315,7 +343,7 @@ def runs(order: Sequence[Operation], model: Model) -> bool:
     return True
 
 
-def random_history(rng: random.Random, calls: int) -> list[Operation]:
+def random_history(rng: random.Random, calls: int) -> list[HistoryOperation]:
     times = rng.sample(range(100), 2 * calls)
     rows = []
     for number in range(calls):
@@ -324,11 +352,18 @@ def random_history(rng: random.Random, calls: int) -> list[Operation]:
         name = rng.choice(("write", "cas", "read", "delete"))
         value, other = rng.randrange(3), rng.randrange(3)
         arguments: dict[str, tuple[Any, ...]] = {
-            "write": ("k", value), "cas": ("k", value, other), "read": ("k",), "delete": ("k",),
-        }  # fmt: skip
-        result = {"write": None, "cas": rng.random() < 0.5, "delete": rng.random() < 0.5,
-                  "read": rng.choice((None, 0, 1, 2))}[name]  # fmt: skip
-        rows.append(Operation(number, name, arguments[name], result, called, ends))
+            "write": ("k", value),
+            "cas": ("k", value, other),
+            "read": ("k",),
+            "delete": ("k",),
+        }
+        result = {
+            "write": None,
+            "cas": rng.random() < 0.5,
+            "delete": rng.random() < 0.5,
+            "read": rng.choice((None, 0, 1, 2)),
+        }[name]
+        rows.append(HistoryOperation(number, name, arguments[name], result, called, ends))
     return rows
 
 
@@ -338,8 +373,8 @@ def test_agrees_with_brute_force(part: int) -> None:
     for seed in range(400):
         rng = random.Random(seed * 4 + part)
         operations = random_history(rng, rng.randint(2, 5))
-        expected = brute_force(operations, Register())
-        verdict = check(operations, Register())
+        expected = brute_force(operations, RegisterModel())
+        verdict = check(operations, RegisterModel())
         assert (verdict.outcome == "linearizable") == expected, (seed, operations)
         verdicts[expected] += 1
     assert min(verdicts.values()) > 20  # both kinds were met
@@ -347,4 +382,4 @@ def test_agrees_with_brute_force(part: int) -> None:
 
 def test_an_append_without_an_answer_may_explain_a_size() -> None:
     rows = (1, "append", (7, b"ab"), None, 1, None), (2, "size", (7,), 2, 2, 3)
-    assert check(history(*rows), Inode()).explain() == "linearizable: 2 operations"
+    assert check(history(*rows), FileModel()).explain() == "linearizable: 2 operations"

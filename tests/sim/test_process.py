@@ -6,10 +6,10 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
-from aspenfs.cluster.membership import ChangeKind, ConfigurationChange, MemberChange
-from aspenfs.cluster.types import Configuration
+from aspenfs.cluster.raft.configuration_changes import ChangeKind, ConfigurationChange, MemberChange
+from aspenfs.cluster.raft.types import Configuration
+from aspenfs.cluster.wal.log import Wal
 from aspenfs.kv import levels, types
-from aspenfs.runtime.log.wal import Wal
 from aspenfs.sim.disk import SimulatedCrash
 from aspenfs.sim.invariants import Violation
 from tests.sim.scenario import Scenario
@@ -72,7 +72,7 @@ def test_a_snapshot_that_the_log_has_overtaken_is_dropped(monkeypatch: pytest.Mo
         scenario.put(leader, b"k/a", b"newer")
         scenario.settle()
         follower = scenario[scenario.others(leader)[0]]
-        monkeypatch.setattr(type(follower.replica), "snapshot_failed", failed := Mock())
+        monkeypatch.setattr(type(follower.replica), "state_transfer_failed", failed := Mock())
         follower.do(follower._install, image)
         failed.assert_called_once()
         assert scenario.get(follower.node, b"k/a") == b"newer"

@@ -1,7 +1,14 @@
 """The checks of answers and watches against the log: each way of being wrong is named."""
 
-from aspenfs.sim.history import NEVER
-from aspenfs.sim.revisions import Answer, LogChange, Watched, check_answers, check_resumed, check_watch
+from aspenfs.sim.consistency.history import NEVER
+from aspenfs.sim.consistency.revisions import (
+    LogChange,
+    RevisionedCall,
+    WatchRecord,
+    check_answers,
+    check_resumed,
+    check_watch,
+)
 
 LOG = [
     LogChange(1, [(b"a", b"1")], "first"),
@@ -13,37 +20,39 @@ LOG = [
 BY_REVISION = {change.revision: change for change in LOG}
 
 
-def answers(*more: Answer) -> list[str]:
-    return check_answers([Answer(1, 2, 1, "first"), Answer(3, 4, 2, "second"), *more], LOG)
+def answers(*more: RevisionedCall) -> list[str]:
+    return check_answers([RevisionedCall(1, 2, 1, "first"), RevisionedCall(3, 4, 2, "second"), *more], LOG)
 
 
 def test_right_answers_pass() -> None:
     assert not answers(
-        Answer(5, 6, 2, None, b"a", b"3"),
-        Answer(3, 9, 1, None, b"a", b"1"),  # called before the second write had returned
-        Answer(5, 6, 4, "third"),
-        Answer(7, 8, 4, None, b"a", None),
-        Answer(7, 8, 5, None, b"c", b"4"),
-        Answer(1, NEVER, 0, "fourth"),
+        RevisionedCall(5, 6, 2, None, b"a", b"3"),
+        RevisionedCall(3, 9, 1, None, b"a", b"1"),  # called before the second write had returned
+        RevisionedCall(5, 6, 4, "third"),
+        RevisionedCall(7, 8, 4, None, b"a", None),
+        RevisionedCall(7, 8, 5, None, b"c", b"4"),
+        RevisionedCall(1, NEVER, 0, "fourth"),
     )
 
 
 def test_stale_read_is_named() -> None:
-    assert answers(Answer(5, 6, 1, None, b"a", b"1")) == [
+    assert answers(RevisionedCall(5, 6, 1, None, b"a", b"1")) == [
         "read of b'a' stands at 1, after 2 had been answered to somebody"
     ]
 
 
 def test_read_of_what_was_not_there_is_named() -> None:
-    assert answers(Answer(5, 6, 2, None, b"a", b"1")) == ["read of b'a' at 2 gave b'1'; it was b'3'"]
-    assert answers(Answer(5, 6, 9, None, b"a", b"1")) == ["a read at revision 9, but the log ends with 5"]
+    assert answers(RevisionedCall(5, 6, 2, None, b"a", b"1")) == ["read of b'a' at 2 gave b'1'; it was b'3'"]
+    assert answers(RevisionedCall(5, 6, 9, None, b"a", b"1")) == [
+        "a read at revision 9, but the log ends with 5"
+    ]
 
 
 def test_lost_and_misplaced_writes_are_named() -> None:
-    assert answers(Answer(5, 6, 5, "gone")) == [
+    assert answers(RevisionedCall(5, 6, 5, "gone")) == [
         "'gone' was acknowledged at revision 5, but it is not in the log"
     ]
-    assert answers(Answer(5, 6, 5, "third")) == [
+    assert answers(RevisionedCall(5, 6, 5, "third")) == [
         "'third' was acknowledged at revision 5, but the log has it at 4"
     ]
 
@@ -55,14 +64,14 @@ def test_write_that_was_applied_twice_is_named() -> None:
 
 
 def test_writes_out_of_real_time_are_named() -> None:
-    wrong = check_answers([Answer(1, 2, 2, "second"), Answer(3, 4, 1, "first")], LOG)
+    wrong = check_answers([RevisionedCall(1, 2, 2, "second"), RevisionedCall(3, 4, 1, "first")], LOG)
     assert wrong == ["write 'first' stands at 1, after 2 had been answered to somebody"]
 
 
 def watch(
     *batches: LogChange, first: int = 1, upto: int = 0, start: bytes = b"a", end: bytes = b"b"
-) -> Watched:
-    return Watched(start, end, first, batches, upto)
+) -> WatchRecord:
+    return WatchRecord(start, end, first, batches, upto)
 
 
 ONLY_A = [LogChange(1, [(b"a", b"1")]), LogChange(2, [(b"a", b"3")]), LogChange(4, [(b"a", None)])]

@@ -4,7 +4,6 @@ Each sabotage is run, seed after seed, until a check fails; and it must be one t
 same seeds with the right parts pass (`test_seeds.py`).
 """
 
-
 from dataclasses import replace
 
 import pytest

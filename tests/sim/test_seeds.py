@@ -3,11 +3,10 @@
 More of the same: `tools/simulate --seeds 1-10000`. A seed that once failed stays in FOUND.
 """
 
-
 import pytest
 
 from aspenfs.sim.sabotage import SABOTAGES, adjusted
-from aspenfs.sim.simulation import Plan, plan, run
+from aspenfs.sim.simulation import SimPlan, plan, run
 from tests.sizes import sized
 
 STEPS = 4_000
@@ -24,7 +23,7 @@ FOUND = [
 ]
 
 
-def must_hold(chosen: Plan) -> None:
+def must_hold(chosen: SimPlan) -> None:
     result = run(chosen)
     again = f"tools/simulate --seed {chosen.seed} --steps {chosen.steps} --shrink"
     assert not result.failed, f"{result.message}\n{again}"

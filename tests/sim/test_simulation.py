@@ -9,23 +9,23 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.cluster.messages import Message, MessageType
-from aspenfs.cluster.types import Configuration, Snapshot
-from aspenfs.sim.cluster import Cluster, shown
-from aspenfs.sim.faults import KINDS, UPGRADE, Swarm
+from aspenfs.cluster.raft.messages import Message, MessageType
+from aspenfs.cluster.raft.types import Configuration, StatePosition
+from aspenfs.sim.cluster import SimCluster, format_message
+from aspenfs.sim.faults import KINDS, UPGRADE, FaultMix
 from aspenfs.sim.sabotage import SABOTAGES, adjusted
 from aspenfs.sim.scheduler import MS
-from aspenfs.sim.simulation import Plan, describe, plan, run, shrink
-from aspenfs.sim.workload import Mix
+from aspenfs.sim.simulation import SimPlan, describe, plan, run, shrink
+from aspenfs.sim.workloads.key_value import KvMix
 
 ROOT = Path(__file__).resolve().parents[2]
 
 pytestmark = pytest.mark.timeout(600)  # up to a quarter of a minute of one core
 
 
-def everything(seed: int, steps: int = 3_000) -> Plan:
+def everything(seed: int, steps: int = 3_000) -> SimPlan:
     """A run with every kind of fault."""
-    return replace(plan(seed, steps, 3), swarm=Swarm((*KINDS, UPGRADE), 200 * MS))
+    return replace(plan(seed, steps, 3), swarm=FaultMix((*KINDS, UPGRADE), 200 * MS))
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
@@ -53,8 +53,15 @@ def test_course_of_events_does_not_depend_on_hashes() -> None:
     outputs = set()
     for seed in ("0", "1", "4711"):
         environment = {**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": str(ROOT)}
-        done = subprocess.run([sys.executable, "-c", program], env=environment, cwd=ROOT, timeout=500,
-                              capture_output=True, text=True, check=True)  # fmt: skip
+        done = subprocess.run(
+            [sys.executable, "-c", program],
+            env=environment,
+            cwd=ROOT,
+            timeout=500,
+            capture_output=True,
+            text=True,
+            check=True,
+        )
         outputs.add(done.stdout)
     assert len(outputs) == 1
     assert outputs.pop().count("'") == 6
@@ -92,8 +99,13 @@ def test_plan_is_told_to_people() -> None:
 
 def test_command_line_runs_a_seed_and_many(tmp_path: Path) -> None:
     def simulate(*options: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run([sys.executable, str(ROOT / "tools" / "simulate"), *options], timeout=500,
-                              capture_output=True, text=True, check=False)  # fmt: skip
+        return subprocess.run(
+            [sys.executable, str(ROOT / "tools" / "simulate"), *options],
+            timeout=500,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
 
     transcript = tmp_path / "transcript"
     one = simulate("--seed", "3", "--steps", "800", "--transcript", str(transcript))
@@ -109,17 +121,17 @@ def test_command_line_runs_a_seed_and_many(tmp_path: Path) -> None:
 
 
 def test_run_that_has_no_event_left_ends_and_fails() -> None:
-    def destroy(cluster: Cluster) -> None:
+    def destroy(cluster: SimCluster) -> None:
         if all(one.engine.level > 1 for one in cluster.processes()):  # until then a timer tries to raise it
             for node in cluster.machines:
                 cluster.lose(node, "destroyed")
 
-    idle = replace(plan(1, 100_000, 3), swarm=Swarm((), MS), mix=Mix(clients=0, readers=0))
+    idle = replace(plan(1, 100_000, 3), swarm=FaultMix((), MS), mix=KvMix(clients=0, readers=0))
     result = run(idle, watch=destroy)
     assert result.check == "liveness-leader"
     assert result.events < idle.steps
 
 
 def test_transcript_names_a_snapshot() -> None:
-    message = Message(MessageType.SNAP, 2, 1, 3, snapshot=Snapshot(9, 2, Configuration((1, 2))))
-    assert shown(message) == "SNAP term=3 snapshot=9@2"
+    message = Message(MessageType.SNAP, 2, 1, 3, position=StatePosition(9, 2, Configuration((1, 2))))
+    assert format_message(message) == "SNAP term=3 snapshot=9@2"

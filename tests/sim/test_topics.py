@@ -6,17 +6,17 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from aspenfs.events.stream import entries
-from aspenfs.events.stream.envelope import Event, Position
-from aspenfs.events.topics import retention
-from aspenfs.events.topics.service import Topics
+from aspenfs.events.core import journal_reader
+from aspenfs.events.core.envelope import StreamEvent, StreamPosition
+from aspenfs.features.topics.core import retention
+from aspenfs.features.topics.core.api import Topics
 from aspenfs.kv import levels
 from aspenfs.sim.invariants import Violation
-from aspenfs.sim.journal import JournalWorkload
-from aspenfs.sim.scheduler import Streams
-from aspenfs.sim.services import Clients
+from aspenfs.sim.scheduler import RandomStreams
 from aspenfs.sim.simulation import plan, run
-from aspenfs.sim.topics import TopicWorkload
+from aspenfs.sim.workloads.journal import JournalWorkload
+from aspenfs.sim.workloads.services import SimClientTasks
+from aspenfs.sim.workloads.topics import TopicWorkload
 from tests.sim.scenario import Scenario
 
 SEEDS, STEPS = [2, 3, 5], 15_000
@@ -31,10 +31,14 @@ def test_no_message_or_event_is_lost_doubled_or_reordered(seed: int) -> None:
 @pytest.mark.parametrize(
     ("check", "sabotage"),
     [
-        ("journal-events", (entries, "oldest", lambda store: 0)),
+        ("journal-events", (journal_reader, "oldest", lambda store: 0)),
         (
             "journal-events",
-            (Event, "following", property(lambda event: Position(event.revision + event.is_last))),
+            (
+                StreamEvent,
+                "following",
+                property(lambda event: StreamPosition(event.revision + event.is_last)),
+            ),
         ),
         ("retention-offsets", (retention, "_expiry_ms", lambda *_: 0)),
     ],
@@ -49,7 +53,7 @@ def test_the_checks_notice(
 
 @pytest.mark.parametrize(("nodes", "level"), [(1, levels.KNOWN), (3, levels.KNOWN), (3, levels.FIRST)])
 def test_the_journal_is_followed_if_all_releases_have_one(nodes: int, level: int) -> None:
-    with Scenario(nodes) as scenario, closing(Clients(scenario.cluster, random.Random(1))) as clients:
+    with Scenario(nodes) as scenario, closing(SimClientTasks(scenario.cluster, random.Random(1))) as clients:
         scenario[1].machine.knows_level = level
         scenario.leader()
         journal = JournalWorkload(clients)
@@ -64,7 +68,7 @@ def test_the_journal_is_followed_if_all_releases_have_one(nodes: int, level: int
 def test_a_delivery_after_its_acknowledgement_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Topics, "ack", AsyncMock(return_value=[]))
     monkeypatch.setattr(retention, "_expiry_ms", lambda *_: 1 << 50)
-    with Scenario(1) as scenario, closing(TopicWorkload(scenario.cluster, Streams(1))) as workload:
+    with Scenario(1) as scenario, closing(TopicWorkload(scenario.cluster, RandomStreams(1))) as workload:
         workload.retention.start()
         with pytest.raises(Violation, match=r"^retention-double:"):
             scenario.pass_ms(60_000)

@@ -6,13 +6,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from aspenfs.events.stream import entries
-from aspenfs.events.stream.envelope import GAP, Event
-from aspenfs.events.topics import checking, rows
-from aspenfs.sim import journal, retention
+from aspenfs.events.core import journal_reader
+from aspenfs.events.core.envelope import GAP, StreamEvent
+from aspenfs.features.topics.core import check as checking
+from aspenfs.features.topics.core import rows
+from aspenfs.sim.consistency.revisions import LogChange
 from aspenfs.sim.invariants import Violation
-from aspenfs.sim.revisions import LogChange
 from aspenfs.sim.simulation import Simulation, plan, run
+from aspenfs.sim.workloads import journal, retention
 
 
 @pytest.fixture(scope="module")
@@ -66,7 +67,7 @@ def test_an_exception_fails_the_seed() -> None:
     ("check", "sabotage"),
     [
         ("topic-rows", (checking, "faults", lambda state: [("t", "damaged")])),
-        ("journal-size", (entries, "size_bytes", lambda store: -1)),
+        ("journal-size", (journal_reader, "size_bytes", lambda store: -1)),
     ],
 )
 def test_an_inconsistent_state_is_noticed(
@@ -94,7 +95,7 @@ def test_a_group_that_goes_back_is_noticed(finished: Any, monkeypatch: pytest.Mo
 
 
 def test_a_gap_in_place_of_kept_events_is_noticed(finished: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    gap = Event(GAP, "", {"from_revision": 1, "to_revision": max(finished.cluster.log)})
+    gap = StreamEvent(GAP, "", {"from_revision": 1, "to_revision": max(finished.cluster.log)})
     monkeypatch.setattr(finished.topics.journal, "seen", {"hasty": [gap]})
     with pytest.raises(Violation, match=r"^journal-gap:"):
         finished.topics.check()
@@ -103,7 +104,7 @@ def test_a_gap_in_place_of_kept_events_is_noticed(finished: Any, monkeypatch: py
 def test_a_journal_trimmed_far_below_its_limit_is_noticed(
     finished: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(entries, "oldest", lambda store: store.revision)
+    monkeypatch.setattr(journal_reader, "oldest", lambda store: store.revision)
     monkeypatch.setattr(journal, "_BYTES_MAX", 1 << 30)
     with pytest.raises(Violation, match=r"^journal-size: trimmed"):
         finished.topics.check()

@@ -7,9 +7,9 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.kv.watch import Watcher
-from aspenfs.sim import serving
-from aspenfs.sim.scheduler import Streams
-from aspenfs.sim.workload import Mix, Workload
+from aspenfs.sim import client_requests
+from aspenfs.sim.scheduler import RandomStreams
+from aspenfs.sim.workloads.key_value import KvMix, KvWorkload
 from tests.sim.scenario import Scenario
 
 
@@ -18,9 +18,11 @@ def test_a_refused_write_leaves_the_history_unless_an_earlier_attempt_may_have_h
     monkeypatch: pytest.MonkeyPatch, first: Exception, unknown: int
 ) -> None:
     answers = iter([first])
-    monkeypatch.setattr(serving, "submit", lambda _, command, done: done(next(answers, errors.Overloaded())))
+    monkeypatch.setattr(
+        client_requests, "submit", lambda _, command, done: done(next(answers, errors.Overloaded()))
+    )
     with Scenario(1) as scenario:
-        workload = Workload(scenario.cluster, Streams(1), Mix(clients=1, dedup=1))
+        workload = KvWorkload(scenario.cluster, RandomStreams(1), KvMix(clients=1, dedup=1))
         workload.clients[0]._write()
         scenario.until(lambda: not workload.busy)
         assert len(workload.histories[0][0].operations()) == len(workload.unknown) == unknown
@@ -29,7 +31,7 @@ def test_a_refused_write_leaves_the_history_unless_an_earlier_attempt_may_have_h
 def reader(scenario: Scenario, monkeypatch: pytest.MonkeyPatch, error: Exception) -> Any:
     """One whose watches end with `error`."""
     monkeypatch.setattr(Watcher, "__aiter__", Mock(side_effect=error))
-    workload = Workload(scenario.cluster, Streams(1), Mix(clients=0, readers=1))
+    workload = KvWorkload(scenario.cluster, RandomStreams(1), KvMix(clients=0, readers=1))
     workload.start()
     return workload.readers[0]
 

@@ -10,16 +10,16 @@ from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.sim import network
 from aspenfs.sim.clock import SimClock
 from aspenfs.sim.disk import SimDisk, SimFile, SimulatedCrash
-from aspenfs.sim.network import Network, Quality
-from aspenfs.sim.scheduler import MS, SECOND, Scheduler, Streams, log_uniform
+from aspenfs.sim.network import LinkQuality, SimNetwork
+from aspenfs.sim.scheduler import MS, SECOND, RandomStreams, SimScheduler, log_uniform
 from aspenfs.sim.state import SimState
-from aspenfs.sim.threads import Signal, SyncThread, Task
+from aspenfs.sim.threads import SimSignal, SimTask, SyncThread
 
 # --- time and chance ---
 
 
 def test_events_happen_in_order_of_time_and_then_of_planning() -> None:
-    scheduler, happened = Scheduler(), list[str]()
+    scheduler, happened = SimScheduler(), list[str]()
     scheduler.at(2, lambda: happened.append("late"))
     scheduler.at(1, lambda: happened.append("first"))
     scheduler.at(1, lambda: happened.append("second"))
@@ -32,7 +32,7 @@ def test_events_happen_in_order_of_time_and_then_of_planning() -> None:
 
 
 def test_nothing_is_planned_in_the_past() -> None:
-    scheduler, times = Scheduler(), list[int]()
+    scheduler, times = SimScheduler(), list[int]()
     scheduler.at(10, lambda: scheduler.at(5, lambda: times.append(scheduler.now_ns)))
     while scheduler.step() is not None:
         pass
@@ -40,17 +40,17 @@ def test_nothing_is_planned_in_the_past() -> None:
 
 
 def test_streams_do_not_disturb_each_other() -> None:
-    one, other = Streams(1), Streams(1)
+    one, other = RandomStreams(1), RandomStreams(1)
     used = other.stream("a")
     for _ in range(5):
         used.random()
     assert one.stream("b").random() == other.stream("b").random()
     assert one.stream("a").random() != used.random()
     assert one.stream("a").random() != one.stream("b").random()
-    assert Streams(1).stream("a").random() != Streams(2).stream("a").random()
+    assert RandomStreams(1).stream("a").random() != RandomStreams(2).stream("a").random()
     assert one.fork("x").stream("a").random() == other.fork("x").stream("a").random()
     # The same in every interpreter and release.
-    assert Streams(1).stream("a").getrandbits(32) == 2955472016
+    assert RandomStreams(1).stream("a").getrandbits(32) == 2955472016
 
 
 def test_log_uniform_stays_between_its_bounds() -> None:
@@ -64,13 +64,13 @@ def test_log_uniform_stays_between_its_bounds() -> None:
 # --- clocks ---
 
 
-def pass_time(scheduler: Scheduler, duration_ns: int) -> None:
+def pass_time(scheduler: SimScheduler, duration_ns: int) -> None:
     scheduler.after(duration_ns, lambda: None)
     scheduler.step()
 
 
 def test_clock_drifts_leaps_and_never_goes_back() -> None:
-    scheduler = Scheduler()
+    scheduler = SimScheduler()
     clock = SimClock(scheduler, boot_ns=7)
     clock.set_drift(1_000)
     pass_time(scheduler, SECOND)
@@ -87,7 +87,7 @@ def test_clock_drifts_leaps_and_never_goes_back() -> None:
 
 
 def test_clock_says_how_long_its_own_time_takes() -> None:
-    scheduler = Scheduler()
+    scheduler = SimScheduler()
     clock = SimClock(scheduler)
     clock.set_drift(-500_000)
     assert clock.virtual_ns(SECOND) == 2 * SECOND
@@ -97,10 +97,10 @@ def test_clock_says_how_long_its_own_time_takes() -> None:
 
 
 class Heard:
-    def __init__(self, quality: Quality) -> None:
-        self.scheduler = Scheduler()
+    def __init__(self, quality: LinkQuality) -> None:
+        self.scheduler = SimScheduler()
         self.messages: list[tuple[int, int, object]] = []
-        self.network = Network(self.scheduler, Streams(1), self._hear, quality)
+        self.network = SimNetwork(self.scheduler, RandomStreams(1), self._hear, quality)
 
     def _hear(self, to: int, sender: int, message: object) -> None:
         self.messages.append((to, sender, message))
@@ -114,21 +114,21 @@ class Heard:
 
 def test_ordered_link_keeps_the_order_and_another_does_not() -> None:
     for ordered in (True, False):
-        heard = Heard(Quality(ordered=ordered))
+        heard = Heard(LinkQuality(ordered=ordered))
         for n in range(50):
             heard.network.send(1, 2, n)
         assert (heard.run() == list(range(50))) == ordered
 
 
 def test_messages_are_lost_repeated_and_withheld_as_often_as_asked() -> None:
-    lossy = Heard(Quality(drop=0.5))
+    lossy = Heard(LinkQuality(drop=0.5))
     for n in range(400):
         lossy.network.send(1, 2, n)
     assert 150 < len(lossy.run()) < 250
-    twice = Heard(Quality(duplicate=1.0))
+    twice = Heard(LinkQuality(duplicate=1.0))
     twice.network.send(1, 2, "x")
     assert twice.run() == ["x", "x"]
-    held = Heard(Quality(hold=1.0))
+    held = Heard(LinkQuality(hold=1.0))
     for n in range(20):
         held.network.send(1, 2, n)
     assert sorted(map(str, held.run())) == sorted([str(n) for n in range(20)] * 2)
@@ -136,7 +136,7 @@ def test_messages_are_lost_repeated_and_withheld_as_often_as_asked() -> None:
 
 
 def test_blocked_link_is_blocked_in_its_direction_alone_and_for_what_is_on_its_way() -> None:
-    heard = Heard(Quality())
+    heard = Heard(LinkQuality())
     heard.network.send(1, 2, "on its way")
     heard.network.block([(1, 2)])
     heard.network.send(1, 2, "after")
@@ -149,7 +149,7 @@ def test_blocked_link_is_blocked_in_its_direction_alone_and_for_what_is_on_its_w
 
 
 def test_reset_loses_what_is_on_its_way_both_ways() -> None:
-    heard = Heard(Quality())
+    heard = Heard(LinkQuality())
     heard.network.send(1, 2, "lost")
     heard.network.send(2, 1, "lost")
     heard.network.send(1, 3, "elsewhere")
@@ -232,8 +232,8 @@ def test_crash_ends_a_sync_that_is_under_way() -> None:
 
 
 def test_task_waits_for_signals_and_ends_once() -> None:
-    scheduler = Scheduler()
-    first, second = Signal(), Signal()
+    scheduler = SimScheduler()
+    first, second = SimSignal(), SimSignal()
     seen: list[str] = []
     ended: list[Exception | None] = []
 
@@ -243,7 +243,7 @@ def test_task_waits_for_signals_and_ends_once() -> None:
         await second.wait()
         raise ValueError
 
-    Task(work(), lambda step: scheduler.after(0, step), ended.append)
+    SimTask(work(), lambda step: scheduler.after(0, step), ended.append)
     scheduler.step()
     assert seen == []
     first.set()
@@ -252,7 +252,7 @@ def test_task_waits_for_signals_and_ends_once() -> None:
     second.set()
     scheduler.step()
     assert isinstance(ended[0], ValueError)
-    cancelled = Task(Signal().wait(), lambda step: scheduler.after(0, step), ended.append)
+    cancelled = SimTask(SimSignal().wait(), lambda step: scheduler.after(0, step), ended.append)
     cancelled.cancel()
     while scheduler.step() is not None:
         pass

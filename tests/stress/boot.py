@@ -310,8 +310,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     way.add_argument("--steps", type=names, default=list(STEPS), metavar="NAME,...", help="only these")
     way.add_argument("--shell", action="store_true", help="a shell there; `reboot` works, `exit` ends it all")
     way.add_argument("--wait", action="store_true", help="keep the host running until SIGINT or SIGTERM")
-    parser.add_argument("--root", type=Path, default=cache / "aspenfs/boot-root", metavar="DIR",
-                        help="the root to copy; made if missing (default: %(default)s)")  # fmt: skip
+    parser.add_argument(
+        "--root",
+        type=Path,
+        default=cache / "aspenfs/boot-root",
+        metavar="DIR",
+        help="the root to copy; made if missing (default: %(default)s)",
+    )
     parser.add_argument("--mirror", default="http://deb.debian.org/debian", metavar="URL", help="of Debian")
 
 
@@ -358,8 +363,11 @@ def passes(step: Callable[[Container], None], box: Container) -> bool:
 
 def visit(box: Container, *, has_shell: bool) -> None:
     """Boots the host again whenever it has shut down, until the shell ends on a running host."""
-    print("A fresh host runs, with aspen on the PATH and nothing set up: begin with `aspen install-system`.\n"
-          f"`reboot` keeps its disk. From another terminal: {box.enter} [COMMAND]", flush=True)  # fmt: skip
+    print(
+        "A fresh host runs, with aspen on the PATH and nothing set up: begin with `aspen install-system`.\n"
+        f"`reboot` keeps its disk. From another terminal: {box.enter} [COMMAND]",
+        flush=True,
+    )
     while True:
         if has_shell:
             subprocess.run([str(box.enter)], check=False)

@@ -106,10 +106,25 @@ class Container:
             words.append(f"--bind-ro={os.path.realpath(vault)}:/usr/local/bin/vault")
         words.append("--keep-unit" if self._groups else "--property=DeviceAllow=/dev/fuse rw")
         moves = "".join(f"echo $$ > {shlex.quote(str(group))}/cgroup.procs; " for group in self._groups)
-        return ["sh", "-ec", f'{moves}exec "$@"', "sh", "systemd-nspawn", "--boot", "--quiet",
-                f"--directory={self.root}", f"--machine=aspen-boot-{os.getpid()}", "--register=no",
-                "--private-network", "--link-journal=no", "--resolv-conf=off", "--console=read-only",
-                "--bind=/dev/fuse", "--capability=CAP_IPC_LOCK", *words]  # fmt: skip
+        return [
+            "sh",
+            "-ec",
+            f'{moves}exec "$@"',
+            "sh",
+            "systemd-nspawn",
+            "--boot",
+            "--quiet",
+            f"--directory={self.root}",
+            f"--machine=aspen-boot-{os.getpid()}",
+            "--register=no",
+            "--private-network",
+            "--link-journal=no",
+            "--resolv-conf=off",
+            "--console=read-only",
+            "--bind=/dev/fuse",
+            "--capability=CAP_IPC_LOCK",
+            *words,
+        ]
 
     # --- power ---
 
@@ -118,9 +133,12 @@ class Container:
         self._remove_groups(keep_top=True)
         with self.console.open("ab") as console:
             self._nspawn = nspawn = subprocess.Popen(
-                self._command(), stdin=subprocess.DEVNULL, stdout=console, stderr=console,
+                self._command(),
+                stdin=subprocess.DEVNULL,
+                stdout=console,
+                stderr=console,
                 start_new_session=True,
-            )  # fmt: skip
+            )
         wait_for(lambda: nspawn.poll() is not None or bool(self._find_systemd()), BOOT_S)
         self.pid = self._find_systemd()
         assert self.pid, f"the container does not boot:\n{self.console.read_text(errors='replace')[-2000:]}"
@@ -176,9 +194,15 @@ class Container:
 
     def sh(self, script: str, *, check: bool = True) -> str:
         """What bash prints there, as root, with stderr."""
-        done = subprocess.run([str(self.enter), "bash", "-ec", script], stdin=subprocess.DEVNULL,
-                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=BOOT_S,
-                              check=False)  # fmt: skip
+        done = subprocess.run(
+            [str(self.enter), "bash", "-ec", script],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=BOOT_S,
+            check=False,
+        )
         assert not check or done.returncode == 0, f"exit {done.returncode}: {script.strip()}\n{done.stdout}"
         return done.stdout.strip()
 

@@ -13,10 +13,10 @@ from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 
-from aspenfs.runtime.machine import descriptors
+from aspenfs.host import descriptors
 from tests.mount.mounting import Mount
 from tests.mount.networks import free_port
-from tests.runtime.http.test_certificate import make
+from tests.web.test_certificate import make
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

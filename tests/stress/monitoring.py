@@ -11,7 +11,7 @@ from contextlib import closing
 from pathlib import Path
 
 from aspenfs.cli.install_system import SYSTEM_FILES
-from aspenfs.daemon.metrics import SUCCESSORS
+from aspenfs.daemon.status.metrics import SUCCESSORS
 from tests.mount.mounting import Mount
 
 
@@ -22,8 +22,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def scrape() -> str:
     with closing(Mount()) as node:
         node.start()
-        for command in ("secrets init", "topic create t", "topic group create t g", "topic publish t m",
-                        "hook put h --on kv.write -- /bin/true", "hook list"):  # fmt: skip
+        for command in (
+            "secrets init",
+            "topic create t",
+            "topic group create t g",
+            "topic publish t m",
+            "hook put h --on kv.write -- /bin/true",
+            "hook list",
+        ):
             node.aspen(*command.split())
         return (node.mountpoint / "cluster/metrics").read_text()
 

@@ -16,7 +16,7 @@ from tests.mount.mounting import ROOT
 SYSTEM = "system"
 VERSIONS = [SYSTEM, "3.12", "3.13", "3.14"]
 TESTS = [
-    "tests/test_linux.py",
+    "tests/host/test_linux.py",
     "tests/mount/test_hooks.py",
     "tests/mount/test_http.py",
     "tests/mount/test_topic_commands.py",
@@ -56,9 +56,17 @@ def first_failure(version: str, scratch: Path, tests: list[str]) -> str:
     if version != SYSTEM:
         python = scratch / "python/bin/python"
         steps["micromamba"] = [
-            "micromamba", "create", "--yes", "--quiet", "--prefix", scratch / "python",
-            "--override-channels", "--channel", "conda-forge", f"python={version}",
-        ]  # fmt: skip
+            "micromamba",
+            "create",
+            "--yes",
+            "--quiet",
+            "--prefix",
+            scratch / "python",
+            "--override-channels",
+            "--channel",
+            "conda-forge",
+            f"python={version}",
+        ]
     steps["tests"] = [checkout / "tools/test", "-q", *tests]
     steps["life"] = [checkout / "tools/stress", "life", "--rounds", "1", "--episodes", EPISODES]
     environment = os.environ | {"PYTHON": str(python)}

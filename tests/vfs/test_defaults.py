@@ -6,17 +6,17 @@ from unittest.mock import AsyncMock
 import pytest
 
 from aspenfs import errors
+from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.features.status.tree.tree import ClusterTree
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import OpenFile, Tree
-from aspenfs.views.cluster import ClusterTree
-from aspenfs.views.kv import KVTree
 from tests.coherence.test_locks import lock
-from tests.filesystem.volumes import CALLER, Setup, run
+from tests.features.files.core.volumes import CALLER, Setup, run
+from tests.features.subject import Mounted
 from tests.vfs.mounts import shown
-from tests.views.subject import Mounted
 
 
 def test_a_call_that_a_tree_does_not_implement_has_an_errno() -> None:

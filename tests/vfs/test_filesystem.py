@@ -10,17 +10,17 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.filesystem.trash_restoring import Restoration
+from aspenfs.features.files.core.trash.restore import Restoration
+from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.host.system import SystemClock
 from aspenfs.kv.types import Event, put
 from aspenfs.limits import ABSENT_NAMES_MAX
-from aspenfs.runtime.machine.system import SystemClock
-from aspenfs.vfs.coherence import UNCACHED, Alone, Coherence
+from aspenfs.vfs.coherence import UNCACHED, Coherence, SingleNodeReads
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.inodes import KNOWN_KEPT, ROOT_INODE
 from aspenfs.vfs.tree import SetAttr
-from aspenfs.views.files import FilesTree
-from aspenfs.views.kv import KVTree
-from tests.filesystem.volumes import CALLER, Setup, run
+from tests.features.files.core.volumes import CALLER, Setup, run
 from tests.vfs.mounts import shown
 from tests.vfs.notices import Noted
 
@@ -106,7 +106,7 @@ def test_names_and_opens_wait_for_the_barrier() -> None:
     async def test(setup: Setup) -> None:
         waits: list[None] = []
 
-        class Store(Alone):
+        class Store(SingleNodeReads):
             async def barrier(self) -> int:
                 waits.append(None)
                 return 0
@@ -170,7 +170,7 @@ def test_a_name_that_others_change_makes_the_listing_of_its_directory_stale() ->
 
 def test_listings_are_not_kept_beside_others_by_a_kernel_that_does_not_ask() -> None:
     async def test(setup: Setup) -> None:
-        store = Alone()
+        store = SingleNodeReads()
         fs = FileSystem([setup.shown], 1, Coherence(store))
         fs.coherence.omit_opendir()
         position = (await fs.directories.names(ROOT_INODE, 0, 10))[-1][1]
@@ -251,7 +251,7 @@ def test_a_restored_file_that_is_open_loses_its_cached_link_count() -> None:
 
 
 def test_after_too_many_absent_names_every_new_name_is_invalidated_for_two_periods() -> None:
-    store, noted = Alone(), Noted()
+    store, noted = SingleNodeReads(), Noted()
     store.alone = False
     coherence = Coherence(store, kernel=noted)
     for number in range(ABSENT_NAMES_MAX + 2):

@@ -256,7 +256,7 @@ def test_what_was_not_given_in_full_may_not_be_kept() -> None:
     async def main() -> None:
         tree, kept = Flat(*many(50)), Listings()
         end = await read(kept, tree)
-        kept.passed_over(tree, NODE)
+        kept.note_skipped(tree, NODE)
         assert not kept.end(tree, NODE, end)
         assert not kept.end(tree, NODE, end), "nothing was read since"
         large = Listings(stretch_max=30, step=5)

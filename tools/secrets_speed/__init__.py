@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 import trio
 
+from aspenfs.features.secrets.core.request import SecretsEngine, SecretsOperation, SecretsRequest
+from aspenfs.features.secrets.core.seal.keyring import Keyring
+from aspenfs.features.secrets.core.storage import SealedStorage
+from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.kv.memory_store import MemoryStore
-from aspenfs.runtime.machine.system import SystemClock, SystemEntropy
-from aspenfs.secrets.keyring import Keyring
-from aspenfs.secrets.request import Engine, Operation, Request
-from aspenfs.secrets.storage import SealedStorage
 
 
 class Figure(NamedTuple):
@@ -32,8 +32,8 @@ class Place:
         self.storage = SealedStorage(store, Keyring.new(self.entropy), self.entropy, bytes(16), b"measured")
 
 
-async def ask(engine: Engine, operation: str, path: str, **data: Any) -> Any:
-    return (await engine.handle(Request(Operation(operation), path, data))).data
+async def ask(engine: SecretsEngine, operation: str, path: str, **data: Any) -> Any:
+    return (await engine.handle(SecretsRequest(SecretsOperation(operation), path, data))).data
 
 
 async def rate(seconds: float, one: Callable[[], Awaitable[object]], items: int = 1) -> float:

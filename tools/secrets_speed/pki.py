@@ -9,8 +9,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from aspenfs.secrets.pki import Pki
-from aspenfs.secrets.request import Operation, Request
+from aspenfs.features.secrets.core.pki import PkiEngine
+from aspenfs.features.secrets.core.request import SecretsOperation, SecretsRequest
 from tools.secrets_speed import Figure, Place, ask, rate
 
 REVOKED = 10_000
@@ -20,7 +20,7 @@ _BATCH = 60  # rows of one commit
 
 async def measure(seconds: float) -> AsyncIterator[Figure]:
     place = Place()
-    engine = Pki(place.storage, place.clock, place.entropy)
+    engine = PkiEngine(place.storage, place.clock, place.entropy)
     write = partial(ask, engine, "update")
     await write("root/generate/internal", common_name="Root", key_type="ec", ttl="87600h")
     await write("roles/stored", key_type="ec", allow_any_name=True)
@@ -32,7 +32,9 @@ async def measure(seconds: float) -> AsyncIterator[Figure]:
 
     async def crl() -> None:
         """As by a node that has just started."""
-        await Pki(place.storage, place.clock, place.entropy).handle(Request(Operation.READ, "crl"))
+        await PkiEngine(place.storage, place.clock, place.entropy).handle(
+            SecretsRequest(SecretsOperation.READ, "crl")
+        )
 
     unstored = partial(write, "issue/unstored", common_name="www.example.com")
     yield Figure("issue P-256, not stored", await rate(seconds, unstored), 800)

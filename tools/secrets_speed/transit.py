@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any
 
-from aspenfs.secrets.transit import Transit
+from aspenfs.features.secrets.core.transit import TransitEngine
 from tools.secrets_speed import Figure, Place, ask, rate
 
 TEXT = base64.b64encode(bytes(64)).decode()
@@ -17,7 +17,7 @@ SIGNERS = ("ed25519", "ecdsa-p256", "ecdsa-p384", "rsa-2048", "ml-dsa-44", "ml-d
 
 async def measure(seconds: float) -> AsyncIterator[Figure]:
     place = Place()
-    write = partial(ask, Transit(place.storage, place.clock, place.entropy), "update")
+    write = partial(ask, TransitEngine(place.storage, place.clock, place.entropy), "update")
 
     async def speed(path: str, items: int = 1, **data: Any) -> float:
         return await rate(seconds, partial(write, path, **data), items)
@@ -49,7 +49,7 @@ async def measure(seconds: float) -> AsyncIterator[Figure]:
 
 async def rotations(place: Place) -> float:
     """Each answer has all versions, so that later ones take longer."""
-    write = partial(ask, Transit(place.storage, place.clock, place.entropy), "update")
+    write = partial(ask, TransitEngine(place.storage, place.clock, place.entropy), "update")
     count = iter(range(1_000_000))
 
     async def hundred() -> None:

@@ -9,11 +9,11 @@ BUG = "ASPEN_TEST_BUG"
 if BUG in os.environ:
     import trio
 
-    from aspenfs.daemon.events import Events
+    from aspenfs.daemon.status.recent_events import RecentEvents
 
     async def run(self: Any) -> None:
         while not os.path.exists(os.environ[BUG]):  # noqa: ASYNC110, ASYNC240 – the test makes it
             await trio.sleep(0.01)
         raise KeyError("a bug")
 
-    Events.run = run  # type: ignore[method-assign]
+    RecentEvents.run = run  # type: ignore[method-assign]

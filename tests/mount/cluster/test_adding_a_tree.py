@@ -30,8 +30,12 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     source = tmp_path / "source"
     shutil.copytree(ROOT / "aspenfs", source / "aspenfs", ignore=shutil.ignore_patterns("__pycache__"))
     module, line = re.findall(r"```python\n(.*?)```", PAGE.read_text(), flags=re.DOTALL)
-    (source / "aspenfs/trees/notes.py").write_text(module)
-    replace(source / "aspenfs/trees/__init__.py", r'(    "aspenfs\.trees\.cluster",\n)', rf"\1{line}")
+    (source / "aspenfs/features/notes.py").write_text(module)
+    replace(
+        source / "aspenfs/features/__init__.py",
+        r'(    "aspenfs\.features\.status\.feature",\n)',
+        rf"\1{line}",
+    )
     replace(source / "aspenfs/limits.py", r"^CHUNK_PIN_S = \d+", f"CHUNK_PIN_S = {PIN_S}")
     replace(source / "aspenfs/limits.py", r"^PROPOSAL_TIMEOUT_MS = [\d_]+", "PROPOSAL_TIMEOUT_MS = 2_900")
     replace(source / "aspenfs/limits.py", r"^AHEAD_NO_SPACE_MS = [\d_]+", "AHEAD_NO_SPACE_MS = 2_800")

@@ -145,13 +145,16 @@ def test_what_is_made_and_removed_is_seen_at_once_by_who_looks_then(cluster: Clu
 def test_names_that_another_kernel_holds_are_dropped_within_a_moment(cluster: Cluster) -> None:
     first, second, _ = cluster
     first.sh("mkdir -p files/stale/d/e && echo 1 > files/stale/f && ln -s f files/stale/link")
-    with holding(second, """
+    with holding(
+        second,
+        """
 def steps():
     def look():
         return [name for name in ('f', 'g', 'd/e', 'h/e', 'link', 'new') if os.path.lexists('stale/' + name)]
     while True:
         yield look()
-""") as look:  # fmt: skip
+""",
+    ) as look:
         assert eval(look()) == ["f", "d/e", "link"]
         first.sh("cd files/stale && mv f g && mv d h && ln -sfn g link && touch new")
         took = until(lambda: eval(look()) == ["g", "h/e", "link", "new"], KEPT_S + GRACE_S)
@@ -161,7 +164,9 @@ def steps():
 def test_a_directory_removed_elsewhere_is_still_there_for_who_is_in_it(cluster: Cluster) -> None:
     first, second, _ = cluster
     first.sh("mkdir files/cwd")
-    with holding(second, """
+    with holding(
+        second,
+        """
 def steps():
     os.chdir('cwd')
     yield 'in'
@@ -170,7 +175,8 @@ def steps():
         open('f', 'w')
     except FileNotFoundError:
         yield 'gone'
-""") as step:  # fmt: skip
+""",
+    ) as step:
         assert step() == "in"
         first.sh("rmdir files/cwd")
         second.catch_up()
@@ -281,7 +287,9 @@ os.close(fd)
 def test_a_mapping_shows_what_was_written_elsewhere_soon(cluster: Cluster) -> None:
     first, second, _ = cluster
     first.sh("head -c 8192 /dev/zero | tr '\\0' a > files/mapped")
-    with holding(second, """
+    with holding(
+        second,
+        """
 def steps():
     with open('mapped', 'r+b') as file, mmap.mmap(file.fileno(), 8192) as mapped:
         while True:
@@ -292,7 +300,8 @@ def steps():
                 mapped.flush()
                 break
     yield 'written'
-""") as step:  # fmt: skip
+""",
+    ) as step:
         assert step() == "b'aa'"
         first.sh("printf b | dd of=files/mapped conv=notrunc status=none")
         until(lambda: step() == "b'ba'", SOON_S)
@@ -323,7 +332,9 @@ def test_a_file_open_elsewhere_is_read_and_written_after_its_name_went(cluster: 
     first, second, _ = cluster
     until(lambda: orphans(first) == 0, ORPHANS_S)  # of other tests
     first.sh("rm -f files/open; head -c 100000 /dev/zero | tr '\\0' z > files/open; echo new > files/new")
-    with holding(second, """
+    with holding(
+        second,
+        """
 def steps():
     fd = os.open('open', os.O_RDWR)
     yield 'open'
@@ -333,7 +344,8 @@ def steps():
     yield len(data), data[8:16], os.fstat(fd).st_nlink
     os.close(fd)
     yield 'closed'
-""") as step:  # fmt: skip
+""",
+    ) as step:
         assert step() == "open"
         first.sh("rm files/open" if how == "rm" else "mv files/new files/open")
         time.sleep(5)
@@ -347,11 +359,14 @@ def test_what_a_killed_daemon_held_ends_with_its_session(cluster: Cluster) -> No
     first, second, _ = cluster
     until(lambda: orphans(first) == 0, ORPHANS_S)  # of other tests
     first.sh("echo held > files/held")
-    with holding(second, """
+    with holding(
+        second,
+        """
 def steps():
     fd = os.open('held', os.O_RDWR)
     yield os.read(fd, 100)
-""") as step:  # fmt: skip
+""",
+    ) as step:
         assert step() == "b'held\\n'"
         first.sh("rm files/held")
         time.sleep(4)
@@ -381,8 +396,9 @@ def test_git_in_one_work_tree_from_two_hosts_in_turn(cluster: Cluster) -> None:
     second.catch_up()
     second.sh(f"{git} checkout -q main && {git} merge -q side && {git} gc -q")
     assert third.sh(f"{git} fsck --strict 2>&1; {git} status --porcelain; ls files/work").split() == [
-        "f", *(f"g{n}" for n in range(2, 9))
-    ]  # fmt: skip
+        "f",
+        *(f"g{n}" for n in range(2, 9)),
+    ]
 
 
 # --- close(2) tells ---
@@ -392,7 +408,9 @@ def test_a_close_without_a_quorum_tells_so_and_the_file_is_as_it_was(cluster: Cl
     leader = cluster.wait_leader()
     node = next(node for node in cluster if node is not leader)
     node.sh("echo old > files/closed; sync files/closed")
-    with holding(node, f"""
+    with holding(
+        node,
+        f"""
 def steps():
     fd = os.open('closed', os.O_WRONLY)
     yield 'open'
@@ -402,7 +420,8 @@ def steps():
         yield 'closed'
     except OSError as error:
         yield error.errno
-""") as step:  # fmt: skip
+""",
+    ) as step:
         assert step() == "open"
         cluster.isolate(node)
         begun = time.monotonic()
@@ -462,7 +481,9 @@ def steps():
         time.sleep(5)
         assert eval(step())[-1] == b"1\n"
     # Where the kernel sends no FLUSH, a write itself waits for its commit, and fails.
-    with holding(first, """
+    with holding(
+        first,
+        """
 def steps():
     fd = os.open('d/g', os.O_WRONLY)
     yield 'open'
@@ -472,7 +493,8 @@ def steps():
         os.close(fd)
     except OSError as error:
         yield error.errno
-""") as step:  # fmt: skip
+""",
+    ) as step:
         assert step() == "open"
         own_cluster.isolate(first)
         told = step()

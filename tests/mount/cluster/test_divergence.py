@@ -5,9 +5,9 @@ import os
 
 import pytest
 
+from aspenfs.cluster.state.database import StateDb
 from aspenfs.kv import records
 from aspenfs.kv.types import Record
-from aspenfs.runtime.state.database import StateDb
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import BIN, wait_for
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.forge.gits import PLAIN
+from tests.features.forge.gits import PLAIN
 from tests.mount.clusters import Cluster, Node
 
 _numbers = itertools.count(1)

@@ -4,7 +4,7 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.forge.gits import commit, git, make, refused
+from tests.features.forge.gits import commit, git, make, refused
 from tests.mount.clusters import Cluster
 
 

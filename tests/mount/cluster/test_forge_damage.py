@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from tests.forge.gits import commit, git, make
+from tests.features.forge.gits import commit, git, make
 from tests.mount.clusters import Cluster
 
 

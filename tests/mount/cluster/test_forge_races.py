@@ -10,7 +10,7 @@ import signal
 import subprocess
 from pathlib import Path
 
-from tests.forge.gits import PLAIN
+from tests.features.forge.gits import PLAIN
 from tests.mount.clusters import Cluster, Node
 
 WRITER = """

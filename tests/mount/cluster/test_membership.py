@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 import pytest
 
-from aspenfs.runtime.machine import identity
-from aspenfs.runtime.machine.system import SystemEntropy
-from aspenfs.runtime.peers import credentials
+from aspenfs.cluster.peers import credentials
+from aspenfs.host import identity
+from aspenfs.host.system import SystemEntropy
 from tests.mount.clusters import NAME, Cluster, Node
 from tests.mount.mounting import alive
 

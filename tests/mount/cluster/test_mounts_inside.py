@@ -73,8 +73,12 @@ def test_mounts_inside_stay_when_a_second_host_joins(pair: Cluster, environment:
     container = Container(first, "here")
     first.sh("mkdir files/quiet")
     script = f"cd {first.mountpoint}/files/quiet && echo && read && readlink /proc/$$/cwd"
-    inhabitant = subprocess.Popen([*first.network.place(1), "bash", "-c", script], text=True,
-                                  stdin=subprocess.PIPE, stdout=subprocess.PIPE)  # fmt: skip
+    inhabitant = subprocess.Popen(
+        [*first.network.place(1), "bash", "-c", script],
+        text=True,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    )
     try:
         assert inhabitant.stdout is not None
         assert inhabitant.stdout.readline() == "\n"

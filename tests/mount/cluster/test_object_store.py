@@ -3,10 +3,10 @@
 from concurrent.futures import ThreadPoolExecutor
 
 from aspenfs.limits import MIB
+from tests.chunks.bucket.servers import Rclone, SeaweedFS
 from tests.mount.clusters import Cluster
 from tests.mount.networks import ProxyNetwork
 from tests.mount.storing import ask, aspen, assert_reads, refused, wait_moved, write
-from tests.runtime.bucket.servers import Rclone, SeaweedFS
 
 URL = "s3://chunks/demo"
 SIZE = 40 * MIB

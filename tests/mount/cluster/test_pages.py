@@ -5,7 +5,7 @@ from pathlib import Path
 
 from tests.mount.clusters import Cluster, Node
 from tests.mount.networks import free_port
-from tests.runtime.http.test_certificate import make
+from tests.web.test_certificate import make
 
 
 def test_a_session_holds_on_every_node_and_shows_the_health_without_a_majority(tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from aspenfs import errors
-from aspenfs.cli.client import Client
+from aspenfs.console.client import ControlClient
 from tests.mount.clusters import Cluster, Node
 from tests.mount.needles import Needles
 
@@ -60,7 +60,7 @@ class Api:
     """Vault's API by the control socket of a node."""
 
     def __init__(self, node: Node) -> None:
-        self._client = Client(str(node.state / "ctl.sock"), timeout_s=30)
+        self._client = ControlClient(str(node.state / "ctl.sock"), timeout_s=30)
         self.close = self._client.close
 
     def __call__(self, operation: str, path: str, data: Mapping[str, Any] | None = None, **more: Any) -> Any:
@@ -98,8 +98,13 @@ def through_kv(api: Api, canary: Canaries) -> None:
 
 def through_files(node: Node, other: Node, canary: Canaries) -> None:
     write = 'n=0; while read -r line; do n=$((n+1)); printf %s "$line" >$n; done'
-    node.run("bash", "-ec", f"mkdir -p {node.mountpoint}/secrets/secret/files; "
-             f"cd {node.mountpoint}/secrets/secret/files; {write}", stdin=canary.lines(100))  # fmt: skip
+    node.run(
+        "bash",
+        "-ec",
+        f"mkdir -p {node.mountpoint}/secrets/secret/files; "
+        f"cd {node.mountpoint}/secrets/secret/files; {write}",
+        stdin=canary.lines(100),
+    )
     node.aspen("secrets", "put", "secret/cli", "user=app", "password=-", stdin=canary().encode())
     read = other.sh("cat secrets/secret/files/* secrets/secret/cli.d/password")
     assert len(canary.needles.names_in(read.encode())) == 1
@@ -122,8 +127,12 @@ def through_transit(api: Api, node: Node, canary: Canaries) -> None:
             canary.needles.add(f"transit {name}", base64.b64decode(key))
     data_key = api("update", "transit/datakey/plaintext/k")["data"]["plaintext"]
     canary.needles.add("a data key", base64.b64decode(data_key))
-    node.run("bash", "-ec", f"exec 3<>{node.mountpoint}/secrets/transit/k/encrypt; cat >&3; cat <&3",
-             stdin=canary().encode())  # fmt: skip
+    node.run(
+        "bash",
+        "-ec",
+        f"exec 3<>{node.mountpoint}/secrets/transit/k/encrypt; cat >&3; cat <&3",
+        stdin=canary().encode(),
+    )
 
 
 def through_pki(api: Api, canary: Canaries) -> None:

@@ -43,8 +43,10 @@ def type_in(node: Node, steps: list[tuple[str, str]]) -> None:
         return text
 
     more = " ".join(node.addresses)
-    script = "".join(f"{local(command.replace(ANOTHER, f'{ANOTHER} {more}'))}printf %s '{marker}'\n"
-                     for command, _ in steps)  # fmt: skip
+    script = "".join(
+        f"{local(command.replace(ANOTHER, f'{ANOTHER} {more}'))}printf %s '{marker}'\n"
+        for command, _ in steps
+    )
     done = node.run("bash", "-euo", "pipefail", "-c", f"exec 2>&1\n{script}", check=False)
     outputs = done.stdout.decode().split(marker)
     for (command, expected), output in zip(steps, outputs, strict=False):
@@ -88,8 +90,10 @@ def same_by_hvac(node: Node, token: str) -> object:
     """What a program gets that runs on this node's host and uses Vault's client."""
     node.stop()
     node.start("http=127.0.0.1:8200")
-    code = ("import hvac, sys; client = hvac.Client('http://127.0.0.1:8200', token=sys.argv[1]); "
-            "print(client.secrets.kv.v2.read_secret('app/db')['data']['data'])")  # fmt: skip
+    code = (
+        "import hvac, sys; client = hvac.Client('http://127.0.0.1:8200', token=sys.argv[1]); "
+        "print(client.secrets.kv.v2.read_secret('app/db')['data']['data'])"
+    )
     shares = (node.base / "shares").read_text()
     node.aspen("secrets", "unseal", stdin=shares.encode())
     return ast.literal_eval(node.run(sys.executable, "-c", code, token).stdout.decode())

@@ -5,9 +5,9 @@ import os
 
 import pytest
 
+from tests.cluster.state.old_state import compact
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import wait_for
-from tests.runtime.state.old_state import compact
 
 pytestmark = pytest.mark.mount
 WELL_S = 60.0
@@ -19,10 +19,13 @@ def is_sealed(node: Node) -> bool:
     return status is not None and bool(status["figures"]["state_sealed"])
 
 
-@pytest.mark.parametrize(("old", "new"), [
-    (b"sound and safe", b"sound and sage"),  # the value of a row
-    (b"a-name-of-its-own", b"b-name-of-its-own"),  # the key of one: the tree is out of order
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (b"sound and safe", b"sound and sage"),  # the value of a row
+        (b"a-name-of-its-own", b"b-name-of-its-own"),  # the key of one: the tree is out of order
+    ],
+)
 def test_what_is_damaged_comes_from_another_node(cluster: Cluster, old: bytes, new: bytes) -> None:
     first, second, third = cluster
     first.sh("mkdir -p files/d; echo sound and safe > files/d/a-name-of-its-own; touch files/d/z")

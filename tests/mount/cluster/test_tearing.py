@@ -14,8 +14,8 @@ from tests.mount.torn.sitecustomize import HEAD, RECORD, SLOTS
 SYNCS = {
     "fdatasync": "os.fdatasync(log)",
     "the kernel's workers": """
-from aspenfs.runtime.machine.disk import RealFile
-from aspenfs.runtime.log.kernel_sync import KernelSync
+from aspenfs.host.disk import RealFile
+from aspenfs.cluster.wal.kernel_sync import KernelSync
 kernel = KernelSync.open(os.path.dirname(sys.argv[1]))
 kernel.start([RealFile(log)], lambda error: None)
 kernel.wait()

@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from aspenfs.cli.client import Client
+from aspenfs.console.client import ControlClient
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import ROOT
 
 pytestmark = pytest.mark.mount
 
 
-def connect(node: Node) -> Client:
-    return Client(str(node.state / "ctl.sock"))
+def connect(node: Node) -> ControlClient:
+    return ControlClient(str(node.state / "ctl.sock"))
 
 
 def test_large_message_that_one_host_never_acknowledges_goes_to_another(cluster: Cluster) -> None:
@@ -61,9 +61,14 @@ def test_publishers_on_all_hosts_get_dense_offsets(cluster: Cluster) -> None:
 @contextmanager
 def shell(node: Node) -> Iterator["subprocess.Popen[str]"]:
     with subprocess.Popen(
-        ["bash"], cwd=node.mountpoint / "files", env={**os.environ, **node.environment}, text=True,
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True,
-    ) as process:  # fmt: skip
+        ["bash"],
+        cwd=node.mountpoint / "files",
+        env={**os.environ, **node.environment},
+        text=True,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        start_new_session=True,
+    ) as process:
         try:
             yield process
         finally:

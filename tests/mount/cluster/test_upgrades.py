@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from aspenfs.daemon import installed
+from aspenfs.host import installed
 from aspenfs.kv import levels
 from tests.mount import releases
 from tests.mount.cluster.test_catching_up import WHOLE_STATE
@@ -237,8 +237,15 @@ def test_old_release_is_refused_once_the_level_has_risen(own_cluster: Cluster, o
     stranger = cluster.nodes[2] = Node(2, cluster.network)
     old_release.used_by(stranger)
     ticket = cluster.ticket()
-    done = stranger.run("aspen", "join", "-", str(stranger.mountpoint), *stranger.addresses, check=False,
-                        stdin=ticket.encode())  # fmt: skip
+    done = stranger.run(
+        "aspen",
+        "join",
+        "-",
+        str(stranger.mountpoint),
+        *stranger.addresses,
+        check=False,
+        stdin=ticket.encode(),
+    )
     assert done.returncode == 1
     assert REFUSED in done.stderr.decode()
     upgrade(stranger)

@@ -33,8 +33,16 @@ def load(world: World, rng: random.Random, nodes: Sequence[Node]) -> Iterator[Pa
         stop, jobs, processes = Path(base, "stop"), [], []
         for number in range(WORKERS):
             node, file = nodes[number % len(nodes)], Path(base, f"job-{number}")
-            job = Job(number, rng.getrandbits(48), world.workers[number], str(node.mountpoint),
-                      str(node.state), str(BIN / "aspen"), f"{file}-journal", str(stop))  # fmt: skip
+            job = Job(
+                number,
+                rng.getrandbits(48),
+                world.workers[number],
+                str(node.mountpoint),
+                str(node.state),
+                str(BIN / "aspen"),
+                f"{file}-journal",
+                str(stop),
+            )
             file.write_bytes(pickle.dumps(job))
             Path(job.journal).touch()
             jobs.append(job)

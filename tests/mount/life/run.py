@@ -27,14 +27,29 @@ def _by_name(*episodes: Episode) -> dict[str, Episode]:
 
 
 USE: Final = _by_name(
-    files.trickle, files.burst, files.idle, files.archive, files.quota, files.trash,
-    programs.lockfile, programs.rotation, programs.sqlite, programs.push, programs.partition,
-    services.watch, services.queue, services.rotate, services.fill,
-)  # fmt: skip
+    files.trickle,
+    files.burst,
+    files.idle,
+    files.archive,
+    files.quota,
+    files.trash,
+    programs.lockfile,
+    programs.rotation,
+    programs.sqlite,
+    programs.push,
+    programs.partition,
+    services.watch,
+    services.queue,
+    services.rotate,
+    services.fill,
+)
 ADMINISTRATION: Final = _by_name(
-    administration.restart, administration.kill, administration.check, administration.backup,
+    administration.restart,
+    administration.kill,
+    administration.check,
+    administration.backup,
     administration.replace,
-)  # fmt: skip
+)
 EPISODES: Final = USE | ADMINISTRATION
 NEED_THREE_NODES: Final = frozenset({"partition", "replace"})
 
@@ -77,8 +92,15 @@ def schedule(seed: int, chosen: Collection[str], rounds: int | None) -> Iterator
 class Life:
     """One run. Without a `mode`, its clusters take the modes in turn, from one that the seed decides."""
 
-    def __init__(self, seed: int, *, nodes: int = 3, mode: str | None = None, release: Release | None = None,
-                 say: Callable[[str], object] = lambda _: None) -> None:  # fmt: skip
+    def __init__(
+        self,
+        seed: int,
+        *,
+        nodes: int = 3,
+        mode: str | None = None,
+        release: Release | None = None,
+        say: Callable[[str], object] = lambda _: None,
+    ) -> None:
         self._seed, self._nodes, self._release, self._say = seed, nodes, release, say
         self._modes = [mode] if mode else [one for one in MODES if nodes > 1 or one != "mixed"]
         self._world: World | None = None

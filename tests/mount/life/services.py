@@ -133,8 +133,10 @@ def fill(world: World, rng: random.Random) -> None:
         elif time.monotonic() < end:
             time.sleep(2)
         else:
-            raise Broken(f"the room does not come back: {fitted} values of {VALUE_BYTES} bytes fitted, and "
-                         f"only {again} in the {PATIENCE_S:g} s after their deletion")  # fmt: skip
+            raise Broken(
+                f"the room does not come back: {fitted} values of {VALUE_BYTES} bytes fitted, and "
+                f"only {again} in the {PATIENCE_S:g} s after their deletion"
+            )
     delete()
     if not wait_for(lambda: write("files/blob"), PATIENCE_S):
         raise Broken("files/ has no room after the keys that filled the disk were deleted")

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from aspenfs import errors
-from aspenfs.cli.client import Client
+from aspenfs.console.client import ControlClient
 from tests.mount.chaos_faults import SmallDisk
 from tests.mount.clusters import Cluster, Node
 from tests.mount.load import look
@@ -217,11 +217,11 @@ def together(work: Callable[[Item], Result], items: Iterable[Item]) -> list[Resu
         return list(pool.map(work, listed))
 
 
-def connect(mount: Mount) -> Client:
-    return Client(str(mount.state / "ctl.sock"), timeout_s=PATIENCE_S)
+def connect(mount: Mount) -> ControlClient:
+    return ControlClient(str(mount.state / "ctl.sock"), timeout_s=PATIENCE_S)
 
 
-def vault(client: Client, operation: str, path: str, **data: object) -> Any:
+def vault(client: ControlClient, operation: str, path: str, **data: object) -> Any:
     """Makes a request of Vault's API as root, and gives the data of its answer."""
     response = client.call("secrets.request", operation=operation, path=path, data=data).result
     if response["errors"]:

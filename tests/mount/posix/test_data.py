@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs import linux
+from aspenfs.host import linux
 from tests.mount.copying import copy_file_range
 from tests.mount.places import Place
 from tests.mount.posix.calls import USER, as_user, error, in_child, no_limit_signal, touch

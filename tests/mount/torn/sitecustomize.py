@@ -47,7 +47,7 @@ def _trace(path: str) -> None:
     os.fdatasync = traced_fdatasync
 
     # Not before the two above are in place.
-    from aspenfs.runtime.log.kernel_sync import KernelSync
+    from aspenfs.cluster.wal.kernel_sync import KernelSync
 
     start = KernelSync.start
 

@@ -5,21 +5,21 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.secrets import routes
-from aspenfs.secrets.kv import engine as kv
-from aspenfs.secrets.kv import unversioned
-from aspenfs.secrets.pki import engine as pki
-from aspenfs.secrets.request import Operation
-from aspenfs.secrets.schema import ANY, Fields, Match
-from aspenfs.secrets.transit import routes as transit
+from aspenfs.features.secrets.core import routes
+from aspenfs.features.secrets.core.kv import engine as kv
+from aspenfs.features.secrets.core.kv import unversioned
+from aspenfs.features.secrets.core.pki import engine as pki
+from aspenfs.features.secrets.core.request import SecretsOperation
+from aspenfs.features.secrets.core.schema import ANY, Fields, RouteMatch
+from aspenfs.features.secrets.core.transit import routes as transit
 
 # By the mounts of `Server.open`.
 TABLES: Final = {"secret": kv.ROUTES, "old": unversioned.ROUTES, "transit": transit.ROUTES, "pki": pki.ROUTES}
 _OPERATIONS: Final = {
-    "get": Operation.READ,
-    "post": Operation.UPDATE,
-    "patch": Operation.PATCH,
-    "delete": Operation.DELETE,
+    "get": SecretsOperation.READ,
+    "post": SecretsOperation.UPDATE,
+    "patch": SecretsOperation.PATCH,
+    "delete": SecretsOperation.DELETE,
 }
 # "update pki/issue/{role}": each field with its default, or None; "sudo": whether the route needs that.
 Described = Mapping[str, Mapping[str, Any]]
@@ -36,7 +36,9 @@ def described(document: Mapping[str, Any]) -> Described:
                 if "$ref" in schema:
                     schema = document["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
                 fields |= {name: one.get("default") for name, one in schema.get("properties", {}).items()}
-            operation = Operation.LIST if "list" in fields and path.endswith("/") else _OPERATIONS[verb]
+            operation = (
+                SecretsOperation.LIST if "list" in fields and path.endswith("/") else _OPERATIONS[verb]
+            )
             fields.pop("list", None)
             ours = _find(path.strip("/"), operation)
             if ours is not None and operation in ours.route.verbs:
@@ -45,7 +47,7 @@ def described(document: Mapping[str, Any]) -> Described:
     return {route: fields for route, fields in sorted(found.items()) if fields}
 
 
-def _find(path: str, operation: Operation) -> Match | None:
+def _find(path: str, operation: SecretsOperation) -> RouteMatch | None:
     mount, _, below = path.partition("/")
     return TABLES[mount].find(below, operation) if mount in TABLES else routes.ROUTES.find(path, operation)
 
@@ -54,9 +56,9 @@ def faults(vault: Described) -> Iterator[str]:
     """Describes each field that Vault knows and we do not, and each default of Vault's that we refuse."""
     for request, fields in vault.items():
         verb, path = request.split()
-        ours = _find(path, Operation(verb))
+        ours = _find(path, SecretsOperation(verb))
         assert ours is not None, f"{request} is no longer served"
-        declared = ours.route.fields(Operation(verb))
+        declared = ours.route.fields(SecretsOperation(verb))
         for name, default in fields.items():
             if name == "sudo":
                 if not ours.route.sudo:

@@ -1,0 +1,229 @@
+"""Converts a state into the first state of a new cluster with one member.
+
+Both a restore (`restore.py`) and a recovery from quorum loss (`quorum_recovery.py`) use it. It removes the
+old members and what is valid only among them, and keeps everything else. The changes are ordinary entries,
+applied offline after those that produced the state:
+
+- Revisions and the tokens of topics jump past any that the old cluster may have issued since.
+- The history and the journal record the jump, so an earlier watcher gets a gap.
+- Every member's row is set to "removed". The node's own row is deleted, since a founder has none yet.
+- Join tickets and CAs are deleted; the new cluster creates its own.
+- The sessions of mounts end with their leases, and so do their holds on deleted files.
+- Objects are no longer pinned for the old cluster's backups; the new cluster only reads them.
+- Every other lease is renewed, as on a new leader in etcd, since its holder had no chance to renew it.
+
+This module also writes the new node's log and identity file.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import msgpack
+import trio
+
+from aspenfs.chunks.bucket import settings
+from aspenfs.cluster.consensus.driver import encode_configuration
+from aspenfs.cluster.members import manager
+from aspenfs.cluster.members.manager import Member
+from aspenfs.cluster.peers import certificate_manager, tickets
+from aspenfs.cluster.raft.types import Configuration, EntryKind
+from aspenfs.cluster.state.database import StateDb
+from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
+from aspenfs.cluster.wal.log import Wal
+from aspenfs.errors import AspenError, Corrupt, InvalidArgument
+from aspenfs.events.core.journal_reader import leap_row
+from aspenfs.features.files.core.layout import HOLD_PREFIX, KEPT_LOCKS_PREFIX, LOCK_PREFIX, SESSION_PREFIX
+from aspenfs.features.topics.core import rows as topic_rows
+from aspenfs.host import identity, state_swap
+from aspenfs.host.disk import RealDisk
+from aspenfs.host.identity import NodeIdentity
+from aspenfs.kv import commands, history, journal
+from aspenfs.kv.commands import Command
+from aspenfs.kv.engine import Engine
+from aspenfs.kv.speculative import writers
+from aspenfs.kv.state import nothing_changed
+from aspenfs.kv.types import Operation, delete, prefix_end, put
+from aspenfs.limits import MIB, TXN_OPS_MAX
+from aspenfs.seams import Clock, Entropy
+
+PROPOSAL_HEADER_BYTES: Final = 16  # node id and number, before the command
+_FLUSH_BYTES: Final = 16 * MIB  # in the overlay
+_NO_VOTE: Final = bytes(8)
+_NS_PER_REVISION: Final = 1_000  # no cluster makes revisions faster; they stay below 2**53 until 2255
+_BLIND_LEAP: Final = 1 << 40  # without a usable clock, between this and twice as many revisions are left out
+
+
+class OfflineApplier:
+    """Applies entries directly to a state database that no daemon has open. `close` writes the remaining
+    changes.
+    """
+
+    def __init__(self, state: StateDb, clock: Clock, entropy: Entropy) -> None:
+        self._state, self._clock, self._entropy = state, clock, entropy
+        self.engine = Engine(state, clock, entropy, trio.Event, index=state.applied_index)
+
+    def replay(self, kind: int, payload: bytes) -> None:
+        """Applies the next entry of a log, as a running node does (`cluster/consensus/driver.py`)."""
+        engine, index = self.engine, self.engine.revision + 1
+        data = payload[PROPOSAL_HEADER_BYTES:] if kind == EntryKind.PROPOSAL else payload
+        if kind == EntryKind.CONFIGURATION or not data:
+            engine.accept(index, nothing_changed(None))
+        else:
+            try:
+                engine.submit(commands.decode(data))
+            except InvalidArgument as error:
+                engine.accept(index, nothing_changed(error))
+        self._flush(_FLUSH_BYTES)
+
+    def leap(self) -> int:
+        """Jumps to a revision that no cluster from this state or an earlier one has reached, and returns it.
+
+        The revision is the wall clock in microseconds. No fixed distance would do: two clusters restored from
+        one backup are unaware of each other, and only the time shows which is the later one.
+        """
+        self._flush(0)
+        last, revision = self.engine.revision, self._clock.time_ns() // _NS_PER_REVISION
+        if revision < last + _BLIND_LEAP and not _BLIND_LEAP < last < revision:  # the clock is or was wrong
+            revision = last + _BLIND_LEAP + int.from_bytes(self._entropy.random_bytes(8)) % _BLIND_LEAP
+        self._state.apply([history.leapt(self._state, last + 1, revision)], revision)
+        self._state.refresh()
+        self.engine.rebase(revision)
+        return revision
+
+    def run(self, command: Command) -> object:
+        """Applies a command as a new entry. Returns its result, or raises its error."""
+        _, outcome = self.engine.submit(command)
+        if isinstance(outcome.result, AspenError):
+            raise outcome.result
+        self._flush(_FLUSH_BYTES)
+        return outcome.result
+
+    def change(self, operations: Sequence[Operation]) -> None:
+        """Applies the operations, split into as many transactions as they need."""
+        for at in range(0, len(operations), TXN_OPS_MAX):
+            self.run(self.engine.txn_command([], operations[at : at + TXN_OPS_MAX])[0])
+
+    def close(self, term: int, configuration: Configuration) -> int:
+        """Writes all changes, with `term` and `configuration` as those of the last entry. Returns that
+        entry's index.
+        """
+        index = self.engine.revision
+        self._flush(0)
+        self._state.apply(
+            [], index, {TERM: term.to_bytes(8, "big"), CONFIGURATION: encode_configuration(configuration)}
+        )
+        self._state.refresh()
+        return index
+
+    def _flush(self, most: int) -> None:
+        engine = self.engine
+        if engine.overlay.bytes > most:
+            index = engine.revision
+            engine.committed_to(index)
+            self._state.apply(engine.overlay.pending(index), index)
+            self._state.refresh()
+            engine.overlay.evict(index)
+
+
+def convert_to_new_cluster(entries: OfflineApplier, node: int) -> None:
+    """Applies the entries that turn the state into that of a new cluster of `node`, as the module docstring
+    lists.
+    """
+    engine = entries.engine
+    _leave_out_revisions(entries)
+    gone = [
+        certificate_manager.ROW_KEY,
+        manager.key_of(node),
+        *(key for key, _ in engine.range(tickets.PREFIX, tickets.PREFIX_END)),
+    ]
+    entries.change([delete(key) for key in gone if engine.get(key) is not None])
+    entries.change(list(_removals(engine)))
+    if (chunks := settings.read(engine)).keep_until_ns:
+        entries.change(settings.saving(replace(chunks, keep_until_ns=0)))
+    sessions = _sessions(engine)
+    for lease, _, _ in engine.leases():
+        if lease in sessions:
+            entries.run(engine.revoke_command(lease))
+        else:
+            entries.run(engine.keepalive_command(lease))
+    entries.change([delete(key) for key, _ in _of_mounts(engine)])
+
+
+def _leave_out_revisions(entries: OfflineApplier) -> None:
+    engine, first = entries.engine, entries.engine.revision + 1
+    last = entries.leap()
+    if engine.get(journal.HEAD) is not None:
+        entries.change([leap_row(first, last)])
+    for operation in _raised_tokens(engine, last):  # one by one: a group may be as large as a transaction
+        entries.change([operation])
+
+
+def _raised_tokens(engine: Engine, least: int) -> Iterator[Operation]:
+    """Yields the operations that raise the tokens of topics and their groups to at least `least`.
+
+    A row that cannot be decoded issues no tokens, and is left to `aspen check`.
+    """
+    with suppress(Corrupt):
+        clock = engine.get(topic_rows.CLOCK)
+        written_ms, token = topic_rows.unpack(clock.value) if clock else (0, 0)
+        yield put(topic_rows.CLOCK, topic_rows.pack(written_ms, max(token, least)))
+    for key, record in engine.range(topic_rows.GROUP, prefix_end(topic_rows.GROUP)):
+        with suppress(Corrupt):
+            group = topic_rows.unpack_group(record.value)
+            group.token = max(group.token, least)
+            yield put(key, topic_rows.pack_group(group))
+
+
+def _removals(engine: Engine) -> Iterator[Operation]:
+    for key, record in engine.range(manager.PREFIX, manager.END):
+        try:
+            member: Member = manager.unpack(record.value)
+        except (ValueError, TypeError, KeyError, msgpack.UnpackException):
+            yield delete(key)  # a row that cannot be decoded is no valid member
+            continue
+        if member.state != "removed":
+            yield put(key, manager.pack(member._replace(state="removed", promote=False)))
+
+
+def _of_mounts(engine: Engine) -> list[tuple[bytes, int]]:
+    """Returns the key and lease of each row that belongs to a mount: sessions, holds, locks and writer
+    epochs.
+    """
+    prefixes = SESSION_PREFIX, HOLD_PREFIX, LOCK_PREFIX, KEPT_LOCKS_PREFIX, writers.PREFIX
+    return [
+        (key, record.lease) for prefix in prefixes for key, record in engine.scan(prefix, prefix_end(prefix))
+    ]
+
+
+def _sessions(engine: Engine) -> set[int]:
+    return {lease for _, lease in _of_mounts(engine) if lease}
+
+
+# --- the other files of the node, under names that end in .new ---
+
+
+def write_identity(directory: Path, node: NodeIdentity) -> None:
+    """Writes the node's identity durably to `cluster.json.new`."""
+    # It is written where no other file of that name is, and moved: only the swap may touch the real one.
+    aside = directory / ("state" + state_swap.NEW)
+    identity.write(aside, node)
+    disk = RealDisk(directory)
+    disk.rename(f"{aside.name}/{identity.FILE_NAME}", identity.FILE_NAME + state_swap.NEW)
+    disk.sync_directory(aside.name)
+    disk.sync_directory("")
+
+
+def write_log(directory: Path, cluster_id: bytes, term: int, index: int, segment_bytes: int) -> None:
+    """Creates an empty, durable log `wal.new`, with no vote in `term` and `index` + 1 as its next entry."""
+    wal = Wal.open(
+        RealDisk(directory), "wal" + state_swap.NEW, cluster_id, segment_bytes=segment_bytes, background=False
+    )
+    try:
+        wal.save_hard_state(term, _NO_VOTE)
+        wal.reset(index)
+        wal.sync()
+    finally:
+        wal.close()

@@ -1,0 +1,300 @@
+"""Streams a backup from a running node: all rows at one revision, then the chunks that they refer to.
+
+The rows come from a read view that stays open only while they are sent. A client that reads them too slowly
+gets an error, because a read view keeps pages of the state database from being reused. The chunks have no
+time limit: each is protected from garbage collection from the opening of the read view until it has been
+read. They are sent in digest order, so one digest marks which are still needed.
+
+The byte format is in `format.py`; `cli/backup.py` writes the file.
+"""
+
+import tempfile
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import IO, Any, Final, NamedTuple, Protocol
+
+import trio
+from blake3 import blake3
+
+from aspenfs import errors
+from aspenfs.backup import format as fmt
+from aspenfs.backup.format import (
+    DIGEST_BYTES,
+    FRAME_HEAD_BYTES,
+    BackupFrameKind,
+    BackupFrameWriter,
+    BackupHeader,
+    BackupTrailer,
+)
+from aspenfs.backup.verification import is_carried
+from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.cluster.state.read_view import ReadView
+from aspenfs.cluster.transfer.blocks import next_block
+from aspenfs.control.command import Call
+from aspenfs.features.files.core.layout import CHUNK_PREFIX
+from aspenfs.features.files.core.volume import Volume
+from aspenfs.host.identity import NodeIdentity
+from aspenfs.limits import BACKUP_DIGESTS_BYTES, TRANSFER_AGE_MAX_S, TRANSFER_BLOCK_BYTES
+from aspenfs.seams import Clock
+
+APPLIED_WITHIN_S: Final = 60.0  # a committed change is in the state database within a second as a rule
+_DIGESTS_A_TURN: Final = 1_024
+_CHUNKS_AHEAD: Final = 16  # requested together with one that is not on this disk
+_KEEP_MS_MAX: Final = 100 * 365 * 86_400_000  # the end must fit 63 bits of nanoseconds
+
+
+class BackupSourceStore(Protocol):
+    """The part of a node's store that a backup needs."""
+
+    identity: NodeIdentity
+
+    async def barrier(self) -> int: ...
+
+    async def committed(self, revision: int | None = None) -> int: ...
+
+    async def applied(self, revision: int) -> None: ...
+
+    def read_view(self) -> AbstractContextManager[ReadView]: ...
+
+
+Send = Callable[[dict[str, Any]], Awaitable[None]]
+PinObjects = Callable[[int], AbstractAsyncContextManager[None]]  # see `object_pins.py`
+
+
+class _Source(NamedTuple):
+    """The node that is backed up."""
+
+    store: BackupSourceStore
+    volume: Volume
+    blobs: ChunkStore
+    clock: Clock
+    directory: Path
+    release: str
+
+
+class OnlineBackup:
+    """Serves the control method `backup`, one backup at a time. Call its methods only on the event loop's
+    thread.
+    """
+
+    def __init__(
+        self,
+        store: BackupSourceStore,
+        volume: Volume,
+        blobs: ChunkStore,
+        clock: Clock,
+        directory: Path,
+        release: str,
+        keeping: PinObjects = lambda _: nullcontext(),
+    ) -> None:
+        """Registers with chunk garbage collection. A list of digests that outgrows memory spills into
+        `directory`.
+        """
+        self._store, self._keeping = store, keeping
+        self._source = _Source(store, volume, blobs, clock, directory, release)
+        self._needed_above: bytes | None = None  # chunks with greater names must stay; None: no backup runs
+        volume.garbage.protect(self._needs)
+
+    def _needs(self, digest: bytes) -> bool:
+        return self._needed_above is not None and digest > self._needed_above
+
+    def _release_up_to(self, digest: bytes) -> None:
+        self._needed_above = digest
+
+    async def handle(self, call: Call) -> dict[str, Any]:
+        """Streams a backup as items {data, rows, rows_total, blobs, blobs_total}, and returns its totals.
+
+        With `stale`, it backs up this node's state without contacting other nodes. With `skip_damaged`, an
+        unreadable chunk is recorded as lost instead of failing the backup. `keep_ms` makes a thin backup,
+        whose objects are kept for that long.
+
+        Raises Busy if another backup is running, NoQuorum without a majority, and Overloaded if the client
+        reads too slowly.
+        """
+        stale, skip_damaged = call.params.get("stale") is True, call.params.get("skip_damaged") is True
+        keep_ms = call.params.get("keep_ms", 0)
+        if type(keep_ms) is not int or not 0 <= keep_ms <= _KEEP_MS_MAX or (keep_ms and stale):
+            raise errors.InvalidArgument("objects are kept for at most 100 years, and not for a stale backup")
+        until_ns = keep_ms and self._source.clock.time_ns() + keep_ms * 1_000_000
+        if self._needed_above is not None:
+            raise errors.Busy("a backup is under way; wait for its end")
+        self._needed_above = b""
+        try:
+            run = _Run(self._source, call.item, self._release_up_to, skip_damaged, until_ns)
+            if stale:
+                return await run.run()
+            async with self._keeping(until_ns):
+                await self._catch_up()
+                return await run.run()
+        finally:
+            self._needed_above = None
+
+    async def _catch_up(self) -> None:
+        """Waits until the state database has everything that was written on any node before this call."""
+        await self._source.volume.delegations.ask_all()
+        revision = await self._store.committed()
+        with trio.move_on_after(APPLIED_WITHIN_S):
+            await self._store.applied(revision)
+            return
+        raise errors.Busy("the state does not follow the log: is the disk full? see aspen status")
+
+
+class _Run:
+    """One backup in progress."""
+
+    def __init__(
+        self,
+        source: _Source,
+        send: Send,
+        on_read: Callable[[bytes], None],
+        skip_damaged: bool,
+        kept_until_ns: int,
+    ) -> None:
+        """Prepares the run. `on_read` is called with the digest of each chunk once it is read, in ascending
+        order.
+        """
+        self._source, self._send, self._on_read, self._skip_damaged = source, send, on_read, skip_damaged
+        self._kept_until_ns = kept_until_ns
+        self._writer: BackupFrameWriter  # created once the read view is open
+        self._state = blake3()
+        self._rows = self._row_bytes = self._chunks = self._chunk_bytes = self._lost = 0
+        self._rows_total = self._chunks_total = 0
+
+    async def run(self) -> dict[str, Any]:
+        source = self._source
+        with tempfile.SpooledTemporaryFile(BACKUP_DIGESTS_BYTES, dir=str(source.directory)) as names:
+            deadline = trio.current_time() + TRANSFER_AGE_MAX_S
+            with source.store.read_view() as read_view, trio.move_on_at(deadline) as patience:
+                header = await self._write_rows(read_view)
+                is_thin = bool(self._kept_until_ns)
+                self._chunks_total = await trio.to_thread.run_sync(_write_digests, read_view, names, is_thin)
+            if patience.cancelled_caught:
+                raise errors.Overloaded(
+                    f"the rows were not taken within {TRANSFER_AGE_MAX_S} s, and no longer must they wait: "
+                    "write the backup to a faster disk first"
+                )
+            await self._write_chunks(names)
+        end = BackupTrailer(
+            self._rows, self._row_bytes, self._state.digest(), self._chunks, self._chunk_bytes, self._lost
+        )
+        await self._write(self._writer.frame(BackupFrameKind.END, fmt.pack(end)))
+        return {**end._asdict(), "index": header.index, "cluster": header.cluster}
+
+    async def _write(self, data: bytes) -> None:
+        await self._send(
+            {
+                "data": data,
+                "rows": self._rows,
+                "rows_total": self._rows_total,
+                "blobs": self._chunks + self._lost,
+                "blobs_total": self._chunks_total,
+            }
+        )
+
+    async def _write_rows(self, read_view: ReadView) -> BackupHeader:
+        source, who = self._source, self._source.store.identity
+        self._rows_total, size = read_view.size()
+        self._writer = BackupFrameWriter(read_view.level)
+        header = BackupHeader(
+            who.cluster_id,
+            who.name,
+            who.node_id,
+            read_view.applied_index,
+            read_view.term,
+            source.clock.time_ns(),
+            source.release,
+            self._rows_total,
+            size,
+            self._kept_until_ns,
+        )
+        await self._write(
+            fmt.file_head(read_view.level) + self._writer.frame(BackupFrameKind.HEADER, fmt.pack(header))
+        )
+        after, end = b"", False
+        while not end:
+            data, count, after, end = await trio.to_thread.run_sync(self._rows_behind, read_view, after)
+            if count:
+                self._rows += count
+                await self._write(data)
+        self._rows_total = self._rows
+        return header
+
+    def _rows_behind(self, read_view: ReadView, after: bytes) -> tuple[bytes, int, bytes, bool]:
+        """Reads the rows after the key `after`, in a thread. Returns (frame, row count, last key, whether
+        done).
+        """
+        block = next_block(read_view, after, TRANSFER_BLOCK_BYTES)
+        self._state.update(block.rows)
+        self._row_bytes += len(block.rows)
+        return self._writer.frame(BackupFrameKind.ROWS, block.rows), block.row_count, block.last, block.end
+
+    async def _write_chunks(self, names: IO[bytes]) -> None:
+        names.seek(0)
+        parts: list[tuple[bytes, bytes]] = []
+        size = 0
+        while found := names.read(_DIGESTS_A_TURN * DIGEST_BYTES):
+            digests = list(_cut(found))
+            for following, digest in enumerate(digests, 1):
+                data = await self._blob(digest, digests[following : following + _CHUNKS_AHEAD])
+                if parts and size + len(data) > TRANSFER_BLOCK_BYTES:
+                    await self._write(await trio.to_thread.run_sync(self._framed, parts))
+                    parts, size = [], 0
+                parts.append((digest, data))
+                size += len(data) + FRAME_HEAD_BYTES
+                self._on_read(digest)
+        if parts:
+            await self._write(await trio.to_thread.run_sync(self._framed, parts))
+
+    async def _blob(self, digest: bytes, ahead: Sequence[bytes]) -> bytes:
+        """Reads a chunk from this disk, another node or an object store. Returns b"" if it is skipped as
+        lost.
+        """
+        await trio.lowlevel.checkpoint()
+        try:
+            return self._source.blobs.read(digest)
+        except (errors.NotFound, errors.Corrupt):
+            pass
+        try:
+            return await self._source.volume.replicas.fetch(digest, ahead)
+        except errors.Unavailable:
+            if self._skip_damaged:
+                return b""
+            raise
+
+    def _framed(self, parts: list[tuple[bytes, bytes]]) -> bytes:
+        """Encodes (digest, data) pairs as frames, in a thread. Empty data gives a LOST frame."""
+        frames = []
+        for digest, data in parts:
+            if data:
+                found = blake3(data).digest()
+                if found != digest:
+                    cause = f"{digest.hex()} became another one"
+                    raise errors.Corrupt("a chunk in memory", 0, cause, "try again")
+                frames.append(self._writer.frame(BackupFrameKind.BLOB, data, found))
+                self._chunks += 1
+                self._chunk_bytes += len(data)
+            else:
+                why = b"it could be read on no node that answered"
+                frames.append(self._writer.frame(BackupFrameKind.LOST, digest + why))
+                self._lost += 1
+        return b"".join(frames)
+
+
+def _write_digests(read_view: ReadView, names: IO[bytes], is_thin: bool) -> int:
+    """Writes the sorted digests of the chunks to back up to `names`, and returns their number. Runs in a
+    thread.
+    """
+    count = 0
+    for key, record in read_view.rows(CHUNK_PREFIX):
+        if not key.startswith(CHUNK_PREFIX):
+            break
+        if is_carried(record, is_thin):
+            names.write(key[len(CHUNK_PREFIX) :])
+            count += 1
+    return count
+
+
+def _cut(names: bytes) -> Iterator[bytes]:
+    for at in range(0, len(names), DIGEST_BYTES):
+        yield names[at : at + DIGEST_BYTES]

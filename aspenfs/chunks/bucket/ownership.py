@@ -1,0 +1,94 @@
+"""The marker object `owner`, which assigns a prefix to one cluster id.
+
+    owner  ->  JSON {"cluster": name, "cluster_id": hex, "mark": hex}
+
+A cluster deletes objects that its rows do not name, so two clusters must never write under one prefix.
+"""
+
+import json
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.chunks.bucket.port import Bucket
+from aspenfs.chunks.bucket.settings import BucketPlace
+from aspenfs.host.identity import NodeIdentity
+from aspenfs.seams import Entropy
+
+MARKER: Final = "owner"
+PROBE: Final = "probe"  # written and deleted again, to try the permissions
+_ANOTHER: Final = "choose a prefix that is not in use"
+
+
+class OwnerMarker(NamedTuple):
+    cluster: str
+    cluster_id: str
+    mark: str
+
+
+async def read_marker(bucket: Bucket) -> OwnerMarker | None:
+    try:
+        fields = json.loads(await bucket.get(MARKER))
+        return OwnerMarker(*(str(fields[name])[:64] for name in OwnerMarker._fields))
+    except errors.NotFound:
+        return None
+    except (ValueError, TypeError, KeyError):
+        raise errors.BucketRefused(f"{bucket.url}/{MARKER} was not written by aspenfs; {_ANOTHER}") from None
+
+
+async def vet(bucket: Bucket, cluster_id: bytes = b"") -> OwnerMarker | None:
+    """Checks that the prefix is writable, and empty or this cluster's. Returns its marker. Raises
+    BucketError.
+    """
+    marker = await read_marker(bucket)
+    names = {one.name for one in await bucket.list()} - {PROBE}
+    if marker is not None:
+        _check_owner(bucket, marker, cluster_id)
+    elif names:
+        raise errors.BucketRefused(f"{bucket.url} is not empty: it has {min(names)!r}; {_ANOTHER}")
+    await try_writing(bucket)
+    return marker
+
+
+async def try_writing(bucket: Bucket) -> None:
+    await bucket.put(PROBE, b"\n")
+    await bucket.delete(PROBE)
+
+
+async def claim(bucket: Bucket, cluster: NodeIdentity, entropy: Entropy) -> str:
+    """Assigns the prefix to `cluster` if it has no owner, and returns its random `mark`. Raises
+    BucketError.
+    """
+    marker = await vet(bucket, cluster.cluster_id)
+    if marker is None:
+        own = OwnerMarker(cluster.name, cluster.cluster_id.hex(), entropy.random_bytes(16).hex())
+        with suppress(errors.AlreadyExists):  # by a rival, or by an attempt whose answer was lost
+            await bucket.put(MARKER, _encoded(own), exclusive=True)
+        marker = await read_marker(bucket)
+        if marker is None:
+            raise errors.BucketRefused(f"{bucket.url} does not return what was just written; try again")
+        _check_owner(bucket, marker, cluster.cluster_id)
+    return marker.mark
+
+
+async def confirm(bucket: Bucket, place: BucketPlace) -> None:
+    """Checks by the marker that `bucket` is still `place`, with the same owner. Raises BucketError."""
+    marker = await read_marker(bucket)
+    if marker is None or (marker.cluster_id, marker.mark) != (place.owner.hex(), place.mark):
+        found = "missing" if marker is None else f"that of another prefix, of the cluster {marker.cluster!r}"
+        raise errors.BucketRefused(
+            f"the marker {bucket.url}/{MARKER} is {found}; check the endpoint, and whether the objects were "
+            "deleted or moved"
+        )
+
+
+def _encoded(marker: OwnerMarker) -> bytes:
+    return json.dumps(marker._asdict()).encode() + b"\n"
+
+
+def _check_owner(bucket: Bucket, marker: OwnerMarker, cluster_id: bytes) -> None:
+    if marker.cluster_id != cluster_id.hex():
+        raise errors.BucketRefused(
+            f"{bucket.url} belongs to another cluster, {marker.cluster!r} with id {marker.cluster_id!r}; "
+            + _ANOTHER
+        )

@@ -1,0 +1,217 @@
+"""The Bucket port over S3: runs the requests of `s3_requests.py` in threads, with retries and deadlines.
+
+Retries are not left to botocore, which ignores Retry-After, does not repeat a download that breaks off, and
+sleeps where it cannot be cancelled.
+"""
+
+import math
+import random
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import trio
+
+from aspenfs import errors
+from aspenfs.chunks.bucket.logins import Login
+from aspenfs.chunks.bucket.port import BucketAddress, ListedObject, Read
+from aspenfs.limits import (
+    BUCKET_PUTS_MAX,
+    BUCKET_REQUESTS_MAX,
+    BUCKET_RETRY_AFTER_S_MAX,
+    BUCKET_RETRY_WINDOW_S,
+    KIB,
+)
+
+if TYPE_CHECKING:
+    from aspenfs.chunks.bucket.s3_requests import S3Requests
+
+T = TypeVar("T")
+
+_FIRST_PAUSE_S: Final = 0.1
+_PAUSE_S_MAX: Final = 4.0
+_BYTES_PER_S_MIN: Final = KIB  # ends a transfer that only trickles; the connection ends one that stalls
+
+
+class _Transfer:
+    """The deadline of a request. It is extended when an attempt begins to send or receive its
+    `size` bytes.
+    """
+
+    def __init__(self, size: int, patience_s: float) -> None:
+        self.scope = trio.move_on_after(patience_s)
+        self.has_begun = False  # in the latest attempt
+        self.failures = 0
+        self._allowed_s, self._token = (
+            patience_s + size / _BYTES_PER_S_MIN,
+            trio.lowlevel.current_trio_token(),
+        )
+
+    def advance(self) -> None:
+        """Reports progress from the attempt's thread. Raises there if the caller has been cancelled."""
+        trio.from_thread.check_cancelled()
+        if not self.has_begun:
+            self.has_begun = True
+            self._token.run_sync_soon(self._extend)
+
+    def _extend(self) -> None:
+        if self.has_begun:
+            self.scope.deadline = trio.current_time() + self._allowed_s
+
+
+class S3Bucket:
+    """A Bucket on an S3 server. It connects, and imports botocore, in the thread of its first request.
+
+    It uses the system's clock rather than trio's, because a command may use a bucket in several runs of trio.
+    """
+
+    def __init__(
+        self,
+        address: BucketAddress,
+        login: Callable[[], Login],
+        *,
+        patience_s: float = BUCKET_RETRY_WINDOW_S,
+        awaits_role: bool = False,
+    ) -> None:
+        """`login` is called in a thread whenever a client is created. `S3Requests` describes
+        `awaits_role`.
+        """
+        self.url = address.url
+        self._address, self._login, self._patience_s = address, login, patience_s
+        self._awaits_role = awaits_role
+        self._uploads: set[_Transfer] = set()
+        self._client: S3Requests | None = None
+        self._client_made_at = 0.0
+        self._making = threading.Lock()
+        # Two limits, so that reads never queue behind uploads.
+        self._puts = trio.CapacityLimiter(BUCKET_PUTS_MAX)
+        self._others = trio.CapacityLimiter(BUCKET_REQUESTS_MAX)
+        self._quiet_until = -math.inf  # Retry-After applies to all requests
+
+    @property
+    def is_sending(self) -> bool:
+        return any(upload.has_begun and not upload.failures for upload in self._uploads)
+
+    async def put(self, name: str, data: bytes | bytearray, *, exclusive: bool = False) -> None:
+        upload = _Transfer(len(data), self._patience_s)
+        held = [data]  # the frames of a failed attempt keep the closure, even when they are cleared
+        del data
+        self._uploads.add(upload)
+        try:
+            await self._request(
+                lambda s3: s3.put(name, held[0], exclusive, upload.advance), self._puts, upload
+            )
+        finally:
+            self._uploads.remove(upload)
+            held.clear()
+
+    async def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
+        download = _Transfer(length or 0, self._patience_s)
+        return await self._request(
+            lambda s3: s3.get(name, offset, length, download.advance), self._others, download
+        )
+
+    async def stream(self, name: str, offset: int, length: int, consume: Callable[[Read], T]) -> T:
+        download = _Transfer(length, self._patience_s)
+        return await self._request(
+            lambda s3: s3.stream(name, offset, length, consume, download.advance), self._others, download
+        )
+
+    async def delete(self, name: str) -> None:
+        with suppress(errors.NotFound):
+            await self._request(lambda s3: s3.delete(name), self._others)
+
+    async def list(self, prefix: str = "", after: str = "") -> list[ListedObject]:
+        check = trio.from_thread.check_cancelled
+        return await self._request(lambda s3: s3.list(prefix, after, check), self._others)
+
+    def close(self) -> None:
+        """Closes the client. A later request creates a new one, which reads the credentials again."""
+        client, self._client = self._client, None
+        if client is not None:
+            client.close()
+
+    async def _request(
+        self,
+        send: Callable[["S3Requests"], T],
+        limiter: trio.CapacityLimiter,
+        transfer: _Transfer | None = None,
+    ) -> T:
+        """Runs `send` in a thread, and retries transient failures with backoff.
+
+        No attempt starts after `patience_s`, but one that is transferring bytes continues.
+        """
+        transfer = transfer or _Transfer(0, self._patience_s)
+        end, pause_s = time.monotonic() + self._patience_s, _FIRST_PAUSE_S
+        cause = "asks for a pause (Retry-After)" if self._quiet_until >= end else "does not answer in time"
+        failure = errors.BucketUnavailable(f"{self._address} {cause}; check the store's load and the network")
+        start = self._quiet_until
+        with transfer.scope:
+            while start < end:
+                if (wait_s := start - time.monotonic()) > 0:
+                    await trio.sleep(wait_s)
+                try:
+                    return await trio.to_thread.run_sync(
+                        self._attempt, send, limiter=limiter, abandon_on_cancel=True
+                    )
+                except errors.BucketUnavailable as error:
+                    failure = error
+                if transfer.has_begun and not transfer.failures:  # it may have taken longer than the patience
+                    end = time.monotonic() + self._patience_s
+                transfer.has_begun, transfer.failures = False, transfer.failures + 1
+                transfer.scope.deadline = trio.current_time() + end - time.monotonic()
+                asked_s = min(failure.retry_after_s, BUCKET_RETRY_AFTER_S_MAX)
+                self._quiet_until = max(self._quiet_until, time.monotonic() + asked_s)
+                start = self._quiet_until + random.uniform(pause_s / 2, pause_s)
+                pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+        raise failure
+
+    def _attempt(self, send: Callable[["S3Requests"], T]) -> T:
+        """Makes one attempt, in a worker thread. After an error it clears the frames, which hold the data."""
+        try:
+            return self._send(send)
+        except BaseException as error:
+            _clear_frames(error)
+            raise
+
+    def _send(self, send: Callable[["S3Requests"], T]) -> T:
+        """Sends a request. If it is refused and the credentials have changed since, sends it once more."""
+        client = self._connected()
+        used = client.credentials()
+        try:
+            return send(client)
+        except errors.BucketRefused:
+            if time.monotonic() - self._client_made_at > self._patience_s / 3:  # a client costs much CPU
+                client.is_spent = True
+            client = self._connected()
+            if client.credentials() == used:
+                raise
+        return send(client)
+
+    def _connected(self) -> "S3Requests":
+        """Returns the client, creating a new one if needed. Runs in a worker thread."""
+        with self._making:
+            client = self._client
+            if client is None or client.is_spent:
+                from aspenfs.chunks.bucket.s3_requests import S3Requests
+
+                trio.from_thread.check_cancelled()  # threads queue here behind a slow supplier of credentials
+                self.close()
+                client = S3Requests(
+                    self._address, self._login(), self._patience_s / 2, awaits_role=self._awaits_role
+                )
+                self._client, self._client_made_at = client, time.monotonic()
+        trio.from_thread.check_cancelled()  # the caller may have given up while the client was made
+        return client
+
+
+def _clear_frames(error: BaseException | None) -> None:
+    """Clears the frames of an error and its causes. Their reference cycles would keep failed uploads in
+    memory.
+    """
+    while error is not None:
+        traceback.clear_frames(error.__traceback__)
+        error = error.__context__

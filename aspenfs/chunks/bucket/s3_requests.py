@@ -1,0 +1,395 @@
+"""Single, blocking S3 requests through botocore, and the translation of their failures.
+
+Threads, retries and deadlines are in `s3_bucket.py`. Error messages contain the store's error code but never
+its text, because stores repeat access keys and signatures in it.
+"""
+
+import base64
+import hashlib
+import io
+import json
+import os
+import re
+import subprocess
+import time
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from email.utils import parsedate_to_datetime
+from typing import Any, Final, TypeVar
+
+import urllib3.exceptions
+from botocore import exceptions as boto
+from botocore.credentials import RefreshableCredentials
+from botocore.parsers import ResponseParserError
+from botocore.utils import parse_timestamp
+
+from aspenfs import errors
+from aspenfs.chunks.bucket import logins
+from aspenfs.chunks.bucket.logins import Login
+from aspenfs.chunks.bucket.port import BucketAddress, ListedObject, Read
+from aspenfs.chunks.bucket.session import make_client
+from aspenfs.limits import BUCKET_ANSWER_BYTES_MAX, BUCKET_PAGE_NAMES, KIB
+
+T = TypeVar("T")
+
+_PIECE_BYTES: Final = 512 * KIB
+_TAIL_BYTES: Final = 4 * KIB  # of an object that is read back
+_LOG_IN: Final = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
+_LOG_IN_AGAIN: Final = f"{_LOG_IN}; `aspen chunks login` passes them to a running node"
+_LOOK: Final = "check that the store is running and that this host can reach it"
+_LOOK_AT_PROXIES: Final = "check that the store is running, AWS_ENDPOINT_URL, and any proxy on the way"
+_LOOK_AT_PROXY_VARIABLES: Final = "check the proxy, or run `aspen chunks login` with other proxy variables"
+_FULL: Final = re.compile("Quota|StorageFull|Insufficient(Storage|Capacity)")
+_PASSING: Final = {"SlowDown", "RequestTimeout", "OperationAborted", "ConditionalRequestConflict",
+                   "BadDigest", "IncompleteBody", "Throttling", "ThrottlingException", "RequestLimitExceeded",
+                   "TooManyRequests", "InternalError", "ServiceUnavailable"}  # fmt: skip
+_EXPIRED: Final = {"ExpiredToken", "TokenRefreshRequired"}
+_PASSING_IN_STS: Final = {"IDPCommunicationError", "ExpiredTokenException"}  # a token's file is renewed
+_SUPPLIER_FAILURES: Final = (
+    boto.CredentialRetrievalError, boto.TokenRetrievalError, boto.ConnectionError, boto.HTTPClientError,
+    ResponseParserError, json.JSONDecodeError, KeyError, OSError, subprocess.TimeoutExpired,
+    RuntimeError,  # it has supplied credentials that have expired
+)  # fmt: skip
+_OTHER_CHECKSUM: Final = (
+    "if the store rejects CRC32 checksums, set AWS_REQUEST_CHECKSUM_CALCULATION=when_required; "
+    "otherwise check AWS_ENDPOINT_URL and AWS_REGION"
+)
+_ADVICE: Final = {
+    "NoSuchBucket": "create the bucket, or correct its name",
+    "AccessDenied": f"allow these credentials to get, put, delete and list there, or {_LOG_IN_AGAIN}",
+    "RequestTimeTooSkewed": "correct the clock of this host or of the store",
+    "ExpiredToken": _LOG_IN_AGAIN,
+    "InvalidToken": _LOG_IN_AGAIN,
+    "InvalidObjectState": "restore the archived objects, and exempt this prefix from lifecycle rules",
+}
+
+
+class _Body(io.RawIOBase):
+    """The body of an upload. It calls `check` before each piece, so that an abandoned upload ends."""
+
+    def __init__(self, data: bytes | bytearray, check: Callable[[], None]) -> None:
+        self._data, self._check, self._position = memoryview(data), check, 0
+
+    def close(self) -> None:
+        """Releases the data, because a failed request lives on in reference cycles."""
+        self._data = memoryview(b"")
+        super().close()
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = (0, self._position, len(self._data))[whence] + offset
+        return self._position
+
+    def read(self, size: int = -1) -> Any:
+        """Returns the next piece as a view. Pieces are larger than requested, as each costs a wait for the
+        GIL.
+        """
+        self._check()
+        piece = self._data[self._position :][: None if size < 0 else _PIECE_BYTES]
+        self._position += len(piece)
+        return piece
+
+
+class S3Requests:
+    """The methods of `Bucket` as single, blocking attempts. After BucketUnavailable a retry may succeed."""
+
+    def __init__(
+        self, address: BucketAddress, login: Login, stall_s: float, *, awaits_role: bool = False
+    ) -> None:
+        """With `awaits_role`, missing credentials are a transient failure if the machine's role can supply
+        some.
+        """
+        self._address = address
+        disabled = logins.environment(login, os.environ).get("AWS_EC2_METADATA_DISABLED", "")
+        self._awaits_role = awaits_role and disabled.lower() != "true"
+        self.is_spent = False  # only a new client asks the supplier of credentials again at once
+        with self._supplied():
+            self._made = make_client(address, login, stall_s)
+        self._client = self._made.s3
+        self._client.meta.events.register("before-parse.s3.ListObjectsV2", _require_listing)
+
+    def close(self) -> None:
+        self._made.close()
+
+    def credentials(self) -> object:
+        """Returns the current credentials, refreshed if due, as an opaque value for comparisons."""
+        with self._supplied():
+            return self._made.credentials.get_frozen_credentials()
+
+    def put(self, name: str, data: bytes | bytearray, exclusive: bool, check: Callable[[], None]) -> None:
+        """Uploads an object. Returns only with proof that it is stored, since the caller may then drop its
+        copy.
+        """
+        # With a checksum in a header, botocore does not use trailers, which many stores do not support.
+        crc32 = _base64(zlib.crc32(data).to_bytes(4, "big"))
+        if self._client.meta.config.request_checksum_calculation == "when_required":
+            more = {"ContentMD5": _base64(_md5(data))}
+        else:
+            more = {"ChecksumCRC32": crc32}
+        if exclusive:
+            more["IfNoneMatch"] = "*"
+        expected = (400, 412, 501) if exclusive else (400, 501)
+        try:
+            with self._translated(name, expected), _Body(data, check) as body:
+                answer = self._client.put_object(**self._object(name), Body=body, **more)
+        except errors.NotSupported as error:
+            if exclusive:
+                return self._put_if_absent(name, data, check)
+            advice = _OTHER_CHECKSUM if "ChecksumCRC32" in more else "check AWS_ENDPOINT_URL and AWS_REGION"
+            raise errors.BucketRefused(f"{error}; {advice}") from None
+        if not self._is_stored(name, data, crc32, answer):
+            raise self._unavailable("acknowledges an upload that it has not stored", _LOOK_AT_PROXIES)
+
+    def _put_if_absent(self, name: str, data: bytes | bytearray, check: Callable[[], None]) -> None:
+        """Emulates an exclusive put on a store without conditional writes. It is not atomic."""
+        try:
+            self.get(name, 0, None)
+        except errors.NotFound:
+            return self.put(name, data, False, check)
+        raise errors.AlreadyExists(f"{self._address.url}/{name} exists already")
+
+    def _is_stored(self, name: str, data: bytes | bytearray, crc32: str, answer: Mapping[str, Any]) -> bool:
+        """Whether the store really has an upload, judging by its checksum, its ETag, or by reading it back.
+
+        Status 200 proves nothing: the default route of a proxy sends it too, even with an ETag.
+        """
+        if answer.get("ChecksumCRC32"):
+            return bool(answer["ChecksumCRC32"] == crc32)
+        etag = answer.get("ETag", "").removeprefix("W/").strip('"').lower()
+        is_md5 = re.fullmatch("[0-9a-f]{32}", etag) and "kms" not in answer.get("ServerSideEncryption", "")
+        if is_md5 and etag == _md5(data).hex():
+            return True
+        # An ETag need not be an MD5. If it looks like that of other bytes, all of them are compared.
+        offset = 0 if is_md5 else max(0, len(data) - _TAIL_BYTES)
+        try:
+            return self.get(name, offset, len(data) - offset or None) == data[offset:]
+        except (errors.NotFound, errors.OutOfRange):
+            return False
+
+    def get(
+        self, name: str, offset: int, length: int | None, begun: Callable[[], None] = lambda: None
+    ) -> bytes:
+        if length is not None:
+            return self.stream(name, offset, length, lambda read: read(length), begun)
+        with self._download(name, offset, None) as (body, size):
+            return bytes(body.read(BUCKET_ANSWER_BYTES_MAX if size is None else None))
+
+    def stream(
+        self, name: str, offset: int, length: int, consume: Callable[[Read], T], begun: Callable[[], None]
+    ) -> T:
+        """Reads a range through `consume`, like `Bucket.stream`. Calls `begun` when the store
+        starts sending.
+        """
+
+        def read(count: int) -> bytes:
+            piece: bytes = body.read(count)
+            if len(piece) < count:
+                raise self._unavailable("breaks off its answers")
+            return piece
+
+        with self._download(name, offset, length) as (body, size):
+            if size is not None and size < length:
+                raise errors.OutOfRange(f"{self._address.url}/{name} is too short")
+            begun()
+            return consume(read)
+
+    @contextmanager
+    def _download(self, name: str, offset: int, length: int | None) -> Iterator[tuple[Any, int | None]]:
+        """Sends a GET and checks the returned range. Yields the body, and its size if the store
+        states one.
+        """
+        last = "" if length is None else offset + length - 1
+        more = {"Range": f"bytes={offset}-{last}"} if offset or length else {}
+        with self._translated(name, (404, 416)):
+            answer = self._client.get_object(**self._object(name), **more)
+            with answer["Body"]:
+                most, size = length or BUCKET_ANSWER_BYTES_MAX, answer.get("ContentLength")
+                if "ContentRange" in answer:
+                    is_placed = answer["ContentRange"].startswith(f"bytes {offset}-")
+                elif _is_page(answer):
+                    raise self._unavailable("sends answers that are not S3", _LOOK_AT_PROXIES)
+                else:
+                    is_placed = not offset and length in (None, size)
+                if not is_placed or (size or 0) > most:
+                    raise self._unavailable(
+                        "sends other bytes than were requested",
+                        "check that the store and its proxies support range requests",
+                    )
+                yield answer["Body"], size
+
+    def delete(self, name: str) -> None:
+        with self._translated(name, (404,)):
+            self._client.delete_object(**self._object(name))
+
+    def list(self, prefix: str, after: str, check: Callable[[], None]) -> list[ListedObject]:
+        root = f"{self._address.prefix}/"
+        more = {"StartAfter": root + after} if after else {}
+        with self._translated(prefix):
+            while True:  # a page may be empty although more follow
+                check()
+                page = self._client.list_objects_v2(
+                    Bucket=self._address.bucket, Prefix=root + prefix, MaxKeys=BUCKET_PAGE_NAMES, **more
+                )
+                found = [
+                    ListedObject(one["Key"][len(root) :], one["Size"], _time_ns(one["LastModified"]))
+                    for one in page.get("Contents", ())
+                    if one["Key"] != root + after and not one["Key"].endswith("/")  # consoles make "folders"
+                ]
+                if found or not page.get("NextContinuationToken"):
+                    return found
+                more = {"ContinuationToken": page["NextContinuationToken"]}
+
+    def _object(self, name: str) -> dict[str, str]:
+        return {"Bucket": self._address.bucket, "Key": f"{self._address.prefix}/{name}"}
+
+    @contextmanager
+    def _translated(self, name: str, expected: tuple[int, ...] = ()) -> Iterator[None]:
+        """Translates failures in the block into BucketError. `expected` statuses give errors such as NotFound
+        instead.
+        """
+        self.credentials()  # first, so that a failure of their supplier is not taken for the store's
+        try:
+            yield
+        except boto.ClientError as error:
+            raise self._answered(name, error.response, expected) from None
+        except errors.AspenError:
+            raise
+        except Exception as error:  # parsers and credential providers raise anything on unexpected input
+            raise self._unanswered(error) from None
+
+    def _answered(
+        self, name: str, response: Mapping[str, Any], expected: tuple[int, ...]
+    ) -> errors.AspenError:
+        status, code = _status_and_code(response)
+        answer, path = f"{status} {code}".strip(), f"{self._address.url}/{name}"
+        if status in expected and code == "NoSuchKey":  # another 404 may be a proxy's, whose store is down
+            return errors.NotFound(f"{path} does not exist")
+        if status in expected and status == 412:
+            return errors.AlreadyExists(f"{path} exists already")
+        if status in expected and status == 416:
+            return errors.OutOfRange(f"{path} is too short")
+        if status == 507 or _FULL.search(code):
+            return errors.BucketFull(f"{self._address} is full ({answer}); make room or raise its quota")
+        headers = response.get("ResponseMetadata", {}).get("HTTPHeaders", {})
+        if code in _EXPIRED and isinstance(self._made.credentials, RefreshableCredentials):
+            self.is_spent = True
+            return self._unavailable(f"answers {answer}", "check the supplier of the credentials")
+        if _is_transient(status, code):
+            is_busy = code or status in (408, 429) or status >= 500
+            advice = "check the store's load, free space and log" if is_busy else _LOOK_AT_PROXIES
+            return errors.BucketUnavailable(
+                f"{self._address} answers {answer}; {advice}", _seconds(headers.get("retry-after", "0"))
+            )
+        if status in expected and status in (400, 501) and code not in _ADVICE:  # perhaps for a header
+            return errors.NotSupported(f"{self._address} refuses ({answer})")
+        otherwise = _LOG_IN_AGAIN if status in (401, 403) else "check AWS_ENDPOINT_URL and AWS_REGION"
+        return errors.BucketRefused(f"{self._address} refuses ({answer}); {_ADVICE.get(code, otherwise)}")
+
+    @contextmanager
+    def _supplied(self) -> Iterator[None]:
+        """Translates failures to get credentials into BucketError. It drops their text, which may contain
+        secrets.
+        """
+        try:
+            yield
+        except (boto.NoCredentialsError, boto.PartialCredentialsError) as error:
+            can_pass = self._awaits_role and isinstance(error, boto.NoCredentialsError)
+            kind = errors.BucketUnavailable if can_pass else errors.BucketRefused
+            raise kind(f"there are no credentials for {self._address}; {_LOG_IN_AGAIN}") from None
+        except Exception as error:  # credential providers raise anything on unexpected input
+            cause, can_pass = type(error).__name__, isinstance(error, _SUPPLIER_FAILURES)
+            if isinstance(error, boto.ClientError):
+                status, code = _status_and_code(error.response)
+                cause = f"{status} {code}".strip()
+                can_pass = _is_transient(status, code) or code in _PASSING_IN_STS
+            self.is_spent = can_pass
+            if can_pass:
+                raise errors.BucketUnavailable(
+                    f"the supplier of credentials for {self._address} fails with {cause}; "
+                    "check the credential_process, token file or service that the AWS configuration names"
+                ) from None
+            raise errors.BucketRefused(
+                f"the AWS configuration for {self._address} fails with {cause}; {_LOG_IN_AGAIN}"
+            ) from None
+
+    def _unanswered(self, error: Exception) -> errors.BucketError:
+        match error:
+            case boto.SSLError() if "CERTIFICATE_VERIFY_FAILED" in str(error):
+                return errors.BucketRefused(
+                    f"the certificate of {self._address} is not trusted; name its CA in AWS_CA_BUNDLE"
+                )
+            case boto.SSLError():
+                return self._unavailable("fails in TLS")
+            case boto.ReadTimeoutError() | boto.ConnectTimeoutError():
+                return self._unavailable("does not answer in time")
+            case boto.ProxyConnectionError():
+                return self._unavailable("cannot be reached through the proxy", _LOOK_AT_PROXY_VARIABLES)
+            case boto.ConnectionError():
+                return self._unavailable("cannot be reached")
+            case boto.HTTPClientError() | boto.IncompleteReadError() | urllib3.exceptions.HTTPError():
+                return self._unavailable("breaks off its answers")
+            case ResponseParserError() | KeyError() | ValueError() | RecursionError():
+                return self._unavailable("sends answers that are not S3", _LOOK_AT_PROXIES)
+            case boto.CredentialRetrievalError():
+                return self._unavailable("has no valid credentials", "check the supplier of the credentials")
+        # Only the type is shown: the text may be the output of a credential_process.
+        return errors.BucketRefused(
+            f"the AWS configuration for {self._address} fails with {type(error).__name__}; {_LOG_IN_AGAIN}"
+        )
+
+    def _unavailable(self, cause: str, advice: str = _LOOK) -> errors.BucketUnavailable:
+        return errors.BucketUnavailable(f"{self._address} {cause}; {advice}")
+
+
+def _status_and_code(response: Mapping[str, Any]) -> tuple[int, str]:
+    """Returns the HTTP status and the AWS error code. The code is "" if the body is no AWS error document."""
+    code = re.sub("[^A-Za-z]", "", str(response.get("Error", {}).get("Code") or ""))[:64]
+    return response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0), code
+
+
+def _is_transient(status: int, code: str) -> bool:
+    """Whether a retry may succeed. An answer without a code comes from a proxy, whose server may just be
+    down.
+    """
+    return status != 501 and (not code or status in (408, 429) or status >= 500 or code in _PASSING)
+
+
+def _is_page(answer: Mapping[str, Any]) -> bool:
+    """Whether the answer to a GET is a web page instead of an object. No object of a cluster is empty or
+    HTML.
+    """
+    kind = answer.get("ContentType", "")
+    is_bare = answer.get("ContentLength") == 0 or kind.startswith(("text/", "application/xml"))
+    return kind.startswith("text/html") or (is_bare and "ETag" not in answer)
+
+
+def _require_listing(response_dict: Mapping[str, Any], **_: object) -> None:
+    """Rejects a response that is no S3 listing. botocore would treat an empty body, or any XML, as an empty
+    one.
+    """
+    if response_dict["status_code"] < 300 and b"ListBucketResult" not in response_dict["body"]:
+        raise ResponseParserError
+
+
+def _md5(data: bytes | bytearray) -> bytes:
+    return hashlib.md5(data, usedforsecurity=False).digest()
+
+
+def _base64(data: bytes) -> str:
+    return base64.b64encode(data).decode()
+
+
+def _time_ns(date: str) -> int:
+    return int(parse_timestamp(date).timestamp() * 1e9)
+
+
+def _seconds(retry_after: str) -> float:
+    """Parses a Retry-After header, a number or a date (RFC 9110 §10.2.3), into seconds; 0 if it is
+    neither.
+    """
+    if retry_after.isdecimal():
+        return float(retry_after)
+    try:
+        return max(0.0, parsedate_to_datetime(retry_after).timestamp() - time.time())
+    except (ValueError, OverflowError):
+        return 0.0

@@ -1,0 +1,1 @@
+"""The rules of chunks: their reference counts, their locations, and when one may be collected."""

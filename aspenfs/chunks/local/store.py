@@ -1,0 +1,303 @@
+"""The chunk store: stores chunks under their BLAKE3 digest, and verifies them when they are read.
+
+Equal chunks are stored once. The store counts no references: it removes exactly the chunks passed to
+`delete`. All methods belong to the event loop's thread and do not wait for a sync, except `sync`, which
+blocks and may run in any thread.
+"""
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from aspenfs import limits
+from aspenfs.chunks.local.cache import ChunkCache
+from aspenfs.chunks.local.check import ChunkCheckResult, verify, walk
+from aspenfs.chunks.local.compaction import CollectStep, collect
+from aspenfs.chunks.local.format import RecordHeader, digest_of, location_of, prefix_of, record_size
+from aspenfs.chunks.local.index import ChunkIndex, PrefixIndex
+from aspenfs.chunks.local.segments import SegmentSet
+from aspenfs.errors import Busy, Corrupt, InvalidArgument, NoSpace, NotFound, TooLarge
+from aspenfs.seams import Disk
+
+
+class ChunkStats(NamedTuple):
+    """The statistics of a chunk store.
+
+    `live_bytes` includes record headers, and counts a chunk twice while a compaction is moving it.
+    """
+
+    chunks: int
+    live_bytes: int
+    total_bytes: int
+    segments: int
+    damaged: int  # copies known to be unreadable
+    dropped_bytes: int  # found torn at open: put, never synced, lost
+
+
+class ChunkStore:
+    """The content-addressed chunks in one directory. Create it with `open`, once per directory at a time."""
+
+    def __init__(self, segments: SegmentSet, index: ChunkIndex, cache: ChunkCache) -> None:
+        self._segments, self._index, self._cache = segments, index, cache
+        self._damaged: set[int] = set()  # locations that were read and found bad
+        self._owed: deque[tuple[bytes, int, int]] = deque()  # tombstones that found no room
+        self._collecting = False
+
+    @classmethod
+    def open(
+        cls,
+        disk: Disk,
+        directory: str = "blobs",
+        *,
+        segment_bytes: int = limits.CHUNK_SEGMENT_BYTES,
+        index: ChunkIndex | None = None,
+        cache_bytes: int = limits.CHUNK_MEMORY_CACHE_BYTES,
+    ) -> "ChunkStore":
+        """Opens the store in `directory`, and makes all chunks in it durable. Blocks. An `index` must be
+        empty.
+
+        It reads the tables of sealed segments, and scans only the segments that the previous process left
+        unsealed. Raises StorageError or SyncFailed for a disk fault, and NotSupported for a newer format.
+        """
+        index = PrefixIndex() if index is None else index
+        segments = SegmentSet(disk, directory, segment_bytes)
+        dead: set[int] = set()
+        for segment, table in segments.load():
+            dead.update([tombstone.target for tombstone in table.tombstones()])
+            base, live, add = location_of(segment.id, 0), 0, index.add
+            for prefix, offset, length in table.chunks():
+                if not dead or base | offset not in dead:
+                    add(prefix, base | offset)
+                    live += record_size(length)
+            segment.live = live
+        return cls(segments, index, ChunkCache(cache_bytes))
+
+    # --- chunks ---
+
+    def put(self, data: bytes | bytearray | memoryview) -> bytes:
+        """Stores a chunk of 1 to CHUNK_BYTES_MAX bytes unless it is already stored. Returns its digest.
+
+        The chunk survives the end of this process at once, and a power failure after the next `sync`. A chunk
+        whose only copy is known to be damaged is stored again. Raises NoSpace, which changes nothing.
+        """
+        digest = digest_of(data)
+        self.add(digest, data)
+        return digest
+
+    def add(self, digest: bytes, data: bytes | bytearray | memoryview) -> bool:
+        """Stores a chunk like `put`, trusting the caller's `digest`. Returns False if it was
+        already stored.
+        """
+        size = len(data)
+        if not size:
+            raise InvalidArgument("a chunk has at least one byte")
+        if size > limits.CHUNK_BYTES_MAX:
+            raise TooLarge(f"a chunk has at most {limits.CHUNK_BYTES_MAX} bytes, not {size}")
+        if self._locate(digest) is not None:
+            return False
+        if self._owed:
+            self._pay()
+        self._index.add(prefix_of(digest), self._segments.append_chunk(digest, data))
+        return True
+
+    def get(self, digest: bytes, offset: int = 0, size: int | None = None) -> bytes | memoryview:
+        """Returns `size` bytes of a chunk from `offset` (default: all the rest), or fewer at its end.
+
+        The whole chunk is verified when it is read from disk. A part is returned as a view, which keeps the
+        whole chunk in memory. Raises NotFound, or Corrupt if no copy is readable.
+        """
+        chunk = self._cache.get(digest)
+        if chunk is None:
+            chunk = self._read(digest)
+            self._cache.add(digest, chunk)
+        if offset == 0 and (size is None or size >= len(chunk)):
+            return chunk
+        if offset < 0 or (size is not None and size < 0):
+            raise InvalidArgument(f"offset {offset}, size {size}")
+        return memoryview(chunk)[offset : None if size is None else offset + size]
+
+    def read(self, digest: bytes) -> bytes:
+        """Returns a whole chunk without adding it to the cache, so that bulk reads do not evict hot
+        chunks.
+        """
+        return self._cache.get(digest) or self._read(digest)
+
+    def remember(self, digest: bytes, chunk: bytes) -> None:
+        """Adds a verified chunk to the memory cache, whether or not it is on disk."""
+        self._cache.add(digest, chunk)
+
+    def release(self, digest: bytes) -> None:
+        """Drops a chunk from the memory cache, if it is on disk."""
+        if self.has(digest):
+            self._cache.drop(digest)
+
+    def recall(self, digest: bytes) -> bytes | None:
+        """Returns a chunk from the memory cache, or None."""
+        return self._cache.get(digest)
+
+    def has(self, digest: bytes) -> bool:
+        """Whether the chunk is stored and not known to be damaged. It reads the header, and records any
+        damage.
+        """
+        return self._locate(digest) is not None
+
+    def length(self, digest: bytes) -> int:
+        found = self._locate(digest)
+        if found is None:
+            raise NotFound(f"chunk {digest.hex()}")
+        return found.length
+
+    def delete(self, digests: Sequence[bytes]) -> None:
+        """Deletes chunks, ignoring absent ones. `collect` reclaims their space later.
+
+        A power failure may undo a deletion, which is harmless. On a full disk the chunks are deleted in
+        memory, and their tombstones are written once there is space.
+        """
+        if self._owed:
+            self._pay()
+        for digest in digests:
+            prefix = prefix_of(digest)
+            for location in self._places(prefix):
+                try:
+                    header = self._segments.files.header(location)
+                    if header.digest != digest:
+                        continue
+                    length = header.length
+                except Corrupt:
+                    length = 0  # nothing but its prefix is left of this copy
+                try:
+                    self._segments.append_tombstone(digest, location, length)
+                except NoSpace:
+                    self._owed.append((digest, location, length))
+                self._index.remove(prefix, location)
+                self._damaged.discard(location)
+                if length:
+                    self._segments.segments[location >> 32].live -= record_size(length)
+            self._cache.drop(digest)
+
+    def _pay(self) -> None:
+        """Writes the tombstones that were postponed on a full disk, as far as there is space."""
+        try:
+            while self._owed:
+                digest, location, length = self._owed[0]
+                if self._segments.exists(location >> 32):
+                    self._segments.append_tombstone(digest, location, length)
+                self._owed.popleft()
+        except NoSpace:
+            pass
+
+    def _places(self, prefix: int) -> Sequence[int]:
+        """Returns the locations for a digest prefix, except those in segments that were just removed."""
+        found = self._index.find(prefix)
+        if not found:
+            return found
+        segments = self._segments.segments
+        return [location for location in found if location >> 32 in segments]
+
+    def _locate(self, digest: bytes) -> RecordHeader | None:
+        """Returns the record header of a copy of the chunk that is not known to be damaged, or None."""
+        for location in self._places(prefix_of(digest)):
+            if location not in self._damaged:
+                try:
+                    header = self._segments.files.header(location)
+                except Corrupt:
+                    self._damaged.add(location)
+                    continue
+                if header.digest == digest:
+                    return header
+        return None
+
+    def _read(self, digest: bytes) -> bytes:
+        problem: Corrupt | None = None
+        for location in self._places(prefix_of(digest)):
+            try:
+                header = self._segments.files.header(location)
+                if header.digest != digest:
+                    continue
+                chunk = self._segments.files.chunk(location, header)
+            except Corrupt as error:
+                self._damaged.add(location)
+                problem = problem or error
+                continue
+            self._damaged.discard(location)
+            self._segments.note_read(location)
+            return chunk
+        raise problem or NotFound(f"chunk {digest.hex()}")
+
+    # --- durability ---
+
+    @property
+    def dirty(self) -> bool:
+        """Whether there are changes that `sync` would make durable."""
+        return self._segments.dirty
+
+    def sync(self) -> None:
+        """Makes all chunks stored before the call durable. Blocks, and may run in any thread.
+
+        Raises SyncFailed, after which every write fails too and the process must end.
+        """
+        self._segments.sync()
+
+    def close(self) -> None:
+        """Syncs and seals all segments, so that the next `open` need not scan them, and closes the files."""
+        self._segments.close()
+
+    # --- maintenance ---
+
+    def collect(self, step_bytes: int = limits.MIB, *, live_share_max: float = 0.5) -> Iterator[CollectStep]:
+        """Reclaims the space of deleted chunks, doing one bounded step per iteration (see `compaction.py`).
+
+        If a step has `needs_sync`, call `sync` in a thread before continuing; otherwise the next step blocks
+        in it. The iterator may be dropped at any point. Raises NoSpace if the disk is too full for copying,
+        and Busy if another compaction is running.
+        """
+        if self._collecting:
+            raise Busy("a collection is under way")
+        self._collecting = True
+        try:
+            if self._owed:
+                self._pay()
+            yield from collect(self._segments, self._index, self._damaged, step_bytes, live_share_max)
+        finally:
+            self._collecting = False
+
+    def verify(self, *, quarantine: bool = False) -> Iterator[ChunkCheckResult]:
+        """Verifies every chunk against its digest, and yields a result for each.
+
+        With `quarantine`, damaged records are copied to `quarantine/` beside the segments and deleted, so
+        that `has` returns False for them and their segments can be compacted.
+        """
+        return verify(self._segments, self._index, self._damaged, quarantine=quarantine)
+
+    def digests(self, segment: int | None = None) -> Iterator[bytes]:
+        """Yields the digests of the stored chunks, or of those in one segment. Each costs about 3 µs.
+
+        Chunks that are stored, moved or deleted meanwhile may be skipped or yielded twice. Chunks with an
+        unreadable header are skipped.
+        """
+        return walk(self._segments, self._index, segment)
+
+    def coldest_segments(self) -> list[int]:
+        """Returns the ids of the sealed segments, least recently read or written first."""
+        sealed = [(one.used, one.id) for one in self._segments.segments.values() if one.sealed]
+        return [number for _, number in sorted(sealed)]
+
+    def resize_segments(self, segment_bytes: int) -> None:
+        """Sets the size of future segments."""
+        self._segments.resize(segment_bytes)
+
+    @property
+    def total_bytes(self) -> int:
+        """The size of all segments, including deleted chunks."""
+        return self._segments.total_bytes
+
+    def stats(self) -> ChunkStats:
+        segments = self._segments.segments.values()
+        return ChunkStats(
+            chunks=len(self._index),
+            live_bytes=sum(segment.live for segment in segments),
+            total_bytes=self.total_bytes,
+            segments=len(segments),
+            damaged=len(self._damaged),
+            dropped_bytes=self._segments.dropped_bytes,
+        )

@@ -1,0 +1,482 @@
+"""Pushes new chunks from this node to the others, until a majority has them on disk.
+
+A chunk is pushed as soon as it is stored, so it is usually replicated before the transaction that references
+it is proposed; `ensure` waits for the rest. Each peer has its own queue, so a slow, full or absent peer
+delays nothing while a majority exists without it. Such a peer fetches the chunks it missed by itself
+(`repair.py`).
+
+All methods run in the loop's thread. Code between two awaits is atomic.
+"""
+
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Final, Literal
+
+import trio
+
+from aspenfs import errors
+from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.chunks.replication import wire
+from aspenfs.chunks.replication.wire import BATCH_BYTES_MAX, CHUNK_OVERHEAD, PutResult
+from aspenfs.cluster.raft.types import Configuration, NodeId
+from aspenfs.limits import (
+    CHUNK_ASK_MAX,
+    CHUNK_FACTS_MAX,
+    CHUNK_PIN_S,
+    CHUNK_PUSH_BYTES_MAX,
+    CHUNK_PUSH_QUEUE_MAX,
+    CHUNK_PUSH_REQUESTS_MAX,
+    PROPOSAL_TIMEOUT_MS,
+    SMALL_CHUNK_BYTES,
+)
+from aspenfs.seams import PeerRequests
+
+logger = logging.getLogger(__name__)
+
+ENSURE_TIMEOUT_S: Final = PROPOSAL_TIMEOUT_MS / 1000
+REQUEST_TIMEOUT_S: Final = 10.0
+RENEW_S: Final = 0.25  # interval for rechecking reconnected peers and the set of voters
+PAUSE_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0)  # after a failure, before the next try
+FULL_NS: Final = 2 * 10**9  # a peer without room is sent nothing for so long
+# A peer's confirmation is trusted for this long. Its pin, which began later, then outlasts the proposal.
+FRESH_NS: Final = CHUNK_PIN_S * 10**9 // 4
+SPREAD_S: Final = 0.1  # copies that no writer waits for are batched this long, to share a sync
+
+Recipients = Literal["all", "majority", "none"]
+
+
+def has_majority(configuration: Configuration, holders: Collection[int]) -> bool:
+    """Whether `holders` include a majority of the voters, in both halves of a joint configuration."""
+    for half in (configuration.voters, configuration.outgoing):
+        if half and 2 * sum(voter in holders for voter in half) <= len(half):
+            return False
+    return True
+
+
+class _Chunk:
+    """The replication state of one chunk that is being pushed."""
+
+    __slots__ = (
+        "began_ns",
+        "data",
+        "digest",
+        "dropped",
+        "failure",
+        "full",
+        "holders",
+        "queued",
+        "settled",
+        "size",
+        "users",
+    )
+
+    def __init__(self, digest: bytes, size: int, began_ns: int) -> None:
+        self.digest, self.size, self.began_ns = digest, size, began_ns
+        self.data: bytes | None = None  # None: read it from the store when it is sent
+        self.holders: set[int] = set()  # nodes that have it on disk
+        self.queued: set[int] = set()  # nodes for which it is queued or in flight
+        self.full: set[int] = set()  # nodes without space for it
+        self.users = 0  # the number of waiting callers
+        self.settled = trio.Event()  # a majority has it, or `failure` says why none will
+        self.failure: errors.AspenError | None = None
+        self.dropped = False  # nobody wants it any more
+
+
+class _Peer:
+    __slots__ = ("failures", "full_until_ns", "in_flight", "node", "paused", "queue", "starting", "took_ns")
+
+    def __init__(self, node: NodeId) -> None:
+        self.node = node
+        self.queue: deque[tuple[_Chunk, bool]] = deque()  # True: first ask whether the peer has it
+        self.in_flight = self.failures = 0
+        self.full_until_ns = 0  # it reported a full disk, and gets no requests until then
+        self.took_ns = 0  # the duration of its last request
+        self.starting = self.paused = False
+
+
+class ChunkPusher:
+    """Sends chunks to peers, and tracks which nodes have confirmed each one."""
+
+    def __init__(
+        self,
+        chunk_store: ChunkStore,
+        peers: PeerRequests,
+        configuration: Callable[[], Configuration],
+        node: NodeId,
+        sync: Callable[[], Awaitable[None]],
+        now_ns: Callable[[], int],
+    ) -> None:
+        """`sync` waits until all chunks stored on this node so far are durable."""
+        self._chunk_store, self._peers, self._configuration, self._node = (
+            chunk_store,
+            peers,
+            configuration,
+            node,
+        )
+        self._sync, self._now = sync, now_ns
+        self._nursery: trio.Nursery | None = None
+        self._chunks: dict[bytes, _Chunk] = {}
+        self._queues: dict[int, _Peer] = {}
+        self._to_spread: list[_Chunk] = []
+        self._held_bytes = 0
+        self.pushed_bytes = self.pushed_chunks = 0  # acknowledged, each peer counted
+        self.active_ns = 0  # when something was pushed here last
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """Starts sending queued chunks, with tasks in `nursery`."""
+        self._nursery = nursery
+        for peer in self._queues.values():
+            self._pump(peer)
+
+    def stop(self) -> None:
+        self._nursery = None
+
+    @property
+    def held_bytes(self) -> int:
+        """The size of the chunks held in memory for sending, without those in requests in flight."""
+        return self._held_bytes
+
+    # --- what others call ---
+
+    def __contains__(self, digest: bytes) -> bool:
+        return self._fresh(digest) is not None
+
+    def push(self, digest: bytes, data: bytes, recipients: Recipients = "all") -> None:
+        """Sends a new chunk to `recipients` now, and a small one to the other members within SPREAD_S."""
+        is_small = len(data) < SMALL_CHUNK_BYTES
+        if digest in self or (recipients == "none" and not is_small):
+            return
+        chunk = self._begin(digest, len(data), data)
+        if recipients == "all" or self._nursery is None:
+            self._offer(chunk, self._members(), ask=False)
+            return
+        if recipients == "majority":
+            self._offer(chunk, self._least_busy_majority(), ask=False)
+        if is_small:
+            if not self._to_spread:
+                self._nursery.start_soon(self._spread)
+            self._to_spread.append(chunk)
+
+    def forget(self, digest: bytes) -> None:
+        """Discards the confirmations of a chunk, whose holders may have evicted it since."""
+        if (chunk := self._chunks.pop(digest, None)) is not None:
+            self._release(chunk)
+
+    async def ensure(self, digests: Sequence[bytes]) -> None:
+        """Waits until a majority of the voters has these chunks on disk and pinned.
+
+        Raises NoQuorum after a timeout, NoSpace if too many voters are full, or SyncFailed.
+        """
+        waiting = []
+        for digest in digests:
+            chunk = self._fresh(digest)
+            if chunk is None:
+                chunk = self._begin(digest, self._length(digest), None)
+                self._offer(chunk, self._members(), ask=True)  # an old chunk may be on their disks too
+            if chunk.settled.is_set() and not has_majority(self._configuration(), chunk.holders):
+                chunk.settled = trio.Event()  # the set of voters has changed
+            if not chunk.settled.is_set():
+                waiting.append(chunk)
+        if waiting:
+            await self._wait(waiting)
+
+    # --- waiting ---
+
+    async def _wait(self, chunks: list[_Chunk]) -> None:
+        self._keep_here(chunks)
+        late_at = trio.current_time() + RENEW_S
+        for chunk in chunks:
+            chunk.users += 1
+        try:
+            with trio.move_on_after(ENSURE_TIMEOUT_S) as scope:
+                for chunk in chunks:
+                    while not chunk.settled.is_set():
+                        # A push to a bare majority widens when a recipient has refused, or is late.
+                        if trio.current_time() >= late_at:
+                            late_at = trio.current_time() + RENEW_S
+                            for late in [each for each in chunks if not each.settled.is_set()]:
+                                self._renew(late)
+                        elif not has_majority(self._configuration(), chunk.holders | chunk.queued):
+                            self._renew(chunk)
+                        self._settle(chunk, self._configuration())
+                        with trio.move_on_at(late_at):
+                            await chunk.settled.wait()
+                    if chunk.failure is not None:
+                        raise chunk.failure.with_traceback(None)
+            if scope.cancelled_caught:
+                raise self._no_quorum(chunks)
+        finally:
+            for chunk in chunks:
+                chunk.users -= 1
+                if not chunk.users and not chunk.settled.is_set():
+                    self._drop(chunk)
+
+    def _no_quorum(self, chunks: list[_Chunk]) -> errors.NoQuorum:
+        late = [chunk for chunk in chunks if not chunk.settled.is_set()]
+        voters = {*self._configuration().voters, *self._configuration().outgoing}
+        missing = sorted(voters - late[0].holders) if late else []
+        connected = self._peers.connected()
+        which = ", ".join(f"{node}{'' if node in connected else ' (not connected)'}" for node in missing)
+        return errors.NoQuorum(
+            f"{len(late)} chunks are not on disk on a majority after {ENSURE_TIMEOUT_S:g} s: "
+            f"they are missing on node {which}"
+        )
+
+    def _renew(self, chunk: _Chunk) -> None:
+        """Offers a chunk to the voters that were skipped because they were not connected, or not
+        voters yet.
+        """
+        configuration = self._configuration()
+        self._offer(chunk, {*configuration.voters, *configuration.outgoing}, ask=chunk.data is None)
+        self._keep_here([chunk])
+
+    def _keep_here(self, chunks: list[_Chunk]) -> None:
+        """Starts a local sync, after which this node counts as a holder of these chunks."""
+        own = [
+            chunk for chunk in chunks if self._node not in chunk.queued and self._node not in chunk.holders
+        ]
+        if own and self._nursery is not None:
+            for chunk in own:
+                chunk.queued.add(self._node)
+            self._nursery.start_soon(self._sync_here, own)
+
+    async def _sync_here(self, chunks: list[_Chunk]) -> None:
+        here = [chunk for chunk in chunks if self._chunk_store.has(chunk.digest)]
+        await self._sync()
+        for chunk in chunks:
+            chunk.queued.discard(self._node)
+        for chunk in here:
+            self._add_holder(chunk, self._node)
+
+    # --- chunks ---
+
+    def _fresh(self, digest: bytes) -> _Chunk | None:
+        chunk = self._chunks.get(digest)
+        if chunk is None or chunk.dropped or self._now() - chunk.began_ns > FRESH_NS:
+            return None
+        return chunk
+
+    def _length(self, digest: bytes) -> int:
+        """Returns a chunk's length, or 0 if this node lacks it. Other nodes may still have it."""
+        try:
+            return self._chunk_store.length(digest)
+        except errors.NotFound:
+            return 0
+
+    def _least_busy_majority(self) -> set[int]:
+        """Returns a majority made of this node and the connected voters with the shortest queues, then the
+        fastest.
+        """
+
+        def load(node: int) -> tuple[bool, int, int]:
+            peer = self._queues.get(node) or _Peer(NodeId(node))
+            is_refusing = peer.paused or self._now() < peer.full_until_ns
+            return is_refusing, len(peer.queue) + peer.in_flight, peer.took_ns
+
+        configuration, chosen = self._configuration(), {int(self._node)}
+        voters = self._peers.connected() & {*configuration.voters, *configuration.outgoing}
+        for node in sorted(voters, key=load):
+            if not has_majority(configuration, chosen):
+                chosen.add(node)
+        return chosen
+
+    def _members(self) -> set[int]:
+        configuration = self._configuration()
+        return {*configuration.voters, *configuration.outgoing, *configuration.learners}
+
+    def _offer(self, chunk: _Chunk, nodes: set[int], *, ask: bool) -> None:
+        """Queues a chunk for the connected `nodes` that may lack it. With `ask`, first checks whether they
+        have it.
+        """
+        lacking = nodes - chunk.queued - chunk.holders - chunk.full - {self._node}
+        for node in sorted(lacking & self._peers.connected()):
+            self._enqueue(node, chunk, ask)
+
+    async def _spread(self) -> None:
+        await trio.sleep(SPREAD_S)
+        chunks, self._to_spread, members = self._to_spread, [], self._members()
+        for chunk in chunks:
+            self._offer(chunk, members, ask=False)
+
+    def _begin(self, digest: bytes, size: int, data: bytes | None) -> _Chunk:
+        self.active_ns = now = self._now()
+        chunk = self._chunks[digest] = _Chunk(digest, size, now)
+        if data is not None and self._held_bytes + size <= CHUNK_PUSH_BYTES_MAX:
+            chunk.data = data
+            self._held_bytes += size
+        while len(self._chunks) > CHUNK_FACTS_MAX:
+            oldest = self._chunks.pop(next(iter(self._chunks)))
+            if not oldest.users and not oldest.settled.is_set():
+                self._drop(oldest)
+        return chunk
+
+    def _add_holder(self, chunk: _Chunk, node: int) -> None:
+        chunk.holders.add(node)
+        self._settle(chunk, self._configuration())
+
+    def _settle(self, chunk: _Chunk, configuration: Configuration) -> None:
+        if chunk.settled.is_set():
+            return
+        if not has_majority(configuration, chunk.holders):
+            if not chunk.full:
+                return
+            voters = {*configuration.voters, *configuration.outgoing}
+            if has_majority(configuration, voters - chunk.full | chunk.holders):
+                return  # without those that have no room
+            nodes = ", ".join(map(str, sorted(chunk.full)))
+            chunk.failure = errors.NoSpace(f"a majority is needed, and node {nodes} has no room for blobs")
+            chunk.dropped = True
+        self._release(chunk)  # a lagging peer gets it from the store
+        chunk.settled.set()
+
+    def _drop(self, chunk: _Chunk) -> None:
+        chunk.dropped = True
+        self._release(chunk)
+
+    def _release(self, chunk: _Chunk) -> None:
+        if chunk.data is not None:
+            chunk.data = None
+            self._held_bytes -= chunk.size
+
+    # --- one peer ---
+
+    def _enqueue(self, node: NodeId | int, chunk: _Chunk, ask: bool) -> None:
+        peer = self._queues.get(node)
+        if peer is None:
+            peer = self._queues[node] = _Peer(NodeId(node))
+        if self._now() < peer.full_until_ns:
+            chunk.full.add(node)
+            self._settle(chunk, self._configuration())
+            return
+        queue = peer.queue
+        while len(queue) >= CHUNK_PUSH_QUEUE_MAX and queue[0][0].settled.is_set():
+            queue.popleft()[0].queued.discard(node)
+        queue.append((chunk, ask))
+        chunk.queued.add(node)
+        self._pump(peer)
+
+    def _pump(self, peer: _Peer) -> None:
+        """Starts another request to a peer, if its queue has chunks and its limit of requests in flight
+        allows.
+        """
+        if self._nursery is None or peer.starting or peer.paused or not peer.queue:
+            return
+        if peer.in_flight < CHUNK_PUSH_REQUESTS_MAX:
+            peer.starting = True  # what is queued before it starts goes with it
+            self._nursery.start_soon(self._send, peer)
+
+    async def _send(self, peer: _Peer) -> None:
+        peer.starting = False
+        ask, batch, body = self._take(peer)
+        if not batch:
+            return
+        peer.in_flight += 1
+        self._pump(peer)
+        began_ns = self._now()
+        try:
+            if ask:
+                answer = await self._peers.request(peer.node, wire.HAVE, body, timeout_s=REQUEST_TIMEOUT_S)
+                self._asked(peer, batch, wire.flags_of(answer, len(batch)))
+            else:
+                answer = await self._peers.request(peer.node, wire.PUT, body, timeout_s=REQUEST_TIMEOUT_S)
+                self._stored(peer, batch, wire.verdicts_of(answer, len(batch)))
+        except errors.AspenError as error:
+            self._failed(peer, batch, ask, error)
+        finally:
+            peer.in_flight -= 1
+        peer.took_ns = self._now() - began_ns
+        self._pump(peer)
+
+    def _take(self, peer: _Peer) -> tuple[bool, list[_Chunk], list[bytes] | list[tuple[bytes, bytes]]]:
+        """Takes the chunks for one request from a peer's queue. Returns (HAVE rather than PUT,
+        chunks, body).
+        """
+        queue, node = peer.queue, peer.node
+        batch: list[_Chunk] = []
+        sent: list[tuple[bytes, bytes]] = []
+        size = 0
+        asked = queue[0][1] if queue else False
+        while queue and len(batch) < CHUNK_ASK_MAX:
+            chunk, ask = queue[0]
+            wanted = not chunk.dropped and node not in chunk.holders and not (ask and chunk.settled.is_set())
+            if wanted:
+                if batch and (ask != asked or size + chunk.size + CHUNK_OVERHEAD > BATCH_BYTES_MAX):
+                    break
+                asked = ask
+                if not ask:
+                    data = chunk.data or self._read(chunk.digest)
+                    wanted = data is not None
+                    if data is not None:
+                        sent.append((chunk.digest, data))
+                        size += len(data) + CHUNK_OVERHEAD
+            queue.popleft()
+            if wanted:
+                batch.append(chunk)
+            else:
+                chunk.queued.discard(node)
+        return asked, batch, [chunk.digest for chunk in batch] if asked else sent
+
+    def _read(self, digest: bytes) -> bytes | None:
+        try:
+            return self._chunk_store.read(digest)
+        except (errors.NotFound, errors.StorageError):
+            return None  # no use to anybody
+
+    def _asked(self, peer: _Peer, batch: list[_Chunk], flags: bytes) -> None:
+        peer.failures = 0
+        for chunk, flag in zip(batch, flags, strict=True):
+            chunk.queued.discard(peer.node)
+            if flag:
+                self._add_holder(chunk, peer.node)
+            elif not chunk.settled.is_set():
+                self._enqueue(peer.node, chunk, False)
+
+    def _stored(self, peer: _Peer, batch: list[_Chunk], verdicts: list[PutResult]) -> None:
+        busy = []
+        for chunk, verdict in zip(batch, verdicts, strict=True):
+            if verdict == PutResult.BUSY:
+                busy.append(chunk)
+                continue
+            chunk.queued.discard(peer.node)
+            if verdict == PutResult.STORED:
+                self.pushed_bytes += chunk.size
+                self.pushed_chunks += 1
+                self._add_holder(chunk, peer.node)
+            elif verdict == PutResult.FULL:
+                peer.full_until_ns = self._now() + FULL_NS
+                chunk.full.add(peer.node)
+                self._settle(chunk, self._configuration())
+            else:
+                logger.error("node=%d chunk=%s was damaged on its way", peer.node, chunk.digest.hex())
+        if busy:
+            self._failed(peer, busy, False, errors.Overloaded("it spares as much as it can"))
+        else:
+            peer.failures = 0
+
+    def _failed(self, peer: _Peer, batch: list[_Chunk], ask: bool, error: errors.AspenError) -> None:
+        """Requeues the chunks of a failed request that are still needed, and pauses the peer.
+
+        The peer's own repair fetches the other chunks.
+        """
+        for chunk in reversed(batch):
+            if chunk.dropped or chunk.settled.is_set():
+                chunk.queued.discard(peer.node)
+            else:
+                peer.queue.appendleft((chunk, ask))
+        if not peer.failures:
+            logger.info("node=%d does not take chunks: %s", peer.node, error)
+        if not peer.paused and self._nursery is not None:
+            peer.paused = True
+            pause = PAUSE_S[min(peer.failures, len(PAUSE_S) - 1)]
+            peer.failures += 1
+            self._nursery.start_soon(self._resume, peer, pause)
+
+    async def _resume(self, peer: _Peer, pause_s: float) -> None:
+        await trio.sleep(pause_s)
+        peer.paused = False
+        if peer.node not in self._peers.connected():
+            for chunk, _ in peer.queue:
+                chunk.queued.discard(peer.node)
+            peer.queue.clear()  # `_renew` asks it again when it is back, if it still matters then
+        self._pump(peer)

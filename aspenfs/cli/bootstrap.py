@@ -1,0 +1,228 @@
+"""Creates a node in a state directory: the steps that `aspen init` and `aspen join` share.
+
+It validates the options, rejects a directory that already holds a node, and removes what it created after a
+failure. Mounting is done by `mount.py`.
+"""
+
+import functools
+import os
+import shutil
+import socket
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import Any, NamedTuple, Self
+
+import click
+
+from aspenfs import errors
+from aspenfs.cli import mount
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.cli.mount_advice import mount_line
+from aspenfs.cluster.peers import addresses
+from aspenfs.cluster.peers import settings as peer_settings
+from aspenfs.cluster.peers.settings import PeerSettings
+from aspenfs.console.output import Failure
+from aspenfs.daemon.mount_options import MountOptions, join_options, parse_mount
+from aspenfs.daemon.state_lock import StateLock
+from aspenfs.host import identity
+from aspenfs.host.paths import StateDirectory
+
+# Any of these shows that the directory once held a node.
+_NODE_FILES = ("wal", "state", "blobs", identity.NODE_CERTIFICATE_FILE)
+
+
+class NodeOptions(NamedTuple):
+    """The command-line options for a new node."""
+
+    listen: str | None
+    advertise: tuple[str, ...]
+    node_name: str | None
+    own_state_dir: str | None
+    mount_options: tuple[str, ...]
+
+
+_OPTIONS = (
+    click.option("--listen", metavar="HOST:PORT", envvar="ASPEN_LISTEN",
+                 help="Where other nodes connect to; also $ASPEN_LISTEN.  "
+                      f"[default: {peer_settings.LISTEN}: every interface]"),
+    click.option("--advertise", metavar="HOST:PORT", multiple=True, envvar="ASPEN_ADVERTISE",
+                 help="Where they find this node, if that is not where it listens; the best one first; also "
+                      "$ASPEN_ADVERTISE."),
+    click.option("--name", "node_name", metavar="NAME",
+                 help="What the node is called.  [default: the host's name]"),
+    click.option("--state-dir", "own_state_dir", metavar="DIR",
+                 help="Where the node keeps its state, as aspen --state-dir."),
+    click.option("-o", "mount_options", metavar="OPTIONS", multiple=True,
+                 help="Options of the mount, a list with commas: see mount.aspen(8)."),
+)  # fmt: skip
+
+
+def node_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Decorates a command with the options for a new node, which it receives as one `NodeOptions` named
+    `node`.
+    """
+
+    @functools.wraps(command)
+    def collected(*args: Any, **values: Any) -> Any:
+        node = NodeOptions(**{name: values.pop(name) for name in NodeOptions._fields})
+        return command(*args, node=node, **values)
+
+    for option in reversed(_OPTIONS):
+        collected = option(collected)
+    return collected
+
+
+class NodePlan:
+    """The validated settings of a node that is about to be created and mounted."""
+
+    def __init__(
+        self,
+        settings: GlobalOptions,
+        cluster: str,
+        mountpoint: str,
+        node: NodeOptions,
+        *,
+        joining: bool = False,
+    ) -> None:
+        """Validates the options, the mountpoint, the state directory and the listen address.
+
+        With `joining`, the files of an interrupted join are accepted and reused. Raises an AspenError for a
+        malformed option, and Failure if a check fails.
+        """
+        state_dir = os.path.abspath(node.own_state_dir) if node.own_state_dir else settings.directory.path
+        lists = [join_options([f"state_dir={state_dir}"]), *node.mount_options]
+        where = os.path.abspath(mountpoint)
+        options = parse_mount(cluster, where, lists, environ=os.environ, uid=os.geteuid())
+        self.options = _checked(options)
+        self.directory = StateDirectory(Path(options.state_dir))
+        self.settings = peer_settings.decide(
+            node.node_name or "", node.listen or options.listen or "", node.advertise or options.advertise
+        )
+        refuse_existing_node(self.directory, self.options.mountpoint, joining=joining)
+        _check_listen(self.settings)
+
+    def mount(
+        self, meanwhile: Callable[[], object] | None = None, options: MountOptions | None = None
+    ) -> None:
+        """Starts the daemon and waits until the mount responds. `options` replace those of the command line.
+        Raises Failure.
+        """
+        try:
+            mount.start(options or self.options, meanwhile)
+        except mount.Refused as refusal:
+            raise Failure(str(refusal)) from None
+
+
+def _checked(options: MountOptions) -> MountOptions:
+    try:
+        return mount.check(options)
+    except mount.Refused as refusal:
+        raise Failure(str(refusal)) from None
+
+
+def refuse_existing_node(directory: StateDirectory, mountpoint: str, *, joining: bool) -> None:
+    """Raises Failure if the directory holds a node or leftovers of one. With `joining`, an interrupted join
+    is allowed.
+    """
+    path = directory.path
+    try:
+        found = identity.read(path)
+    except errors.Corrupt as error:
+        raise Failure(str(error)) from None
+    if found is not None:
+        again = mount_line(found.name, directory, mountpoint)
+        raise Failure(
+            f"{path} holds node {found.node_id} of the cluster {found.name!r} already: nothing was changed",
+            advice=f"`aspen status` tells whether it is mounted; {again} mounts it; "
+            "aspen ticket create lets others join; another node needs another --state-dir",
+            name="AlreadyExists",
+        )
+    remains = [name for name in _NODE_FILES if (path / name).exists()]
+    begun = _is_interrupted_join(path, remains)
+    if remains and not (begun and joining):
+        advice = "move them away, or name another --state-dir"
+        if begun:
+            advice = f"a join was killed here: the same `aspen join` again ends it; else {advice}"
+        raise Failure(
+            f"{path} has remains of a node ({', '.join(remains)}), but no identity",
+            advice=advice,
+            name="AlreadyExists",
+        )
+
+
+def _is_interrupted_join(path: Path, remains: Sequence[str]) -> bool:
+    """Returns whether the directory holds only what an interrupted join leaves: the log id and perhaps a
+    certificate.
+
+    The cluster recognizes a repeated join by the log id and the key.
+    """
+    if not {*remains} <= {"wal", identity.NODE_CERTIFICATE_FILE}:
+        return False
+    mark = (path / identity.LOG_ID_FILE).name
+    return "wal" not in remains or {entry.name for entry in (path / "wal").iterdir()} <= {mark, f"{mark}.new"}
+
+
+def _check_listen(settings: PeerSettings) -> None:
+    """Raises Failure if the listen address cannot be bound. The daemon would notice only after the node was
+    created.
+    """
+    where = addresses.parse(settings.listen, listen=True)
+    try:
+        found = socket.getaddrinfo(
+            where.host or None, where.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
+        for family, _, _, _, address in found:
+            if family == socket.AF_INET6 and not where.host:
+                continue  # every interface: IPv4 tells, and IPv6 may be off
+            socket.create_server(address, family=family).close()
+    except OSError as error:
+        raise Failure(
+            f"cannot listen on {settings.listen}: {error.strerror or error}",
+            advice="name another address with --listen HOST:PORT; `ss -ltn` shows who listens where",
+        ) from None
+
+
+class StateDirectorySetup:
+    """A context manager that creates a state directory and rolls back the new files on any exception, unless
+    `keep` was called.
+
+    It holds the directory's lock until `hand_over`, so that no other node can be created in it.
+    """
+
+    def __init__(self, directory: StateDirectory) -> None:
+        self._path, self._kept = directory.path, False
+        self._made = [each for each in (self._path, *self._path.parents) if not each.exists()]
+        self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._before = {entry.name for entry in self._path.iterdir()}
+        self._lock = StateLock.acquire(directory)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def hand_over(self) -> None:
+        """Releases the lock, so that the finished node's daemon can take it."""
+        self._lock.release()
+
+    def keep(self) -> None:
+        """Disables the rollback: the directory stays even if a later step fails."""
+        self._kept = True
+
+    def __exit__(
+        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._lock.release()
+        if kind is None or self._kept:
+            return
+        for entry in self._path.iterdir():
+            if entry.name not in self._before:
+                _remove(entry)
+        for directory in self._made:
+            directory.rmdir()
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink()

@@ -1,0 +1,72 @@
+"""Passes this shell's AWS configuration to the daemon: for `aspen init`, `join`, `restore` and `chunks`.
+
+Credentials travel over the control socket, never in arguments.
+"""
+
+import os
+from collections.abc import Iterable, Mapping
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import click
+import trio
+
+from aspenfs import errors
+from aspenfs.chunks.bucket import logins, ownership
+from aspenfs.chunks.bucket.port import BucketAddress, parse_url
+from aspenfs.chunks.bucket.s3_bucket import S3Bucket
+from aspenfs.console.client import ControlClient
+
+
+def located(url: str | None) -> BucketAddress:
+    """Parses `url`, if given, and adds this shell's endpoint and region. Raises InvalidArgument."""
+    address = BucketAddress("", "") if url is None else parse_url(url)
+    from aspenfs.chunks.bucket.session import locate  # botocore takes 0.1 s
+
+    return locate(address)
+
+
+def access(url: str | None) -> dict[str, Any]:
+    """Returns the parameters for a `chunks.*` method: the URL, and this shell's endpoint, region
+    and login.
+    """
+    address, login = located(url), logins.from_environment(os.environ)
+    return {"url": url, "endpoint": address.endpoint, "region": address.region, "login": login}
+
+
+def open_bucket(address: BucketAddress) -> "closing[S3Bucket]":
+    return closing(S3Bucket(address, lambda: logins.from_environment(os.environ)))
+
+
+def vet(url: str) -> None:
+    """Checks that a new cluster can use the prefix at `url`, and leaves it unchanged. Raises BucketError."""
+    with open_bucket(located(url)) as bucket:
+        trio.run(ownership.vet, bucket)
+
+
+def save_login(directory: Path, addresses: Iterable[BucketAddress]) -> None:
+    """Saves this shell's credentials for the addresses that use its endpoint. The daemon must not
+    be running.
+    """
+    for address in addresses:
+        with suppress(errors.InvalidArgument):  # the node's status will ask for `aspen chunks login`
+            if address.endpoint == located(None).endpoint:
+                logins.save(directory, address, logins.from_environment(os.environ))
+
+
+def print_borrowed(addresses: Iterable[BucketAddress]) -> None:
+    for address in addresses:
+        click.echo(f"  {address} belongs to the old cluster, and is only read")
+        click.echo("  copy it:     aspen chunks move s3://BUCKET/PREFIX, or local, once it is mounted")
+
+
+def log_in_after_join(client: ControlClient, status: Mapping[str, Any]) -> list[str]:
+    """Saves this shell's credentials for the cluster's object stores; returns the failures."""
+    causes = []
+    for store in status.get("chunks", {}).get("stores", ()):
+        try:
+            client.call("chunks.login", **access(store["url"]))
+        except errors.AspenError as error:
+            causes.append(str(error))
+    return causes

@@ -1,0 +1,129 @@
+"""Builds the mount commands and fstab lines that messages suggest. They can be pasted as they are, and
+include all of the node's options.
+"""
+
+import os
+import re
+import shlex
+import shutil
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.daemon import last_mount
+from aspenfs.daemon.last_mount import LastMount
+from aspenfs.daemon.mount_options import (
+    MountOptions,
+    is_for_daemon,
+    is_remembered,
+    join_options,
+    split_options,
+)
+from aspenfs.host import installed
+from aspenfs.host.paths import StateDirectory, default_state_path
+
+HELPER: Final = Path("/sbin/mount.aspen")  # where mount(8) looks
+FSTAB: Final = Path("/etc/fstab")
+SOMEWHERE: Final = "MOUNTPOINT"
+_TIMEOUT: Final = "x-systemd.mount-timeout"
+_PLAIN_PATH: Final = re.compile(r"""(/[^/\t\n,"'\\]+(?=/|$))*""")  # systemd takes other ones apart
+
+
+def mount_line(
+    cluster: str, directory: StateDirectory, mountpoint: str | None = None, like: LastMount | None = None
+) -> str:
+    """Returns a shell command that mounts the node with the settings of `like`, by default those of its last
+    mount.
+
+    In order of preference it uses the node's systemd unit, its line in fstab(5), `mount -t aspen` (for root,
+    if the helper is installed), or `mount.aspen`.
+    """
+    last = like or last_mount.find(directory) or LastMount("/", "", (), "")
+    if last.unit and mountpoint in (None, last.mountpoint):
+        return shlex.join(["systemctl", "start", last.unit])
+    options = [word for word in last.options if is_for_daemon(word)]
+    for listed, its_options in _fstab_entries(cluster, directory):
+        has_all = all(word in its_options or is_remembered(word) for word in options)
+        if has_all and mountpoint in (None, listed):
+            return shlex.join(["mount", listed])
+    by_mount = os.geteuid() == 0 and os.access(HELPER, os.X_OK)
+    words = ["mount", "-t", "aspen"] if by_mount else [_program("mount.aspen")]
+    if options := [*options, *_state_option(directory)]:
+        words += ["-o", join_options(options)]
+    return shlex.join([*words, _spec(cluster, last.subtree), mountpoint or last.mountpoint or SOMEWHERE])
+
+
+def boot_advice(options: MountOptions) -> str:
+    """Returns the instructions, including the fstab line, for mounting this node at every boot."""
+    words = ["_netdev", "nofail", *options.words, *_state_option(StateDirectory(Path(options.state_dir)))]
+    words += [f"x-systemd.requires-mounts-for={path}" for path in _needed_paths(options)]
+    if not any(word.startswith(_TIMEOUT) for word in words):
+        words.append(f"{_TIMEOUT}=10min")  # recovery replays the log before the mount answers
+    spec, words = _spec(options.name, options.subtree), list(dict.fromkeys(words))
+    line = " ".join(map(_escaped, (spec, options.mountpoint, "aspen", join_options(words), "0", "0")))
+    before = "" if os.access(HELPER, os.X_OK) else f"{_program('aspen')} install-system, and "
+    return f"at boot: {before}in {FSTAB}: {line}"
+
+
+def _needed_paths(options: MountOptions) -> Iterator[str]:
+    """Yields the paths for `x-systemd.requires-mounts-for`, quoted for systemd.
+
+    These are the state directory, and files named in options that are not on the root file system.
+    """
+    files = filter(None, (options.unseal, options.http_cert, options.http_key, options.hooks))
+    for path in (options.state_dir, *files):
+        if Path(path).is_relative_to(options.mountpoint):
+            continue
+        for form in (path, os.path.realpath(path)):
+            is_needed = path == options.state_dir or any(map(os.path.ismount, Path(form).parents[:-1]))
+            if is_needed and (found := _PLAIN_PATH.match(form)):
+                yield f'"{found[0]}"' if " " in found[0] else found[0] or "/"
+
+
+def _spec(cluster: str, subtree: str) -> str:
+    return cluster if subtree == "/" else f"{cluster}:{subtree}"
+
+
+def _state_option(directory: StateDirectory) -> list[str]:
+    return [] if _is_default(directory) else [f"state_dir={directory.path}"]
+
+
+def _escaped(field: str) -> str:
+    """Escapes a field for fstab(5), with octal codes for whitespace, backslash and "#"."""
+    return "".join(f"\\{ord(char):03o}" if char in " \t\n\\#" else char for char in field)
+
+
+def _unescaped(field: str) -> str:
+    return re.sub(r"\\([0-3][0-7]{2})", lambda found: chr(int(found[1], 8)), field)
+
+
+def _fstab_entries(cluster: str, directory: StateDirectory) -> Iterator[tuple[str, Sequence[str]]]:
+    """Yields the mountpoint and options of each fstab(5) entry for this node."""
+    try:
+        lines = FSTAB.read_text(encoding="utf-8", errors="replace").splitlines()
+    except OSError:
+        return
+    for fields in ([*map(_unescaped, line.split())] for line in lines):
+        if len(fields) >= 4 and (fields[0].partition(":")[0], fields[2]) == (cluster, "aspen"):
+            options = list(split_options([fields[3]]))
+            named = [option for option in options if option.startswith("state_dir=")]
+            if named == [f"state_dir={directory.path}"] or (not named and _is_default(directory)):
+                yield fields[1], options
+
+
+def _is_default(directory: StateDirectory) -> bool:
+    """Returns whether this is the user's default state directory, which needs no `state_dir=` option even at
+    boot.
+    """
+    try:
+        return directory.path == default_state_path(os.environ, os.geteuid())
+    except errors.InvalidArgument:  # this user has no home
+        return False
+
+
+def _program(name: str) -> str:
+    """Returns the program's name, or its full path if it is not on PATH, as in an inactive virtual
+    environment.
+    """
+    return name if shutil.which(name) else str(installed.program(name))

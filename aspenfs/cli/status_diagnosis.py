@@ -1,0 +1,185 @@
+"""Works out why no daemon responds to `aspen status`, and what to do about it.
+
+It takes no lock. It reads the state directory, the kernel's lock and mount tables, and the kernel's list of
+unix sockets, which also reveals other users' nodes.
+"""
+
+import os
+import pwd
+import re
+import shlex
+from pathlib import Path
+from typing import Final
+
+from aspenfs.cli.mount_advice import mount_line
+from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.daemon import last_mount
+from aspenfs.daemon.state_lock import holder_pid
+from aspenfs.fuse import mounts
+from aspenfs.host import identity
+from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory
+
+UNIX_SOCKETS: Final = Path("/proc/net/unix")
+_TAIL_BYTES: Final = 4096  # of daemon.log, for its last line
+_LAST_WORDS: Final = re.compile(r" ERROR (?:aspenfs\.daemon\.process|__main__) (.*)")  # now, and in 0.1.0
+_BOUND: Final = "/ctl.soc~"  # the name under which the daemon binds its socket (control/server.py)
+_MAKE: Final = "make one: aspen init NAME MOUNTPOINT; or join a cluster: aspen join TICKET MOUNTPOINT"
+
+
+def diagnose(directory: StateDirectory) -> ClusterProblem:
+    """Returns the most likely reason why the state directory's control socket does not respond,
+    with advice.
+    """
+    path = directory.path
+    cluster = identity.read(path)
+    if cluster is None:
+        missing = f"{path} holds no cluster" if path.exists() else f"{path} does not exist"
+        return _diagnose_other_node(missing) or ClusterProblem(f"no node here yet: {missing}", _MAKE)
+    pid = holder_pid(directory)
+    if is_locked(directory):
+        return _diagnose_unresponsive(directory, pid)
+    start = f"start one: {mount_line(cluster.name, directory, _stale_mountpoint(directory))}"
+    if words := _last_error(directory.log):
+        return ClusterProblem(
+            f"no daemon runs: the last one ended with an error: {words}",
+            f"{directory.log} has more; when that is settled, {start}",
+        )
+    if pid is not None:
+        advice = f"what was written is kept, and {directory.log} has its last words; {start}"
+        return ClusterProblem(f"no daemon runs: the daemon with pid {pid} was killed or failed", advice)
+    if (last := last_mount.find(directory)) and last.unit:
+        start += f"; if that fails, `{shlex.join(['systemctl', 'status', last.unit])}` has the cause"
+    return ClusterProblem(f"no daemon runs on {path}", start)
+
+
+def is_locked(directory: StateDirectory) -> bool:
+    """Returns whether a daemon holds the state lock. Reads /proc/locks, because trying the lock could disturb
+    a starting daemon.
+    """
+    try:
+        inode = f":{directory.lock.stat().st_ino}"  # no device: some file systems show another one there
+    except (FileNotFoundError, PermissionError):
+        return False
+    return any(
+        "FLOCK" in line and any(word.endswith(inode) for word in line.split())
+        for line in Path("/proc/locks").read_text().splitlines()
+    )
+
+
+def _diagnose_unresponsive(directory: StateDirectory, pid: int | None) -> ClusterProblem:
+    """Returns the problem for a daemon that holds the lock but does not respond."""
+    who = "a daemon" if pid is None else f"the daemon with pid {pid}"
+    if pid is not None and _is_stopped(pid):
+        return ClusterProblem(f"{who} is stopped (SIGSTOP, or a debugger)", f"let it go on: kill -CONT {pid}")
+    end = "end it" if pid is None else f"end it (kill -KILL {pid})"
+    return ClusterProblem(
+        f"{who} is at work on {directory.path} but does not answer",
+        f"it may be starting, or its disk may be slow: read {directory.log} and try again; if it "
+        f"stays so, {end} and mount again: what was written is kept",
+    )
+
+
+def _is_stopped(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] in (b"T", b"t")
+    except OSError:
+        return False
+
+
+def _stale_mountpoint(directory: StateDirectory) -> str | None:
+    """Returns the mountpoint of the stale mount that a killed daemon has left, or None."""
+    try:
+        connection = int(directory.lock.read_text(encoding="ascii"))
+    except (OSError, ValueError):
+        return None
+    table = mounts.parse_mountinfo(mounts.MOUNTINFO.read_bytes())
+    return next((mount.mountpoint for mount in table if mounts.is_of(mount, connection)), None)
+
+
+def _last_error(log: Path) -> str:
+    """Returns the fatal error on the last line of the daemon's log, or "" if the daemon exited normally or
+    was killed.
+    """
+    try:
+        with log.open("rb") as file:
+            file.seek(max(0, log.stat().st_size - _TAIL_BYTES))
+            lines = file.read().decode(errors="replace").splitlines()
+    except OSError:
+        return ""
+    found = _LAST_WORDS.search(lines[-1]) if lines else None
+    return found[1] if found else ""
+
+
+# --- nodes in other state directories ---
+
+
+def _diagnose_other_node(missing: str) -> ClusterProblem | None:
+    """Returns a problem that points to a node in another state directory on this host, or None if there is
+    none.
+    """
+    running = running_nodes()
+    if not running:
+        if os.geteuid() != 0 and ROOT_STATE_DIR.exists():
+            where = f"you have no node ({missing}); root's is in {ROOT_STATE_DIR}"
+            return ClusterProblem(where, "sudo aspen status")
+        return None
+    path = min(running, key=lambda path: _owner(path) != os.geteuid())
+    owner = _owner(path)
+    if os.geteuid() in (0, owner):
+        whose = "" if owner == os.geteuid() else f" of {_user(owner)}"
+        return ClusterProblem(
+            f"no node here: {missing}; one{whose} runs with its state in {path}", _status_command(path)
+        )
+    who = "root" if not owner else f"root and {_user(owner)}"
+    advice = f"only {who} may ask it: sudo {_status_command(path)}"
+    if readable := _readable_status(owner):
+        advice += f"; what it tells everybody: cat {shlex.quote(readable)}"
+    return ClusterProblem(f"you have no node ({missing}); one of another user runs on this host", advice)
+
+
+def running_nodes() -> list[Path]:
+    """Returns the state directories of all users' daemons that listen in this network namespace."""
+    found = set()
+    for line in UNIX_SOCKETS.read_text(encoding="utf-8", errors="surrogateescape").splitlines():
+        fields = line.split(maxsplit=7)  # Num RefCount Protocol Flags Type St Inode Path
+        # Any user can make a socket with such a name, and it is printed on root's terminal.
+        if (
+            len(fields) == 8
+            and fields[3] == "00010000"
+            and fields[7].isprintable()
+            and fields[7].endswith(_BOUND)
+        ):
+            found.add(Path(fields[7].removesuffix(_BOUND)))
+    return sorted(found)
+
+
+def _status_command(path: Path) -> str:
+    return "aspen status" if path == ROOT_STATE_DIR else f"aspen --state-dir {shlex.quote(str(path))} status"
+
+
+def _owner(path: Path) -> int | None:
+    try:
+        return path.stat().st_uid
+    except OSError:
+        return None
+
+
+def _user(uid: int | None) -> str:
+    if uid is None:
+        return "another user"
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return f"uid {uid}"
+
+
+def _readable_status(owner: int | None) -> str | None:
+    """Returns the path of a `cluster/status` that this user can read in one of `owner`'s mounts, or None."""
+    for mount in mounts.parse_mountinfo(mounts.MOUNTINFO.read_bytes()):
+        if mount.fs_type != "fuse.aspen" or f"user_id={owner or 0}" not in mount.super_options:
+            continue
+        if mounts.probe(mount.mountpoint) is mounts.MountState.SERVED:
+            file = f"{mount.mountpoint}/cluster/status"
+            if os.access(file, os.R_OK):
+                return file
+    return None

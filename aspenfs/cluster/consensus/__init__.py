@@ -1,0 +1,1 @@
+"""Runs the pure Raft replica over the real log, network and clock, and monitors clocks and lag."""

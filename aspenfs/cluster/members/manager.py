@@ -1,0 +1,489 @@
+"""Manages the cluster's members: their rows in the store, and the matching changes of the configuration.
+
+Belongs here: reading and writing the rows; admitting, promoting, demoting and removing; transferring
+leadership; promoting learners that have caught up. Not here: joint consensus
+(`cluster/raft/configuration_changes.py`), certificates and tickets (`cluster/peers/admission.py`), terminal
+output.
+
+A row is written before its node enters the configuration, and stays as "removed" afterwards, so an id is
+never admitted twice. Row: `c/member/<id, 8 bytes big-endian>` -> msgpack map, see `Member`. The leader makes
+all changes; other nodes forward them to it (`member.change`).
+"""
+
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, Literal, NamedTuple
+
+import msgpack
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.consensus.driver import Consensus
+from aspenfs.cluster.peers.admission import NewMember
+from aspenfs.cluster.raft.configuration_changes import ChangeKind, ConfigurationChange, MemberChange
+from aspenfs.cluster.raft.types import Configuration, NodeId
+from aspenfs.features.files.core.delegations import recalls
+from aspenfs.host.refusals import REMOVED, outdated
+from aspenfs.kv import levels
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Compare, Event, Operation, compare_mod_revision, put
+from aspenfs.limits import LEARNER_LAG_MAX, PROPOSAL_TIMEOUT_MS, TICK_MS
+from aspenfs.seams import PeerRequests
+
+logger = logging.getLogger(__name__)
+
+PREFIX: Final = b"c/member/"
+END: Final = b"c/member0"
+CHANGE: Final = "member.change"
+
+State = Literal["joining", "member", "removed"]
+Act = Literal["promote", "demote", "remove", "lead"]
+_EQUAL: Final = 1
+_STEP_DOWN_S: Final = 2.0
+assert _STEP_DOWN_S < PROPOSAL_TIMEOUT_MS / 1000
+_LEAVE_S: Final = 3.0
+
+
+class Member(NamedTuple):
+    """The permanent row of a member. Its role is in the Raft configuration instead."""
+
+    node: int
+    name: str
+    addresses: tuple[str, ...]  # HOST:PORT, the first one preferred
+    state: State
+    log_id: bytes  # see host/identity.py
+    promote: bool  # becomes a voter when it has caught up
+    topology: int = 0  # the incarnation since which it has these addresses
+    level: int = levels.FIRST  # the highest feature level that its release knows
+
+
+def key_of(node: int) -> bytes:
+    return PREFIX + node.to_bytes(8, "big")
+
+
+_STORED: Final = tuple("born" if name == "log_id" else name for name in Member._fields)  # keys of a row
+
+
+def pack(member: Member) -> bytes:
+    packed: bytes = msgpack.packb(dict(zip(_STORED, member, strict=True)))
+    return packed
+
+
+def unpack(value: bytes) -> Member:
+    """Decodes a member's row, ignoring fields that a later release has added."""
+    row = msgpack.unpackb(value)
+    fields = {name: row[key] for name, key in zip(Member._fields, _STORED, strict=True) if key in row}
+    return Member(**{**fields, "addresses": tuple(fields["addresses"])})
+
+
+class MemberManager:
+    """Reads the table of members from this node's state, and adds, promotes, demotes and removes members."""
+
+    def __init__(
+        self,
+        store: Store,
+        consensus: Consensus,
+        requests: PeerRequests | None = None,
+        lacking: Callable[[NodeId], Awaitable[tuple[int, bool]]] | None = None,
+    ) -> None:
+        """`requests` sends requests to other nodes.
+
+        `lacking(node)` returns how many chunks a node lacks, and whether that count is complete.
+        """
+        self._store, self._consensus, self._requests, self._lacking = store, consensus, requests, lacking
+        self.changed: list[Callable[[], object]] = []  # called when rows or configuration have changed
+        store.observe(self._observe, (PREFIX[:2],))
+        consensus.configuration_changed.append(lambda _: self._tell())
+
+    def is_founder(self, node: int) -> bool:
+        """Whether `node` is this node and the only member. Such a node has no row until it gets a network."""
+        return node == self._store.node_id and self.configuration.members == {node}
+
+    def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        for event in events:
+            if event[0].startswith(PREFIX):
+                self._tell()
+                return
+
+    def _tell(self) -> None:
+        for tell in self.changed:
+            tell()
+
+    # --- reading ---
+
+    def table(self) -> dict[int, Member]:
+        rows = self._store.range(PREFIX, END)
+        return {member.node: member for member in (unpack(record.value) for _, record in rows)}
+
+    @property
+    def leader(self) -> int:
+        """The leader's id, or 0 if this node knows none."""
+        return self._consensus.leader
+
+    def is_voter(self, node: int) -> bool:
+        configuration = self.configuration
+        return node in configuration.voters or node in configuration.outgoing
+
+    @property
+    def configuration(self) -> Configuration:
+        return self._consensus.configuration
+
+    def role(self, node: int) -> str:
+        """Returns "leader", "voter", "learner" or "none"."""
+        configuration = self.configuration
+        if node == self._consensus.leader:
+            return "leader"
+        if node in configuration.voters or node in configuration.outgoing:
+            return "voter"
+        if node in configuration.learners or node in configuration.learners_next:
+            return "learner"
+        return "none"
+
+    def find(self, word: str) -> Member:
+        """Returns the member with this id or name. Raises NotFound, or InvalidArgument if the name is
+        ambiguous.
+        """
+        table = self.table()
+        if word.isdecimal() and int(word) in table:
+            return table[int(word)]
+        found = [member for member in table.values() if member.name == word and member.state != "removed"]
+        if not found:
+            raise errors.NotFound(f"no member {word!r}: `aspen member list` shows them")
+        if len(found) > 1:
+            raise errors.InvalidArgument(f"{len(found)} members are called {word!r}: name one by its id")
+        return found[0]
+
+    # --- changes, on the leader ---
+
+    async def admit(
+        self, newcomer: NewMember, compares: Sequence[Compare], operations: Sequence[Operation]
+    ) -> None:
+        """Writes a new node's row, in one transaction with its ticket's `operations`, and adds it as a
+        learner.
+
+        Raises NotLeader, or Conflict if the row exists or a compare fails.
+        """
+        self._lead()
+        node = newcomer.node
+        member = Member(
+            node,
+            newcomer.name,
+            newcomer.addresses,
+            "joining",
+            newcomer.log_id,
+            newcomer.promote,
+            level=newcomer.level,
+        )
+        free = compare_mod_revision(key_of(node), _EQUAL, 0)
+        done = await self._store.txn([free, *compares], [put(key_of(node), pack(member)), *operations])
+        if not done.succeeded:
+            raise errors.Conflict(f"node {node} is known already, or its ticket was used meanwhile")
+        await self._store.committed(done.revision)
+        await self._change(ChangeKind.ADD_LEARNER, node)
+
+    async def readmit(self, node: int, level: int) -> None:
+        """Completes an interrupted admission: adds `node`, whose row exists, as a learner. Raises NotLeader.
+
+        `level` is the highest feature level that the node now supports.
+        """
+        self._lead()
+        member = self.table().get(node)
+        if member is not None and member.state != "removed" and self.role(node) == "none":
+            if member.level != level:
+                await self._write(node, level=level)
+            await self._change(ChangeKind.ADD_LEARNER, node)
+
+    async def introduce(self, name: str, addresses: Sequence[str], log_id: bytes, incarnation: int) -> None:
+        """Creates or updates this node's own row with its name, and its addresses as of `incarnation`."""
+        node = self._consensus.node_id
+        while True:
+            record = self._store.get(key_of(node))
+            if record is None:
+                member = Member(
+                    node, name, tuple(addresses), "member", log_id, False, incarnation, levels.KNOWN
+                )
+            else:
+                member = unpack(record.value)
+                topology = member.topology if member.addresses == tuple(addresses) else incarnation
+                member = member._replace(
+                    name=name, addresses=tuple(addresses), topology=topology, level=levels.KNOWN
+                )
+                if member.state == "removed" or pack(member) == record.value:
+                    return
+            revision = 0 if record is None else record.mod_revision
+            unchanged = compare_mod_revision(key_of(node), _EQUAL, revision)
+            if (await self._store.txn([unchanged], [put(key_of(node), pack(member))])).succeeded:
+                await self._store.committed()
+                return
+
+    async def note_level(self, level: int) -> None:
+        """Records in this node's own row the highest feature level that it supports."""
+        await self._write(self._consensus.node_id, level=level)
+
+    async def promote(self, node: int) -> None:
+        """Makes a learner a voter. Raises Busy if it still lacks entries or chunks."""
+        self._lead()
+        if node not in self.configuration.learners:
+            raise errors.InvalidArgument(f"node {node} is {self.role(node)}, not a learner")
+        if not self._caught_up(node):
+            raise errors.Busy(f"node {node} has not caught up yet: try again when it has")
+        await self._check_complete(node)
+        await self._change(ChangeKind.ADD_VOTER, node)
+        await self._write(node, state="member", promote=False)
+
+    async def demote(self, node: int) -> None:
+        """Makes a voter a learner, which is not promoted again automatically."""
+        self._lead()
+        voters = self.configuration.voters
+        if node not in voters:
+            raise errors.InvalidArgument(f"node {node} is {self.role(node)}, not a voter")
+        if len(voters) == 1:
+            raise errors.InvalidArgument("the only voter cannot be demoted: promote another one before")
+        await self._write(node, promote=False)
+        await self._change(ChangeKind.ADD_LEARNER, node)
+
+    async def remove(self, node: int) -> None:
+        """Removes a member for good; its id is never admitted again. Idempotent.
+
+        To remove itself, the leader only transfers leadership and raises NotLeader: without a vote it could
+        not write its row any more.
+        """
+        self._lead()
+        own = self._consensus.node_id
+        configuration = self.configuration
+        if configuration.voters == (node,):
+            raise errors.InvalidArgument("the only voter cannot be removed")
+        await self._check_rest(node)
+        if node == own:
+            heir = self._best_successor()
+            if heir is None:
+                raise errors.Busy(f"node {node} leads, and no other voter is there to take over")
+            await self.lead(heir)
+            raise errors.NotLeader(leader=heir)
+        if self.role(node) != "none":
+            await self._ask_to_leave(node)
+            await self._change(ChangeKind.REMOVE, node)
+        await self._write(node, state="removed", promote=False)
+
+    async def _ask_to_leave(self, node: int) -> None:
+        """Lets a node commit its accepted work while it is a member. A dead one is removed all the same."""
+        if self._requests is not None:
+            with suppress(errors.AspenError):
+                await self._requests.request(node, recalls.LEAVE, None, timeout_s=_LEAVE_S)
+
+    async def lead(self, node: int) -> None:
+        """Transfers leadership to `node`, and waits until it leads. Raises Busy on a timeout."""
+        consensus = self._consensus
+        self._lead()
+        if node not in self.configuration.voters:
+            raise errors.InvalidArgument(f"node {node} is {self.role(node)}: only a voter can lead")
+        if node == consensus.node_id:
+            return
+        self._consensus.replica.transfer_leader(node)
+        self._consensus.wake()
+        with trio.move_on_after(PROPOSAL_TIMEOUT_MS / 1000):
+            while consensus.leader != node:  # noqa: ASYNC110 – a change of leader has no event
+                await trio.sleep(TICK_MS / 1000)
+            return
+        raise errors.Busy(f"node {node} did not take over: is it reachable and up to date?")
+
+    async def step_down(self) -> None:
+        """Transfers leadership before this node stops, to spare the cluster an election. Tries for two
+        seconds.
+        """
+        if not self._consensus.leading:
+            return
+        heir = self._best_successor()
+        if heir is not None:
+            with trio.move_on_after(_STEP_DOWN_S):  # ends before `lead` gives up
+                await self.lead(heir)
+                return
+            logger.info("node=%d leadership was not handed over in %g s", heir, _STEP_DOWN_S)
+
+    def _best_successor(self) -> int | None:
+        """Returns the other active voter with the longest log, or None. Only the leader knows one."""
+        others = set(self.configuration.voters) - {self._consensus.node_id}
+        progress = self._consensus.progress()
+        active = [(each.match, node) for node, each in progress.items() if each.active and node in others]
+        return max(active)[1] if active else None
+
+    def _lead(self) -> None:
+        if not self._consensus.leading:
+            raise errors.NotLeader(leader=self.leader)
+
+    async def _write(self, node: int, **fields: Any) -> None:
+        while True:
+            record = self._store.get(key_of(node))
+            if record is None:
+                return  # the founder of a cluster of one, before it had a row
+            member = unpack(record.value)._replace(**fields)
+            unchanged = compare_mod_revision(key_of(node), _EQUAL, record.mod_revision)
+            done = await self._store.txn([unchanged], [put(key_of(node), pack(member))])
+            if done.succeeded:
+                await self._store.committed(done.revision)
+                return
+
+    def _check_level(self, node: int) -> None:
+        """Raises PeerRefused if a node to be added does not support the cluster's feature level.
+
+        There must be no await between this and the proposal, or the level could rise in between.
+        """
+        member = self.table().get(node)
+        if member is not None and self.role(node) == "none" and member.level < self._store.level:
+            raise outdated(member.name, member.level, self._store.level, node)
+
+    async def _change(self, kind: ChangeKind, node: int) -> None:
+        """Proposes a change of the configuration, and waits until it is applied and no longer joint."""
+        consensus = self._consensus
+        change = ConfigurationChange((MemberChange(kind, node),))
+        with trio.move_on_after(PROPOSAL_TIMEOUT_MS / 1000):
+            while True:
+                self._lead()
+                if kind != ChangeKind.REMOVE:
+                    self._check_level(node)
+                try:
+                    index = consensus.replica.change_configuration(change)
+                    break
+                except errors.Busy:  # another change is under way, or the term has just begun
+                    consensus.wake()
+                    await trio.sleep(TICK_MS / 1000)
+            term = consensus.term
+            consensus.wake()
+            while consensus.revision < index or consensus.configuration.outgoing:
+                await trio.sleep(TICK_MS / 1000)
+                # The next leader may have committed another entry at `index`.
+                if consensus.term != term and not self._is_in_effect(kind, node):
+                    raise errors.NotLeader("leadership changed meanwhile: look at `aspen member list`")
+            return
+        raise errors.NoQuorum("the change of members has no majority yet: `aspen status` says why")
+
+    def _is_in_effect(self, kind: ChangeKind, node: int) -> bool:
+        configuration = self.configuration
+        if kind == ChangeKind.REMOVE:
+            return node not in configuration.members
+        return node in (configuration.voters if kind == ChangeKind.ADD_VOTER else configuration.learners)
+
+    # --- changes, on any node ---
+
+    async def change(self, act: Act, node: int) -> None:
+        """Carries out a change of members on this node if it leads, else forwards it to the leader."""
+        if act == "remove":
+            await self._remove_with_retries(node)
+            return
+        for _ in range(3):
+            try:
+                await self._do(act, node)
+                return
+            except errors.NotLeader as error:
+                if not error.leader:
+                    raise errors.NoQuorum("there is no leader now: `aspen status` says why") from None
+                if self._requests is not None and error.leader != self._consensus.node_id:
+                    await self._requests.request(
+                        NodeId(error.leader), CHANGE, [act, node], timeout_s=2 * PROPOSAL_TIMEOUT_MS / 1000
+                    )
+                    return
+            await trio.sleep(TICK_MS / 1000)
+        raise errors.NotLeader("leadership moves about: try again")
+
+    async def _remove_with_retries(self, node: int) -> None:
+        """Removes a member through the current leader, and retries across changes of leader.
+
+        A leader that is to be removed first hands over. Removal is idempotent, so a request can be repeated.
+        """
+        consensus = self._consensus
+        end = trio.current_time() + PROPOSAL_TIMEOUT_MS / 1000
+        while True:
+            failure: errors.AspenError
+            try:
+                if self._consensus.leading:
+                    await self.remove(node)
+                    return
+                if self._requests is not None and self.leader not in (0, consensus.node_id):
+                    await self._requests.request(
+                        NodeId(self.leader),
+                        CHANGE,
+                        ["remove", node],
+                        timeout_s=2 * PROPOSAL_TIMEOUT_MS / 1000,
+                    )
+                    return
+                failure = errors.NoQuorum("there is no leader now: `aspen status` says why")
+            except errors.NotLeader as error:
+                failure = error
+            except errors.PeerUnreachable as error:
+                if node != consensus.node_id:
+                    raise
+                if (error.code, error.node) == (REMOVED, node):
+                    return  # the connections of this node end before the answer comes
+                failure = error
+            if trio.current_time() > end:
+                raise failure
+            await trio.sleep(TICK_MS / 1000)
+
+    async def answer(self, sender: NodeId, body: Any) -> None:
+        """Answers `member.change`, which another node has forwarded to this leader."""
+        match body:
+            case ["promote" | "demote" | "remove" | "lead" as act, int() as node]:
+                await self._do(act, node)
+            case _:
+                raise errors.InvalidArgument("not a change of members")
+
+    async def _do(self, act: Act, node: int) -> None:
+        await {"promote": self.promote, "demote": self.demote, "remove": self.remove, "lead": self.lead}[act](
+            node
+        )
+
+    # --- copies of chunks ---
+
+    async def _check_complete(self, node: int) -> None:
+        """Raises Busy unless `node` is known to have all chunks.
+
+        A majority must hold every referenced chunk, also when the voters change
+        (docs/design/chunk-replication.md).
+        """
+        if self._lacking is not None:
+            missing, all_known = await self._lacking(NodeId(node))
+            if missing or not all_known:
+                raise errors.Busy(f"node {node} is still fetching {missing or 'the'} chunks of files")
+
+    async def _check_rest(self, leaving: int) -> None:
+        """Raises Busy unless the remaining voters have all chunks; `leaving` may hold the only copy of one.
+
+        Skips the check if `leaving` does not answer, since nothing can be fetched from it.
+        """
+        progress = self._consensus.progress().get(leaving)
+        own = leaving == self._consensus.node_id
+        if not self.is_voter(leaving) or progress is None or not (progress.active or own):
+            return
+        for node in self.configuration.voters:
+            if node != leaving:
+                await self._check_complete(node)
+
+    # --- learners that have caught up ---
+
+    def _caught_up(self, node: int) -> bool:
+        consensus = self._consensus
+        progress = consensus.progress().get(node)
+        return progress is not None and progress.match + LEARNER_LAG_MAX >= consensus.last_index
+
+    async def run(self) -> None:
+        """On the leader, promotes the learners that are marked for promotion and have caught up. Runs for
+        ever.
+        """
+        causes: dict[int, str] = {}  # each is logged once
+        while True:
+            await trio.sleep(4 * TICK_MS / 1000)
+            if not self._consensus.leading or not self.configuration.learners:
+                continue
+            table: Mapping[int, Member] = self.table()
+            for node in self.configuration.learners:
+                member = table.get(node)
+                if member is None or not member.promote or not self._caught_up(node):
+                    continue
+                try:
+                    await self.promote(node)
+                    logger.info("node=%d name=%s promoted", node, member.name)
+                except errors.AspenError as error:
+                    if causes.get(node) != str(error):
+                        logger.info("node=%d not promoted yet: %s", node, error)
+                    causes[node] = str(error)

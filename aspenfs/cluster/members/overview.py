@@ -1,0 +1,362 @@
+"""The cluster as this node sees it: the list of members, and their problems with advice.
+
+Belongs here: the facts that `aspen status`, `aspen member list` and the tree `cluster/` share. Not here:
+members' rows and changes (`manager.py`), this node's own metrics (`cluster/store/status.py`), terminal
+output.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from typing import Any, Final, NamedTuple
+
+from aspenfs.cluster.consensus.replication_lag import ReplicationLag
+from aspenfs.cluster.members.manager import Member, MemberManager
+from aspenfs.cluster.peers.incarnations import RefusedProcess
+from aspenfs.cluster.peers.network import PeerNetwork
+from aspenfs.cluster.peers.settings import host_name
+from aspenfs.cluster.raft.clock_rates import RateBounds
+from aspenfs.cluster.raft.types import Configuration
+from aspenfs.cluster.state.quarantine import StateQuarantine
+from aspenfs.cluster.store.divergence import DigestComparison
+from aspenfs.host.refusals import COPIED, EXPIRED, OLD_COPY, OUTDATED, REMOVED, RUNS
+from aspenfs.kv import levels
+
+_NS_PER_S: Final = 1_000_000_000
+_DAY_S: Final = 86_400
+_EXPIRY_WARNING_S: Final = 30 * _DAY_S  # a certificate is renewed when 120 days are left: something is wrong
+
+_REFUSED_COPY: Final = (
+    "to start it again does not help: it may have forgotten what it had promised. If its own directory is "
+    "still there, put that back and start only that; else remove the old member (aspen member remove, on "
+    "another node), empty the directory, and join again with a new ticket (aspen join)"
+)
+_COPY: Final = (
+    "unmount this copy. To make this host a member of its own, empty its state directory and join with a new "
+    "ticket (aspen join); to go on here in place of the other one, unmount that one first"
+)
+_REFUSED: Final[Mapping[str, str]] = {
+    OLD_COPY: _REFUSED_COPY,
+    COPIED: _REFUSED_COPY,
+    RUNS: _COPY,
+    OUTDATED: "install the release that the other members run on this host, and mount again; what it stores "
+    "stays",
+}
+_NO_QUORUM: Final = (
+    "start them again, or mend the network; if all hosts have got other addresses, aspen member find HOST... "
+    "on one of them. Until then writes fail after a while, and only mounts with -o consistency=stale can "
+    "read; if they are lost for good, see aspen recover --help"
+)
+_NO_LEADER: Final = (
+    "an election takes a second or two; if it stays so, the voters do not reach each other: look at "
+    "aspen status on each of them"
+)
+_LOST: Final = "start it again, or mend the network; if it is lost for good"
+# What OpenSSL says, here or in release 0.1.0 at the other end.
+_BY_CLOCK: Final = ("certificate is not yet valid", "certificate has expired", "certificate expired")
+_OTHER_CLOCK: Final = (
+    "compare the clocks of these hosts (date), and set the wrong one right, best by a time service "
+    "(timedatectl set-ntp true; chronyc makestep): they connect by themselves then"
+)
+_LEARNER_NS: Final = 10 * _NS_PER_S  # one that joins is admitted before it listens
+_GETTING_WELL: Final = "that is done by itself; aspen status there tells how far it is"
+_NOT_WELL: Final = "if that does not come: are they connected, and what does daemon.log say?"
+_NOBODY_KNOWS: Final = (
+    "nothing was touched. Find out which node is right (aspen check on each, your backups), aspen member "
+    "remove the others, empty their state directories, and let them join again"
+)
+_CLOCKS: Final = (
+    "reads here ask a majority each time, slower and still right, until the clocks have run alike for a "
+    "minute; on both hosts see whether the time service corrects the clock (chronyc tracking, timedatectl "
+    "timesync-status) and what is in /sys/devices/system/clocksource/clocksource0/current_clocksource; if "
+    "several hosts complain of one, that one is wrong"
+)
+_RENEWAL: Final = "it is renewed by itself while a voter is connected: daemon.log says why it was not"
+
+_NODE: Final = re.compile(r"\bnode (\d+)")
+
+Row = Mapping[str, Any]
+
+
+class ClusterProblem(NamedTuple):
+    cause: str
+    advice: str
+
+
+REFUSED: Final = "this node is refused"
+WAS_REMOVED: Final = ClusterProblem(
+    "this node was removed from the cluster",
+    "unmount it and empty its state directory; aspen join makes it a new member",
+)
+
+
+def name_of(members: MemberManager, node: int) -> str:
+    return _name(members, members.table().get(node), node)
+
+
+def _name(members: MemberManager, member: Member | None, node: int) -> str:
+    if member is not None:
+        return member.name
+    return host_name() if members.is_founder(node) else f"node {node}"  # as its first ticket will name it
+
+
+def member_rows(
+    members: MemberManager,
+    lags: ReplicationLag,
+    network: PeerNetwork | None,
+    own: int,
+    troubles: Mapping[int, str],
+    releases: Mapping[int, str],
+) -> list[dict[str, Any]]:
+    """Returns one dict of plain values for each member, as this node sees it.
+
+    `troubles` and `releases` have each member's reported problem and release. Among the keys of a result:
+
+    - `role`: leader, voter, learner or none.
+    - `state`: here, connected (with a `cause` if it reports a problem), unreachable (with `since_ns` and
+      `cause`), joining or removed.
+    - `lag`: entries behind the leader; None if unknown.
+    - `code`, `refused`: if one node refuses the other, the reason (`host/refusals.py`) and the refused
+      node.
+    """
+    table = members.table()
+    configuration = members.configuration
+    nodes = configuration.members | set(table)
+    connected = network.connected() if network is not None else frozenset()
+    rows = []
+    for node in sorted(nodes):
+        member = table.get(node)
+        row: dict[str, Any] = {
+            "id": node,
+            "name": _name(members, member, node),
+            "role": members.role(node),
+            "state": "unreachable",
+            "lag": lags.of(node),
+            "topology": member.topology if member is not None else 0,
+            "addresses": list(member.addresses if member is not None else ()),
+            "since_ns": None,
+            "cause": "",
+            "code": "",
+            "refused": 0,
+            "release": releases.get(node, ""),
+        }
+        if network is not None and node != own:
+            row["topology"], addresses = network.address_book.found_at(node)
+            row["addresses"] = list(addresses)
+        if node == own:
+            row["state"] = "removed" if _was_removed(member, row["role"], network, nodes) else "here"
+        elif member is not None and member.state == "removed":
+            row["state"] = "removed"
+        elif node in connected:
+            row["state"] = "connected"
+            if not row["release"] and network is not None and network.known_level(node) == levels.FIRST:
+                row["release"] = levels.FIRST_RELEASE  # which reports nothing
+        elif network is not None and (error := network.peer_error(node)) is not None:
+            row["since_ns"], row["cause"] = error.since_ns, error.cause
+            row["code"], row["refused"] = error.code, error.refused
+        if row["state"] in ("here", "connected"):
+            row["cause"] = troubles.get(node, "")
+        rows.append(row)
+    return rows
+
+
+def _was_removed(own: Member | None, role: str, network: PeerNetwork | None, others: Iterable[int]) -> bool:
+    """Whether this node was removed, by its own state or by a peer's refusal: it may have missed
+    the entry.
+    """
+    if own is None:
+        return False
+    if own.state != "joining" and role == "none":
+        return True
+    found = (network.peer_error(node) for node in others) if network is not None else ()
+    return any(error is not None and (error.code, error.refused) == (REMOVED, own.node) for error in found)
+
+
+def _refusal(rows: Sequence[Row], own: int) -> ClusterProblem | None:
+    """Returns the problem that another member refuses this node, or None."""
+    for row in rows:
+        if row.get("refused") == own and row["code"] in _REFUSED:
+            return ClusterProblem(f"{REFUSED}: {row['cause']}", _REFUSED[row["code"]])
+    return None
+
+
+def _clock_refusal(rows: Iterable[Row]) -> str:
+    """Describes the first of these members that is disconnected because of a wrong clock, or returns ""."""
+    for row in rows:
+        cause = str(row.get("cause", ""))
+        if row.get("code") == EXPIRED or any(words in cause for words in _BY_CLOCK):
+            return f"{row['name']}: {cause}"
+    return ""
+
+
+def _refused_members(lost: Sequence[Row]) -> str:
+    """Returns advice on the first lost member that is disconnected by a refusal, or "" if none is."""
+    if clock := _clock_refusal(lost):
+        return f"{clock}; {_OTHER_CLOCK}"
+    for row in lost:
+        if row.get("refused") == row["id"]:
+            advice = f"{row['name']} is refused: {row['cause']}"
+            if row["code"] in (OLD_COPY, COPIED, RUNS):
+                advice += (
+                    ". Start it from its own directory; if that is lost: aspen member remove "
+                    f"{row['name']}, then join another one"
+                )
+            return advice
+    return ""
+
+
+class QuorumStatus(NamedTuple):
+    """Whether this node reaches a majority of the voters, and which voters it does not reach."""
+
+    voters: int
+    lost: tuple[int, ...]  # voters that this node does not reach
+    held: bool  # a majority of each half of the configuration is reached
+
+
+def quorum(configuration: Configuration, reached: Set[int]) -> QuorumStatus:
+    """Checks whether the `reached` nodes, which include this one, form a majority of the voters."""
+    voters = set(configuration.voters) | set(configuration.outgoing)
+    halves = [half for half in (configuration.voters, configuration.outgoing) if half]
+    held = all(2 * len(reached & set(half)) > len(half) for half in halves)
+    return QuorumStatus(len(voters), tuple(sorted(voters - reached)), held)
+
+
+def problems(
+    rows: Sequence[Row], configuration: Configuration, leader: int, own: int, now_ns: int
+) -> list[ClusterProblem]:
+    """Returns the problems with membership and quorum, the worst first. A node alone has none."""
+    names = {row["id"]: str(row["name"]) for row in rows}
+    return [
+        ClusterProblem(*(_substitute_names(text, names) for text in problem))
+        for problem in _problems(rows, configuration, leader, own, now_ns)
+    ]
+
+
+def _substitute_names(text: str, names: Mapping[int, str]) -> str:
+    """Replaces each "node 4711" in `text`, as refusals of other nodes have it, with that member's name."""
+    return _NODE.sub(lambda found: names.get(int(found[1]), found[0]), text)
+
+
+def _problems(
+    rows: Sequence[Row], configuration: Configuration, leader: int, own: int, now_ns: int
+) -> list[ClusterProblem]:
+    by_node = {row["id"]: row for row in rows}
+    own_row = by_node.get(own, {})
+    if own_row.get("state") == "removed":
+        return [WAS_REMOVED]
+    if refusal := _refusal(rows, own):
+        return [refusal]
+    reached = {row["id"] for row in rows if row["state"] in ("here", "connected")}
+    found = quorum(configuration, reached)
+    names = [_label(node, rows) for node in found.lost]
+    told_names = [
+        f"{by_node[node]['name']} ({name})" if name == str(node) else name
+        for node, name in zip(found.lost, names, strict=True)
+    ]
+    lost = f"{len(names)} of {found.voters} voters unreachable: {', '.join(told_names)}"
+    advice = _refused_members([by_node[node] for node in found.lost if node in by_node])
+    if not found.held:
+        return [ClusterProblem(f"no quorum: {lost}", advice or _NO_QUORUM)]
+    told = []
+    if not leader:
+        told.append(ClusterProblem("no leader", _NO_LEADER))
+    if names:
+        removals = "; ".join(f"aspen member remove {name}" for name in names)
+        usual = f"{_LOST}: {removals}, then join another one"
+        told.append(ClusterProblem(f"{lost}; writes go on" if leader else lost, advice or usual))
+    learners = {*configuration.learners, *configuration.learners_next}
+    told += [
+        _lost_learner(row, _label(row["id"], rows))
+        for row in rows
+        if row["id"] in learners
+        and row["state"] == "unreachable"
+        and row["since_ns"] is not None
+        and now_ns - row["since_ns"] > _LEARNER_NS
+    ]
+    return told
+
+
+def _label(node: int, rows: Sequence[Row]) -> str:
+    """Returns how to name a member in a command: its name, or its id if that name is not unique."""
+    alike = [row for row in rows if row["id"] == node]
+    name = str(alike[0]["name"]) if alike else f"node {node}"
+    twins = [row for row in rows if row["name"] == name and row["state"] != "removed"]
+    return name if len(twins) < 2 else str(node)
+
+
+def duplicate_process_problems(
+    refused: Mapping[int, RefusedProcess], name: Callable[[int], str]
+) -> list[ClusterProblem]:
+    """Returns a problem for each process that was refused as a copy of a member."""
+    advice = (
+        "unmount it there; to make that host a member of its own, empty its state directory and join with a "
+        "new ticket (aspen join). If the right one runs there, aspen status there has more"
+    )
+    return [
+        ClusterProblem(
+            f"a second {name(node)}, on {second.host}, is refused: "
+            f"{_substitute_names(second.cause, {node: name(node)})}",
+            advice,
+        )
+        for node, second in refused.items()
+    ]
+
+
+def _lost_learner(row: Row, label: str) -> ClusterProblem:
+    name, where = label, " ".join(row["addresses"])
+    return ClusterProblem(
+        f"the learner {name} is unreachable at {where}: it gets nothing, and is not promoted",
+        "start it, or mend the network; if it is found elsewhere, mount it with -o advertise=HOST:PORT; if "
+        f"it is lost for good: aspen member remove {name}",
+    )
+
+
+def state_problems(
+    verdict: DigestComparison | None, marker: StateQuarantine | None, own: int, name: Callable[[int], str]
+) -> list[ClusterProblem]:
+    """Returns the problems with damaged or diverging states.
+
+    `verdict` is the last comparison of digests, `marker` the quarantine of this node, `own`. `name` maps an
+    id to a name.
+    """
+    if marker is not None:
+        what = "state differs from the majority's" if marker.found else "state database is damaged"
+        cause = f"this node's {what} (entry {marker.index}): it serves nothing"
+        sources = ", ".join(map(name, marker.sources))
+        return [
+            ClusterProblem(
+                cause, f"it is fetching the state of {sources}, and then serves again; {_NOT_WELL}"
+            )
+        ]
+    if verdict is None:
+        return []
+    if verdict.digest:
+        # This node is not in quarantine any more, so it has recovered.
+        bad = ", ".join(name(node) for node in (*verdict.differing, *verdict.quarantined) if node != own)
+        found = f"the state of {bad} was found to differ from the majority's (entry {verdict.index})"
+        cause = f"{found}: it serves nothing until it has fetched another"
+        return [ClusterProblem(cause, _GETTING_WELL)] if bad else []
+    if not verdict.differing:
+        return []
+    told = [f"{name(node)} {digest.hex()[:8] or 'unreadable'}" for node, digest in verdict.told.items()]
+    found = f"the states of the members differ at entry {verdict.index}, and no majority agrees"
+    return [ClusterProblem(f"{found}: {', '.join(told)}", _NOBODY_KNOWS)]
+
+
+def clock_problem(doubts: Mapping[int, RateBounds], name: Callable[[int], str]) -> ClusterProblem | None:
+    """Returns the problem that clocks run at different rates, or None. `doubts` is `ClockRates.doubts`.
+
+    The cause has no figures, so it stays the same while the problem lasts.
+    """
+    if not doubts:
+        return None
+    ways = [f"{name(node)}'s is {'fast' if rate.low_ppm > 0 else 'slow'}" for node, rate in doubts.items()]
+    return ClusterProblem(f"clocks run apart: beside this node's {', '.join(ways)}", _CLOCKS)
+
+
+def certificate_problem(expires_ns: int, now_ns: int) -> ClusterProblem | None:
+    """Returns a problem if this node's certificate, valid until `expires_ns`, expires within 30 days."""
+    left_s = (expires_ns - now_ns) / _NS_PER_S
+    if left_s > _EXPIRY_WARNING_S:
+        return None
+    when = f"expires in {max(1, round(left_s / _DAY_S))} days" if left_s > 0 else "has expired"
+    return ClusterProblem(f"the certificate of this node {when}", _RENEWAL)

@@ -1,0 +1,228 @@
+"""Starts and wires this node's peer networking: links, certificates and admission.
+
+A node may get its network while it runs. Not here: the parts themselves (`cluster/peers/network.py` and its
+folder), the members (`manager.py`), the addresses to listen on (`cluster/peers/settings.py`).
+"""
+
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Set
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.consensus.replication_lag import KIND as LAGS
+from aspenfs.cluster.consensus.replication_lag import ReplicationLag
+from aspenfs.cluster.members.manager import CHANGE, MemberManager
+from aspenfs.cluster.peers import contacts, credentials
+from aspenfs.cluster.peers import settings as peer_settings
+from aspenfs.cluster.peers.address_book import MemberContact
+from aspenfs.cluster.peers.admission import JoinServer
+from aspenfs.cluster.peers.certificate_manager import CertificateManager
+from aspenfs.cluster.peers.credentials import NodeCredentials
+from aspenfs.cluster.peers.network import PeerNetwork
+from aspenfs.cluster.peers.server import AtOnce
+from aspenfs.cluster.peers.settings import PeerSettings
+from aspenfs.cluster.raft.types import NodeId
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.host.identity import Incarnation
+from aspenfs.seams import Clock, Entropy
+
+logger = logging.getLogger(__name__)
+
+_INTRODUCE_AGAIN_S = 5.0
+_LOOK_AT_ADDRESSES_S = 5.0
+
+Handler = Callable[[NodeId, Any], Awaitable[Any]]
+
+
+class DeferredPeers:
+    """`PeerRequests` of a node that may get its network later. Until then no peer is connected."""
+
+    def __init__(self) -> None:
+        self._network: PeerNetwork | None = None
+        self._handlers: dict[str, Handler] = {}
+        self._handlers_at_once: dict[str, AtOnce] = {}
+
+    def attach(self, network: PeerNetwork) -> None:
+        self._network = network
+        network.handlers_at_once.update(self._handlers_at_once)
+        for kind, handler in self._handlers.items():
+            network.handle(kind, handler)  # type: ignore[arg-type]  # NodeId is an int
+
+    def handle(self, kind: str, handler: Handler) -> None:
+        """Registers the handler of a kind of request, also before there is a network."""
+        assert kind not in self._handlers, kind
+        self._handlers[kind] = handler
+        if self._network is not None:
+            self._network.handle(kind, handler)  # type: ignore[arg-type]
+
+    async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
+        """Sends a request and returns its answer. Raises PeerUnreachable, or the peer's error."""
+        if self._network is None:
+            raise errors.PeerUnreachable("this node has no network")
+        return await self._network.request(to, kind, body, timeout_s=timeout_s)
+
+    def handle_at_once(self, kind: str, handler: AtOnce) -> None:
+        self._handlers_at_once[kind] = handler
+        if self._network is not None:
+            self._network.handlers_at_once[kind] = handler
+
+    def start_request(
+        self, to: int, kind: str, body: Any, done: Callable[[Any], object], *, timeout_s: float
+    ) -> bool:
+        network = self._network
+        return network is not None and network.start_request(to, kind, body, done, timeout_s=timeout_s)
+
+    def connected(self) -> Set[Any]:
+        return self._network.connected() if self._network is not None else frozenset()
+
+    def reached_at(self) -> Mapping[int, str]:
+        return self._network.reached_at() if self._network is not None else {}
+
+    def add_relayed_addresses(self, reached_at: Mapping[int, str]) -> None:
+        if self._network is not None:
+            self._network.add_relayed_addresses(reached_at)
+
+
+class PeerService:
+    """Runs this node's network, certificate manager and join server. `begin` adds them to a running node."""
+
+    def __init__(
+        self,
+        directory: Path,
+        store: NodeStore,
+        members: MemberManager,
+        lags: ReplicationLag,
+        peers: DeferredPeers,
+        incarnation: Incarnation,
+        clock: Clock,
+        entropy: Entropy,
+        settings: PeerSettings | None,
+    ) -> None:
+        """With `settings` None the node has no network until `begin`. Raises Corrupt for a bad
+        `contacts.json`.
+        """
+        self._directory, self._store, self._members, self._lags = directory, store, members, lags
+        self._peers, self._incarnation, self._clock, self._entropy = peers, incarnation, clock, entropy
+        self.settings: PeerSettings | None = None
+        self.network: PeerNetwork | None = None
+        self.certificates: CertificateManager | None = None
+        self._wanted = settings
+        self._known = contacts.read(directory)
+        self._nursery: trio.Nursery | None = None
+        self._beginning = trio.Lock()
+        peers.handle(CHANGE, members.answer)
+        peers.handle(LAGS, lags.answer)
+        members.changed.append(self._members_changed)
+        store.replaced.append(self._members_changed)
+        store.level_changed.append(self._level_changed)
+
+    async def run(self, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
+        """Runs until cancelled. Reports `started` once this node listens, or at once if it has no network.
+
+        Raises IdentityLost or Corrupt if the certificate does not fit the rest of the state directory.
+        """
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            nursery.start_soon(self._members.run)
+            if self._wanted is not None:
+                await self._begin(self._wanted)
+            task_status.started()
+            await trio.sleep_forever()
+
+    async def begin(self, settings: PeerSettings) -> None:
+        """Starts the network: makes a CA and certificate if needed, listens, and saves the settings.
+
+        Raises Busy or InvalidArgument if it cannot listen; then only the CA and certificate remain.
+        """
+        async with self._beginning:
+            if self.network is None:
+                await self._begin(settings)
+                await trio.to_thread.run_sync(peer_settings.write, self._directory, settings)
+
+    async def _begin(self, settings: PeerSettings) -> None:
+        assert self._nursery is not None, "begin before run"
+        made: NodeCredentials = await trio.to_thread.run_sync(
+            credentials.establish, self._directory, self._clock, self._entropy
+        )
+        consensus = self._store.consensus
+        network = PeerNetwork(
+            made,
+            self._incarnation,
+            self._clock,
+            deliver=consensus.receive,
+            unreachable=consensus.unreachable,
+            advertise=settings.advertise,
+            gathers=True,
+        )
+        certificates = CertificateManager(network, self._store, self._members, self._clock)
+        JoinServer(network, certificates, self._store, self._members, self._clock, self._entropy)
+        network.set_members(self._table())
+        network.set_level(self._store.level)
+        await self._nursery.start(network.run, [settings.listen])
+        self._peers.attach(network)
+        consensus.connect(network)
+        consensus.configuration_changed.append(lambda _: certificates.stir())
+        self.network, self.certificates, self.settings = network, certificates, settings
+        logger.info("listening on=%s found at=%s", settings.listen, ",".join(settings.advertise))
+        self._nursery.start_soon(certificates.run)
+        self._nursery.start_soon(self._lags.run, network)
+        self._nursery.start_soon(self._follow_addresses, network, made)
+        if self._store.alone:
+            await self._introduce(made)
+            await certificates.establish()
+        else:
+            self._nursery.start_soon(self._introduce_with_retries, made)
+
+    async def _introduce(self, made: NodeCredentials) -> None:
+        settings = self.settings
+        assert settings is not None
+        await self._members.introduce(
+            settings.name, settings.advertise, made.name.log_id, self._incarnation.number
+        )
+
+    async def _introduce_with_retries(self, made: NodeCredentials) -> None:
+        """Writes this node's current addresses into its row, and retries until there is a quorum."""
+        node = self._store.node_id
+        while True:
+            try:
+                await self._store.barrier()
+                if node in self._members.table():  # else it has not caught up with its own admission
+                    await self._introduce(made)
+                    return
+            except errors.AspenError as error:
+                logger.debug("not introduced yet: %s", error)
+            await trio.sleep(_INTRODUCE_AGAIN_S)
+
+    async def _follow_addresses(self, network: PeerNetwork, made: NodeCredentials) -> None:
+        """Polls this host's addresses, and advertises them again whenever they change."""
+        while True:
+            await trio.sleep(_LOOK_AT_ADDRESSES_S)
+            assert self.settings is not None
+            assert self._nursery is not None
+            now = await trio.to_thread.run_sync(peer_settings.current, self.settings)
+            if now != self.settings:
+                logger.info("found at=%s now", ",".join(now.advertise))
+                self.settings = now
+                network.set_advertise(now.advertise)
+                self._nursery.start_soon(self._introduce_with_retries, made)
+
+    # --- members ---
+
+    def _table(self) -> dict[int, MemberContact]:
+        """Returns the members' rows, completed from `contacts.json` where they have not arrived yet."""
+        return {**self._known, **self._members.table()}
+
+    def _members_changed(self) -> None:
+        if self.network is not None:
+            self.network.set_members(self._table())
+
+    def _level_changed(self) -> None:
+        if self.network is not None:
+            self.network.set_level(self._store.level)
+
+    def known_level(self, node: int) -> int | None:
+        """Returns the highest feature level in the greeting of `node`, or None if it has not connected."""
+        return self.network.known_level(node) if self.network is not None else None

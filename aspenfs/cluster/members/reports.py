@@ -1,0 +1,138 @@
+"""Polls the other members for their problems, wall clocks, releases and peer addresses.
+
+With these, `aspen status` on any node shows the problems of every member. Not here: finding this node's own
+problems (`daemon/status/health_checks.py`), deciding which clock is wrong (`wall_clocks.py`).
+
+    member.report   nil   ->   map {time_ns: wall clock, problems: array of (cause, advice),
+                                    reached: array of (node id, HOST:PORT), release}
+
+A node of release 0.1.0 does not support this request, and so has no report.
+"""
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, Protocol
+
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.cluster.raft.types import NodeId
+from aspenfs.limits import (
+    MEMBERS_MAX,
+    RELEASE_CHARS_MAX,
+    REPORT_PROBLEM_BYTES_MAX,
+    REPORT_PROBLEMS_MAX,
+    REPORT_S,
+)
+from aspenfs.seams import Clock, PeerRequests
+
+logger = logging.getLogger(__name__)
+
+KIND: Final = "member.report"
+_ANSWER_S: Final = 2.0  # a clock that was read longer ago tells nothing
+_KEPT_S: Final = 3 * (REPORT_S + _ANSWER_S)
+
+
+class ReportTransport(PeerRequests, Protocol):
+    """Requests to peers, and the exchange of addresses between members; `DeferredPeers` implements it."""
+
+    def reached_at(self) -> Mapping[int, str]:
+        """Returns the address at which each connected member answers."""
+
+    def add_relayed_addresses(self, reached_at: Mapping[int, str]) -> None:
+        """Records another member's `reached_at`, as addresses to try for members that are not connected."""
+
+
+class MemberReport(NamedTuple):
+    problems: tuple[ClusterProblem, ...]
+    ahead_ns: int  # how far its wall clock is ahead of this node's, to within about a second
+    release: str = ""  # the version that it runs; empty if not reported
+
+
+class MemberReports:
+    """Collects the latest report of each connected member, and answers their requests for this node's."""
+
+    def __init__(
+        self,
+        requests: ReportTransport,
+        clock: Clock,
+        own: Callable[[], Sequence[ClusterProblem]],
+        release: str = "",
+    ) -> None:
+        """`own()` returns this node's problems; `release` is the version that it runs."""
+        self._release = release
+        self._requests, self._clock, self._own = requests, clock, own
+        self._last: dict[int, tuple[float, MemberReport]] = {}  # and when it came
+        requests.handle(KIND, self._answer)
+
+    @property
+    def latest(self) -> Mapping[int, MemberReport]:
+        """The recent report of each connected member, by node id."""
+        since, connected = trio.current_time() - _KEPT_S, self._requests.connected()
+        return {
+            node: report
+            for node, (at, report) in sorted(self._last.items())
+            if at > since and node in connected
+        }
+
+    def causes(self, own: int) -> dict[int, str]:
+        """Returns the worst problem of each member that has one. `own` is this node's id."""
+        found = {own: self._own(), **{node: report.problems for node, report in self.latest.items()}}
+        return {node: problems[0].cause for node, problems in found.items() if problems}
+
+    def releases(self, own: int) -> dict[int, str]:
+        """Returns the release of each member that has reported. `own` is this node's id."""
+        return {own: self._release, **{node: report.release for node, report in self.latest.items()}}
+
+    async def _answer(self, sender: NodeId, body: Any) -> dict[str, Any]:
+        problems = [
+            [text.encode()[:REPORT_PROBLEM_BYTES_MAX].decode(errors="ignore") for text in problem]
+            for problem in self._own()[:REPORT_PROBLEMS_MAX]
+        ]
+        reached = list(self._requests.reached_at().items())
+        return {
+            "time_ns": self._clock.time_ns(),
+            "problems": problems,
+            "reached": reached,
+            "release": self._release,
+        }
+
+    async def run(self) -> None:
+        """Collects the reports every REPORT_S, until cancelled."""
+        while True:
+            await self.collect()
+            await trio.sleep(REPORT_S)
+
+    async def collect(self) -> None:
+        """Requests a report from every connected member, once."""
+        async with trio.open_nursery() as nursery:
+            for node in sorted(self._requests.connected()):
+                nursery.start_soon(self._ask, NodeId(node))
+
+    async def _ask(self, node: NodeId) -> None:
+        sent_ns = self._clock.time_ns()
+        try:
+            told = await self._requests.request(node, KIND, None, timeout_s=_ANSWER_S)
+            time_ns, problems, reached, release = _parse_report(told)
+        except errors.AspenError as error:
+            logger.debug("node=%d does not report: %s", node, error)
+            return
+        ahead_ns = time_ns - (sent_ns + self._clock.time_ns()) // 2
+        self._requests.add_relayed_addresses(reached)
+        self._last[node] = trio.current_time(), MemberReport(problems, ahead_ns, release)
+
+
+def _parse_report(told: Any) -> tuple[int, tuple[ClusterProblem, ...], dict[int, str], str]:
+    """Returns (wall clock, problems, addresses, release) from an untrusted report. Raises ProtocolError."""
+    match told:
+        case {"time_ns": int(time_ns), "problems": tuple(problems), "reached": tuple(reached)}:
+            if len(problems) <= REPORT_PROBLEMS_MAX and len(reached) <= MEMBERS_MAX:
+                found = [ClusterProblem(*pair) for pair in problems if _is_pair(pair, str)]
+                release = str(told.get("release", ""))[:RELEASE_CHARS_MAX]
+                return time_ns, tuple(found), dict(pair for pair in reached if _is_pair(pair, int)), release
+    raise errors.ProtocolError(f"not the report of a member: {str(told)[:80]}")
+
+
+def _is_pair(value: Any, first: type) -> bool:
+    return type(value) is tuple and len(value) == 2 and type(value[0]) is first and type(value[1]) is str

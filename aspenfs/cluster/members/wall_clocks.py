@@ -1,0 +1,64 @@
+"""Compares the members' wall clocks, and reports those that are wrong.
+
+Only the times of files and the expiry of tickets and certificates depend on wall clocks. A wrong one still
+harms: `make` rebuilds too much or too little, and a host that is months ahead is refused. Not here: the
+clocks' rates, which leases depend on (`cluster/raft/clock_rates.py`).
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.limits import WALL_CLOCKS_APART_S
+
+_APART_NS: Final = WALL_CLOCKS_APART_S * 1_000_000_000
+_UNITS: Final = ((86_400, "days"), (3_600, "hours"), (60, "minutes"), (1, "seconds"))
+_SET: Final = "set it right, best by a time service (timedatectl set-ntp true; chronyc makestep)"
+
+
+def wall_clock_problems(
+    ahead_ns: Mapping[int, int], own: int, name: Callable[[int], str]
+) -> list[ClusterProblem]:
+    """Returns a problem for each wall clock that differs from the majority's, or one if no majority agrees.
+
+    `ahead_ns` has each member's offset from this node's clock, with 0 for this node, `own`. Causes have no
+    figures, so they stay the same while the problem lasts.
+    """
+    right_ns, agreeing = 0, 0
+    for each in ahead_ns.values():
+        alike = sum(abs(other - each) <= _APART_NS for other in ahead_ns.values())
+        if alike > agreeing:
+            right_ns, agreeing = each, alike
+    if agreeing == len(ahead_ns):
+        return []
+    if 2 * agreeing <= len(ahead_ns):
+        told = ", ".join(
+            f"{name(node)}'s is {_span(ahead)} {_side(ahead)}"
+            for node, ahead in ahead_ns.items()
+            if node != own
+        )
+        return [
+            ClusterProblem(
+                "the clocks of the members differ, and no majority agrees",
+                f"beside this host's, {told}: see which is wrong (date), and {_SET}",
+            )
+        ]
+    beside = {node: ahead - right_ns for node, ahead in ahead_ns.items() if abs(ahead - right_ns) > _APART_NS}
+    return [
+        ClusterProblem(
+            f"the clock of {'this host' if node == own else name(node)} is {_side(ahead)}",
+            f"by {_span(ahead)}, as most members have it: {_SET}; until then files written there are "
+            "dated wrongly",
+        )
+        for node, ahead in beside.items()
+    ]
+
+
+def _side(ahead_ns: int) -> str:
+    return "ahead" if ahead_ns > 0 else "behind"
+
+
+def _span(ahead_ns: int) -> str:
+    seconds = round(abs(ahead_ns) / 1_000_000_000)
+    size, unit = next((each for each in _UNITS if seconds >= 2 * each[0]), _UNITS[-1])
+    return f"{round(seconds / size)} {unit}"

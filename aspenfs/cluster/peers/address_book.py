@@ -1,0 +1,143 @@
+"""The addresses at which this node tries to reach each member.
+
+The table of members is out of date on a node that was down while other nodes moved. So there are five
+sources, tried in this order:
+
+1. addresses that an operator has given (`seek`);
+2. the addresses in the member's greeting, unless its row is newer;
+3. its row in the table;
+4. the host that its greeting came from, because a node may not know its own address;
+5. the address at which another member reaches it.
+
+Not here: the syntax of addresses (`addresses.py`), connecting (`links.py`).
+"""
+
+import logging
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+import trio
+
+from aspenfs.cluster.peers import addresses
+from aspenfs.cluster.peers.addresses import PeerAddress
+from aspenfs.cluster.peers.frames import PeerHello
+from aspenfs.errors import InvalidArgument
+from aspenfs.limits import PEER_SEEK_S
+
+log = logging.getLogger(__name__)
+
+_LOCAL = ("127.", "::1", "fe80:", "?")  # hosts that mean nothing elsewhere: loopback, one link, unknown
+
+
+class MemberContact(Protocol):
+    """The fields of a member's row that the network uses; `MemberContact` and `BootstrapPeer` have them."""
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The member's addresses as HOST:PORT, the preferred one first."""
+
+    @property
+    def state(self) -> str:
+        """The membership state. A member that is "removed" is refused for ever."""
+
+    @property
+    def topology(self) -> int:
+        """The incarnation since which the addresses are valid; of two sets of addresses the later
+        one wins.
+        """
+
+    @property
+    def log_id(self) -> bytes:
+        """The log id that the member's certificate must have; b"" accepts any."""
+
+
+class _Greeting(NamedTuple):
+    """The addresses learned from a peer's latest greeting."""
+
+    incarnation: int
+    advertised: tuple[PeerAddress, ...]
+    source: tuple[PeerAddress, ...]  # the host that it connected from, with the port that it listens on
+
+
+class AddressBook:
+    def __init__(self) -> None:
+        self._members: Mapping[int, MemberContact] = {}
+        self._greeted: dict[int, _Greeting] = {}
+        self._relayed: dict[int, PeerAddress] = {}  # where another member reaches the peer
+        self._addresses: dict[int, tuple[PeerAddress, ...]] = {}  # all of these, in order
+        self._sought: tuple[PeerAddress, ...] = ()
+        self._sought_until = float("-inf")
+
+    def candidates(self, peer: int) -> tuple[PeerAddress, ...]:
+        """Returns the addresses at which to try `peer`, in order."""
+        known = self._addresses.get(peer, ())
+        return (*self._sought, *known) if trio.current_time() < self._sought_until else known
+
+    def found_at(self, peer: int) -> tuple[int, tuple[str, ...]]:
+        """Returns (incarnation since which they hold, addresses) of a member, from its greeting or
+        newer row.
+        """
+        member, greeted = self._members.get(peer), self._greeted.get(peer)
+        if member is None:
+            return 0, ()
+        if (
+            greeted is None
+            or greeted.incarnation < member.topology
+            or greeted.advertised in ((), _parse_valid(member.addresses))
+        ):
+            return member.topology, member.addresses
+        return greeted.incarnation, tuple(map(str, greeted.advertised))
+
+    def set_members(self, members: Mapping[int, MemberContact]) -> set[int]:
+        """Replaces the table. Returns the members whose addresses have changed."""
+        self._members = members
+        self._greeted = {peer: greeted for peer, greeted in self._greeted.items() if peer in members}
+        before, self._addresses = self._addresses, {peer: self._merged(peer) for peer in members}
+        return {peer for peer, found in self._addresses.items() if before.get(peer) != found}
+
+    def seek(self, places: Sequence[PeerAddress]) -> None:
+        """Tries these addresses first for every member, for the next `PEER_SEEK_S`."""
+        self._sought, self._sought_until = tuple(places), trio.current_time() + PEER_SEEK_S
+
+    def add_greeting(self, hello: PeerHello, host: str) -> bool:
+        """Records the greeting of a member that connected from `host`. True if its addresses have changed."""
+        advertised, peer = _parse_valid(hello.addresses), hello.node_id
+        known = advertised or _parse_valid(self._members[peer].addresses)
+        source = tuple(PeerAddress(host, each.port) for each in known[:1] if not host.startswith(_LOCAL))
+        self._greeted[peer] = _Greeting(hello.incarnation, advertised, source)
+        merged = self._merged(peer)
+        if merged == self._addresses.get(peer):
+            return False
+        log.info(
+            "peers: node=%d says that it is found at %s, and comes from %s",
+            peer,
+            " ".join(map(str, advertised)),
+            host,
+        )
+        self._addresses[peer] = merged
+        return True
+
+    def add_relayed(self, peer: int, text: str) -> bool:
+        """Records the HOST:PORT at which another member reaches `peer`. True if that address is new."""
+        parsed = _parse_valid([text])
+        if not parsed or parsed[0] in self._addresses.get(peer, ()):
+            return False
+        self._relayed[peer] = parsed[0]
+        self._addresses[peer] = self._merged(peer)
+        return True
+
+    def _merged(self, peer: int) -> tuple[PeerAddress, ...]:
+        member, greeted = self._members[peer], self._greeted.get(peer, _Greeting(0, (), ()))
+        advertised = greeted.advertised if greeted.incarnation >= member.topology else ()
+        relayed = (self._relayed[peer],) if peer in self._relayed else ()
+        return tuple(dict.fromkeys((*advertised, *_parse_valid(member.addresses), *greeted.source, *relayed)))
+
+
+def _parse_valid(texts: Sequence[str]) -> tuple[PeerAddress, ...]:
+    found = []
+    for text in texts:
+        try:
+            found.append(addresses.parse(text))
+        except InvalidArgument as error:  # written by another release
+            log.info("peers: %s", error)
+    return tuple(found)

@@ -1,0 +1,153 @@
+"""Detects a process that runs on a copy of a member's state directory, by the member's incarnations.
+
+A node numbers its starts, and sends the nonces of the last ones (`identity.Incarnation`). This module
+compares a peer's incarnation with the latest one seen. Not here: connections (`links.py`, `server.py`).
+
+A later incarnation implies that the earlier one has ended. If that one still runs, the later one is a copy,
+such as a cloned machine or a restored disk, and the process that came first stays.
+
+An incarnation is provisional until it has voted, sent or acknowledged entries, or been connected for a while.
+One that ends before then is forgotten: a copy that finds its log too old stops by itself, and the original
+can come back.
+"""
+
+from collections.abc import Callable, Collection, Iterable
+from typing import Final, NamedTuple, Protocol
+
+import trio
+
+from aspenfs.cluster.raft.messages import Message, MessageType
+from aspenfs.errors import PeerRefused
+from aspenfs.host.identity import Incarnation
+from aspenfs.host.refusals import COPIED, OLD_COPY, RUNS, WORDS
+from aspenfs.limits import PEER_PING_MS
+
+_ARRIVED_S: Final = 0.1  # what comes in later than that was sent after the question
+_SIGN_S: Final = 1.5 * PEER_PING_MS / 1000  # each end of a connection says something at least every ping
+_KEPT_S: Final = 10.0  # a copy that runs tries again sooner
+_COUNTS_S: Final = 5.0
+# Votes, entries that are on its disk, and those that it has others write as their leader.
+_PROMISES: Final = frozenset((MessageType.APP, MessageType.APP_RESP, MessageType.VOTE_RESP))
+
+
+class PeerConnection(Protocol):
+    """A connection to or from a peer, with the incarnation in the peer's greeting."""
+
+    @property
+    def incarnation(self) -> int: ...
+
+    @property
+    def heard_at(self) -> float:
+        """The loop's time at which data last arrived."""
+
+
+class RefusedProcess(NamedTuple):
+    """A process that was refused although it has a member's certificate."""
+
+    host: str
+    cause: str
+
+
+class _Provisional(NamedTuple):
+    """An incarnation that is forgotten again if its connections end soon."""
+
+    at: float
+    before: Incarnation | None  # the one known before it
+
+
+class IncarnationTracker:
+    """Tracks the latest incarnation of each peer, and refuses processes that run on a copy."""
+
+    def __init__(self, connections: Callable[[int], Collection[PeerConnection]]) -> None:
+        """`connections(peer)` returns the open connections with a peer, in both directions."""
+        self._connections = connections
+        self._latest: dict[int, Incarnation] = {}
+        self._recent: dict[int, _Provisional] = {}
+        self._refused: dict[int, tuple[float, RefusedProcess]] = {}
+
+    def received(self, peer: int, messages: Iterable[Message]) -> None:
+        """Confirms a peer's provisional incarnation once it votes or replicates, or is old enough. Cheap."""
+        if (
+            self._recent
+            and peer in self._recent
+            and (
+                trio.current_time() - self._recent[peer].at > _COUNTS_S
+                or any(message.type in _PROMISES and not message.reject for message in messages)
+            )
+        ):
+            del self._recent[peer]
+
+    def ended(self, peer: int) -> None:
+        """Handles the end of a connection: forgets a provisional incarnation that has no connection left."""
+        recent, latest = self._recent.get(peer), self._latest.get(peer)
+        if recent is None or latest is None:
+            return
+        if trio.current_time() - recent.at > _COUNTS_S:
+            del self._recent[peer]
+        elif all(each.incarnation != latest.number for each in self._connections(peer)):
+            del self._recent[peer], self._latest[peer]
+            if recent.before is not None:
+                self._latest[peer] = recent.before
+
+    @property
+    def refused(self) -> dict[int, RefusedProcess]:
+        """The recently refused processes, by the member that each claimed to be."""
+        since = trio.current_time() - _KEPT_S
+        return {peer: refused for peer, (at, refused) in self._refused.items() if at > since}
+
+    async def admit(self, peer: int, incarnation: Incarnation, host: str = "") -> bool:
+        """Records a peer's incarnation, and returns whether it is new. Raises PeerRefused for a copy.
+
+        While the previous incarnation is still connected, it waits briefly to see whether that one is alive.
+        `host` is where the peer runs.
+        """
+        try:
+            known = self._latest.get(peer)
+            if known and incarnation.number > known.number and await self._goes_on(peer, known):
+                raise PeerRefused(f"node {peer} runs already: {WORDS[COPIED]}", RUNS, peer)
+            return self._record(peer, incarnation)
+        except PeerRefused as refusal:
+            if host:
+                self._refused[peer] = trio.current_time(), RefusedProcess(host, str(refusal))
+            raise
+
+    async def _goes_on(self, peer: int, incarnation: Incarnation) -> bool:
+        later = trio.current_time() + _ARRIVED_S
+        with trio.move_on_after(_SIGN_S):
+            while True:
+                former = [each for each in self._connections(peer) if each.incarnation == incarnation.number]
+                if not former:
+                    return False
+                if any(each.heard_at > later for each in former):
+                    return True
+                await trio.sleep(_ARRIVED_S / 2)
+        return False
+
+    def _record(self, peer: int, incarnation: Incarnation) -> bool:
+        known, number = self._latest.get(peer), incarnation.number
+        if known is not None:
+            starts_since = number - known.number
+            if starts_since < 0:
+                raise PeerRefused(
+                    f"node {peer} was started {known.number} times, but this is start "
+                    f"number {number}: {WORDS[OLD_COPY]}",
+                    OLD_COPY,
+                    peer,
+                )
+            if starts_since == 0 and incarnation.nonce != known.nonce:
+                raise PeerRefused(f"node {peer} runs twice: {WORDS[COPIED]}", COPIED, peer)
+            if (
+                0 < starts_since <= len(incarnation.previous)
+                and incarnation.previous[starts_since - 1] != known.nonce
+            ):
+                raise PeerRefused(
+                    f"node {peer} does not know of its start number {known.number}, which "
+                    f"was seen here: {WORDS[OLD_COPY]}",
+                    OLD_COPY,
+                    peer,
+                )
+            if starts_since == 0:
+                return False
+        before = self._recent.get(peer, _Provisional(0, known)).before
+        self._latest[peer], self._recent[peer] = incarnation, _Provisional(trio.current_time(), before)
+        return True

@@ -1,0 +1,523 @@
+"""PeerNetwork: Raft messages and requests to the other members, over TLS links (docs/design/peers.md).
+
+Belongs here: the links to each member, the choice of link for a request, and the checks of a connecting peer.
+Not here: connections (`links.py`, `server.py`), bytes (`frames.py`), addresses (`address_book.py`), joins
+(`admission.py`).
+
+The certificate alone identifies a peer: its CA, then node id and log id against the table of members. The
+peer's greeting must agree with it.
+
+All methods belong to the loop's thread. Only `run`, `request` and the handshake suspend.
+"""
+
+import logging
+import ssl
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
+from itertools import count
+from typing import Any, NamedTuple
+
+import msgpack
+import trio
+from cryptography import x509
+
+from aspenfs import errors
+from aspenfs.cluster.peers import addresses, frames
+from aspenfs.cluster.peers.address_book import AddressBook, MemberContact
+from aspenfs.cluster.peers.addresses import PeerAddress
+from aspenfs.cluster.peers.ca import NodeName
+from aspenfs.cluster.peers.channel import PeerChannel
+from aspenfs.cluster.peers.credentials import NodeCredentials
+from aspenfs.cluster.peers.frames import LinkKind, PeerHello, PeerWelcome
+from aspenfs.cluster.peers.incarnations import IncarnationTracker, RefusedProcess
+from aspenfs.cluster.peers.links import OutgoingChannel, PeerLink
+from aspenfs.cluster.peers.server import AtOnce, Handler, IncomingChannel, PeerServer, open_listeners
+from aspenfs.cluster.peers.tls_stream import TlsStream
+from aspenfs.cluster.raft.messages import Message, from_wire
+from aspenfs.errors import (
+    AspenError,
+    IdentityLost,
+    InvalidArgument,
+    PeerFailure,
+    PeerRefused,
+    PeerUnreachable,
+    ProtocolError,
+)
+from aspenfs.host.identity import Incarnation
+from aspenfs.host.refusals import REMOVED, RUNS, WORDS, outdated
+from aspenfs.kv import levels
+from aspenfs.limits import PEER_SMALL_REQUEST_BYTES
+from aspenfs.seams import Clock
+
+log = logging.getLogger(__name__)
+
+BULK_KINDS = ("blob.", "snapshot.")  # requests whose answers are long
+
+_SAME_MAX = 4  # connections of one peer and kind
+
+Deliver = Callable[[int, Sequence[Message]], object]
+# Type and payload of its frame, its host.
+UnauthenticatedHandler = Callable[[int, bytes, str], Awaitable[bytes]]
+
+
+class PeerError(NamedTuple):
+    """Why a peer is not connected, for status output."""
+
+    cause: str
+    since_ns: int  # wall clock: when it was last connected, or first missed
+    attempts: int
+    code: str = ""  # if one of the two refuses the other: why, and which one is refused (`host/refusals.py`)
+    refused: int = 0
+
+
+class PeerNetwork:
+    """The links to all other members.
+
+    `deliver` receives the Raft messages of one frame, `unreachable` the id of a peer to which messages were
+    lost. The loop calls both, never from within a call of this class. Only an error of `deliver` or a bug
+    makes `run` fail.
+    """
+
+    def __init__(
+        self,
+        credentials: NodeCredentials,
+        incarnation: Incarnation,
+        clock: Clock,
+        *,
+        deliver: Deliver,
+        unreachable: Callable[[int], object],
+        advertise: Sequence[str] = (),
+        knows_level: int = levels.KNOWN,
+        gathers: bool = False,
+    ) -> None:
+        """`advertise`: this node's addresses as HOST:PORT, sent in each greeting. `knows_level`: the highest
+        feature level of its release. `gathers`: messages wait for `flush`."""
+        self.node_id = credentials.name.node_id
+        self.deliver = deliver
+        self.handlers: dict[str, Handler] = {}
+        self.handlers_at_once: dict[str, AtOnce] = {}
+        self._gathers = gathers
+        self._pack = msgpack.Packer().pack  # a new one costs more than a message
+        self._gathered: dict[int, PeerChannel] = {}  # channels whose messages wait for `flush`
+        # Answers clients without a certificate (`admission.py`).
+        self.strangers: UnauthenticatedHandler | None = None
+        self.ports: list[int] = []  # listened on, while `run` runs
+        self._incarnation, self._clock = incarnation, clock
+        self._unreachable = unreachable
+        self._members: Mapping[int, MemberContact] = {}
+        self.address_book = AddressBook()
+        self._advertise = tuple(advertise)
+        self._incarnations = IncarnationTracker(self._channels)
+        self._knows_level, self._level = knows_level, levels.FIRST  # the latter is in force
+        self._known_levels: dict[int, int] = {}  # the highest level of each peer, from its greeting
+        self._links: dict[tuple[int, LinkKind], PeerLink] = {}
+        self._incoming: dict[IncomingChannel, None] = {}  # oldest first
+        self._errors: dict[int, PeerError] = {}
+        self._numbers = count(1)
+        self._lost: dict[int, None] = {}  # peers to be reported as unreachable
+        self._lossy = trio.Event()
+        self._nursery: trio.Nursery | None = None
+        self._server = PeerServer(self)
+        self._use(credentials)
+
+    # --- the port ---
+
+    def send(self, to: int, message: Message) -> None:
+        """Sends a Raft message without blocking. Messages stay in order on a connection, but may be lost.
+
+        With `gathers` it waits for `flush`.
+        """
+        link = self._links.get((to, LinkKind.MESSAGES))
+        if link is None or link.channel is None or not link.channel.push_message(self._pack(message)):
+            self._report_lost(to)
+        elif self._gathers:
+            self._gathered[to] = link.channel
+        else:
+            link.channel.flush()
+
+    def flush(self) -> None:
+        """Sends the gathered messages: one TLS record and one system call for each peer."""
+        if self._gathered:
+            for channel in self._gathered.values():
+                channel.flush()
+            self._gathered.clear()
+
+    async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
+        """Sends a request to `to`, and returns its handler's result (arrays as tuples) or raises its
+        AspenError.
+
+        Raises PeerUnreachable at once without a connection. It is also raised on a timeout or a lost
+        connection, and then the request may have been carried out. Raises TooLarge for an oversized body.
+        """
+        assert to != self.node_id, "a request to oneself"
+        number = next(self._numbers)
+        frame = frames.encode_request(number, kind, body)
+        bulk = kind.startswith(BULK_KINDS) or sum(map(len, frame)) > PEER_SMALL_REQUEST_BYTES
+        link = self._links.get((to, LinkKind.BULK if bulk else LinkKind.MESSAGES))
+        with trio.move_on_after(timeout_s):
+            if link is not None and link.channel is None and to in self.connected():
+                await link.up.wait()  # the peer is up, so this link connects in a moment
+            if link is None or link.channel is None:
+                raise self._not_connected(to)
+            return await link.channel.ask(number, frame)
+        raise PeerUnreachable(f"node {to} did not answer {kind} in {timeout_s:g} s")
+
+    def start_request(
+        self, to: int, kind: str, body: Any, done: Callable[[Any], object], *, timeout_s: float
+    ) -> bool:
+        """Starts a small request without a task, and returns whether it did. See `seams.PeerCallbacks`."""
+        link = self._links.get((to, LinkKind.MESSAGES))
+        if link is None or link.channel is None:
+            return False
+        number = next(self._numbers)
+        try:
+            frame = frames.encode_request(number, kind, body)
+        except AspenError:  # `request` raises it
+            return False
+        is_small = sum(map(len, frame)) <= PEER_SMALL_REQUEST_BYTES
+        return is_small and link.channel.start(number, frame, done, timeout_s)
+
+    def connected(self) -> Set[int]:
+        """Returns the peers to which the link for Raft messages is up."""
+        return {
+            peer
+            for (peer, kind), link in self._links.items()
+            if kind == LinkKind.MESSAGES and link.channel is not None
+        }
+
+    def handle(self, kind: str, handler: Handler) -> None:
+        """Registers the handler of a kind of request. An AspenError that it raises is sent as the answer."""
+        assert kind not in self.handlers, kind
+        self.handlers[kind] = handler
+
+    # --- settings ---
+
+    def set_members(self, members: Mapping[int, MemberContact]) -> None:
+        """Adopts a new table of members: adds and drops links, updates addresses, disconnects removed
+        members.
+        """
+        self._members = members = dict(members)
+        moved = self.address_book.set_members(members)
+        wanted = {
+            peer for peer, member in members.items() if member.state != "removed" and peer != self.node_id
+        }
+        for key in [key for key in self._links if key[0] not in wanted]:
+            self._links.pop(key).scope.cancel()
+            self._errors.pop(key[0], None)
+        for peer in sorted(wanted):
+            for kind in LinkKind:
+                link = self._links.get((peer, kind))
+                if link is None:
+                    link = self._links[peer, kind] = PeerLink(self, peer, kind, self._clock.monotonic_ns)
+                    if self._nursery is not None:
+                        self._nursery.start_soon(link.run)
+                elif peer in moved:
+                    link.hurry()
+        for channel in self._incoming:
+            try:
+                self._check_member(channel.peer, channel.log_id)
+            except errors.ClusterError as error:
+                channel.end(str(error), error)
+
+    def set_level(self, level: int) -> None:
+        """Sets the cluster's feature level, and disconnects the members whose release does not support it."""
+        self._level = level
+        outgoing = (link.channel for link in self._links.values() if link.channel is not None)
+        channels: list[IncomingChannel | OutgoingChannel] = [*self._incoming, *outgoing]
+        for channel in channels:
+            try:
+                self._check_level(channel.peer)
+            except PeerRefused as error:
+                # The accepting end reads no REFUSED frame; it gets the reason at its next greeting.
+                channel.end(str(error), error if isinstance(channel, IncomingChannel) else None)
+
+    def known_level(self, peer: int) -> int | None:
+        """Returns the highest feature level that `peer` supports, or None if it has not connected yet."""
+        return self._known_levels.get(peer)
+
+    def set_credentials(self, credentials: NodeCredentials) -> None:
+        """Switches to a new certificate or other CAs, and renews all outgoing connections.
+
+        Incoming connections stay until their peers renew them, except those under a CA that is no longer
+        trusted.
+        """
+        self._use(credentials)
+        for link in self._links.values():
+            link.renew()
+        trusted = {certificate.subject for certificate in credentials.bundle}
+        for channel in self._incoming:
+            if channel.issuer not in trusted:
+                refusal = PeerRefused("the CA of its certificate is not trusted any more")
+                channel.end(str(refusal), refusal)
+
+    def _use(self, credentials: NodeCredentials) -> None:
+        self.credentials = credentials
+        self._server_context = credentials.server_context()
+        self._client_context = credentials.client_context()
+
+    # --- where peers are found ---
+
+    def set_advertise(self, advertise: Sequence[str]) -> None:
+        """Changes this node's addresses, and renews all links so that the peers receive them."""
+        self._advertise = tuple(advertise)
+        for link in self._links.values():
+            link.renew()
+
+    def seek(self, places: Sequence[PeerAddress]) -> None:
+        """Tries these addresses too, for a while, for every member that is not connected."""
+        self.address_book.seek(places)
+        for link in self._links.values():
+            if link.channel is None:
+                link.hurry()
+
+    def reached_at(self) -> dict[int, str]:
+        """Returns the address at which each connected member answers."""
+        return {
+            peer: str(link.good)
+            for (peer, kind), link in self._links.items()
+            if kind == LinkKind.MESSAGES and link.channel is not None and link.good
+        }
+
+    def add_relayed_addresses(self, reached_at: Mapping[int, str]) -> None:
+        """Records another member's `reached_at`, so that two nodes that have moved find each other through
+        it.
+        """
+        for peer in reached_at.keys() & self._members.keys() - self.connected() - {self.node_id}:
+            if self.address_book.add_relayed(peer, reached_at[peer]):
+                self._hurry(peer)
+
+    def _hurry(self, peer: int) -> None:
+        for kind in LinkKind:
+            if link := self._links.get((peer, kind)):
+                link.hurry()
+
+    # --- status ---
+
+    def peer_error(self, peer: int) -> PeerError | None:
+        """Returns why `peer` is not connected, or None if it is."""
+        return self._errors.get(peer)
+
+    def round_trip_ns(self, peer: int) -> int:
+        """Returns the round-trip time of the last ping to `peer`, or 0 if unknown."""
+        link = self._links.get((peer, LinkKind.MESSAGES))
+        return link.channel.round_trip_ns if link is not None and link.channel is not None else 0
+
+    def _not_connected(self, peer: int) -> PeerUnreachable:
+        found = self._errors.get(peer)
+        if found is not None:
+            return PeerUnreachable(f"node {peer} is not connected: {found.cause}", found.code, found.refused)
+        cause = "no attempt was made yet" if peer in self._members else "it is not a member"
+        return PeerUnreachable(f"node {peer} is not connected: {cause}")
+
+    # --- running ---
+
+    async def run(
+        self, listen: Sequence[str], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Listens, connects and serves until cancelled; no socket and no task is left then.
+
+        `listen` has HOST:PORT texts; the host `*` is every interface. Raises InvalidArgument, or Busy if a
+        port is in use.
+        """
+        listeners = await open_listeners([addresses.parse(each, listen=True) for each in listen])
+        try:
+            self.ports = [listener.socket.getsockname()[1] for listener in listeners]
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                for link in self._links.values():
+                    nursery.start_soon(link.run)
+                nursery.start_soon(self._server.serve, listeners)
+                nursery.start_soon(self._report_losses)
+                task_status.started()
+        finally:
+            self._nursery, self.ports = None, []
+            for listener in listeners:
+                listener.socket.close()
+
+    def _report_lost(self, peer: int) -> None:
+        self._lost[peer] = None
+        self._lossy.set()
+
+    async def _report_losses(self) -> None:
+        """Calls `unreachable` from a task of its own, because `send` must not re-enter Raft."""
+        while True:
+            await self._lossy.wait()
+            self._lossy = trio.Event()
+            lost, self._lost = self._lost, {}
+            for peer in lost:
+                self._unreachable(peer)
+
+    # --- links.LinkOwner ---
+
+    def hello(self, kind: LinkKind) -> PeerHello:
+        name = self.credentials.name
+        number, nonce, previous = self._incarnation
+        return PeerHello(
+            kind, name.cluster_id, name.node_id, number, nonce, self._advertise, previous, self._knows_level
+        )
+
+    def client_context(self) -> ssl.SSLContext:
+        return self._client_context
+
+    def addresses(self, peer: int) -> tuple[PeerAddress, ...]:
+        return self.address_book.candidates(peer)
+
+    def certificate_of(self, stream: TlsStream) -> x509.Certificate | None:
+        return stream.peer_certificate(self._clock.time_ns(), f"node {self.node_id}")
+
+    def check_server(self, peer: int, name: NodeName | None) -> None:
+        self._check_name(name)
+        assert name is not None
+        if name.node_id != peer:
+            raise PeerRefused(f"node {name.node_id} answers where node {peer} should: correct its address")
+        self._check_member(peer, name.log_id)
+
+    def check_level(self, peer: int, level: int) -> None:
+        self._known_levels[peer] = level
+        self._check_level(peer)
+
+    def _check_level(self, peer: int) -> None:
+        known = self._known_levels.get(peer, levels.FIRST)
+        if known < self._level:
+            raise outdated(f"node {peer}", known, self._level, peer)
+
+    async def check_incarnation(self, peer: int, incarnation: Incarnation, host: str = "") -> None:
+        if not await self._incarnations.admit(peer, incarnation, host):
+            return
+        for channel in self._channels(peer):
+            if channel.incarnation < incarnation.number:
+                channel.end("the node was started again")
+        self._hurry(peer)
+
+    def link_up(self, peer: int, kind: LinkKind) -> None:
+        if kind == LinkKind.MESSAGES:
+            self._errors.pop(peer, None)
+            log.info("peers: node=%d connected", peer)
+
+    def link_down(self, peer: int, kind: LinkKind, error: AspenError) -> None:
+        self._incarnations.ended(peer)
+        if kind != LinkKind.MESSAGES or (peer, kind) not in self._links:
+            return
+        cause = str(error)
+        code, refused = (error.code, error.node) if isinstance(error, PeerFailure) else ("", 0)
+        former = self._errors.get(peer)
+        if former is None:
+            self._report_lost(peer)
+            self._errors[peer] = PeerError(cause, self._clock.time_ns(), 1, code, refused)
+        else:
+            self._errors[peer] = PeerError(cause, former.since_ns, former.attempts + 1, code, refused)
+        if former is None or former.cause != cause:
+            log.info("peers: node=%d not connected: %s", peer, cause)
+        if self._is_copy_for(peer):
+            for other in self._members.keys() - {peer}:
+                for channel in self._channels(other):
+                    channel.end(f"this node is a copy, as node {peer} says")
+
+    # --- server.ServerOwner ---
+
+    def server_context(self) -> ssl.SSLContext:
+        return self._server_context
+
+    async def check_client(self, name: NodeName, hello: PeerHello, host: str) -> None:
+        self._check_name(name)
+        if (hello.cluster_id, hello.node_id) != (name.cluster_id, name.node_id):
+            raise PeerRefused("the greeting and the certificate name different nodes")
+        self._check_member(name.node_id, name.log_id)
+        self.check_level(name.node_id, hello.level)
+        await self.check_incarnation(
+            name.node_id, Incarnation(hello.incarnation, hello.process, hello.former), host
+        )
+        if self.address_book.add_greeting(hello, host):
+            self._hurry(name.node_id)
+
+    def _check_name(self, name: NodeName | None) -> None:
+        if name is None:
+            raise PeerRefused("the certificate is not a node's")
+        if name.cluster_id != self.credentials.name.cluster_id:
+            raise errors.ForeignCluster(
+                f"the certificate is of the cluster {name.cluster_id.hex()}, "
+                f"not {self.credentials.name.cluster_id.hex()}"
+            )
+
+    def _check_member(self, peer: int, log_id: bytes) -> None:
+        if peer == self.node_id:
+            raise PeerRefused(
+                f"node {peer} calls itself: its state directory was copied, or its address is another node's"
+            )
+        member = self._members.get(peer)
+        if member is None:
+            raise PeerRefused(f"node {peer} is not among the members that node {self.node_id} knows")
+        if member.state == "removed":
+            raise PeerRefused(
+                f"node {peer} {WORDS[REMOVED]}: empty its state directory and join again with a new ticket",
+                REMOVED,
+                peer,
+            )
+        self._check_self(peer)
+        if member.log_id and member.log_id != log_id:
+            raise IdentityLost(
+                f"the log of node {peer} is not the one that it had when it became a member: "
+                "its disk was replaced; remove the member and join again with a new ticket"
+            )
+
+    def _check_self(self, peer: int) -> None:
+        """Raises PeerRefused if another member has refused this node as a copy.
+
+        Such a node connects to no member: `peer` may have just started, and not have met the original yet.
+        """
+        refuser = next((other for other in self._errors if other != peer and self._is_copy_for(other)), 0)
+        if refuser:
+            raise PeerRefused(f"this node is a copy, as node {refuser} says")
+
+    def _is_copy_for(self, peer: int) -> bool:
+        """Whether `peer` refuses this node as a copy whose original still runs."""
+        error = self._errors.get(peer)
+        return error is not None and (error.code, error.refused) == (RUNS, self.node_id)
+
+    @property
+    def refused(self) -> Mapping[int, RefusedProcess]:
+        """The processes refused in the last seconds as copies, by the member that each claimed to be."""
+        return self._incarnations.refused
+
+    def _channels(self, peer: int) -> list[IncomingChannel | OutgoingChannel]:
+        """Returns the open connections with a peer, in both directions."""
+        made = [self._links[peer, kind].channel for kind in LinkKind if (peer, kind) in self._links]
+        found = [each for each in self._incoming if each.peer == peer]
+        return [each for each in (*made, *found) if each is not None and not each.over.is_set()]
+
+    def welcome(self) -> PeerWelcome:
+        return PeerWelcome(*self._incarnation, self._knows_level)
+
+    def incoming_opened(self, channel: IncomingChannel) -> None:
+        # A renewal leaves the former one to end by itself; many of them are a peer that lost track.
+        same = [
+            each
+            for each in self._incoming
+            if (each.peer, each.hello.link) == (channel.peer, channel.hello.link)
+        ]
+        if len(same) >= _SAME_MAX:
+            same[0].end("replaced by newer connections")
+        self._incoming[channel] = None
+        for kind in LinkKind:
+            link = self._links.get((channel.peer, kind))
+            if link is not None and link.channel is None:
+                link.hurry()  # it is alive
+
+    def incoming_closed(self, channel: IncomingChannel) -> None:
+        del self._incoming[channel]
+        self._incarnations.ended(channel.peer)
+
+    def decode(self, peer: int, values: Sequence[Any]) -> Sequence[Message]:
+        try:
+            messages = [from_wire(value) for value in values]
+        except InvalidArgument as error:
+            raise ProtocolError(str(error)) from None
+        for message in messages:
+            if message.sender != peer or message.to != self.node_id:
+                raise ProtocolError(f"a message from node {message.sender} to node {message.to}")
+        self._incarnations.received(peer, messages)
+        return messages
+
+    async def answer_unauthenticated(self, kind: int, payload: bytes, host: str) -> bytes:
+        if self.strangers is None:
+            raise PeerRefused("a certificate of this cluster is needed")
+        return await self.strangers(kind, payload, host)

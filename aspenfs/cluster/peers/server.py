@@ -1,0 +1,340 @@
+"""The accepting end of a link: authenticates peers, receives messages and requests, and sends answers.
+
+Belongs here: the listening sockets, unauthenticated clients, each `IncomingChannel`. Not here: the connecting
+end (`links.py`), which nodes are members (`network.py`), join requests (`admission.py`).
+
+A client is unauthenticated (a *stranger*) until its certificate and greeting are checked. Until then it has a
+deadline and may send one small frame. The number of strangers is bounded: the oldest one of the busiest host
+makes room for a new one. At worst a stranger ends its own connection and causes one log line.
+"""
+
+import contextlib
+import errno
+import logging
+import ssl
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Protocol
+
+import trio
+from cryptography import x509
+
+from aspenfs import errors
+from aspenfs.cluster.peers import addresses, ca, frames
+from aspenfs.cluster.peers.addresses import PeerAddress
+from aspenfs.cluster.peers.ca import NodeName
+from aspenfs.cluster.peers.channel import FrameGuard, PeerChannel
+from aspenfs.cluster.peers.frames import Parts, PeerFrameType, PeerHello, PeerRequest, PeerWelcome
+from aspenfs.cluster.peers.links import UNSENT_BYTES
+from aspenfs.cluster.peers.tls_stream import Broken, TlsStream
+from aspenfs.cluster.raft.messages import Message
+from aspenfs.errors import AspenError, InvalidArgument, ProtocolError
+from aspenfs.limits import (
+    PEER_FRAME_BYTES_MAX,
+    PEER_GREETING_BYTES_MAX,
+    PEER_HANDSHAKE_S,
+    PEER_IDLE_MS,
+    PEER_REQUESTS_BYTES_MAX,
+    PEER_REQUESTS_MAX,
+    PEER_UNAUTHENTICATED_MAX,
+    PROPOSAL_TIMEOUT_MS,
+)
+
+log = logging.getLogger(__name__)
+
+Handler = Callable[[int, Any], Awaitable[Any]]
+AtOnce = Callable[[int, Any, Callable[[Any], None]], None]  # without a task: see `seams.PeerCallbacks`
+
+_LINES_MAX, _LINES_S = 20, 10  # at most so many log lines about refused clients in so many seconds
+
+
+class ServerOwner(Protocol):
+    """What the accepting end needs from its node; `PeerNetwork` implements it."""
+
+    @property
+    def handlers(self) -> Mapping[str, Handler]: ...
+
+    @property
+    def handlers_at_once(self) -> Mapping[str, AtOnce]: ...
+
+    def server_context(self) -> ssl.SSLContext: ...
+
+    def certificate_of(self, stream: TlsStream) -> x509.Certificate | None:
+        """Returns the client's certificate, if any. Raises PeerRefused if it has expired."""
+
+    async def check_client(self, name: NodeName, hello: PeerHello, host: str) -> None:
+        """Raises PeerRefused unless the certified node `name` may connect from `host` with this greeting."""
+
+    def welcome(self) -> PeerWelcome: ...
+
+    def incoming_opened(self, channel: "IncomingChannel") -> None:
+        """Called when a member has connected; `incoming_closed` follows when that connection ends."""
+
+    def incoming_closed(self, channel: "IncomingChannel") -> None: ...
+
+    def decode(self, peer: int, values: Sequence[Any]) -> Sequence[Message]:
+        """Validates and builds the Raft messages of `peer` from decoded msgpack. Raises ProtocolError."""
+
+    @property
+    def deliver(self) -> Callable[[int, Sequence[Message]], object]:
+        """The callback for a peer's Raft messages. An exception from it stops the network."""
+
+    async def answer_unauthenticated(self, kind: int, payload: bytes, host: str) -> bytes:
+        """Returns the frame that answers a client without a certificate. Raises an AspenError to
+        refuse it.
+        """
+
+
+class IncomingChannel(PeerChannel):
+    """A connection that another member made. It receives Raft messages and requests, and sends answers."""
+
+    def __init__(
+        self, stream: TlsStream, hello: PeerHello, owner: ServerOwner, name: NodeName, issuer: x509.Name
+    ) -> None:
+        super().__init__(stream)
+        self.hello, self.peer, self.log_id = hello, name.node_id, name.log_id
+        self.incarnation = hello.incarnation
+        self.issuer = issuer  # the CA of its certificate
+        self._owner = owner
+        self._running: dict[int, trio.CancelScope] = {}
+
+    async def _read(self) -> None:
+        guard = FrameGuard(self.peer)
+
+        def take(received: list[memoryview]) -> bool:
+            for frame in received:
+                with guard:
+                    messages = self._take_in(*frames.split(frame))
+                if messages:
+                    self._owner.deliver(self.peer, messages)
+            return self.queued_bytes > PEER_REQUESTS_BYTES_MAX
+
+        while True:
+            await self.stream.serve(PEER_FRAME_BYTES_MAX, take)
+            # A peer that does not read its answers may not send more requests.
+            await self.drained_to(PEER_REQUESTS_BYTES_MAX)
+
+    def _take_in(self, kind: int, payload: memoryview) -> Sequence[Message]:
+        """Handles one frame. Returns the Raft messages in it, which the caller delivers."""
+        if kind == PeerFrameType.MESSAGES:
+            return self._owner.decode(self.peer, frames.decode_messages(payload))
+        if kind == PeerFrameType.REQUEST:
+            self._start(frames.decode_request(payload))
+        elif kind == PeerFrameType.PING:
+            (sent,) = frames.decode_numbers(payload, 1)
+            self.push(frames.encode(PeerFrameType.PONG, (sent,)))
+        elif kind == PeerFrameType.CANCEL:
+            (number,) = frames.decode_numbers(payload, 1)
+            # Its slot is free at once: the peer's next request may be in the same read.
+            if scope := self._running.pop(number, None):
+                scope.cancel()
+        else:
+            raise ProtocolError(f"a frame of type {kind} is not for the end that accepted")
+        return ()
+
+    def _on_ping_interval(self) -> None:
+        # Unasked: the other end's own ping may wait behind a long frame on a slow line.
+        self.push(frames.encode(PeerFrameType.PONG, (0,)))
+
+    def _start(self, request: PeerRequest) -> None:
+        if request.number in self._running:
+            raise ProtocolError(f"request {request.number} is still under way")
+        if len(self._running) >= PEER_REQUESTS_MAX:
+            raise ProtocolError(f"more than {PEER_REQUESTS_MAX} requests under way")
+        self._running[request.number] = scope = trio.CancelScope()
+        if handler := self._owner.handlers.get(request.kind):
+            assert self.nursery is not None
+            self.nursery.start_soon(self._run_request, handler, request, scope)
+            return
+        done = partial(self._reply, request, scope)
+        try:
+            at_once = self._owner.handlers_at_once.get(request.kind)
+            if at_once is None:
+                raise errors.NotSupported(f"this node answers no requests of kind {request.kind!r}")
+            at_once(self.peer, request.body, done)
+        except Exception as error:
+            done(error)
+
+    async def _run_request(self, handler: Handler, request: PeerRequest, scope: trio.CancelScope) -> None:
+        with scope:
+            try:
+                answer = await handler(self.peer, request.body)
+            except Exception as error:
+                self._reply(request, scope, error)
+            else:
+                self._reply(request, scope, answer)
+
+    def _reply(self, request: PeerRequest, scope: trio.CancelScope, outcome: Any) -> None:
+        """Sends an answer or an exception, unless the request was cancelled or the connection has ended."""
+        if self._running.get(request.number) is scope and not self.over.is_set():
+            del self._running[request.number]
+            self.push_now(*self._frame(request, outcome))
+
+    def _frame(self, request: PeerRequest, outcome: Any) -> Parts:
+        number, kind, _ = request
+        if not isinstance(outcome, Exception):
+            try:
+                return frames.encode_answer(number, kind, outcome)
+            except AspenError as error:
+                outcome = error
+        if isinstance(outcome, errors.TooLarge | InvalidArgument):
+            log.info("peers: node=%d request=%s refused: %s", self.peer, kind, outcome)
+        elif not isinstance(outcome, AspenError):
+            log.error("peers: node=%d request=%s failed", self.peer, kind, exc_info=outcome)
+            outcome = errors.RemoteFailure(f"the node failed at {kind}; its log has the cause")
+        return frames.encode_failure(number, outcome)
+
+
+class _UnauthenticatedClient:
+    """A client whose certificate and greeting have not been checked yet."""
+
+    __slots__ = ("crowded_out", "host", "scope")
+
+    def __init__(self, host: str) -> None:
+        self.host, self.crowded_out = host, False
+        self.scope = trio.CancelScope(deadline=trio.current_time() + PEER_HANDSHAKE_S)
+
+
+class PeerServer:
+    """Accepts connections on all listeners until cancelled; the listeners are closed then."""
+
+    def __init__(self, owner: ServerOwner) -> None:
+        self._owner = owner
+        self._strangers: dict[_UnauthenticatedClient, None] = {}  # oldest first
+        self._written_at: deque[float] = deque(maxlen=_LINES_MAX)  # when the log last told about strangers
+        self._untold = 0
+
+    @property
+    def strangers(self) -> int:
+        return len(self._strangers)
+
+    async def serve(self, listeners: Sequence[trio.SocketListener]) -> None:
+        await trio.serve_listeners(self._accepted, list(listeners))
+
+    async def _accepted(self, accepted: trio.SocketStream) -> None:
+        host, address = _remote(accepted.socket)
+        sock = addresses.detach_socket(accepted.socket)
+        stream = TlsStream(sock, self._owner.server_context(), server=True)
+        self._make_room()
+        stranger = _UnauthenticatedClient(host)
+        self._strangers[stranger] = None
+        channel, cause = None, "no greeting in time"
+        try:
+            with stranger.scope:
+                channel, cause = await self._meet(stream, stranger)
+        finally:
+            del self._strangers[stranger]
+            if channel is None:
+                stream.close()
+        if channel is not None:
+            await self._serve(channel, address)
+        elif cause:
+            self._tell(address, "it was crowded out" if stranger.crowded_out else cause)
+
+    async def _serve(self, channel: IncomingChannel, address: str) -> None:
+        addresses.tune(
+            channel.stream.socket, unsent_bytes=UNSENT_BYTES[channel.hello.link], silence_ms=PEER_IDLE_MS
+        )
+        where = f"node={channel.peer} link={channel.hello.link.name.lower()} address={address}"
+        log.info("peers: %s connected", where)
+        self._owner.incoming_opened(channel)
+        try:
+            await channel.run()
+        finally:
+            self._owner.incoming_closed(channel)
+            log.info("peers: %s disconnected: %s", where, channel.cause)
+
+    # --- strangers ---
+
+    async def _meet(
+        self, stream: TlsStream, stranger: _UnauthenticatedClient
+    ) -> tuple[IncomingChannel | None, str]:
+        """Runs the handshake and greeting. Returns a member's connection, or None and the cause of failure.
+
+        The cause is "" for a client without a certificate that got its answer.
+        """
+        try:
+            await stream.handshake()
+        except Broken as error:
+            return None, str(error)
+        try:
+            return await self._greeted(stream, stranger), ""
+        except Broken as error:
+            return None, str(error)
+        except AspenError as error:
+            refusal = error
+        except Exception:
+            log.exception("peers: a greeting failed")
+            refusal = errors.RemoteFailure("the node failed at the greeting; its log has the cause")
+        with contextlib.suppress(Broken):
+            await stream.send([frames.encode_refusal(refusal)])
+        return None, str(refusal)
+
+    async def _greeted(self, stream: TlsStream, stranger: _UnauthenticatedClient) -> IncomingChannel | None:
+        received = await stream.receive(PEER_GREETING_BYTES_MAX)
+        kind, payload = frames.split(received[0])
+        if len(received) > 1:
+            raise ProtocolError("more was sent before the greeting was answered")
+        certificate = self._owner.certificate_of(stream)
+        if certificate is None:
+            # What it asks may need the leader and a commit.
+            stranger.scope.deadline += 2 * PROPOSAL_TIMEOUT_MS / 1000
+            await stream.send([await self._owner.answer_unauthenticated(kind, bytes(payload), stranger.host)])
+            return None
+        name = ca.name_of(certificate)
+        if name is None or kind != PeerFrameType.HELLO:
+            raise ProtocolError("a certificate or a greeting that is not a node's")
+        hello = frames.decode_hello(payload)
+        await self._owner.check_client(name, hello, stranger.host)
+        await stream.send([frames.encode_welcome(self._owner.welcome())])
+        return IncomingChannel(stream, hello, self._owner, name, certificate.issuer)
+
+    def _make_room(self) -> None:
+        staying = [each for each in self._strangers if not each.crowded_out]
+        if len(staying) >= PEER_UNAUTHENTICATED_MAX:
+            busiest = Counter(each.host for each in staying).most_common(1)[0][0]
+            oldest = next(each for each in staying if each.host == busiest)
+            oldest.crowded_out = True
+            oldest.scope.cancel()
+
+    def _tell(self, address: str, cause: str) -> None:
+        """Logs a refused client, rate-limited so that many connections cannot flood the log."""
+        now = trio.current_time()
+        if len(self._written_at) == _LINES_MAX and now - self._written_at[0] < _LINES_S:
+            self._untold += 1
+            return
+        self._written_at.append(now)
+        more = f" ({self._untold} more before it)" if self._untold else ""
+        self._untold = 0
+        log.info("peers: address=%s refused: %s%s", address, cause, more)
+
+
+def _remote(sock: trio.socket.SocketType) -> tuple[str, str]:
+    """Returns the remote end's host, and its HOST:PORT."""
+    try:
+        host, port = sock.getpeername()[:2]
+    except OSError:
+        return "?", "?"  # it has gone already
+    return host, str(addresses.PeerAddress(host, port))
+
+
+async def open_listeners(wanted: Sequence[PeerAddress]) -> list[trio.SocketListener]:
+    """Listens on all of the addresses or on none. Raises Busy if a port is in use, else InvalidArgument."""
+    listeners: list[trio.SocketListener] = []
+    try:
+        for address in wanted:
+            listeners += await trio.open_tcp_listeners(address.port, host=address.host or None)
+    except OSError as error:
+        for listener in listeners:
+            listener.socket.close()
+        cause = f"cannot listen on {address}: {error.strerror or error}"
+        if error.errno == errno.EADDRINUSE:
+            raise errors.Busy(f"{cause}: another daemon is there, choose another port") from None
+        if error.errno == errno.EADDRNOTAVAIL:
+            cause += (
+                ": this host does not have that address (any more); mount with -o listen=HOST:PORT, or "
+                "correct peer.json in the state directory"
+            )
+        raise InvalidArgument(cause) from None
+    return listeners

@@ -1,0 +1,239 @@
+"""Join tickets: the text that admits one new node, and the rows in which the cluster records it.
+
+Belongs here: the text, the secret and its hash, the rows and their transactions. Not here: presenting a
+ticket (`join.py`) and accepting one (`admission.py`).
+
+The text is `aspen1-` and unpadded base64url of a msgpack array, followed by 4 bytes of its SHA-256 against
+typing errors. The array: cluster id, cluster name, addresses of members, SHA-256 of the CA's public key,
+secret, expiry (s since the epoch). The cluster keeps only a hash of the secret, so a reader of the store or
+of a backup cannot reconstruct a ticket:
+
+    c/ticket/<hash, 32 bytes>  ->  msgpack map {expires_ns, created_ns, node, born, key}
+
+`node` is 0 until the ticket is used, then the id of the node that used it. Only that node may repeat its
+request, with the same key, if it missed the answer. A row is deleted TICKET_KEPT_S after its expiry.
+"""
+
+import base64
+import binascii
+import hashlib
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple, Protocol
+
+import msgpack
+
+from aspenfs.cluster.peers import addresses as peer_addresses
+from aspenfs.cluster.peers.ca import FINGERPRINT_BYTES
+from aspenfs.errors import InvalidArgument, TicketMalformed
+from aspenfs.host import identity
+from aspenfs.kv.types import (
+    EQUAL,
+    Compare,
+    Operation,
+    Record,
+    absent,
+    compare_mod_revision,
+    delete,
+    prefix_end,
+    put,
+)
+from aspenfs.limits import PEER_ADDRESSES_MAX, TICKET_KEPT_S, TICKET_TTL_S_MAX, TICKETS_MAX, TXN_OPS_MAX
+from aspenfs.seams import Entropy
+
+PREFIX: Final = b"c/ticket/"
+PREFIX_END: Final = prefix_end(PREFIX)
+TEXT_PREFIX: Final = "aspen1-"
+SECRET_BYTES: Final = 20  # 160 bits: guessing is hopeless even at the speed of the hash
+
+_CHECKSUM_BYTES = 4
+_TEXT_MAX = 4096
+_TEXT_BEGIN = re.compile(r"\W*".join(TEXT_PREFIX[:-1]) + r"\W*?-", re.ASCII)
+_TEXT_PIECE = re.compile(r"[\w-]+", re.ASCII)
+_NS_PER_S = 1_000_000_000
+_ADVICE = "make a new one with `aspen ticket create` on a node of the cluster"
+
+
+class TicketStore(Protocol):
+    """The read methods of the store that tickets need."""
+
+    def get(self, key: bytes) -> Record | None: ...
+
+    def range(self, start: bytes, end: bytes) -> list[tuple[bytes, Record]]: ...
+
+
+class JoinTicket(NamedTuple):
+    cluster_id: bytes
+    cluster_name: str
+    addresses: tuple[str, ...]  # of members, where the joiner may ask
+    fingerprint: bytes  # of the CA that signs for them
+    secret: bytes
+    expires_s: int  # since the epoch
+
+    def encode(self) -> str:
+        packed = msgpack.packb(tuple(self))
+        return TEXT_PREFIX + base64.urlsafe_b64encode(packed + _checksum(packed)).rstrip(b"=").decode("ascii")
+
+    @property
+    def hash(self) -> bytes:
+        return secret_hash(self.cluster_id, self.secret)
+
+
+def secret_hash(cluster_id: bytes, secret: bytes) -> bytes:
+    return hashlib.sha256(b"aspenfs join ticket\0" + cluster_id + secret).digest()
+
+
+def new(
+    cluster_id: bytes,
+    cluster_name: str,
+    addresses: Sequence[str],
+    fingerprint: bytes,
+    ttl_s: int,
+    now_ns: int,
+    entropy: Entropy,
+) -> JoinTicket:
+    """Makes a ticket with a fresh secret, for `create` to store. Raises InvalidArgument for bad arguments."""
+    if not 0 < ttl_s <= TICKET_TTL_S_MAX:
+        raise InvalidArgument(f"a ticket is good for 1 s to {TICKET_TTL_S_MAX // 86_400} days")
+    peer_addresses.parse_all(addresses)
+    expires_s = now_ns // _NS_PER_S + ttl_s
+    secret = entropy.random_bytes(SECRET_BYTES)
+    return JoinTicket(cluster_id, cluster_name, tuple(addresses), fingerprint, secret, expires_s)
+
+
+def decode(text: str) -> JoinTicket:
+    """Finds and decodes the ticket in `text`. Raises TicketMalformed.
+
+    It tolerates quotes, the rest of the line that `aspen ticket create` prints, and line breaks inside the
+    ticket.
+    """
+    begin = _TEXT_BEGIN.search(text)
+    if begin is None:
+        raise TicketMalformed(f"no join ticket: one begins with {TEXT_PREFIX}")
+    body = ""
+    for piece in _TEXT_PIECE.finditer(text, begin.end()):
+        body += piece[0]
+        if len(body) > _TEXT_MAX:
+            break
+        if (packed := _verify_checksum(body)) is not None:  # its checksum tells where a ticket ends
+            return _unpack_ticket(packed)
+    raise TicketMalformed("the join ticket is damaged or cut off: copy it again, all of it")
+
+
+def _verify_checksum(body: str) -> bytes | None:
+    try:
+        data = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
+    except binascii.Error:
+        return None
+    packed, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
+    return packed if _checksum(packed) == checksum else None
+
+
+def _unpack_ticket(packed: bytes) -> JoinTicket:
+    try:
+        return _validate_fields(msgpack.unpackb(packed, use_list=False, max_array_len=16, max_map_len=0))
+    except (ValueError, TypeError, InvalidArgument, msgpack.exceptions.UnpackException) as error:
+        raise TicketMalformed(f"not a join ticket of this release ({error}): {_ADVICE}") from None
+
+
+def _validate_fields(value: Any) -> JoinTicket:
+    cluster_id, cluster_name, addresses, fingerprint, secret, expires_s = value
+    if not (
+        type(cluster_id) is bytes
+        and len(cluster_id) == identity.CLUSTER_ID_BYTES
+        and type(fingerprint) is bytes
+        and len(fingerprint) == FINGERPRINT_BYTES
+        and type(secret) is bytes
+        and len(secret) == SECRET_BYTES
+        and type(cluster_name) is str
+        and type(expires_s) is int
+        and 0 < expires_s < 1 << 40
+        and type(addresses) is tuple
+        and all(type(address) is str for address in addresses)
+        and len(addresses) <= PEER_ADDRESSES_MAX
+    ):
+        raise ValueError("a field of it is no such thing")
+    identity.check_name(cluster_name)
+    peer_addresses.parse_all(addresses)
+    return JoinTicket(cluster_id, cluster_name, addresses, fingerprint, secret, expires_s)
+
+
+def _checksum(packed: bytes) -> bytes:
+    return hashlib.sha256(packed).digest()[:_CHECKSUM_BYTES]
+
+
+# --- what the cluster knows ---
+
+
+class TicketRow(NamedTuple):
+    """The stored row of a ticket. `node` is 0 until the ticket is used."""
+
+    expires_ns: int
+    created_ns: int
+    node: int = 0  # that joined with it
+    log_id: bytes = b""  # of that node
+    key: bytes = b""  # and the fingerprint of its key
+
+
+_STORED: Final = ("expires_ns", "created_ns", "node", "born", "key")  # the keys of those fields in a row
+
+
+def key_of(ticket_hash: bytes) -> bytes:
+    return PREFIX + ticket_hash
+
+
+def pack(known: TicketRow) -> bytes:
+    packed: bytes = msgpack.packb(dict(zip(_STORED, known, strict=True)))
+    return packed
+
+
+def unpack(value: bytes) -> TicketRow:
+    """Decodes a ticket's row, ignoring fields that a later release has added."""
+    fields = msgpack.unpackb(value)
+    return TicketRow(*(fields[key] for key in _STORED))
+
+
+def find(store: TicketStore, ticket_hash: bytes) -> tuple[TicketRow, int] | None:
+    """Returns a ticket's row and its mod revision, or None."""
+    record = store.get(key_of(ticket_hash))
+    return (unpack(record.value), record.mod_revision) if record is not None else None
+
+
+def all_rows(store: TicketStore) -> Iterator[tuple[bytes, TicketRow]]:
+    """Yields the hash and row of every ticket."""
+    for key, record in store.range(PREFIX, PREFIX_END):
+        yield key[len(PREFIX) :], unpack(record.value)
+
+
+Transaction = tuple[list[Compare], list[Operation]]
+
+
+def create(store: TicketStore, ticket: JoinTicket, now_ns: int) -> Transaction:
+    """Returns the transaction that stores a ticket and deletes long-expired ones.
+
+    Raises InvalidArgument if too many tickets are open.
+    """
+    outdated, open_tickets = [], 0
+    for ticket_hash, known in all_rows(store):
+        if known.expires_ns + TICKET_KEPT_S * _NS_PER_S < now_ns:
+            outdated.append(delete(key_of(ticket_hash)))
+        elif known.expires_ns > now_ns and not known.node:
+            open_tickets += 1
+    if open_tickets >= TICKETS_MAX:
+        raise InvalidArgument(f"{open_tickets} tickets are open: withdraw some before you make another one")
+    key = key_of(ticket.hash)
+    known = TicketRow(ticket.expires_s * _NS_PER_S, now_ns)
+    return [absent(key)], [put(key, pack(known)), *outdated[: TXN_OPS_MAX // 2]]
+
+
+def withdraw(ticket_hash: bytes) -> Operation:
+    return delete(key_of(ticket_hash))
+
+
+def use(
+    ticket_hash: bytes, known: TicketRow, mod_revision: int, *, node: int, log_id: bytes, key: bytes
+) -> Transaction:
+    """Returns the transaction that marks a ticket as used by `node`; it fails if the row has changed."""
+    row = key_of(ticket_hash)
+    used = known._replace(node=node, log_id=log_id, key=key)
+    return [compare_mod_revision(row, EQUAL, mod_revision)], [put(row, pack(used))]

@@ -1,0 +1,318 @@
+"""The control socket's methods for the cluster: tickets, members, leadership and the CA.
+
+Belongs here: checking parameters and building results. Not here: connections and access
+(`control/server.py`), managing members (`members/manager.py`), printing.
+"""
+
+import logging
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, Final, Protocol
+
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.consensus.replication_lag import ReplicationLag
+from aspenfs.cluster.members.manager import Act, Member, MemberManager
+from aspenfs.cluster.members.overview import member_rows, name_of
+from aspenfs.cluster.members.reports import MemberReports
+from aspenfs.cluster.peers import addresses, tickets
+from aspenfs.cluster.peers import settings as peer_settings
+from aspenfs.cluster.peers.certificate_manager import CertificateManager
+from aspenfs.cluster.peers.network import PeerNetwork
+from aspenfs.cluster.peers.settings import PeerSettings
+from aspenfs.cluster.peers.tickets import TicketRow
+from aspenfs.control.command import Call, Handler
+from aspenfs.errors import AspenError, InvalidArgument, NotSupported
+from aspenfs.host.identity import NodeIdentity
+from aspenfs.kv.store import Store
+from aspenfs.limits import PEER_ADDRESSES_MAX, PEER_SEEK_ADDRESSES_MAX
+from aspenfs.seams import Clock, Entropy
+
+log = logging.getLogger(__name__)
+
+TICKET_ID_BYTES: Final = 5  # of its hash: ten digits to type
+_NS_PER_S: Final = 1_000_000_000
+_FIND_S: Final = 10.0  # for members to connect from where they are
+_HAS_ADDRESSES: Final = (
+    f"this node has its addresses already: change them in {peer_settings.FILE_NAME} of the state directory, "
+    "or with the mount options listen= and advertise=, and mount again"
+)
+_ACTS: Final[Mapping[str, Act]] = {"promote": "promote", "demote": "demote", "remove": "remove"}
+
+
+class PeerServicePort(Protocol):
+    """The parts of `PeerService` that the methods use. Its properties are None until the node has a
+    network.
+    """
+
+    @property
+    def settings(self) -> PeerSettings | None: ...
+
+    @property
+    def network(self) -> PeerNetwork | None: ...
+
+    @property
+    def certificates(self) -> CertificateManager | None: ...
+
+    async def begin(self, settings: PeerSettings) -> None:
+        """Starts the network: makes a CA and certificate if needed, listens, and saves the settings.
+
+        Raises Busy or InvalidArgument if it cannot listen.
+        """
+
+
+class ClusterControl:
+    """The handlers of the cluster's control methods; see `docs/design/control-socket.md`."""
+
+    def __init__(
+        self,
+        node: NodeIdentity,
+        store: Store,
+        members: MemberManager,
+        lags: ReplicationLag,
+        peering: PeerServicePort,
+        reports: MemberReports,
+        clock: Clock,
+        entropy: Entropy,
+    ) -> None:
+        self._node, self._store, self._members, self._lags = node, store, members, lags
+        self._reports = reports
+        self._peering, self._clock, self._entropy = peering, clock, entropy
+
+    @property
+    def handlers(self) -> dict[str, Handler]:
+        return {
+            "ticket.create": self.ticket_create,
+            "ticket.list": self.ticket_list,
+            "ticket.revoke": self.ticket_revoke,
+            "member.list": self.member_list,
+            "member.change": self.member_change,
+            "member.find": self.member_find,
+            "leader.transfer": self.leader_transfer,
+            "ca.rotate": self.ca_rotate,
+        }
+
+    # --- tickets ---
+
+    async def ticket_create(self, call: Call) -> dict[str, Any]:
+        """Creates a join ticket valid for `ttl_s`, and returns it with this node's addresses.
+
+        A node without a network starts one first, with the parameters `listen` and `advertise`; `began`
+        reports that.
+        """
+        ttl_s = call.params.get("ttl_s")
+        if type(ttl_s) is not int:
+            raise InvalidArgument("ttl_s must be a number")
+        began = await self._begin(call.params)
+        certificates, settings = self._peering.certificates, self._peering.settings
+        assert certificates is not None
+        assert settings is not None
+        await self._store.barrier()
+        now_ns = self._clock.time_ns()
+        ticket = tickets.new(
+            self._node.cluster_id,
+            self._node.name,
+            self._addresses(),
+            certificates.signing_fingerprint,
+            ttl_s,
+            now_ns,
+            self._entropy,
+        )
+        done = await self._store.txn(*tickets.create(self._store, ticket, now_ns))
+        await self._store.committed(done.revision)
+        log.info("ticket=%s created ttl_s=%d", ticket_id(ticket.hash), ttl_s)
+        return {
+            "ticket": ticket.encode(),
+            "id": ticket_id(ticket.hash),
+            "expires_ns": ticket.expires_s * _NS_PER_S,
+            "began": began,
+            "listen": settings.listen,
+            "advertise": list(settings.advertise),
+        }
+
+    async def _begin(self, params: Mapping[str, Any]) -> bool:
+        """Starts this node's network if it has none. Returns whether it did."""
+        listen, advertise = params.get("listen") or "", params.get("advertise") or ()
+        if type(listen) is not str or not all(type(each) is str for each in advertise):
+            raise InvalidArgument("listen is an address, advertise a list of them")
+        if self._peering.network is not None:
+            if listen or advertise:
+                raise InvalidArgument(_HAS_ADDRESSES)
+            return False
+        await self._peering.begin(peer_settings.decide("", listen, advertise))
+        return True
+
+    def _addresses(self) -> list[str]:
+        """Returns the addresses for a ticket: this node's first, then one of each other voter."""
+        own = self._members.table().get(self._node.node_id)
+        settings = self._peering.settings
+        assert settings is not None
+        found = list(own.addresses if own is not None and own.addresses else settings.advertise)
+        for node, member in sorted(self._members.table().items()):
+            if node != self._node.node_id and self._members.role(node) in ("voter", "leader"):
+                found += member.addresses[:1]
+        return list(dict.fromkeys(found))[:PEER_ADDRESSES_MAX]
+
+    async def ticket_list(self, call: Call) -> dict[str, Any]:
+        """Sends an item {id, created_ns, expires_ns, state, node} for each ticket, the newest first."""
+        await self._store.barrier()
+        known = sorted(tickets.all_rows(self._store), key=lambda item: -item[1].created_ns)
+        for ticket_hash, ticket in known:
+            await call.item(
+                {
+                    "id": ticket_id(ticket_hash),
+                    "created_ns": ticket.created_ns,
+                    "expires_ns": ticket.expires_ns,
+                    "node": ticket.node,
+                    "state": self._state(ticket),
+                }
+            )
+        return {"count": len(known)}
+
+    def _state(self, ticket: TicketRow) -> str:
+        if ticket.node:
+            return "used"
+        return "open" if ticket.expires_ns > self._clock.time_ns() else "expired"
+
+    async def ticket_revoke(self, call: Call) -> dict[str, Any]:
+        """Deletes the ticket whose id or text is the parameter `ticket`, and returns {id}. Raises
+        NotFound.
+        """
+        text = call.params.get("ticket")
+        if type(text) is not str or not text:
+            raise InvalidArgument("ticket must be an id or a ticket")
+        await self._store.barrier()
+        ticket_hash = self._known_hash(text)
+        done = await self._store.txn([], [tickets.withdraw(ticket_hash)])
+        await self._store.committed(done.revision)
+        log.info("ticket=%s revoked", ticket_id(ticket_hash))
+        return {"id": ticket_id(ticket_hash)}
+
+    def _known_hash(self, text: str) -> bytes:
+        text = text.strip()
+        if tickets.TEXT_PREFIX in text:
+            wanted = tickets.decode(text).hash
+            found = [wanted] if tickets.find(self._store, wanted) is not None else []
+        else:
+            known = (ticket_hash for ticket_hash, _ in tickets.all_rows(self._store))
+            found = [each for each in known if each.hex().startswith(text.lower())]
+        if len(found) != 1:
+            raise errors.NotFound(
+                f"{'several tickets are' if found else 'no ticket is'} called {text[:20]}: "
+                "`aspen ticket list` shows those there are"
+            )
+        return found[0]
+
+    # --- members ---
+
+    async def member_list(self, call: Call) -> dict[str, Any]:
+        """Returns {members} as `member_rows` describes them; removed ones only with the parameter
+        `removed`.
+        """
+        removed = bool(call.params.get("removed"))
+        rows = member_rows(
+            self._members,
+            self._lags,
+            self._peering.network,
+            self._node.node_id,
+            self._reports.causes(self._node.node_id),
+            self._reports.releases(self._node.node_id),
+        )
+        return {"members": [row for row in rows if removed or row["state"] != "removed"]}
+
+    async def member_change(self, call: Call) -> dict[str, Any]:
+        """Promotes, demotes or removes (`act`) the `member` with that id or name. Returns {node,
+        name, role}.
+        """
+        act, word = _ACTS.get(call.params.get("act", "")), call.params.get("member")
+        if act is None or type(word) is not str:
+            raise InvalidArgument("act is promote, demote or remove; member is an id or a name")
+        member = self._find(word)
+        await self._members.change(act, member.node)
+        log.info("node=%d name=%s: %s", member.node, member.name, act)
+        return {"node": member.node, "name": member.name, "role": self._members.role(member.node)}
+
+    async def member_find(self, call: Call) -> dict[str, Any]:
+        """Looks for disconnected members at `addresses`, until none is missing or ten seconds have passed.
+
+        Returns {found, missing}, both lists of names.
+        """
+        texts: Any = call.params.get("addresses")
+        network = self._peering.network
+        if type(texts) not in (list, tuple) or not all(type(each) is str for each in texts):
+            raise InvalidArgument("addresses is a list of texts")
+        if not 0 < len(texts) <= PEER_SEEK_ADDRESSES_MAX:
+            raise InvalidArgument(f"{len(texts)} addresses; 1 to {PEER_SEEK_ADDRESSES_MAX} can be looked at")
+        if network is None:
+            raise NotSupported("this node has no network, and so no other members")
+        before = network.connected()
+        network.seek([addresses.parse(each) for each in texts])
+        with trio.move_on_after(_FIND_S):
+            while self._missing(network):  # noqa: ASYNC110 – what connects has no event for this
+                await trio.sleep(0.1)
+        name = partial(name_of, self._members)
+        return {
+            "found": [name(node) for node in sorted(network.connected() - before)],
+            "missing": [name(node) for node in sorted(self._missing(network))],
+        }
+
+    def _missing(self, network: PeerNetwork) -> set[int]:
+        members = {node for node, member in self._members.table().items() if member.state != "removed"}
+        return members - network.connected() - {self._node.node_id}
+
+    def _find(self, word: str) -> Member:
+        member = self._members.find(word)
+        if member.state == "removed":
+            raise InvalidArgument(f"node {member.node} ({member.name}) was removed, and never comes back")
+        return member
+
+    async def leader_transfer(self, call: Call) -> dict[str, Any]:
+        """Transfers leadership to `member` (id or name; "" for the voter that lags least). Returns {node,
+        name}.
+        """
+        word = call.params.get("member")
+        if type(word) is not str:
+            raise InvalidArgument("member is an id or a name")
+        node = self._find(word).node if word else self._best_follower()
+        await self._members.change("lead", node)
+        return {"node": node, "name": name_of(self._members, node)}
+
+    def _best_follower(self) -> int:
+        """Returns the voter, other than the leader, that lags least. Raises Busy if there is none."""
+        configuration = self._members.configuration
+        followers = [node for node in configuration.voters if self._members.role(node) != "leader"]
+        lags = {node: lag for node in followers if (lag := self._lags.of(node)) is not None}
+        if not lags:
+            raise errors.Busy("no other voter can lead now: `aspen member list` shows them")
+        return min(lags, key=lambda node: (lags[node], node))
+
+    # --- certificates ---
+
+    async def ca_rotate(self, call: Call) -> dict[str, Any]:
+        """Rotates the cluster's CA, and sends progress lines as items. A repeated call resumes a rotation."""
+        certificates = self._peering.certificates
+        if certificates is None:
+            raise NotSupported("this cluster has no CA yet: `aspen ticket create` makes it")
+        outbox, lines = trio.open_memory_channel[str](64)
+        failure: AspenError | None = None
+
+        async def rotate() -> None:
+            nonlocal failure
+            with outbox:
+                try:
+                    await certificates.rotate(outbox.send_nowait)
+                except AspenError as error:
+                    failure = error
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(rotate)
+            async for line in lines:
+                await call.item(line)
+        if failure is not None:
+            raise failure
+        return {"expires_ns": certificates.expires_ns}
+
+
+def ticket_id(ticket_hash: bytes) -> str:
+    return ticket_hash[:TICKET_ID_BYTES].hex()

@@ -1,0 +1,3 @@
+"""The applied state on disk: the LMDB database, the thread that writes it, its checks, and salvaging its
+rows.
+"""

@@ -1,0 +1,306 @@
+"""Salvages the intact rows from a damaged file of the state database, and reports what is lost.
+
+Every value has a checksum over its key, so a row can be recognized on any page. But free pages hold outdated
+rows that verify too. So the sources are, in this order:
+
+1. the pages that the trees still lead to;
+2. where a tree has a gap, all other leaves that are not free;
+3. if the list of free pages or a page header is lost too, any rows found for the key ranges of the gaps. Such
+   rows are *doubtful*: the newest version is taken, but it may have been changed or deleted since.
+
+Values of release 0.1.0 have no checksum; they count if they decode.
+
+All rows are held in memory, and the calls block. `cluster/store/salvage.py` builds a new database from the
+rows.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from aspenfs.cluster.state import format as stateformat
+from aspenfs.cluster.state.check import APPLIED_KEY, decodes
+from aspenfs.cluster.state.checksums import Checksums, has_its_key, is_sealed, is_sound
+from aspenfs.cluster.state.longkeys import KEY_PART_BYTES, LAST_NODE, NODE_ID_BYTES
+from aspenfs.cluster.state.pages import DamagedPage, PageGap, PageWalker, RawPages
+from aspenfs.cluster.state.read_view import CONFIGURATION, SEALS_FROM, TERM
+from aspenfs.errors import Corrupt
+from aspenfs.kv import keys, levels, records
+
+_ROOT, _NODES, _META = "root", "nodes", "meta"
+_NEEDED: Final = frozenset((APPLIED_KEY, TERM.encode(), CONFIGURATION.encode()))
+_META_KEYS: Final = _NEEDED | {stateformat.KEY, LAST_NODE, SEALS_FROM.encode()}
+_IN_NODE: Final = b"\0\0"  # no key of the store begins so
+_EVERYTHING: Final = PageGap(0, b"", None)
+
+_Entry = tuple[bytes, bytes]
+
+
+class SalvagedRows(NamedTuple):
+    """The rows salvaged from a damaged file, and a description of the losses. Keys are the store's, not
+    LMDB's.
+    """
+
+    rows: dict[bytes, bytes]  # packed records
+    index: int = 0  # type: ignore[assignment]  # the applied one, or the least that it can have been
+    meta: dict[str, bytes] = {}  # noqa: RUF012 – never changed; term and configuration, as far as found
+    has_meta: bool = False  # `index` and `meta` are complete, and not doubtful
+    level: int = levels.FIRST
+    lost: Sequence[bytes] = ()  # rows whose value is damaged
+    nameless: int = 0  # rows whose key is damaged
+    gaps: Sequence[tuple[bytes, bytes | None]] = ()  # ranges in which rows may be lost without a trace
+    doubtful: Sequence[bytes] = ()
+
+    @property
+    def is_whole(self) -> bool:
+        return self.has_meta and not (self.lost or self.nameless or self.gaps or self.doubtful)
+
+
+def collect(path: Path, *, previous: bool = False, uses_heads: bool = True) -> SalvagedRows:
+    """Salvages all usable rows from the file `path`. Raises UpgradeNeeded or OSError.
+
+    With `previous`, it reads the second newest transaction, whose trees LMDB keeps intact. Without
+    `uses_heads`, it ignores the meta pages and searches all pages, which finds the newest transaction if its
+    meta page is lost.
+    """
+    with path.open("rb") as file:
+        heads = _heads(file.fileno()) if uses_heads else []
+        if previous and len(heads) < 2:
+            return SalvagedRows({})
+        found = _Collector(file.fileno(), heads[previous] if heads else None)
+        if not previous:
+            found.fill_gaps()
+        return found.remains()
+
+
+def _heads(file: int) -> list[int]:
+    """Returns the numbers of the readable meta pages, newest first."""
+    found = []
+    for head in (0, 1):
+        with suppress(DamagedPage):
+            found.append((PageWalker(file, head=head, gaps=[]).transaction, head))
+    return [head for _, head in sorted(found, reverse=True)]
+
+
+def _tree_of(key: bytes) -> str:
+    return _META if key in _META_KEYS else _NODES if key.startswith(_IN_NODE) else _ROOT
+
+
+def _is_link(key: bytes) -> bool:
+    return len(key) == KEY_PART_BYTES + key.startswith(_IN_NODE) * NODE_ID_BYTES
+
+
+class _Collector:
+    """Collects the rows of a damaged file. It works with LMDB's keys, which `remains` converts to the
+    store's.
+    """
+
+    def __init__(self, file: int, head: int | None) -> None:
+        """Collects the rows that are reachable from the meta page `head`, if one is given."""
+        self._file, self._head, self._loose = file, head, RawPages(file)
+        self._seals, self._level = Checksums("", False, False), levels.FIRST
+        self._values: dict[bytes, bytes] = {}
+        self._lost: set[bytes] = set()
+        self._doubtful: set[bytes] = set()
+        self._nameless = 0
+        self._gaps: dict[str, list[PageGap]] = {tree: [_EVERYTHING] for tree in (_META, _ROOT, _NODES)}
+        self._mended: set[int] = set()  # pages of gaps whose entries could all be listed
+        self._read: set[int] = set()  # pages that the trees led to, and that were sound
+        if head is not None:
+            self._walk(head)
+
+    def _walk(self, head: int) -> None:
+        gaps: list[PageGap] = []
+        pages = PageWalker(self._file, head=head, gaps=gaps)
+        for tree in self._gaps:
+            gaps.clear()
+            try:
+                pages.entries(tree, self._take)
+                self._gaps[tree] = list(gaps)
+            except DamagedPage:
+                continue  # its root is unknown, or it has not the size that it should have
+        self._read = pages.named() - {gap.page for gaps in self._gaps.values() for gap in gaps}
+
+    # --- rows that are current ---
+
+    def _take(self, entries: Sequence[_Entry]) -> None:
+        self._note_format(entries)
+        for key, stored in entries:
+            value = self._value(key, stored)
+            if value is not None:
+                self._values[key] = value
+            elif key == stateformat.KEY:
+                continue
+            elif not stored or has_its_key(key, stored) or not (self._seals.used or is_sealed(stored)):
+                self._lost.add(key)
+            else:
+                self._nameless += 1
+
+    def _note_format(self, entries: Iterable[_Entry]) -> None:
+        for key, stored in entries:
+            if key == stateformat.KEY:
+                with suppress(Corrupt):
+                    known = stateformat.unpack("state", stored)
+                    if (known.level, known.complete) >= (self._level, self._seals.complete):
+                        self._seals, self._level = Checksums("", known.seals, known.complete), known.level
+
+    def _value(self, key: bytes, stored: bytes) -> bytes | None:
+        """Returns the value of an entry, or None if it fails its checksum or, lacking one, is implausible."""
+        try:
+            value = self._seals.opened(key, stored)
+        except Corrupt:
+            return None
+        if is_sealed(stored):
+            return value
+        if key in _META_KEYS:
+            is_plausible = len(value) == 8 or (key == CONFIGURATION.encode() and value[:1] == b"\x95")
+        else:
+            is_plausible = len(value) == NODE_ID_BYTES if _is_link(key) else decodes(value)
+        return value if is_plausible else None
+
+    # --- gaps ---
+
+    def fill_gaps(self) -> None:
+        """Searches for the rows of the gaps in every page that is neither read already nor known to
+        be free.
+        """
+        if not any(self._gaps.values()):
+            return
+        free, is_all = self._free_pages()
+        named = {gap.page for gaps in self._gaps.values() for gap in gaps} - free - {0, 1}
+        doubtful: list[list[_Entry]] = []
+        for number in sorted({*range(2, self._loose.count + 1)} - free - self._read):
+            entries, is_complete = self._loose.leaf(number)
+            if entries and not _is_of_lmdb(entries):
+                if is_all or number in named:
+                    self._take(entries)
+                    self._mended.update([number] if is_complete else [])
+                else:
+                    self._note_format(entries)
+                    doubtful.append(entries)
+            if number in named:
+                found = sorted(self._loose.search(number, is_sound))
+                if not {*found} <= {*entries}:
+                    self._mended.discard(number)
+                    doubtful.append(found)
+        self._take_newest(doubtful)
+
+    def _free_pages(self) -> tuple[set[int], bool]:
+        """Returns the pages that are known to be free or to hold the free list, and whether that set is
+        complete.
+        """
+        if self._head is None:
+            return set(), False
+        gaps: list[PageGap] = []
+        pages = PageWalker(self._file, head=self._head, gaps=gaps)
+        try:
+            pages.check_free()
+        except DamagedPage:
+            return set(), False
+        free = pages.named() - {gap.page for gap in gaps}
+        return (set(), False) if free & self._read else (free, not gaps)
+
+    def _take_newest(self, leaves: Iterable[Sequence[_Entry]]) -> None:
+        """Takes the newest version of each missing row, unless a newer leaf shows that it was deleted."""
+        dated = []
+        for entries in leaves:
+            values = {
+                key: value for key, stored in entries if (value := self._value(key, stored)) is not None
+            }
+            if values:
+                dated.append((max(_revision(*entry) for entry in values.items()), values))
+        dated.sort(key=lambda leaf: leaf[0])
+        newest: dict[bytes, tuple[int, int, bytes]] = {}  # revision of the row, of its leaf; value
+        for revision, values in dated:
+            for key, value in values.items():
+                if key not in self._values and key not in self._lost and self._is_in_gap(key):
+                    version = (_revision(key, value), revision, value)
+                    newest[key] = max(version, newest.get(key, version))
+        # A row of the store's own may be written long after the revision that it carries.
+        ordered = sorted(key for key in newest if _tree_of(key) == _ROOT and key >= keys.USER_START)
+        for revision, values in dated:
+            if _tree_of(min(values)) == _ROOT:
+                for key in ordered[bisect_left(ordered, min(values)) : bisect_right(ordered, max(values))]:
+                    if key in newest and newest[key][1] < revision and key not in values:
+                        del newest[key]
+        self._doubtful.update(newest)
+        self._values.update((key, value) for key, (_, _, value) in newest.items())
+
+    def _is_in_gap(self, key: bytes) -> bool:
+        gaps = self._gaps[_tree_of(key)]  # in order
+        at = bisect_right(gaps, key, key=lambda gap: gap.low) - 1
+        return at >= 0 and ((high := gaps[at].high) is None or key < high)
+
+    # --- the result ---
+
+    def remains(self) -> SalvagedRows:
+        values = self._values
+        links = {value: key for key, value in values.items() if _is_link(key)}
+
+        def names(found: Iterable[bytes]) -> dict[bytes, bytes | None]:
+            return {key: _name(key, links) for key in found if key not in _META_KEYS and not _is_link(key)}
+
+        named, lost = names(values), names(self._lost)
+        rows = {name: values[key] for key, name in named.items() if name is not None}
+        has_meta = values.keys() >= _NEEDED and not self._doubtful & _NEEDED
+        index = _revision(APPLIED_KEY, values.get(APPLIED_KEY, b""))
+        if not has_meta:
+            index = max(index, max((records.unpack(row).mod_revision for row in rows.values()), default=0))
+        return SalvagedRows(
+            rows,
+            index,
+            {name: values[name.encode()] for name in (TERM, CONFIGURATION) if name.encode() in values},
+            has_meta,
+            self._level,
+            sorted(name for name in lost.values() if name is not None),
+            self._nameless + [*named.values(), *lost.values()].count(None),
+            self._open_gaps(links),
+            sorted(name for name in names(self._doubtful).values() if name is not None),
+        )
+
+    def _open_gaps(self, links: dict[bytes, bytes]) -> list[tuple[bytes, bytes | None]]:
+        """Returns the key ranges in which rows may still be missing, including those below the links of long
+        keys.
+        """
+        found: list[tuple[bytes, bytes | None]] = []
+        for gap in self._gaps[_ROOT]:
+            if gap.page not in self._mended:
+                found.append((found.pop()[0] if found and found[-1][1] == gap.low else gap.low, gap.high))
+        gaps = [gap for gap in self._gaps[_NODES] if gap.page not in self._mended]
+        for node, key in sorted(links.items()):
+            is_hit = any(
+                gap.low[:NODE_ID_BYTES] <= node and (gap.high is None or node < gap.high) for gap in gaps
+            )
+            if is_hit and (name := _name(key, links)) is not None:
+                found.append((name, name + b"\xff"))
+        return found
+
+
+def _is_of_lmdb(entries: Iterable[_Entry]) -> bool:
+    """Whether a leaf lists the trees or the free pages, in which case none of its entries is a row."""
+
+    def lists_pages(key: bytes, value: bytes) -> bool:
+        return len(key) == 8 and key.endswith(b"\0\0") and not is_sealed(value) and not len(value) % 8
+
+    return all(key in (b"root", b"nodes", b"meta") or lists_pages(key, value) for key, value in entries)
+
+
+def _revision(key: bytes, value: bytes) -> int:
+    """Returns the revision at which an entry was written, or 0 if its value does not record that."""
+    if key == APPLIED_KEY:
+        return int.from_bytes(value, "big")
+    return 0 if key in _META_KEYS or _is_link(key) else records.unpack(value).mod_revision
+
+
+def _name(key: bytes, links: dict[bytes, bytes]) -> bytes | None:
+    """Rebuilds the store's key from an LMDB key. Returns None if a link on its path is lost."""
+    name = b""
+    while key.startswith(_IN_NODE):
+        name = key[NODE_ID_BYTES:] + name
+        link = links.get(key[:NODE_ID_BYTES])
+        if link is None or (link.startswith(_IN_NODE) and link >= key):  # ids ascend below a link
+            return None
+        key = link
+    return key + name

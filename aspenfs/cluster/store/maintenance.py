@@ -1,0 +1,121 @@
+"""The periodic maintenance of a store, every SYNC_INTERVAL_MS.
+
+Every node syncs and applies the entries that no caller waits for, returns free pages of its state to the file
+system, and refills its reserve of disk space. The leader, or a single node, also expires leases, ends the
+writer epochs of former members, and compacts history. A follower compacts history if its state is out of disk
+space.
+"""
+
+import logging
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.store.disk_space import DiskSpace
+from aspenfs.cluster.store.health import StoreHealth
+from aspenfs.cluster.store.history_compaction import HistoryCompaction
+from aspenfs.cluster.store.outage_detector import LeadershipSample, OutageDetector
+from aspenfs.cluster.store.pipeline import Pipeline
+from aspenfs.cluster.store.writer import CommandWriter
+from aspenfs.kv import levels
+from aspenfs.kv.engine import Engine
+from aspenfs.kv.speculative import writers
+from aspenfs.kv.speculative.writes import SpeculativeWrites
+from aspenfs.limits import SYNC_INTERVAL_MS
+
+logger = logging.getLogger(__name__)
+
+# Any other error stops a single node. ClusterError means that another node joined meanwhile.
+_TOLERATED_ALONE: Final = (errors.NoSpace, errors.Compacted, errors.Corrupt, errors.ClusterError)
+
+
+class StoreMaintenance:
+    def __init__(
+        self,
+        engine: Engine,
+        pipeline: Pipeline,
+        writer: CommandWriter,
+        health: StoreHealth,
+        space: DiskSpace,
+        ahead: SpeculativeWrites,
+        directory: Path,
+    ) -> None:
+        self._engine, self._pipeline, self._writer, self._ahead = engine, pipeline, writer, ahead
+        self._consensus, self._health, self._space = pipeline.consensus, health, space
+        self._compaction = HistoryCompaction(engine, writer, space, pipeline.applier.state.free_bytes)
+        self._outages = OutageDetector(engine, directory)
+        self._is_writing = False
+
+    async def run(self) -> None:
+        """Runs the maintenance every SYNC_INTERVAL_MS, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._look_for_outage()
+            while True:
+                await trio.sleep(SYNC_INTERVAL_MS / 1000)
+                self._look_for_outage()
+                self._pipeline.advance()
+                self._space.refill_reserve()
+                has_work = self._consensus.leading or self._space.stall is not None
+                if has_work and self._health.is_sound and not self._is_writing:
+                    self._is_writing = True
+                    nursery.start_soon(self._write)  # its wait for a quorum must not delay the local work
+
+    async def expire_leases(self) -> None:
+        """Ends the expired leases. If there are none, a single node may record log time instead."""
+        command = self._engine.expire_command()
+        if self._consensus.replica.alone:
+            command = command or self._engine.time_command()
+        elif command is not None:
+            # Confirm leadership first: a leader without a majority must not end leases that nobody could
+            # renew.
+            await self._consensus.read_index()
+            self._look_for_outage()
+            command = self._engine.expire_command() if self._consensus.leading else None
+        if command is not None:
+            await self._writer.execute(command)
+
+    def _look_for_outage(self) -> None:
+        raft, leads = self._consensus.replica.raft, self._consensus.leading
+        sight = LeadershipSample(
+            int(trio.current_time() * 1e9), raft.term, bool(raft.leader), leads, bool(raft.vote)
+        )
+        if self._health.is_sound:
+            with suppress(errors.Corrupt):  # a row about leases is damaged: only leases are unusable
+                self._outages.look(sight)
+
+    async def _end_epochs(self) -> None:
+        """Ends the writer epochs of former members, and this node's own if it has become the only member."""
+        for key, row in self._engine.range(writers.PREFIX, writers.END):
+            node = writers.node_of(key)
+            if node not in self._consensus.configuration.members:
+                with suppress(errors.LeaseNotFound):
+                    await self._writer.execute(self._engine.revoke_command(row.lease))
+            elif self._consensus.replica.alone:
+                await self._ahead.end()
+
+    async def _lead(self) -> None:
+        if self._consensus.replica.alone and self._space.is_log_full:
+            await self._writer.probe_log_space()
+        await self.expire_leases()
+        if self._engine.level >= levels.DELEGATIONS:
+            await self._end_epochs()
+
+    async def _write(self) -> None:
+        alone = self._consensus.replica.alone
+        tolerated = _TOLERATED_ALONE if alone else (errors.AspenError,)
+        try:
+            try:
+                if self._consensus.leading:
+                    await self._lead()
+            except errors.NoSpace as error:  # compaction may be what makes room
+                logger.debug("revision=%d a chore waits: %s", self._engine.revision, error)
+            await self._compaction.take_turn()
+        except tolerated as error:
+            logger.debug("revision=%d a chore waits: %s", self._engine.revision, error)
+        except Exception as error:
+            self._health.fail(error)
+        finally:
+            self._is_writing = False

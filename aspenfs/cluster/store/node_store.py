@@ -1,0 +1,421 @@
+"""NodeStore: the Store port on one durable replica. It opens, runs and closes these parts:
+
+    storage.py        the open log and state database     health.py       sound, in quarantine, or stopped
+    writer.py         a command's path into the log       disk_space.py   what a full disk refuses
+    pipeline.py       sync, commit, apply, evict          replacement.py  installs another node's state
+    proposal_port.py  proposes speculative writes         maintenance.py  the periodic work
+
+It has three indices, each at or below the previous one: accepted (`revision`), committed (durable on a
+majority), and applied (in the state database). All methods belong to the loop's thread. `kv/store.py`
+documents the port.
+"""
+
+import logging
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.state.damage import StateDamage
+from aspenfs.cluster.state.database import MAP_BYTES
+from aspenfs.cluster.state.quarantine import StateQuarantine
+from aspenfs.cluster.state.read_view import ReadView
+from aspenfs.cluster.state.recovery import VerifyEntry
+from aspenfs.cluster.state.scrubber import Scrubber
+from aspenfs.cluster.store.disk_space import DiskReserve, DiskSpace
+from aspenfs.cluster.store.health import StoreHealth
+from aspenfs.cluster.store.maintenance import StoreMaintenance
+from aspenfs.cluster.store.pipeline import Pipeline
+from aspenfs.cluster.store.proposal_port import NodeProposalPort
+from aspenfs.cluster.store.replacement import StateReplacement
+from aspenfs.cluster.store.status import figures
+from aspenfs.cluster.store.storage import NodeStorage, open_storage
+from aspenfs.cluster.store.writer import BeforePropose, CommandWriter
+from aspenfs.cluster.wal.syncer import Hook
+from aspenfs.kv.commands import Command
+from aspenfs.kv.engine import Engine
+from aspenfs.kv.keys import USER_START
+from aspenfs.kv.speculative.writes import SpeculativeWrites
+from aspenfs.kv.store import Observer
+from aspenfs.kv.types import Record
+from aspenfs.kv.watch import Watcher
+from aspenfs.limits import PROPOSAL_TIMEOUT_MS, TICK_MS, WAL_SEGMENT_BYTES
+from aspenfs.seams import Clock, Disk, Entropy
+
+logger = logging.getLogger(__name__)
+
+
+class NodeStore:
+    """A durable `kv.store.Store`. It syncs and applies in the background while `run` runs."""
+
+    def __init__(
+        self,
+        storage: NodeStorage,
+        clock: Clock,
+        entropy: Entropy,
+        *,
+        incarnation: int,
+        verify_entry: VerifyEntry | None,
+        pre_sync: Sequence[Hook],
+        pre_sync_due: Callable[[], bool] | None,
+        before_propose: BeforePropose | None,
+        reserve: DiskReserve | None,
+        essential: Sequence[bytes],
+    ) -> None:
+        """Recovers the store from `storage`. Blocks. `open` describes the options."""
+        self._storage = storage
+        self.identity, self.directory, self.state = storage.identity, storage.directory, storage.state
+        self.damage = StateDamage(self._on_unreadable_state)
+        self.state.report_damage_to(self.damage.note)
+        if storage.check_at_start is not None:
+            self.damage.note_rows(storage.check_at_start.damaged)
+        self.engine = engine = Engine(
+            self.state,
+            clock,
+            entropy,
+            trio.Event,
+            index=self.state.applied_index,
+            observer_failed=_log_observer_error,
+        )
+        self.health = health = StoreHealth(engine)
+        self.space = space = DiskSpace(storage.wal, reserve, essential, lambda: engine.revision)
+        self.pipeline = pipeline = Pipeline(
+            storage,
+            engine,
+            health,
+            space,
+            clock,
+            entropy,
+            incarnation=incarnation,
+            verify_entry=verify_entry,
+            pre_sync=pre_sync,
+            pre_sync_due=pre_sync_due,
+        )
+        self.consensus, self._replica = pipeline.consensus, pipeline.consensus.replica
+        self.replacement = StateReplacement(storage, engine, pipeline, health, self.damage)
+        self.suspended, self.replaced = self.replacement.suspended, self.replacement.replaced
+        self._writer = writer = CommandWriter(storage.wal, engine, pipeline, health, space, before_propose)
+        # Bound once: a wrapper would cost every write a second coroutine.
+        self.txn, self.start_txn, self.compact = writer.txn, writer.start_txn, writer.compact
+        self._link = NodeProposalPort(self.consensus, writer)
+        self.ahead = SpeculativeWrites(
+            engine, self.node_id, clock, trio.Event, self._link, lambda: writer.are_chunks_refused
+        )
+        self.replaced.append(self.ahead.state_replaced)
+        # Groups carry no compares, so work that was evaluated on a bad state must not reach other nodes.
+        self.suspended.append(lambda: self.ahead.abandon(errors.Lost("this node's state was bad")))
+        health.stopped.append(self.ahead.abandon)
+        self.chores = StoreMaintenance(engine, pipeline, writer, health, space, self.ahead, storage.directory)
+        # Each returns the names of the members whose release lacks a feature level.
+        self.level_checks: list[Callable[[int], Sequence[str]]] = []
+        space.refill_reserve()
+
+    @classmethod
+    def open(
+        cls,
+        state_directory: str | Path,
+        clock: Clock,
+        entropy: Entropy,
+        *,
+        name: str = "aspen",
+        disk: Disk | None = None,
+        pre_sync: Sequence[Hook] = (),
+        verify_entry: VerifyEntry | None = None,
+        segment_bytes: int = WAL_SEGMENT_BYTES,
+        map_bytes: int = MAP_BYTES,
+        background: bool = True,
+        free_bytes: Callable[[], int] | None = None,
+        reserve: DiskReserve | None = None,
+        incarnation: int = 1,
+        pre_sync_due: Callable[[], bool] | None = None,
+        salvages: bool = False,
+        before_propose: BeforePropose | None = None,
+        essential: Sequence[bytes] = (),
+    ) -> "NodeStore":
+        """Opens and recovers the store in `state_directory`, or creates a new cluster `name` if there is
+        none.
+
+        Blocks. The caller must hold the lock on the directory. Raises Corrupt, NoSpace or SyncFailed.
+
+          disk            holds the log; by default the directory itself
+          pre_sync        run in the sync thread before each sync: chunks must be durable before their entries
+          pre_sync_due    called in the loop: whether `pre_sync` has any work; by default always
+          verify_entry    whether this node has the chunks that a replayed entry references
+          before_propose  awaited before each proposal: a majority must have the chunks that it references
+          free_bytes      limits the growth of the state
+          reserve         released when the disk is full
+          essential       prefixes of the keys that may be written on a full disk
+          incarnation     greater with each start
+          salvages        a cluster member whose state is structurally damaged starts in quarantine
+        """
+        storage = open_storage(
+            Path(state_directory),
+            entropy,
+            name=name,
+            disk=disk,
+            segment_bytes=segment_bytes,
+            background=background,
+            map_bytes=map_bytes,
+            free_bytes=free_bytes,
+            salvages=salvages,
+        )
+        applied = storage.state.applied_index
+        try:
+            store = cls(
+                storage,
+                clock,
+                entropy,
+                incarnation=incarnation,
+                verify_entry=verify_entry,
+                pre_sync=pre_sync,
+                pre_sync_due=pre_sync_due,
+                before_propose=before_propose,
+                reserve=reserve,
+                essential=essential,
+            )
+        except BaseException:
+            storage.close()
+            raise
+        logger.info(
+            "store opened cluster=%s revision=%d replayed=%d",
+            store.identity.name,
+            store.revision,
+            store.revision - applied,
+        )
+        return store
+
+    async def run(self, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
+        """Syncs, applies and maintains the store until cancelled. Raises the error that stops the store, if
+        any.
+        """
+        scrubber = Scrubber(self.state, self.damage, due=self._storage.check_at_start is None)
+        try:
+            with self.damage.notifying():
+                async with trio.open_nursery() as nursery:
+                    await nursery.start(self.pipeline.run)
+                    self._link.start(nursery)
+                    nursery.start_soon(self.chores.run)
+                    nursery.start_soon(scrubber.run)
+                    task_status.started()
+                    await self.health.wait_stopped()
+                    nursery.cancel_scope.cancel()
+        finally:
+            self.health.check_not_stopped()  # even if cancelled: the failure decides how the process ends
+            self.pipeline.sync_now()  # for callers that wait for a commit
+            self._replica.stop(errors.Closed("the store is closed"))
+
+    def close(self) -> None:
+        """Syncs and applies everything, then closes all files. Call it after `run` has ended. Blocks.
+
+        Waiters and watchers get Closed. After a failure it writes nothing. Idempotent.
+        """
+        if self.health.is_closed:
+            return
+        assert not self.pipeline.is_running, "close while the store runs"
+        if count := self.ahead.position - self.ahead.settled:
+            logger.warning("changes=%d of files/ are not known to be committed, and may be lost", count)
+        try:
+            if self.health.failure is None:
+                self.pipeline.sync_now()
+                self._flush_state()
+        finally:
+            may_sync = self.health.failure is None
+            self.health.close()
+            self._storage.close(sync=may_sync)
+
+    def _flush_state(self) -> None:
+        """Applies the committed entries and trims the log. On a full disk the next start replays them."""
+        try:
+            self.pipeline.apply_now()
+            self._storage.wal.trim(self.state.sync() + 1)
+        except errors.NoSpace as error:
+            logger.warning("revision=%d closing with a full disk: %s", self.revision, error)
+
+    def _on_unreadable_state(self, error: errors.Corrupt) -> None:
+        """Handles structural damage: a single node stops, and a cluster member fetches another member's
+        state.
+        """
+        if self._replica.alone:
+            self.health.fail(error)
+        else:
+            self.consensus.report_unreadable(error)
+
+    # --- the Store port ---
+
+    @property
+    def node_id(self) -> int:
+        return self.identity.node_id
+
+    @property
+    def alone(self) -> bool:
+        return self._replica.alone and not self.ahead.lease  # maintenance ends the epoch of a node left alone
+
+    @property
+    def revision(self) -> int:
+        return self.engine.revision
+
+    @property
+    def replay_floor(self) -> int:
+        return self.state.durable_index
+
+    @property
+    def level(self) -> int:
+        return self.engine.level
+
+    @property
+    def level_changed(self) -> list[Callable[[], object]]:
+        return self.engine.level_changed
+
+    async def require_level(self, level: int) -> None:
+        self.health.check_sound()
+        if level <= self.level:
+            return
+        command = self.engine.level_command(level)
+        if self.alone:
+            await self._writer.execute(command)
+            return
+        await self.barrier()  # the members' rows record their levels
+        with trio.move_on_after(PROPOSAL_TIMEOUT_MS / 1000):
+            while self.level < level:  # the leader raises it by itself
+                if outdated := [name for check in self.level_checks for name in check(level)]:
+                    raise errors.UpgradeNeeded(
+                        f"this needs feature level {level}, which not all members know: install this release "
+                        f"of aspenfs on {', '.join(outdated)}"
+                    )
+                await trio.sleep(TICK_MS / 1000)
+            return
+        raise errors.NoQuorum(f"feature level {level} is not in force yet: `aspen status` says why")
+
+    def get(self, key: bytes, *, revision: int | None = None) -> Record | None:
+        if revision is None and self.health.is_sound and key >= USER_START:
+            return self.engine.visible.get(key)  # as below, in two calls less: this path is hot
+        self.health.check_sound(key)
+        return self.engine.get(key, revision=revision)
+
+    def range(
+        self,
+        start: bytes,
+        end: bytes,
+        *,
+        limit: int = 0,
+        revision: int | None = None,
+        keys_only: bool = False,
+        reverse: bool = False,
+    ) -> list[tuple[bytes, Record]]:
+        self.health.check_sound(start)
+        return self.engine.range(
+            start, end, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse
+        )
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
+        self.health.check_sound(start)
+        return self.engine.scan(start, end)
+
+    async def committed(self, revision: int | None = None) -> int:
+        if revision is None and self.ahead.lease:
+            await self.ahead.drain()
+        wanted = self.engine.revision if revision is None else revision
+        if wanted > self.engine.committed_revision and self.health.failure is None:
+            if self.pipeline.is_running:
+                self.pipeline.syncer.request()
+            else:
+                self.pipeline.sync_now()
+        return await self.engine.committed(wanted)
+
+    def is_current(self, inodes: Collection[int] | None = None) -> bool:
+        return self.health.is_sound and self._replica.can_read(inodes)
+
+    async def barrier(self, inodes: Collection[int] | None = None) -> int:
+        self.health.check_sound()
+        self._replica.keep_lease(inodes)
+        if not self._replica.can_read(inodes):
+            await self.consensus.read_index(inodes)
+        return self.engine.revision
+
+    def observe(self, observer: Observer, keyspaces: Collection[bytes] = ()) -> Callable[[], None]:
+        return self.engine.observe(observer, keyspaces)
+
+    def watch(self, start: bytes, end: bytes, *, from_revision: int | None = None) -> Watcher:
+        self.health.check_sound(start)
+        return self.engine.watch(start, end, from_revision=from_revision)
+
+    async def lease_grant(self, ttl_ms: int, lease: int = 0) -> int:
+        return await self._execute_for_int(self.engine.grant_command(ttl_ms, lease))
+
+    async def lease_keepalive(self, lease: int) -> int:
+        return await self._execute_for_int(self.engine.keepalive_command(lease))
+
+    async def lease_revoke(self, lease: int) -> None:
+        await self._writer.execute(self.engine.revoke_command(lease))
+
+    def leases(self) -> list[tuple[int, int, int]]:
+        self.health.check_sound()
+        return self.engine.leases()
+
+    async def _execute_for_int(self, command: Command) -> int:
+        result = await self._writer.execute(command)
+        assert isinstance(result, int)
+        return result
+
+    # --- beyond the port ---
+
+    async def applied(self, revision: int) -> None:
+        """Waits until the state database has everything up to `revision`, which is committed."""
+        if not self.pipeline.is_running:
+            self.pipeline.apply_now()
+        while self.state.applied_index < revision:
+            self.health.check_not_stopped()
+            await trio.sleep(0.02)
+
+    async def checkpoint(self) -> int:
+        """Commits an entry at which every node computes the digest of its state. Returns the
+        entry's index.
+        """
+        return await self._execute_for_int(self.engine.checkpoint_command())
+
+    def read_view(self) -> AbstractContextManager[ReadView]:
+        """Opens a read view of the applied state, for use in any thread. Raises Diverged in quarantine."""
+        self.health.check_sound()
+        return self.state.read_view()
+
+    @property
+    def committing(self) -> bool:
+        """Whether a sync or a proposal is in flight."""
+        return self.pipeline.syncer.busy or self._replica.proposed_bytes > 0
+
+    @property
+    def leaderless(self) -> bool:
+        """Whether the cluster has been without a leader for longer than a call would wait for one."""
+        return self._replica.leaderless
+
+    @property
+    def quarantine(self) -> StateQuarantine | None:
+        return self.health.quarantine
+
+    @property
+    def condition(self) -> str:
+        """The store's condition for the status: "ok", "full", "quarantine" or "failed"."""
+        if self.health.failure is not None:
+            return "failed"
+        if self.quarantine is not None:
+            return "quarantine"
+        return "full" if self.space.is_full else "ok"
+
+    def status(self) -> dict[str, int | str]:
+        """Returns the metrics for `cluster/` and `aspen status`, even after a failure. Raises Closed after
+        `close`.
+        """
+        if self.health.is_closed:
+            raise errors.Closed("the store is closed")
+        own = figures(self._storage, self.engine, self.pipeline, self.condition)
+        return own | self.consensus.status() | {"state_damaged_rows": len(self.damage.rows)}
+
+
+def _log_observer_error(error: Exception) -> None:
+    """Logs an observer's exception. That observer misses the change, but the entry stays and the store
+    continues.
+    """
+    logger.error("an observer of the store failed", exc_info=error)

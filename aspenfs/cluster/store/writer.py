@@ -1,0 +1,238 @@
+"""The path of a command into the log, and the backpressure on that path.
+
+On a node alone, without suspending: check -> evaluate on the overlay -> append to the log -> stage on the
+overlay and notify observers. So an append that fails leaves no trace, and everything visible is in the log.
+In a cluster: check -> propose -> durable on a majority -> evaluated on every node; the call returns then.
+
+Not here: syncing and applying (`pipeline.py`), which transactions a full disk refuses (`disk_space.py`).
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+import trio
+
+from aspenfs.chunks.core import references
+from aspenfs.cluster.store.disk_space import DiskSpace
+from aspenfs.cluster.store.health import StoreHealth
+from aspenfs.cluster.store.pipeline import FLUSH_BYTES, Pipeline
+from aspenfs.cluster.wal.log import Wal, WalFrameKind
+from aspenfs.errors import AspenError, NoQuorum, NoSpace, SyncFailed
+from aspenfs.features.files.core import layout
+from aspenfs.kv import commands
+from aspenfs.kv.commands import Command
+from aspenfs.kv.engine import Engine
+from aspenfs.kv.store import Dedup
+from aspenfs.kv.types import Compare, Operation, TxnResult
+from aspenfs.limits import OVERLAY_BYTES_MAX, PROPOSAL_TIMEOUT_MS, PROPOSALS_BYTES_MAX
+
+BeforePropose = Callable[[Command], Awaitable[object]]
+
+_ENTRY: Final = int(WalFrameKind.ENTRY)
+_POLL_S: Final = 0.005  # while too many bytes are in flight
+_STALL_PATIENCE_S: Final = 8.0  # how long a deletion waits for compaction and the applier to free space
+
+
+class CommandWriter:
+    """The writing half of the Store port. All methods belong to the loop's thread."""
+
+    def __init__(
+        self,
+        wal: Wal,
+        engine: Engine,
+        pipeline: Pipeline,
+        health: StoreHealth,
+        space: DiskSpace,
+        before_propose: BeforePropose | None,
+    ) -> None:
+        self._wal, self._engine, self._overlay, self._pipeline = wal, engine, engine.overlay, pipeline
+        self._consensus, self._replica = pipeline.consensus, pipeline.consensus.replica
+        self._health, self._space, self._before_propose = health, space, before_propose
+        self.are_chunks_refused = False  # no majority had space for this node's latest chunks
+        self._unsynced_bytes = 0  # appended since this writer last requested a sync
+
+    async def txn(
+        self,
+        compares: Sequence[Compare],
+        then: Sequence[Operation],
+        else_: Sequence[Operation] = (),
+        *,
+        dedup: Dedup | None = None,
+        origin: object = None,
+    ) -> TxnResult:
+        """Runs a transaction, directly on a single node or by a proposal in a cluster. See `Store.txn`."""
+        if self._replica.alone and (
+            self._overlay.bytes > OVERLAY_BYTES_MAX or self._space.is_refusing or not self._health.is_sound
+        ):
+            await self._wait_to_accept(then)
+        command, encoded = self._engine.txn_command(compares, then, else_, dedup)
+        if self._replica.alone:  # tested again: a node may have joined during the wait
+            result = self._accept(command, encoded, origin)
+        else:
+            result = await self._propose(command, encoded, then, origin)
+        assert type(result) is TxnResult
+        return result
+
+    def start_txn(
+        self,
+        compares: Sequence[Compare],
+        then: Sequence[Operation],
+        else_: Sequence[Operation],
+        dedup: Dedup | None,
+        done: Callable[[object], object],
+    ) -> bool:
+        """Proposes a transaction without waiting. `done` receives the committed result or an AspenError.
+
+        Returns False and does nothing on a single node, or if the transaction would have to wait for chunks
+        or room.
+        """
+        if self._replica.alone or self._consensus.run_inline or not self.is_prepared((*then, *else_)):
+            return False
+        command, encoded = self._engine.txn_command(compares, then, else_, dedup)
+        self.check(then)
+        self._consensus.submit(command, encoded, None, done)
+        return True
+
+    async def execute(self, command: Command) -> object:
+        """Runs a command other than a transaction, and returns its result. `DiskSpace` does not
+        refuse these.
+        """
+        if self._replica.alone:
+            self._health.check_sound()
+            return self._accept(command, commands.encode(command), None)
+        return await self._propose(command, commands.encode(command), (), None)
+
+    async def compact(self, revision: int) -> None:
+        """Drops the history below `revision`, in as many entries as that takes."""
+        while await self.execute(self._engine.compact_command(revision)):
+            await trio.lowlevel.checkpoint()
+
+    async def probe_log_space(self) -> None:
+        """Appends an empty entry: a full log retries its next segment only after a sync of new entries."""
+        await self.execute(Command(commands.NOOP, 0, None, ()))
+
+    # --- for speculative writes: see `ProposalPort` ---
+
+    def check(self, operations: Sequence[Operation]) -> None:
+        if not self._health.is_sound or self._space.is_refusing:
+            self._health.check_sound()
+            self._space.check(operations)
+
+    def is_prepared(self, operations: Sequence[Operation]) -> bool:
+        return not (self._is_congested or any(layout.named_by(operations)))
+
+    async def prepare(self, operations: Sequence[Operation]) -> None:
+        await self._prepare(Command(commands.TXN, 0, None, ((), operations, ())))
+
+    def submit(self, command: Command, encoded: bytes, done: Callable[[object], None]) -> None:
+        """Proposes a command, even on a single node: `SpeculativeWrites` treats an applied group as
+        committed.
+        """
+        self._consensus.submit(command, encoded, None, done)
+
+    # --- on a node alone ---
+
+    def _accept(self, command: Command, encoded: bytes, origin: object) -> object:
+        """Evaluates, logs and stages a command, and returns its result. A failed append to the log changes
+        nothing.
+        """
+        index, outcome = self._engine.prepare(command)
+        result = outcome[0]
+        if isinstance(result, AspenError):
+            raise result
+        term = self._consensus.term
+        try:
+            self._wal.append(_ENTRY, term, index, encoded)
+        except SyncFailed as error:
+            self._health.fail(error)
+            raise
+        try:
+            self._consensus.note_term(index, term)
+            self._replica.accept(_ENTRY, encoded)
+            self._engine.accept(index, outcome, origin)
+        except BaseException as error:
+            self._health.fail(error)  # the log has the entry, the overlay has not
+            raise
+        self._pipeline.applier.add(index, outcome[1])
+        self._unsynced_bytes += len(encoded)
+        if self._unsynced_bytes > FLUSH_BYTES:
+            self._unsynced_bytes = 0
+            self._pipeline.syncer.request()
+        return result
+
+    async def _wait_to_accept(self, operations: Sequence[Operation]) -> None:
+        """Waits until the overlay has room. Raises NoSpace if the disk is too full for that."""
+        deadline = trio.current_time() + _STALL_PATIENCE_S
+        while True:
+            self._health.check_sound()
+            if self._wal.short_of_space and not self._pipeline.is_running:
+                await self.probe_log_space()
+                self._pipeline.sync_now()
+            self._space.check(operations)
+            if self._overlay.bytes <= OVERLAY_BYTES_MAX:
+                return
+            if self._space.stall is None:
+                await self._pipeline.wait_for_room()
+            elif self._passes_stall(self._space.stall, operations, deadline):
+                return
+            else:
+                await trio.sleep(_POLL_S)
+
+    def _passes_stall(self, stall: NoSpace, operations: Sequence[Operation], deadline: float) -> bool:
+        """Whether a transaction may add to a full overlay while the state has no disk space. False means:
+        wait.
+
+        Raises `stall` unless waiting can help: deleted values fill the overlay until their history is
+        compacted.
+        """
+        if self._space.is_exempt(operations):
+            if self._overlay.bytes <= 2 * OVERLAY_BYTES_MAX:
+                return True
+            if trio.current_time() < deadline:
+                return False
+        raise stall.with_traceback(None)
+
+    # --- in a cluster ---
+
+    @property
+    def _is_congested(self) -> bool:
+        return self._replica.proposed_bytes > PROPOSALS_BYTES_MAX or self._overlay.bytes > OVERLAY_BYTES_MAX
+
+    async def _propose(
+        self, command: Command, encoded: bytes, operations: Sequence[Operation], origin: object
+    ) -> object:
+        """Proposes a command, and returns its result once it is committed and this node has evaluated it."""
+        self._health.check_sound()
+        self._space.check(operations)
+        await self._prepare(command)
+        result = await self._consensus.propose(command, encoded, origin)
+        if isinstance(result, AspenError):
+            raise result.with_traceback(None)
+        return result
+
+    async def _prepare(self, command: Command) -> None:
+        if self._is_congested and command.kind != commands.COMPACT:  # which is small, and makes room
+            await self._wait_to_propose(command.body[1] if command.kind == commands.TXN else ())
+        if self._before_propose is not None:
+            try:
+                await self._before_propose(command)
+            except NoSpace:
+                self.are_chunks_refused = True
+                raise
+            if self.are_chunks_refused and references.unguarded(command):
+                self.are_chunks_refused = False
+
+    async def _wait_to_propose(self, operations: Sequence[Operation]) -> None:
+        """Waits until fewer bytes are in flight. Raises NoQuorum after PROPOSAL_TIMEOUT_MS, or NoSpace."""
+        deadline = trio.current_time() + PROPOSAL_TIMEOUT_MS / 1000
+        while self._is_congested:
+            self._health.check_not_stopped()
+            if (stall := self._space.stall) is not None:
+                if not operations or self._replica.proposed_bytes > PROPOSALS_BYTES_MAX:
+                    raise stall.with_traceback(None)
+                if self._passes_stall(stall, operations, deadline):
+                    return
+            elif trio.current_time() > deadline:
+                raise NoQuorum("what was proposed before is still under way: `aspen status` tells why")
+            self._pipeline.applier.request(self._engine.committed_revision)
+            await trio.sleep(_POLL_S)

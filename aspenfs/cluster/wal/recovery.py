@@ -1,0 +1,336 @@
+"""Reads a log directory back, and decides which segments and frames are valid and what is damage.
+
+Everything here only reads: `recover` (for `Wal.open` and `aspen check`) and `verify`. Not here: acting on the
+findings (`startup.py`).
+
+An invalid frame was either torn by a power failure before it was acknowledged (cut the log there), or was
+durable and is damaged now (refuse to open). To tell the two apart, each frame records how far the log was
+durable when it was written. If any intact frame claims durability beyond the first bad frame, that frame had
+been durable. `docs/design/wal.md` has the steps.
+"""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from aspenfs.cluster.wal.format import (
+    ADVICE,
+    ENTRY_KIND_MAX,
+    FIRST_FRAME,
+    RawFrame,
+    SegmentBegin,
+    WalFrameKind,
+    decode_begin,
+    decode_header,
+    find_frames,
+    read_frame,
+    segment_name,
+    segment_number,
+    walk_frames,
+)
+from aspenfs.errors import Corrupt, StorageError
+from aspenfs.seams import Disk, DiskFile
+
+SPARE = "spare.wal"
+
+
+class WalSegment:
+    """One open segment file of the log.
+
+    `base` is the index before its first entry; truncations in the segment lower it. `end` is the offset after
+    its last frame, `crc` the crc of that frame.
+    """
+
+    __slots__ = (
+        "base",
+        "begin",
+        "begin_end",
+        "crc",
+        "end",
+        "file",
+        "frames",
+        "last_index",
+        "number",
+        "size",
+        "tag",
+    )
+
+    def __init__(self, number: int, size: int, tag: int, file: DiskFile) -> None:
+        self.number, self.size, self.tag, self.file = number, size, tag, file
+        self.begin: SegmentBegin | None = None
+        self.begin_end = FIRST_FRAME
+        self.base = 0
+        self.last_index = 0
+        self.end = FIRST_FRAME
+        self.crc = 0
+        self.frames = 0
+
+    @property
+    def name(self) -> str:
+        return segment_name(self.number)
+
+
+class RecoveredLog:
+    """What recovery found in a log directory. Positions are (segment number, offset)."""
+
+    def __init__(self) -> None:
+        self.segments: list[WalSegment] = []  # the chain, oldest first; files are open
+        self.dropped: list[WalSegment] = []  # prepared but never begun, or after a torn tail; files are open
+        self.has_spare = False  # there is a spare file whose last segment number is known
+        self.first_index = 1
+        self.last_index = 0
+        self.hard_state: tuple[int, bytes] | None = None
+        self.writer_id = 0
+        self.synced: tuple[int, int] = (0, 0)  # the furthest durability that any frame claims
+        self.truncations: list[tuple[tuple[int, int], int]] = []  # see `replay.Truncation`
+        self.torn_bytes = 0  # intact or torn frames after the end, not part of the log
+        self.next_number = 1
+
+    def close(self) -> None:
+        for segment in self.segments + self.dropped:
+            segment.file.close()
+
+    def take(self, segment: WalSegment, frame: RawFrame) -> None:
+        """Records the next frame of the chain. Raises Corrupt if it cannot follow the previous one."""
+        kind = frame.kind
+        if kind <= ENTRY_KIND_MAX:
+            if frame.index != self.last_index + 1:
+                cause = f"entry {frame.index} follows entry {self.last_index}"
+                raise Corrupt(segment.name, frame.offset, cause, ADVICE)
+            self.last_index = frame.index
+        elif kind == WalFrameKind.HARD_STATE:
+            self.hard_state = (frame.term, bytes(frame.payload))
+        elif kind == WalFrameKind.TRUNCATE:
+            self.last_index = frame.index
+            self.first_index = min(self.first_index, frame.index + 1)
+            segment.base = min(segment.base, frame.index)
+            self.truncations.append(((segment.number, frame.offset), frame.index))
+        elif kind == WalFrameKind.RESET:
+            self.last_index = frame.index
+            self.first_index = frame.index + 1
+            segment.base = frame.index
+            self.truncations.append(((segment.number, frame.offset), 0))
+        elif kind != WalFrameKind.MARK:
+            cause = f"frame type {kind} is not known to this program"
+            raise Corrupt(segment.name, frame.offset, cause, "run the aspenfs release that wrote it")
+        self._note(segment, frame)
+
+    def begin(self, segment: WalSegment, frame: RawFrame, begin: SegmentBegin) -> None:
+        """Records the BEGIN frame of the next segment of the chain. Raises Corrupt if its index
+        does not fit.
+        """
+        if not self.segments:
+            self.first_index = begin.index + 1
+            self.last_index = begin.index
+            self.hard_state = begin.hard_state
+        elif begin.index != self.last_index:
+            cause = (
+                f"it goes on after entry {begin.index}, but the segment before ends with {self.last_index}"
+            )
+            raise Corrupt(segment.name, FIRST_FRAME, cause, ADVICE)
+        if begin.previous_synced:
+            self.synced = max(self.synced, (begin.previous_segment, begin.previous_synced))
+        segment.base = segment.last_index = begin.index
+        segment.begin, segment.begin_end = begin, frame.end
+        self.segments.append(segment)
+        self._note(segment, frame)
+
+    def _note(self, segment: WalSegment, frame: RawFrame) -> None:
+        segment.end, segment.crc = frame.end, frame.crc
+        segment.last_index = self.last_index
+        segment.frames += 1
+        self.writer_id = frame.writer_id
+        if frame.synced:
+            self.synced = (segment.number, frame.synced)
+
+
+def recover(disk: Disk, directory: str, cluster_id: bytes | None) -> RecoveredLog:
+    """Reads the log in `directory` (steps 1-6 of docs/design/wal.md). `cluster_id` None accepts any cluster.
+
+    Raises Corrupt for damage, StorageError for a log of another cluster or a newer format.
+    """
+    found = RecoveredLog()
+    candidates = _open_segments(disk, directory, cluster_id, found)
+    try:
+        _follow_chain(candidates, found)
+    except BaseException:
+        for segment in candidates:
+            segment.file.close()
+        raise
+    return found
+
+
+def _open_segments(
+    disk: Disk, directory: str, cluster_id: bytes | None, found: RecoveredLog
+) -> list[WalSegment]:
+    segments: list[WalSegment] = []
+    try:
+        for name in disk.list(directory):
+            if name == SPARE:
+                number = _spare_number(disk, f"{directory}/{name}")
+                if number is not None:
+                    found.has_spare = True
+                    found.next_number = max(found.next_number, number + 1)
+                continue
+            number = segment_number(name)
+            if number is None:
+                continue
+            segment = _open_segment(disk, directory, number, cluster_id)
+            segments.append(segment)
+            found.next_number = max(found.next_number, number + 1)
+    except BaseException:
+        for segment in segments:
+            segment.file.close()
+        raise
+    return segments
+
+
+def _open_segment(disk: Disk, directory: str, number: int, cluster_id: bytes | None) -> WalSegment:
+    name = segment_name(number)
+    file = disk.open(f"{directory}/{name}")
+    try:
+        header = decode_header(file, name)
+        if header.number != number:
+            raise Corrupt(name, 0, f"the file holds segment {header.number}, not {number}", ADVICE)
+        if cluster_id is not None and header.cluster_id != cluster_id:
+            raise StorageError(
+                f"{name}: this log belongs to cluster {header.cluster_id.hex()}, not to {cluster_id.hex()}; "
+                "give this node the state directory of its own cluster"
+            )
+        size = file.size()
+        if size < header.size:
+            raise Corrupt(name, size, f"the file was made with {header.size} bytes and is cut off", ADVICE)
+    except BaseException:
+        file.close()
+        raise
+    return WalSegment(number, header.size, header.tag, file)
+
+
+def _spare_number(disk: Disk, path: str) -> int | None:
+    file = disk.open(path)
+    try:
+        return decode_header(file, path).number
+    except StorageError:
+        return None  # half made, or by another release: its contents must be wiped
+    finally:
+        file.close()
+
+
+def _follow_chain(candidates: list[WalSegment], found: RecoveredLog) -> None:
+    begins: dict[int, tuple[RawFrame, SegmentBegin]] = {}
+    successors: dict[int, WalSegment] = {}
+    for segment in candidates:
+        frame = read_frame(segment.file, segment.tag, FIRST_FRAME)
+        begin = decode_begin(frame) if frame is not None else None
+        if frame is not None and begin is not None:
+            segment.begin = begin
+            begins[segment.number] = (frame, begin)
+            if begin.previous_segment in successors:
+                raise Corrupt(segment.name, FIRST_FRAME, "two segments follow the same one", ADVICE)
+            successors[begin.previous_segment] = segment
+    here: WalSegment | None = candidates[0] if candidates else None
+    while here is not None:
+        if here.number not in begins:
+            _check_torn_tail(found, candidates, (here.number, FIRST_FRAME))
+            return
+        found.begin(here, *begins[here.number])
+        follower = successors.get(here.number)
+        ends = begins[follower.number][1] if follower is not None else None
+        limit = ends.previous_end if ends is not None else here.size
+        last = FIRST_FRAME
+        for frame in walk_frames(here.file, here.tag, here.end, here.crc, limit):
+            found.take(here, frame)
+            last = frame.offset
+        if ends is None or here.end != limit:
+            _check_torn_tail(found, candidates, (here.number, here.end))
+            return
+        if here.crc != ends.previous_crc:
+            # The frames chain, but they are not those that were there when the log went on.
+            _check_torn_tail(found, candidates, (here.number, last))
+            return
+        here = follower
+
+
+def _check_torn_tail(found: RecoveredLog, candidates: list[WalSegment], bad: tuple[int, int]) -> None:
+    """Ends the chain at `bad`. Raises Corrupt if any frame shows that the log had been durable beyond it."""
+    number, offset = bad
+    for segment in candidates:
+        if segment.number < number:
+            continue
+        start = offset if segment.number == number else FIRST_FRAME
+        for frame in find_frames(segment.file, segment.tag, start, segment.size):
+            if any(hint > bad for hint in _synced_hints(segment, frame)):
+                raise _locate_damage(candidates, bad, segment, frame)
+            found.torn_bytes += frame.end - frame.offset
+    assert found.synced <= bad
+    chain = {segment.number for segment in found.segments}
+    found.dropped = [segment for segment in candidates if segment.number not in chain]
+
+
+def _locate_damage(
+    candidates: list[WalSegment], bad: tuple[int, int], witness: WalSegment, frame: RawFrame
+) -> Corrupt:
+    """Returns the error that locates the damage: at `bad`, or in a segment between `bad` and `witness`."""
+    says = f"but {witness.name} at offset {frame.offset} shows that it had been written and synced"
+    known = {segment.number: segment for segment in candidates}
+    here: WalSegment | None = witness
+    while here is not None and here.number != bad[0]:
+        if here.begin is None:
+            return Corrupt(here.name, FIRST_FRAME, f"no valid first frame, {says}", ADVICE)
+        number = here.begin.previous_segment
+        here = known.get(number)
+        if here is None:
+            return Corrupt(segment_name(number), 0, f"the file is missing, {says}", ADVICE)
+    return Corrupt(segment_name(bad[0]), bad[1], f"no valid frame here, {says}", ADVICE)
+
+
+def _synced_hints(segment: WalSegment, frame: RawFrame) -> Iterator[tuple[int, int]]:
+    """Yields the positions below which the log was durable when `frame` was written."""
+    if frame.synced > FIRST_FRAME:
+        yield segment.number, frame.synced
+    elif frame.synced and segment.begin is not None:
+        # All segments before were durable. Only an intact BEGIN frame records where they ended.
+        yield segment.begin.previous_segment, segment.begin.previous_end
+    begin = decode_begin(frame)
+    if begin is not None and begin.previous_synced:
+        yield begin.previous_segment, begin.previous_synced
+
+
+class SegmentReport(NamedTuple):
+    name: str
+    first_index: int  # of the entries in it, superseded ones included
+    last_index: int
+    frames: int
+    used_bytes: int
+    size_bytes: int
+
+
+class WalReport(NamedTuple):
+    """The findings of `aspen check` on a log. `problem` is None when the log can be opened."""
+
+    segments: list[SegmentReport]
+    first_index: int
+    last_index: int
+    hard_state: tuple[int, bytes] | None
+    unsynced_bytes: int  # frames after the last durable point that a frame claims
+    torn_bytes: int  # written but after the end: will be dropped when the log is opened
+    problem: str | None
+
+
+def verify(disk: Disk, directory: str, cluster_id: bytes | None = None) -> WalReport:
+    """Checks all valid frames of a log without changing it. The log must not be open for appending."""
+    try:
+        found = recover(disk, directory, cluster_id)
+    except StorageError as error:
+        return WalReport([], 0, 0, None, 0, 0, str(error))
+    segments = [
+        SegmentReport(s.name, s.base + 1, s.last_index, s.frames, s.end, s.size) for s in found.segments
+    ]
+    unsynced = 0
+    for segment in found.segments:
+        number, offset = found.synced
+        if segment.number >= number:
+            unsynced += segment.end - (offset if segment.number == number else FIRST_FRAME)
+    found.close()
+    return WalReport(
+        segments, found.first_index, found.last_index, found.hard_state, unsynced, found.torn_bytes, None
+    )

@@ -1,0 +1,1 @@
+"""What all commands share: the client of the control socket, options, output, tables and progress."""

@@ -1,0 +1,454 @@
+"""A blocking client for the daemon's control socket.
+
+It reconnects after a restart of the daemon, repeats requests, and resumes listings and watches. It must not
+import click, trio or lmdb, because `aspen kv get` has to start in a tenth of a second.
+
+Each write carries the client's id and a sequence number, so it can be resent if its response was lost: the
+store applies it once and returns the original result.
+"""
+
+import contextlib
+import itertools
+import math
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable, Generator, Iterator
+from typing import Any, NamedTuple
+
+from aspenfs import errors
+from aspenfs.control import protocol
+
+TIMEOUT_SECONDS = 30.0
+_READS = frozenset({"status", "kv.range", "kv.watch", "lease.list", "ticket.list", "member.list", "backup",
+                    "state.digest", "state.compare", "events.watch"})  # fmt: skip
+_PAUSE_SECONDS_MIN, _PAUSE_SECONDS_MAX = 0.05, 1.0
+_CROWDED_SECONDS_MAX = 10.0  # between two attempts to watch on a node that is at its bound of connections
+# Errors after which the same request may succeed.
+TRANSIENT = (errors.ClusterError, errors.Unreachable, errors.Overloaded, errors.Closed, errors.NoSpace)
+
+
+class KeyRecord(NamedTuple):
+    """A key with its value and metadata. `value` is None if it was not requested; `size` may then be None
+    too.
+    """
+
+    key: bytes
+    value: bytes | None
+    size: int | None
+    create_revision: int
+    mod_revision: int
+    version: int
+    lease: int
+    attributes: dict[str, Any]
+
+    @property
+    def mtime_ns(self) -> int | None:
+        """The time of the last write in ns since the epoch, or None if the writer did not record it."""
+        mtime = self.attributes.get("mtime")
+        return mtime if isinstance(mtime, int) else None
+
+
+class KeyEvent(NamedTuple):
+    key: bytes
+    record: KeyRecord | None  # None: deleted
+
+
+class ControlResponse(NamedTuple):
+    result: Any
+    items: list[Any]
+
+
+class _Lost(Exception):
+    """The connection ended before the answer did."""
+
+
+def record(fields: list[Any]) -> KeyRecord:
+    """Decodes a record from its wire form, ignoring fields that newer daemons may add."""
+    return KeyRecord(*fields[:8])
+
+
+class ControlClient:
+    """A connection to the daemon, opened at the first call and reopened when it is lost.
+
+    Requests raise Unreachable if no daemon responds within `timeout_s`, and re-raise the daemon's own errors.
+
+    A watch calls `on_lost` once per interruption, with the cause in `interruption`. `on_leader` is called
+    during a request when the node loses or regains its leader; an exception from it aborts the request.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        *,
+        timeout_s: float = TIMEOUT_SECONDS,
+        on_lost: Callable[[], None] = lambda: None,
+        on_leader: Callable[[bool], None] | None = None,
+    ) -> None:
+        self.path, self.timeout_s, self._on_lost, self._on_leader = path, timeout_s, on_lost, on_leader
+        self.repeated = False  # whether a request had to be sent again
+        self._id = os.urandom(protocol.CLIENT_ID_BYTES)
+        self._numbers, self._sequences = itertools.count(1), itertools.count(1)
+        self._socket: socket.socket | None = None
+        self._changes = False  # whether a request that changes something was sent
+        self.greeting: protocol.Message = {}
+        self.interruption = ""
+        self._failure_count = 0  # of attempts to watch, since the last one that lasted
+        self._watching_since = math.inf
+        # These two are shared with the thread that calls `call_during_watch`, under the lock.
+        self._lock = threading.Lock()
+        self._watching: socket.socket | None = None
+        self._beside: dict[int, Callable[[protocol.Message | None], None]] = {}
+
+    def __enter__(self) -> "ControlClient":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+    # --- requests ---
+
+    def call(self, method: str, **params: Any) -> ControlResponse:
+        """Sends a request, and returns its result and streamed items. Resends it if the connection is lost,
+        until the timeout.
+        """
+        deadline = time.monotonic() + self.timeout_s
+        while True:
+            items: list[Any] = []
+            try:
+                exchange = self._exchange(method, params)
+                while True:
+                    items.append(next(exchange))
+            except StopIteration as stop:
+                return ControlResponse(stop.value, items)
+            except _Lost:
+                self._reconnect(deadline)
+
+    def follow(self, method: str, item: Callable[[Any], object], **params: Any) -> Any:
+        """Sends a request once, passes each streamed item to `item` as it arrives, and returns the result.
+
+        Raises Unreachable if the connection is lost.
+        """
+        exchange = self._exchange(method, params)
+        try:
+            while True:
+                item(next(exchange))
+        except StopIteration as stop:
+            return stop.value
+        except _Lost:
+            raise errors.Unreachable("the daemon went away before it answered: ask again") from None
+
+    def call_during_watch(self, method: str, **params: Any) -> Any:
+        """Sends a request from a second thread over the connection of a running watch, and returns its
+        result.
+
+        The request is not retried. Raises Unreachable if no watch is running, or if the watch ends or the
+        timeout passes before the response.
+        """
+        from queue import Empty, SimpleQueue  # imported late, to keep `aspen kv get` fast
+
+        answers, number = SimpleQueue[protocol.Message | None](), next(self._numbers)
+        with contextlib.suppress(_Lost, Empty):
+            with self._lock:
+                if self._watching is None:
+                    raise _Lost
+                self._beside[number] = answers.put
+                self._send(self._watching, {"id": number, "method": method, "params": params})
+            if (message := answers.get(timeout=self.timeout_s)) is not None:
+                return _result(message)
+        raise errors.Unreachable("no watch is connected to the daemon")
+
+    def write(self, method: str, **params: Any) -> ControlResponse:
+        """Sends a request that changes keys, like `call`. A sequence number ensures that it is applied only
+        once.
+        """
+        return self.call(method, sequence=next(self._sequences), **params)
+
+    def txn(
+        self,
+        compares: list[dict[str, Any]],
+        then: list[dict[str, Any]],
+        else_: list[dict[str, Any]] | None = None,
+    ) -> ControlResponse:
+        return self.write("kv.txn", compares=compares, then=then, **{"else": else_ or []})
+
+    def get(self, key: bytes, *, revision: int = 0) -> KeyRecord | None:
+        found = list(self.range(key, key + b"\0", revision=revision))
+        return found[0] if found else None
+
+    def range(
+        self,
+        start: bytes,
+        end: bytes,
+        *,
+        limit: int = 0,
+        revision: int = 0,
+        keys_only: bool = False,
+        sizes_only: bool = False,
+    ) -> Generator[KeyRecord, None, dict[str, Any]]:
+        """Yields the records in [start, end), and returns the daemon's result (`more`, `snapshot`).
+
+        An empty `end` means no upper bound, and `limit` 0 means no limit. After a lost connection the listing
+        resumes after the last key, at the same revision.
+        """
+        left = limit
+        while True:
+            try:
+                exchange = self._exchange(
+                    "kv.range",
+                    {
+                        "start": start,
+                        "end": end,
+                        "limit": left,
+                        "revision": revision,
+                        "keys_only": keys_only,
+                        "sizes_only": sizes_only,
+                    },
+                )
+                while True:
+                    item = next(exchange)
+                    for fields in item["records"]:
+                        found = record(fields)
+                        yield found
+                        start = found.key + b"\0"
+                    revision = item["revision"]
+                    if limit:
+                        left -= len(item["records"])
+            except StopIteration as stop:
+                result: dict[str, Any] = stop.value
+                return result
+            except _Lost:
+                self._reconnect(time.monotonic() + self.timeout_s)
+                if limit and not left:
+                    return {"revision": revision, "more": True, "snapshot": True}
+
+    def watch(
+        self, start: bytes, end: bytes, *, from_revision: int = 0, progress: bool = True
+    ) -> Iterator[tuple[int, list[KeyEvent]]]:
+        """Yields (revision, events) for the keys in [start, end), forever. The first pair has no events and
+        gives the starting revision.
+
+        Once started, the watch survives restarts and outages and never skips a revision; it raises Compacted
+        if it would have to. Without `progress` the daemon sends nothing while the keys are unchanged, so an
+        idle watch can also get Compacted when it resumes.
+        """
+        following, begun = from_revision, False
+        while True:
+            events: list[KeyEvent] = []
+            params = {"start": start, "end": end, "from_revision": following, "progress": progress}
+            try:
+                for item in self._exchange("kv.watch", params, patient=True):
+                    events += [
+                        KeyEvent(fields[0], record(fields) if len(fields) > 1 else None)
+                        for fields in item["events"]
+                    ]
+                    if not item["last"]:
+                        continue
+                    following = item["revision"] + 1
+                    if events or not begun:
+                        begun = True
+                        yield item["revision"], events
+                        events = []
+            except errors.Lagged:
+                continue  # read again from the history
+            except (_Lost, *TRANSIENT) as error:
+                if not (begun or self._failure_count or isinstance(error, _Lost | errors.Closed)):
+                    raise
+                self.pause(error)
+
+    def events(self, prefix: str, types: list[str], position: tuple[int, int] | None) -> Iterator[Any]:
+        """Yields the items of `events.watch` forever. Once started, it survives restarts and the loss of a
+        quorum.
+        """
+        params, begun = {"prefix": prefix, "types": types, "position": position and list(position)}, False
+        while True:
+            try:
+                for item in self._exchange("events.watch", params, patient=True):
+                    params["position"], begun = item["position"], True
+                    yield item
+            except (_Lost, *TRANSIENT) as error:
+                if not (begun or self._failure_count or isinstance(error, _Lost | errors.Closed)):
+                    raise
+                self.pause(error)
+
+    def pause(self, error: Exception) -> None:
+        """Closes the connection and sleeps before the next attempt to watch, with exponential backoff and
+        jitter.
+        """
+        self.close()
+        if time.monotonic() - self._watching_since > _PAUSE_SECONDS_MAX:
+            self._failure_count = 0
+        self._watching_since = math.inf
+        if not self._failure_count:
+            is_gone = isinstance(error, _Lost | errors.Closed | errors.Unreachable)
+            self.interruption = "the daemon went away" if is_gone else f"the node is unavailable: {error}"
+            self._on_lost()
+        longest = _CROWDED_SECONDS_MAX if isinstance(error, errors.Overloaded) else _PAUSE_SECONDS_MAX
+        pause = min(_PAUSE_SECONDS_MIN * 2 ** min(self._failure_count, 16), longest)
+        self._failure_count += 1
+        time.sleep(pause * (1 - os.urandom(1)[0] / 1024))  # clients that failed together come back apart
+
+    # --- connection ---
+
+    def _exchange(
+        self, method: str, params: dict[str, Any], *, patient: bool = False
+    ) -> Generator[Any, None, Any]:
+        """Sends one request, yields its items and returns its result. `patient` disables the timeout, for
+        watches.
+        """
+        number = next(self._numbers)
+        complete = False
+        try:
+            connection = self._connected()
+            connection.settimeout(self.timeout_s)
+            self._changes = method not in _READS
+            self._send(connection, {"id": number, "method": method, "params": params})
+            if patient:
+                connection.settimeout(None)
+            while "item" in (message := self._answer(connection, number)):
+                if patient and self._watching is None:
+                    self._watching, self._watching_since = connection, time.monotonic()
+                yield message["item"]
+            complete = True
+            return _result(message)
+        finally:
+            with self._lock:
+                self._watching, waiting, self._beside = None, self._beside, {}
+            for answer in waiting.values():
+                answer(None)
+            if waiting or not complete:  # what is left of an answer must not be taken for the next one
+                self.close()
+
+    def _answer(self, connection: socket.socket, number: int) -> protocol.Message:
+        """Returns the next message for request `number`, and dispatches any notices and other responses that
+        precede it.
+        """
+        while (message := self._receive(connection)).get("id") != number:
+            with self._lock:
+                answer = self._beside.pop(message.get("id", -1), None)
+            if answer is not None:
+                answer(message)
+            elif "notice" in message and self._on_leader is not None:
+                self._on_leader(message["notice"]["has_leader"])
+            elif "error" in message and "id" not in message:  # the daemon ends the connection, and says why
+                raise protocol.decode_error(message["error"])
+            else:
+                raise errors.ProtocolError("the daemon answered what was not asked")
+        return message
+
+    def _connected(self) -> socket.socket:
+        if self._socket is None:
+            self._socket = self._connect()
+        return self._socket
+
+    def _connect(self) -> socket.socket:
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            connection.settimeout(self.timeout_s)
+            try:
+                connection.connect(self.path)
+            except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
+                raise errors.Unreachable(f"no daemon answers at {self.path}{_hint(self.path)}") from None
+            except PermissionError:
+                raise errors.AccessDenied(
+                    f"{self.path}: only root and the user who runs the daemon may use it"
+                ) from None
+            except BlockingIOError:  # a unix socket with a full backlog refuses at once, despite the timeout
+                raise errors.Unreachable(f"the daemon at {self.path} accepts no connections") from None
+            except OSError as error:
+                raise errors.Unreachable(f"{self.path}: {error.strerror or error}") from None
+            with contextlib.suppress(_Lost):  # a daemon that refuses says so and closes, without reading
+                features = [protocol.PARTS, *([protocol.NOTICES] if self._on_leader else [])]
+                self._send(connection, protocol.hello(self._id, features))
+            self.greeting = self._receive(connection)
+            if "error" in self.greeting:
+                raise protocol.decode_error(self.greeting["error"])
+            if self.greeting.get("hello") != protocol.GREETING:
+                raise errors.ProtocolError(f"what listens at {self.path} is not an aspen daemon")
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    def _reconnect(self, deadline: float) -> None:
+        """Reconnects with exponential backoff. Raises Unreachable if that has not succeeded by `deadline`."""
+        self.close()
+        self.repeated = True
+        pause = _PAUSE_SECONDS_MIN
+        while True:
+            try:
+                self._socket = self._connect()
+                return
+            except (errors.Unreachable, errors.Overloaded, _Lost):
+                if time.monotonic() + pause > deadline:
+                    raise errors.Unreachable(
+                        "the daemon went away before it answered; what was asked for "
+                        "may or may not have been done"
+                    ) from None
+            time.sleep(pause)
+            pause = min(pause * 2, _PAUSE_SECONDS_MAX)
+
+    def _silent(self) -> errors.Unreachable:
+        silent = f"the daemon at {self.path} did not answer within {self.timeout_s:g} s"
+        return errors.Unreachable(f"{silent}; the change may still take effect" if self._changes else silent)
+
+    def _send(self, connection: socket.socket, message: protocol.Message) -> None:
+        frame = protocol.encode(message)
+        try:
+            connection.sendall(frame, socket.MSG_NOSIGNAL)  # the command lets SIGPIPE end it, for its stdout
+        except TimeoutError:
+            raise self._silent() from None
+        except OSError as error:
+            raise _Lost from error
+
+    def _receive(self, connection: socket.socket) -> protocol.Message:
+        """Returns the next message, reassembled if it was sent in parts."""
+        try:
+            message = _receive_frame(connection)
+            if "part" not in message:
+                return message
+            payload = bytearray(message["part"])
+            while not message["last"]:
+                message = _receive_frame(connection)
+                payload += message["part"]
+            return protocol.decode(payload, len(payload))
+        except TimeoutError:
+            raise self._silent() from None
+        except OSError as error:
+            raise _Lost from error
+
+
+def _result(message: protocol.Message) -> Any:
+    if "error" in message:
+        raise protocol.decode_error(message["error"])
+    return message.get("result")
+
+
+def _receive_frame(connection: socket.socket) -> protocol.Message:
+    size = protocol.payload_size(_receive_exactly(connection, protocol.HEADER_BYTES))
+    return protocol.decode(_receive_exactly(connection, size), size)
+
+
+def _receive_exactly(connection: socket.socket, size: int) -> bytes:
+    data = bytearray(size)
+    view, filled = memoryview(data), 0
+    while filled < size:
+        count = connection.recv_into(view[filled:])
+        if not count:
+            raise ConnectionResetError("the daemon closed the connection")
+        filled += count
+    return bytes(data)
+
+
+def _hint(socket_path: str) -> str:
+    """Returns a hint to use sudo if this user has no node but root has one, otherwise ""."""
+    from aspenfs.host.paths import ROOT_STATE_DIR  # imported late: only a failure needs it
+
+    is_roots = os.geteuid() and not os.path.exists(os.path.dirname(socket_path)) and ROOT_STATE_DIR.exists()
+    return f"; root has a node in {ROOT_STATE_DIR}: ask that one with sudo" if is_roots else ""

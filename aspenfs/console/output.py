@@ -1,0 +1,206 @@
+"""Output that all `aspen` commands share: exit codes, error messages with advice, and formatting as text or
+JSON.
+"""
+
+import binascii
+import os
+import re
+import shlex
+import sys
+import time
+from collections.abc import Generator, Iterable, Mapping
+from contextlib import contextmanager
+from typing import IO, Any, Final
+
+import click
+from click.core import ParameterSource
+
+from aspenfs import errors
+from aspenfs.host.display import utc as utc
+
+# 0 done · 2 wrong usage (click's own)
+EXIT_REFUSED: Final = 1  # not found, or the daemon said no
+EXIT_COMPARE_FAILED: Final = 3
+EXIT_UNREACHABLE: Final = 4
+EXIT_INTERRUPTED: Final = 130  # 128 + SIGINT, as shells have it
+
+EXIT_CODES_HELP = """\b
+Exit codes:
+  0  done
+  1  not found, or refused (the message says why)
+  2  wrong usage
+  3  a compare failed: nothing was changed
+  4  no daemon answered
+"""
+
+_COMMAND: Final = re.compile("(`aspen [^`]+)`")
+_ADVICE: Mapping[type[errors.AspenError], str] = {
+    errors.Unreachable: "`aspen status` tells what is wrong and how to start the daemon",
+    errors.AccessDenied: "run it with sudo, or as the user who runs the daemon",
+    errors.LeaseNotFound: "`aspen kv lease list` shows those there are; one that ended took its keys",
+    errors.Compacted: "older history is not kept: ask for a newer revision, or for none",
+    errors.FutureRevision: "name an earlier revision, or none for the newest",
+    errors.NoQuorum: "`aspen status` shows which voters are missing",
+    errors.NoSpace: "free some space where the state directory is; writes work again at once",
+    errors.QuotaExceeded: "`aspen quota list` shows the limits; raise one, and repeat the command",
+    errors.TxnTooLarge: "make several smaller transactions of it",
+    errors.Overloaded: "try again in a moment",
+    errors.NotSupported: "after an upgrade, restart the daemon: it and the command must be of one release",
+    errors.RemoteFailure: "`aspen status` names the log",
+}
+# The advice for these two fits only if the control socket itself refuses, not a policy or a single method.
+# On the wire, only these words of the message tell the cases apart.
+_SOCKET_WORDS: Mapping[type[errors.AspenError], str] = {
+    errors.AccessDenied: "runs the daemon",
+    errors.NotSupported: " control ",
+}
+
+
+class Failure(click.ClickException):
+    """An error that ends a command with a message, advice and an exit code. With `--json` it is printed as
+    one JSON object on stderr.
+    """
+
+    def __init__(
+        self, message: str, *, advice: str = "", exit_code: int = EXIT_REFUSED, name: str = "Refused"
+    ) -> None:
+        super().__init__(message)
+        self.advice, self.name = advice, name
+        self.exit_code = exit_code  # type: ignore[misc]  # click documents it as the instance's, too
+        context = click.get_current_context(silent=True)
+        self._as_json = context is not None and bool(context.find_root().meta.get("json"))
+
+    def show(self, file: IO[Any] | None = None) -> None:
+        if self._as_json:
+            click.echo(
+                to_json(
+                    {
+                        "error": self.name,
+                        "message": self.message,
+                        "advice": self.advice,
+                        "exit_code": self.exit_code,
+                    }
+                ),
+                err=True,
+            )
+            return
+        click.echo(f"aspen: {self.message}", err=True)
+        if self.advice:
+            click.echo(f"       {self.advice}", err=True)
+
+
+@contextmanager
+def failures() -> Generator[None, None, None]:
+    """Converts AspenError and OSError into `Failure`, and Ctrl-C into exit code 130."""
+    try:
+        yield
+    except errors.AspenError as error:
+        code = EXIT_UNREACHABLE if isinstance(error, errors.Unreachable) else EXIT_REFUSED
+        message = str(error) or type(error).__name__
+        advice = _ADVICE.get(type(error), "") if _SOCKET_WORDS.get(type(error), "") in message else ""
+        raise Failure(
+            message, advice=_with_state_dir(advice), exit_code=code, name=type(error).__name__
+        ) from error
+    except OSError as error:  # of the user's own files; the client's are AspenErrors
+        where = f"{escape_bytes(os.fsencode(error.filename))}: " if error.filename else ""
+        raise Failure(f"{where}{error.strerror or error}", name=type(error).__name__) from error
+    except KeyboardInterrupt:
+        sys.exit(EXIT_INTERRUPTED)
+
+
+def _with_state_dir(advice: str) -> str:
+    """Appends --state-dir to each `aspen` command in `advice`, if the user gave that option."""
+    context = click.get_current_context(silent=True)
+    root = context.find_root() if context is not None else None
+    if root is None or root.get_parameter_source("state_dir") is not ParameterSource.COMMANDLINE:
+        return advice
+    option = f" --state-dir {shlex.quote(root.params['state_dir'])}`"
+    return _COMMAND.sub(lambda found: found[1] + option, advice)
+
+
+# --- bytes ---
+
+
+def escape_bytes(data: bytes, *, limit: int = 0) -> str:
+    """Returns `data` as one printable line, with everything unprintable escaped. Truncates after `limit`
+    characters, if given.
+    """
+    text = data.decode("utf-8", "backslashreplace")
+    if limit and len(text) > limit:
+        text = f"{text[:limit]}… ({len(data)} bytes)"
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+
+
+def json_bytes(name: str, data: bytes) -> dict[str, str]:
+    """Returns JSON fields for bytes: {name: text}, or {name: base64, name_encoding: "base64"} if they are not
+    UTF-8.
+    """
+    try:
+        return {name: data.decode("utf-8")}
+    except UnicodeDecodeError:
+        return {name: binascii.b2a_base64(data, newline=False).decode("ascii"), f"{name}_encoding": "base64"}
+
+
+def from_json_bytes(body: Mapping[str, Any], name: str) -> bytes:
+    """Decodes bytes from JSON fields in the format of `json_bytes`. Raises ValueError if they are
+    malformed.
+    """
+    data = body.get(name)
+    if not isinstance(data, str):
+        raise ValueError(f"{name!r} must be text")
+    encoding = body.get(f"{name}_encoding", "utf-8")
+    if encoding == "base64":
+        return binascii.a2b_base64(data, strict_mode=True)
+    if encoding != "utf-8":
+        raise ValueError(f'"{name}_encoding" is "base64" or absent')
+    try:
+        return data.encode("utf-8")
+    except UnicodeEncodeError:
+        raise ValueError(f'{name!r} is not text: write it as base64, with "{name}_encoding"') from None
+
+
+def local_time(time_ns: int, *, zone: bool = False) -> str:
+    """Formats a timestamp in local time, to the second. `zone` appends the time zone, for readers on other
+    hosts.
+    """
+    form = "%Y-%m-%d %H:%M:%S %Z" if zone else "%Y-%m-%d %H:%M:%S"
+    return time.strftime(form, time.localtime(time_ns // 1_000_000_000))
+
+
+def format_duration(seconds: int) -> str:
+    """Formats a duration in a single unit, rounded down: "90 s", "5 min", "3 d"."""
+    for unit, size in (("d", 86_400), ("h", 3_600), ("min", 60)):
+        if seconds >= 2 * size:
+            return f"{seconds // size} {unit}"
+    return f"{seconds} s"
+
+
+def to_json(value: Any) -> str:
+    import json  # imported late, to keep `aspen kv get` fast
+
+    return json.dumps(value, ensure_ascii=False, separators=(", ", ": "))
+
+
+def print_json(value: Any) -> None:
+    """Writes a value to stdout as one line of JSON. Does not flush."""
+    print_bytes([to_json(value).encode("utf-8", "backslashreplace"), b"\n"])
+
+
+def print_bytes(parts: Iterable[bytes]) -> None:
+    """Writes raw bytes to stdout, regardless of the locale."""
+    stream = sys.stdout.buffer
+    for part in parts:
+        stream.write(part)
+
+
+def flush() -> None:
+    sys.stdout.buffer.flush()
+
+
+def format_size(count: int) -> str:
+    """Formats a byte count with three significant digits and a binary unit, such as "1.5 MiB"."""
+    number, units = float(count), ["B", "KiB", "MiB", "GiB", "TiB", "PiB"]
+    while number >= 1000 and len(units) > 1:
+        number /= 1024
+        units.pop(0)
+    return f"{number:.3g} {units[0]}"

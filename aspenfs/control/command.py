@@ -1,0 +1,112 @@
+"""The interface between the control server and its methods: a `Command` has a handler, which gets a `Call`.
+
+Not here: connections (`server.py`), the handlers (such as `features/kv/service/rpc.py`).
+"""
+
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, NamedTuple, Protocol
+
+Cursor = tuple[int, int]  # a position in a source: a revision, and a number of its events
+
+
+class ItemSource(Protocol):
+    """An endless series of items that can be read again from any position."""
+
+    @property
+    def selection(self) -> Hashable:
+        """A key that is equal for sources that give the same items."""
+
+    async def wait(self, position: Cursor) -> Cursor:
+        """Waits for an item after `position`, and returns where to read next; no item is skipped."""
+
+    async def read(self, position: Cursor) -> Iterable[tuple[object, Cursor]]:
+        """Returns some of the next items, each with the position after it. Does not wait for changes.
+
+        The caller takes as many as it needs before its next await, and drops an item that does not advance.
+        """
+
+
+class ItemSubscription(NamedTuple):
+    """A handler's result that keeps the request open, and streams the items of `source` to the client.
+
+    `ended` is called once, when the request is cancelled, the source fails or the connection ends.
+    """
+
+    source: ItemSource
+    position: Cursor
+    ended: Callable[[], object] = lambda: None
+
+
+class AnswerMemory(Protocol):
+    """Accounts for the memory of answers that a client has not read yet; `ControlOutbox` implements it."""
+
+    async def wait_to_produce(self) -> None: ...
+
+    def holding(self, size: int) -> AbstractContextManager[None]: ...
+
+
+class Call:
+    """A running request as its handler sees it: parameters, the client's credentials, and sending items."""
+
+    __slots__ = ("_accepted", "_room", "_send_item", "client", "gid", "params", "pid", "uid")
+
+    def __init__(
+        self,
+        params: Mapping[str, Any],
+        client: bytes,
+        uid: int,
+        send_item: Callable[[Any], Awaitable[None]],
+        accepted: Callable[[], None],
+        gid: int = 0,
+        pid: int = 0,
+        room: AnswerMemory | None = None,
+    ) -> None:
+        self.params, self.client, self.uid, self.gid, self.pid = params, client, uid, gid, pid
+        self._send_item, self._accepted, self._room = send_item, accepted, room
+
+    async def item(self, value: Any) -> None:
+        """Sends one item ahead of the result; waits while the client does not read."""
+        await self._send_item(value)
+
+    async def wait_room(self) -> None:
+        """Waits until an item could be sent at once. A handler calls it before it reads a large page."""
+        if self._room is not None:
+            await self._room.wait_to_produce()
+
+    def holding(self, size: int) -> AbstractContextManager[None]:
+        """Counts `size` bytes as unread answers while the block sends them. No `wait_room` inside it."""
+        return nullcontext() if self._room is None else self._room.holding(size)
+
+    def accepted(self) -> None:
+        """Lets the connection's next request start. The handler of an `ordered` command calls it."""
+        self._accepted()
+
+
+Handler = Callable[[Call], Awaitable[Any]]
+
+# (params, client id, done) -> whether it has started the request; if not, the handler runs. It does not
+# raise. If it has, it calls `done` once, with an exception or a small result.
+FastPath = Callable[[Mapping[str, Any], bytes, Callable[[Any], None]], bool]
+
+
+class Command(NamedTuple):
+    """A method of the control socket: its handler, and how the server schedules it.
+
+    - `ordered`: no later request of the connection starts before the handler calls `accepted` or ends.
+    - `lasting`: it runs until it is cancelled, so a connection that is reserved for short requests refuses
+      it.
+    - `small`: its answer is so small that it never waits for the node's budget of unread answers.
+    - `shortcut`: a fast path that may serve a request without a task.
+    - `shortcut_keeps_order`: later requests may start before the fast path's answer is written.
+
+    The handler returns the result, any value that msgpack carries. An AspenError that it raises goes to the
+    client; any other exception is logged as a bug.
+    """
+
+    handler: Handler
+    ordered: bool = False
+    lasting: bool = False
+    shortcut: FastPath | None = None
+    shortcut_keeps_order: bool = False
+    small: bool = False

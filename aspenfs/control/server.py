@@ -1,0 +1,520 @@
+"""The control socket's server: it admits clients, reads their requests and runs them.
+
+Belongs here: the unix socket, the peer's credentials, the life of a connection. Not here: the
+frames (`protocol.py`) and what requests do (`features/kv/service/rpc.py`, and others that the daemon passes).
+
+What a connection sends can end that connection and nothing else. Requests of one connection run at
+the same time, but those marked `ordered` are accepted in the order in which they were sent: a
+client's sequence numbers only mean something in order.
+"""
+
+import contextlib
+import errno
+import logging
+import math
+import os
+import socket
+import stat
+import struct
+from collections.abc import Callable, Generator, Mapping
+from functools import partial
+from typing import Any, NamedTuple
+
+import trio
+
+from aspenfs import errors
+from aspenfs.control import protocol
+from aspenfs.control.budget import UnreadBudget
+from aspenfs.control.command import Call, Command, ItemSubscription
+from aspenfs.control.fast_path import FastPathRequests
+from aspenfs.control.notices import LeaderNotices
+from aspenfs.control.outbox import ControlOutbox
+from aspenfs.control.subscriptions import ConnectionSubscriptions, SharedFeeds
+from aspenfs.host import descriptors, free_memory, polling
+from aspenfs.limits import (
+    CONTROL_CONNECTIONS_MAX,
+    CONTROL_HELLO_SECONDS_MAX,
+    CONTROL_REQUESTS_MAX,
+    CONTROL_SPARE_CONNECTIONS,
+    CONTROL_SPARE_SECONDS_MAX,
+)
+
+log = logging.getLogger(__name__)
+
+_RECEIVE_BYTES = 64 * 1024
+_FAREWELL_SECONDS = 1
+_WARNING_SECONDS = 60  # between two lines in the log about refusals
+_LEAVING_SECONDS = 1  # clients tend to leave together
+
+
+class ControlServer:
+    """Serves the status, and the commands of the daemon and of its trees, on one unix socket."""
+
+    def __init__(
+        self,
+        status: Callable[[], Mapping[str, Any]],
+        *commands: Mapping[str, Command],
+        release: str = "",
+        has_leader: Callable[[], bool] = lambda: True,
+    ) -> None:
+        async def answer_status(call: Call) -> Mapping[str, Any]:
+            return status()
+
+        self.commands: dict[str, Command] = {"status": Command(answer_status, small=True)}
+        for some in commands:
+            if taken := self.commands.keys() & some.keys():
+                raise ValueError(f"control methods are taken: {', '.join(sorted(taken))}")
+            self.commands.update(some)
+        self.release = release
+        self._admission = _Admission()
+        self._feeds, self._budget, self._notices = SharedFeeds(), UnreadBudget(), LeaderNotices(has_leader)
+        self._slow_one_left = trio.Event()
+
+    def figures(self) -> dict[str, int]:
+        return {
+            "control_connections": self._admission.count,
+            "control_connections_limit": self._admission.count_max,
+            "control_refused_total": self._admission.refused_count,
+            "control_unread_bytes": self._budget.unread_bytes,
+            "control_disconnected_total": self._budget.disconnected_count,
+        }
+
+    async def serve(
+        self,
+        path: str,
+        *,
+        task_status: Any = trio.TASK_STATUS_IGNORED,  # TaskStatus[None], which mypy misses in trio 0.35
+    ) -> None:
+        """Listens on `path` until cancelled, then removes it.
+
+        Raises InvalidArgument if the path is too long for a socket, Busy if another process serves it.
+        """
+        listening, inode = listen(path)
+        try:
+            listener = trio.SocketListener(trio.socket.from_stdlib_socket(listening))
+            async with listener, trio.open_nursery() as nursery:
+                nursery.start_soon(self._give_back)
+                nursery.start_soon(self._notices.run)
+                task_status.started()
+                await trio.serve_listeners(self._serve_connection, [listener])
+        finally:
+            remove(path, inode)
+
+    async def _give_back(self) -> None:
+        """Returns freed memory to the system after slow clients, whose buffers used it, have left."""
+        while True:
+            await self._slow_one_left.wait()
+            await trio.sleep(_LEAVING_SECONDS)
+            self._slow_one_left = trio.Event()
+            await trio.to_thread.run_sync(free_memory.give_back)
+
+    async def _serve_connection(self, stream: trio.SocketStream) -> None:
+        try:
+            async with stream:
+                await self._greet(stream)
+        except (trio.BrokenResourceError, trio.ClosedResourceError, OSError):
+            pass  # the client went away
+        except Exception:
+            log.exception("control: a connection failed")
+
+    async def _greet(self, stream: trio.SocketStream) -> None:
+        try:
+            peer = _peer(stream)
+            with self._admission.admit() as place:
+                await self._converse(stream, peer, place)
+        except errors.AspenError as error:
+            with trio.move_on_after(_FAREWELL_SECONDS):
+                await stream.send_all(protocol.encode({"error": protocol.encode_error(error)}))
+
+    async def _converse(self, stream: trio.SocketStream, peer: "_Peer", place: "_Slot") -> None:
+        frames = _FrameReader(stream)
+        with trio.move_on_after(CONTROL_HELLO_SECONDS_MAX) as waiting:
+            first = await frames.receive()
+        if waiting.cancelled_caught or first is None:
+            return
+        hello = protocol.read_hello(first)
+        await stream.send_all(
+            protocol.encode(
+                {
+                    "hello": protocol.GREETING,
+                    "version": hello.version,
+                    "release": self.release,
+                    "pid": os.getpid(),
+                }
+            )
+        )
+        connection = _Connection(stream, frames, self.commands, hello, peer, self._budget, place)
+        try:
+            await connection.run(self._feeds, self._notices)
+        finally:
+            connection.outbox.close()
+            if connection.outbox.was_slow:
+                self._slow_one_left.set()
+
+
+class _Admission:
+    """Counts the connections. `count_max` of them may stay and watch; some more are for short requests."""
+
+    def __init__(self) -> None:
+        self.count_max = descriptors.connections_max(CONTROL_CONNECTIONS_MAX)
+        self.count = self.regular_count = self.refused_count = 0
+        self._warned_at = -math.inf
+
+    @contextlib.contextmanager
+    def admit(self) -> Generator["_Slot", None, None]:
+        """Holds a connection slot for the duration of the block. Raises Overloaded if none is free."""
+        if self.count >= self.count_max + CONTROL_SPARE_CONNECTIONS:
+            raise self.refuse(f"{self.count} clients are connected to this node, and it admits no more")
+        place = _Slot(self)
+        self.count += 1
+        try:
+            yield place
+        finally:
+            self.count -= 1
+            self.regular_count -= not place.is_spare
+
+    def take_regular(self) -> bool:
+        has_room = self.regular_count < self.count_max
+        self.regular_count += has_room
+        return has_room
+
+    def refuse(self, cause: str) -> errors.Overloaded:
+        """Counts a refusal, and returns the error for the client."""
+        self.refused_count += 1
+        if self.count_max < CONTROL_CONNECTIONS_MAX:
+            cause += "; the daemon's limit on open files (ulimit -Hn, LimitNOFILE=) sets that number"
+        if trio.current_time() - self._warned_at >= _WARNING_SECONDS:
+            self._warned_at = trio.current_time()
+            log.warning("control: refused=%d so far: %s", self.refused_count, cause)
+        return errors.Overloaded(cause)
+
+
+class _Slot:
+    """The slot of one connection. A spare slot (`is_spare`) allows only short requests."""
+
+    def __init__(self, admission: _Admission) -> None:
+        self._admission = admission
+        self.is_spare = not admission.take_regular()
+
+    def require_regular(self) -> None:
+        """Moves a spare connection to a regular slot. Raises Overloaded if none is free."""
+        if self.is_spare and not self._admission.take_regular():
+            raise self._admission.refuse(
+                f"{self._admission.count_max} clients are connected to this node; "
+                "further ones may send short requests, but not watch"
+            )
+        self.is_spare = False
+
+
+class _FrameReader:
+    """Reads and decodes the messages of one connection."""
+
+    __slots__ = ("_buffer", "_fd")
+
+    def __init__(self, stream: trio.SocketStream) -> None:
+        self._fd, self._buffer = stream.socket.fileno(), bytearray()
+
+    async def receive(
+        self, take: Callable[[protocol.Message], bool] = lambda _: False
+    ) -> protocol.Message | None:
+        """Returns the next message that `take` declines, or None at the end. A cancelled call loses nothing.
+
+        `take` is a callback of `polling.serve`.
+        """
+        message = self._next(take)
+
+        def read() -> bool:
+            nonlocal message
+            try:
+                received = os.read(self._fd, _RECEIVE_BYTES)
+            except BlockingIOError:
+                return False
+            except OSError as error:
+                raise trio.BrokenResourceError from error
+            self._buffer += received
+            message = self._next(take)
+            return message is not None or not received
+
+        if message is None:
+            await polling.serve(self._fd, read)
+        return message
+
+    def _next(self, take: Callable[[protocol.Message], bool]) -> protocol.Message | None:
+        buffer, header = self._buffer, protocol.HEADER_BYTES
+        while len(buffer) >= header:
+            end = header + protocol.payload_size(buffer[:header])
+            if len(buffer) < end:
+                break
+            message = protocol.decode(buffer[header:end])
+            del buffer[:end]
+            if not take(message):
+                return message
+        return None
+
+
+class _Peer(NamedTuple):
+    pid: int
+    uid: int
+    gid: int
+
+
+class _Connection:
+    """Reads and runs the requests of one admitted client.
+
+    Requests start as they are read, unless they must wait for an earlier one or for the client. Each runs in
+    a task until it ends or becomes a subscription, unless its command has a fast path.
+    """
+
+    def __init__(
+        self,
+        stream: trio.SocketStream,
+        frames: _FrameReader,
+        commands: Mapping[str, Command],
+        hello: protocol.ControlHello,
+        peer: _Peer,
+        budget: UnreadBudget,
+        place: _Slot,
+    ) -> None:
+        self.client, self.peer, self._features = hello.client, peer, hello.features
+        self._budget, self._place = budget, place
+        self._frames, self._commands = frames, commands
+        self._running: dict[int, trio.CancelScope] = {}
+        self.outbox = ControlOutbox(stream, budget, in_parts=protocol.PARTS in hello.features)
+        self._shortcuts = FastPathRequests(self.outbox, self.client)
+        self._accepted = trio.Event()  # of the last request: the next one may start
+        self._accepted.set()
+
+    async def run(self, feeds: SharedFeeds, notices: LeaderNotices) -> None:
+        """Serves the client until it leaves, then cancels its requests. Raises ProtocolError for a bad
+        message.
+        """
+        broken: errors.ProtocolError | None = None
+        async with trio.open_nursery() as nursery:
+            self._followers = ConnectionSubscriptions(
+                feeds, self.outbox, nursery, partial(self._end_follower, nursery)
+            )
+            nursery.start_soon(self._write, nursery.cancel_scope)
+            nursery.start_soon(self._shortcuts.run)
+            if protocol.NOTICES in self._features:
+                nursery.start_soon(notices.send, self.outbox)
+            try:
+                await self._read(nursery)
+            except errors.ProtocolError as error:
+                broken = error
+            except trio.BrokenResourceError:
+                pass
+            nursery.cancel_scope.cancel()
+        if broken is not None:
+            raise broken
+
+    def _end_follower(self, nursery: trio.Nursery, number: int, error: Exception) -> None:
+        if not isinstance(error, errors.AspenError):
+            log.error("control: a watch failed", exc_info=error)
+            error = errors.RemoteFailure("the daemon failed at a watch; its log has the cause")
+        nursery.start_soon(self.outbox.send, {"id": number, "error": protocol.encode_error(error)})
+
+    async def _write(self, connection: trio.CancelScope) -> None:
+        await self.outbox.run()
+        connection.cancel()
+
+    async def _read(self, nursery: trio.Nursery) -> None:
+        while True:
+            try:
+                message = await self._received(nursery)
+            finally:  # whatever follows a request, even the end of the connection, waits for its acceptance
+                if not self._accepted.is_set():
+                    await self._accepted.wait()
+            if message is None:
+                return
+            if type(message.get("cancel")) is not int:
+                if self.outbox.waiting_count >= CONTROL_REQUESTS_MAX:
+                    # A finished request no longer counts, but its answer stays in memory until it is sent.
+                    await self.outbox.wait_room()
+                if self._is_full:
+                    overloaded = errors.Overloaded(f"{CONTROL_REQUESTS_MAX} requests are under way here")
+                    await self._answer(self._new_request(message), None, overloaded)
+                    continue
+            self._take(nursery, message)
+
+    async def _received(self, nursery: trio.Nursery) -> protocol.Message | None:
+        """Returns the next message that could not be started at once.
+
+        Returns None at the end of the connection, or if a spare connection is idle.
+        """
+        while self._place.is_spare:
+            with trio.move_on_after(CONTROL_SPARE_SECONDS_MAX):
+                return await self._frames.receive()
+            if not self._running and not self._shortcuts.running and not self.outbox.is_busy:
+                return None
+        return await self._frames.receive(partial(self._take_at_once, nursery))
+
+    @property
+    def _is_full(self) -> bool:
+        count = len(self._running) + len(self._followers) + len(self._shortcuts.running)
+        return count >= CONTROL_REQUESTS_MAX
+
+    def _take_at_once(self, nursery: trio.Nursery, message: protocol.Message) -> bool:
+        if not self._accepted.is_set() or self.outbox.is_busy or self._is_full:
+            return False
+        self._take(nursery, message)
+        return True
+
+    def _take(self, nursery: trio.Nursery, message: protocol.Message) -> None:
+        """Starts or cancels a request."""
+        if type(number := message.get("cancel")) is int:
+            self._cancel(nursery, number)
+            return
+        request = self._new_request(message)
+        command = self._commands.get(request.method)
+        if not (command and command.shortcut and self._shortcuts.start(request, command.shortcut)):
+            self._accepted = trio.Event()
+            nursery.start_soon(self._run, request, command, self._accepted.set)
+        elif not command.shortcut_keeps_order:
+            self._accepted = self._shortcuts.written(request.id)
+
+    def _new_request(self, message: protocol.Message) -> protocol.ControlRequest:
+        request = protocol.read_request(message)
+        number = request.id
+        if number in self._running or number in self._followers or number in self._shortcuts.running:
+            raise errors.ProtocolError(f"request {number} is still under way")
+        return request
+
+    def _cancel(self, nursery: trio.Nursery, number: int) -> None:
+        if scope := self._running.get(number):
+            scope.cancel()
+        elif number in self._shortcuts.running:
+            self._shortcuts.cancel(number)
+        elif number in self._followers:
+            self._followers.remove(number)
+            self._end_follower(nursery, number, errors.Closed("cancelled"))
+
+    async def _run(
+        self, request: protocol.ControlRequest, command: Command | None, accepted: Callable[[], None]
+    ) -> None:
+        result: Any = None
+        error: errors.AspenError | None = None
+        with trio.CancelScope() as scope:
+            self._running[request.id] = scope
+            try:
+                if self._budget.is_short and command is not None and not command.small:
+                    await self.outbox.wait_to_produce()
+                if command is None or not command.ordered:
+                    accepted()
+                result, error = await self._outcome(request, command, accepted)
+            finally:
+                del self._running[request.id]
+                accepted()
+        if isinstance(result, ItemSubscription):
+            if not scope.cancel_called:
+                self._followers.add(request.id, result)
+                return
+            result.ended()
+        if scope.cancelled_caught or isinstance(result, ItemSubscription):
+            error = errors.Closed("cancelled")
+        await self._answer(request, result, error)
+
+    async def _outcome(
+        self, request: protocol.ControlRequest, command: Command | None, accepted: Callable[[], None]
+    ) -> tuple[Any, errors.AspenError | None]:
+        """Runs a request's handler. Returns (result, None), or (None, the error for the client)."""
+
+        async def send_item(value: Any) -> None:
+            await self.outbox.send({"id": request.id, "item": value})
+            await trio.lowlevel.checkpoint()  # other tasks get their turn between two pages
+
+        try:
+            if command is None:
+                raise errors.NotSupported(f"this daemon has no control method {request.method!r}")
+            if command.lasting:
+                self._place.require_regular()
+            pid, uid, gid = self.peer
+            call = Call(request.params, self.client, uid, send_item, accepted, gid, pid, self.outbox)
+            return await command.handler(call), None
+        except errors.AspenError as error:
+            return None, error
+        except Exception:
+            log.exception("control: method=%s failed", request.method)
+            return None, errors.RemoteFailure(f"the daemon failed at {request.method}; its log has the cause")
+
+    async def _answer(
+        self, request: protocol.ControlRequest, result: Any, error: errors.AspenError | None
+    ) -> None:
+        if error is None:
+            try:
+                await self.outbox.send({"id": request.id, "result": result})
+                return
+            except errors.TooLarge:
+                log.error("control: the result of method=%s needs a client that takes parts", request.method)
+                error = errors.RemoteFailure(
+                    f"the result of {request.method} is too long for this client: "
+                    "use the aspen command that came with the daemon"
+                )
+            except errors.InvalidArgument:
+                log.exception("control: the result of method=%s cannot be sent", request.method)
+                error = errors.RemoteFailure(f"the result of {request.method} cannot be sent; see its log")
+        await self.outbox.send({"id": request.id, "error": protocol.encode_error(error)})
+
+
+def _peer(stream: trio.SocketStream) -> _Peer:
+    """Returns the client's credentials (SO_PEERCRED). Raises AccessDenied unless it is root or the daemon's
+    user.
+    """
+    credentials = stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
+    peer = _Peer(*struct.unpack("3i", credentials))
+    if peer.uid not in (0, os.geteuid()):
+        raise errors.AccessDenied(
+            f"only root and uid {os.geteuid()}, which runs the daemon, may control it; you are uid {peer.uid}"
+        )
+    return peer
+
+
+def listen(path: str) -> tuple[socket.socket, int]:
+    """Returns a listening socket at `path`, with mode 0600 from the start, and its inode number.
+
+    It is bound under another name and renamed, which atomically replaces a socket that a killed daemon left.
+    """
+    if (size := len(os.fsencode(path))) > protocol.SOCKET_PATH_BYTES_MAX:
+        raise errors.InvalidArgument(
+            f"{path}: a socket's path may have {protocol.SOCKET_PATH_BYTES_MAX} bytes, this one has {size}: "
+            "choose a shorter state directory (ASPEN_STATE_DIR)"
+        )
+    _refuse_if_served(path)
+    fresh = path[:-1] + "~"  # as long as `path`, so it fits too
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(fresh)
+    listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        listening.bind(fresh)
+        os.chmod(fresh, 0o600)  # nobody can connect before listen()
+        listening.listen(CONTROL_CONNECTIONS_MAX)  # all of them come back at once after a restart
+        os.rename(fresh, path)
+        return listening, os.stat(path).st_ino
+    except BaseException:
+        listening.close()
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(fresh)
+        raise
+
+
+def _refuse_if_served(path: str) -> None:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+        probe.setblocking(False)
+        try:
+            probe.connect(path)
+        except OSError as error:
+            if error.errno == errno.ENOENT:
+                return
+            if error.errno == errno.ECONNREFUSED and os.path.exists(path):
+                if not stat.S_ISSOCK(os.stat(path).st_mode):
+                    raise errors.AlreadyExists(f"{path} is not a socket; move it away") from None
+                return
+            if error.errno != errno.EAGAIN:  # EAGAIN: alive, its queue is full
+                raise
+        raise errors.Busy(f"{path} is served by another process")
+
+
+def remove(path: str, inode: int) -> None:
+    """Unlinks the socket, unless another process has replaced it by now."""
+    with contextlib.suppress(FileNotFoundError):
+        if os.stat(path).st_ino == inode:
+            os.unlink(path)

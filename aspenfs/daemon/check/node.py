@@ -1,0 +1,299 @@
+"""Verifies a whole node for `aspen check`: the log, the state database, the chunks and each tree's
+invariants.
+
+The offline check has exclusive use of the state directory, and verifies the log by recovering from it as the
+next mount would. The online check runs inside the daemon and skips the log, which the daemon verified at
+startup.
+
+This module sets the order of the checks. The invariants of files/ are in `features/files/core/check.py`;
+`cli/check.py` prints the findings.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import trio
+
+from aspenfs import errors
+from aspenfs.chunks.core.locations import has_chunks_of, location_in, needs_disks
+from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.cluster.state.check import StateCheckSummary
+from aspenfs.cluster.state.read_view import ReadView
+from aspenfs.cluster.store import salvage
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.control.command import Call
+from aspenfs.daemon.check.repair import repair_state
+from aspenfs.daemon.state_lock import ENDING_S, StateLock
+from aspenfs.features import records
+from aspenfs.features.files.core.check import ChunksOf, FilesystemCheck, Scannable, unreferenced_chunks
+from aspenfs.features.files.core.damage import describe_rows
+from aspenfs.features.files.core.layout import CHUNK_PREFIX
+from aspenfs.features.files.core.volume import NoReplicas, Replicas
+from aspenfs.host import identity, state_swap
+from aspenfs.host.disk import RealDisk
+from aspenfs.host.paths import StateDirectory
+from aspenfs.host.system import SystemClock, SystemEntropy
+
+CHUNKS_PER_CHECKPOINT = 100  # the online check yields to other tasks after this many lookups
+_LOST_ADVICE = "unless a node that is down has them, remove the file or write it again from a backup"
+APPLIED_WITHIN_S = 60.0  # a committed change is in the state database within a second as a rule
+PASSES_MAX = 8  # one repair can expose further problems, which the next pass repairs
+
+
+class CheckFinding(NamedTuple):
+    """One problem found by a check.
+
+    `part` is "log", "state", "blobs", "objects" or the name of a tree. `mendable` means that --repair can fix
+    the problem, `mended` that it was fixed.
+    """
+
+    part: str
+    where: str
+    text: str
+    mendable: bool = False
+    mended: bool = False
+
+
+class CheckTotals(NamedTuple):
+    keys: int
+    inodes: int
+    chunks: int
+
+
+def check_offline(
+    directory: StateDirectory, *, repair: bool, done: Callable[[CheckTotals], None]
+) -> Iterator[CheckFinding]:
+    """Checks a stopped node and yields its findings, the most fundamental part first.
+
+    Calls `done` with the totals if the check reaches its end. Raises Busy if the state directory is in use.
+    """
+    with StateLock.acquire(directory, patience_s=ENDING_S):
+        disk = RealDisk(directory.path)
+        try:
+            state_swap.recover(disk)  # first: it may finish a pending replacement of the log or state
+            identity.check_data_present(directory.path)
+            blobs = ChunkStore.open(disk)
+        except errors.StorageError as error:
+            yield CheckFinding("blobs", "", str(error))
+            return
+        except errors.IdentityLost as error:
+            yield CheckFinding("log", "", str(error))
+            return
+        try:
+            if repair:
+                for where, text in repair_state(directory.path, lambda: _open_store(directory.path, blobs)):
+                    yield CheckFinding("state", where, text, True, True)
+            store = _open_store(directory.path, blobs)
+        except errors.StorageError as error:
+            blobs.close()
+            yield CheckFinding("log", "", str(error))
+            return
+        unnamed: list[bytes] = []
+        try:
+            yield from _verify_opened(store, blobs, repair, done, unnamed)
+        finally:
+            try:
+                store.close()
+                # Only after the close can no restart replay an entry that refers to these chunks. While a
+                # damaged state file is kept, they may be all that is left of a file, so they stay.
+                blobs.delete([] if salvage.kept_files(directory.path) else unnamed)
+            finally:
+                blobs.close()
+
+
+def _open_store(path: Path, blobs: ChunkStore) -> NodeStore:
+    return NodeStore.open(
+        path,
+        SystemClock(),
+        SystemEntropy(),
+        background=False,
+        verify_entry=partial(has_chunks_of, blobs.has),
+    )
+
+
+def _verify_opened(
+    store: NodeStore,
+    blobs: ChunkStore,
+    repair: bool,
+    done: Callable[[CheckTotals], None],
+    unnamed: list[bytes],
+) -> Iterator[CheckFinding]:
+    try:
+        seen = store.state.verify()
+    except errors.Corrupt as error:
+        yield CheckFinding("state", error.file, str(error))
+        return
+    with store.read_view() as read_view:
+        yield from _damaged_rows(read_view, seen)
+    chunks = 0
+    for digest, damage in blobs.verify(quarantine=repair):
+        chunks += 1
+        if damage is not None:
+            yield CheckFinding("blobs", digest.hex() if digest else damage.file, str(damage), True, repair)
+    if seen.damaged:  # further findings might only be consequences of the damaged rows
+        done(CheckTotals(seen.keys, 0, chunks))
+        return
+
+    def is_kept(digest: bytes) -> bool:
+        return blobs.has(digest) or location_in(store.get(CHUNK_PREFIX + digest)) is not None
+
+    look = TreesCheck(store, is_kept)
+    for _ in range(PASSES_MAX if repair else 0):
+        mends = [problem.mend for _, problem in look.problems if problem.mend is not None]
+        if not mends:
+            break
+        for part, problem in look.problems:
+            if problem.mend is not None:
+                yield CheckFinding(part, problem.where, problem.text, True, True)
+        trio.run(_mend, store, mends)
+        look = TreesCheck(store, is_kept)
+    yield from look.findings()
+    if repair:
+        # A crash between storing a chunk and referencing it leaves a chunk that is never collected.
+        unnamed += unreferenced_chunks(store, _digests(blobs))
+    done(CheckTotals(seen.keys, look.files.inodes, chunks))
+
+
+class TreesCheck:
+    """Checks the rows of all trees in an unchanging state. `problems` holds (tree name, problem) pairs."""
+
+    def __init__(self, state: Scannable, has_chunk: Callable[[bytes], bool] | None) -> None:
+        named: dict[bytes, ChunksOf] = {}
+        for record in records():
+            named.update(record.chunks)
+        self.files = FilesystemCheck(state, has_chunk, named)
+        self.problems = [("files", problem) for problem in self.files.problems()]
+        for record in records():
+            if record.check is not None:
+                self.problems += [(record.name, problem) for problem in record.check(state)]
+
+    def findings(self) -> Iterator[CheckFinding]:
+        for part, problem in self.problems:
+            yield CheckFinding(part, problem.where, problem.text, problem.mend is not None)
+
+
+def _damaged_rows(read_view: ReadView, seen: StateCheckSummary) -> Iterator[CheckFinding]:
+    """Yields a finding for each damaged row, named by its path or key if the intact rows allow that."""
+    for place in describe_rows(read_view, seen.damaged).values() if seen.damaged else ():
+        text = f"{place.what}: not what was written" if place.where else "not what was written"
+        yield CheckFinding("state", place.where or place.what, text)
+
+
+async def _mend(store: NodeStore, mends: list[Any]) -> None:
+    for operations in mends:
+        await store.txn([], operations)
+
+
+def _digests(blobs: ChunkStore) -> Iterator[bytes]:
+    for digest, damage in blobs.verify():
+        if digest is not None and damage is None:
+            yield digest
+
+
+class OnlineCheck:
+    """The control method `check`: verifies a read view of the state in a thread while the daemon serves.
+
+    Its only repair is to fetch missing or damaged chunks from other nodes or an object store.
+    """
+
+    def __init__(self, store: NodeStore, blobs: ChunkStore, replicas: Replicas | None = None) -> None:
+        self.store, self.blobs, self.replicas = store, blobs, replicas or NoReplicas()
+        self._running = False
+
+    async def handle(self, call: Call) -> dict[str, int]:
+        """Runs the check, sends each finding as a list of CheckFinding's fields, and returns the totals.
+
+        Raises Busy if a check is already running, or if committed changes do not reach the state database in
+        time.
+        """
+        if self._running:
+            raise errors.Busy("a check is under way; wait for its end")
+        self._running = True
+        try:
+            return await self._check(call)
+        finally:
+            self._running = False
+
+    async def _check(self, call: Call) -> dict[str, int]:
+        # The check reads the state database, which must first contain every earlier write.
+        revision = await self.store.committed()
+        with trio.move_on_after(APPLIED_WITHIN_S) as waiting:
+            await self.store.applied(revision)
+        if waiting.cancelled_caught:
+            raise errors.Busy("the state does not follow the log: is the disk full? see aspen status")
+        try:
+            seen, findings = await trio.to_thread.run_sync(self._verify_checksums)
+        except errors.Corrupt as error:
+            self.store.damage.note(error)
+            await call.item([*CheckFinding("state", error.file, str(error))])
+            return {"keys": 0, "inodes": 0, "chunks": 0}
+        self.store.damage.note_rows(seen.damaged)
+        for finding in findings:
+            await call.item([*finding])
+        named: Iterable[bytes] = ()
+        inodes = 0
+        if not seen.damaged:  # further findings might only be consequences of the damaged rows
+            look = await trio.to_thread.run_sync(self._walk)
+            named, inodes = look.files.references, look.files.inodes
+            for finding in look.findings():
+                await call.item([*finding])
+        gone: set[bytes] = set()
+        for count, digest in enumerate(named):
+            if not self.blobs.has(digest) and needs_disks(self.store.get(CHUNK_PREFIX + digest)):
+                # In a cluster the chunk may still be replicating to this node, which is no finding.
+                lost = await self._fetched(digest, "bytes are lost: there is no such blob")
+                if lost:
+                    gone.add(digest)
+                    await call.item([*CheckFinding("files", digest.hex(), lost)])
+            if not count % CHUNKS_PER_CHECKPOINT:
+                await trio.lowlevel.checkpoint()
+        for finding in await trio.to_thread.run_sync(self._files_with, gone) if gone else ():
+            await call.item([*finding])
+        chunks = 0
+        for found, damage in self.blobs.verify():
+            chunks += 1
+            if damage is not None:
+                lost = await self._fetched(found, "") if found and self._is_named(found) else "not named"
+                where = found.hex() if found else damage.file
+                await call.item([*CheckFinding("blobs", where, str(damage), True, mended=not lost)])
+            await trio.lowlevel.checkpoint()
+        return {"keys": seen.keys, "inodes": inodes, "chunks": chunks}
+
+    async def _fetched(self, digest: bytes, otherwise: str) -> str:
+        """Fetches a chunk from another node or an object store. Returns the reason for a failure, or ""."""
+        is_uploaded = location_in(self.store.get(CHUNK_PREFIX + digest)) is not None
+        if not self.replicas.is_clustered and not is_uploaded:
+            return otherwise or "this node is alone"
+        try:
+            if not self.blobs.has(digest):  # a good copy may lie beside a damaged one
+                await self.replicas.fetch(digest)
+        except (errors.Unavailable, errors.BucketError) as error:
+            return str(error)
+        return "" if is_uploaded or self.blobs.has(digest) else "there is no room to keep it"
+
+    def _is_named(self, digest: bytes) -> bool:
+        """Returns whether the chunk is still referenced now; it may have become garbage during the check."""
+        row = self.store.get(CHUNK_PREFIX + digest)
+        return row is not None and any(row.value[:8])
+
+    def _verify_checksums(self) -> tuple[StateCheckSummary, list[CheckFinding]]:
+        """Verifies the checksums of all rows, and returns the summary and the findings. Runs in a thread."""
+        seen = self.store.state.verify()
+        with self.store.read_view() as read_view:
+            return seen, list(_damaged_rows(read_view, seen))
+
+    def _files_with(self, gone: set[bytes]) -> list[CheckFinding]:
+        """Returns a finding for each file that contains one of the lost chunks. Runs in a thread."""
+        with self.store.read_view() as read_view:
+            known = set(TreesCheck(read_view, None).findings())
+            found = TreesCheck(read_view, lambda digest: digest not in gone).findings()
+            return [one._replace(text=f"{one.text}; {_LOST_ADVICE}") for one in found if one not in known]
+
+    def _walk(self) -> TreesCheck:
+        """Checks the rows of all trees. Runs in a thread, so the caller looks up the chunks afterwards: only
+        the event loop may use the chunk store.
+        """
+        with self.store.read_view() as read_view:
+            return TreesCheck(read_view, None)

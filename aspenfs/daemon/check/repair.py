@@ -1,0 +1,313 @@
+"""Rebuilds a damaged log or state database: the first step of `aspen check --offline --repair`.
+
+A single node always ends up with a state that opens. If whole pages are lost, replaying the log may restore
+them all, starting from the database's previous transaction or from the log's first entry. Otherwise the new
+state gets the rows whose checksums verify. A damaged log is replaced by the entries that still continue the
+state, and kept as `wal.damaged.N`. A member of a larger cluster discards nothing, because the other members
+have the data.
+
+This module chooses the strategy and describes what was lost. `cluster/state/row_salvage.py` extracts the
+rows, `cluster/store/salvage.py` installs the new state, and `node.py` then repairs counts and names. All
+functions block, and the caller must hold the state directory's lock.
+"""
+
+import math
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+from aspenfs.backup.new_cluster import OfflineApplier, write_log
+from aspenfs.chunks.objects.row_repair import rebuilt_rows
+from aspenfs.cluster.consensus.driver import decode_configuration
+from aspenfs.cluster.members import manager
+from aspenfs.cluster.raft.types import Configuration, EntryKind
+from aspenfs.cluster.state import quarantine, scrubber
+from aspenfs.cluster.state.check import ADVICE
+from aspenfs.cluster.state.database import StateDb
+from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
+from aspenfs.cluster.state.row_salvage import SalvagedRows, collect
+from aspenfs.cluster.store import salvage
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.cluster.wal.format import ADVICE as LOG_ADVICE
+from aspenfs.cluster.wal.log import Wal
+from aspenfs.cluster.wal.salvage import SalvagedLog, collect_entries
+from aspenfs.cluster.wal.segments import storage_error
+from aspenfs.cluster.wal.startup import open_directory
+from aspenfs.errors import Corrupt
+from aspenfs.features.files.core.damage import RowDescription, describe_rows, key_range, replacement_rows
+from aspenfs.host import identity, state_swap
+from aspenfs.host.disk import RealDisk
+from aspenfs.host.identity import NodeIdentity
+from aspenfs.host.system import SystemClock, SystemEntropy
+from aspenfs.kv import records
+from aspenfs.limits import WAL_SEGMENT_BYTES
+
+_NAMED_MAX: Final = 20  # doubtful rows that are named one by one
+_ELSEWHERE: Final = "other nodes have what is damaged here"
+
+RepairNote = tuple[str, str]  # where, and what was done or given up
+
+
+def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> Iterator[RepairNote]:
+    """Replaces the log and the state database if they are damaged, and yields (location, description) of each
+    step.
+
+    Raises Corrupt, naming the next step, if log and state do not belong together or the node has other
+    members. If NoSpace is raised, nothing has been discarded.
+    """
+    file, node = salvage.file_of(directory), identity.read(directory)
+    if node is None or not file.exists():
+        return
+    if (broken := _find_log_damage(directory, node)) is not None:
+        yield from _replace_log(directory, node, broken)
+    damage: Corrupt | None = None
+    try:
+        seen = scrubber.before_start(file.parent, math.inf)
+    except Corrupt as error:
+        damage, seen = error, None
+    else:
+        try:
+            open_store().close()  # applies the log to the state while that is still possible
+            if seen is None or not seen.damaged:
+                return
+        except Corrupt as error:
+            damage = error
+    found = collect(file)
+    with closing(_open_log(directory, node)) as wal:
+        last = wal.last_index
+    if 0 < last < found.index:  # damage of the last frames looks like a torn end
+        cause = f"it ends with entry {last}, the state has entry {found.index}"
+        yield from _replace_log(directory, node, Corrupt(state_swap.WAL_DIRECTORY, 0, cause, LOG_ADVICE))
+        yield from repair_state(directory, open_store)
+        return
+    with closing(_open_log(directory, node)) as wal:
+        if damage is not None and seen is not None and not _continues(wal, found):
+            raise damage  # both are sound, but they do not belong together
+        if not _is_alone(directory, node.node_id, found, wal):
+            raise _member_error(directory, node.node_id, found, None if seen else damage)
+        changes = list(_replace(directory, node.node_id, _best_base(file, found, wal), wal, damage))
+    yield from changes
+
+
+def _open_log(directory: Path, node: NodeIdentity) -> Wal:
+    return Wal.open(RealDisk(directory), state_swap.WAL_DIRECTORY, node.cluster_id, background=False)
+
+
+def _find_log_damage(directory: Path, node: NodeIdentity) -> Corrupt | None:
+    try:
+        open_directory(RealDisk(directory), state_swap.WAL_DIRECTORY, node.cluster_id).close()
+    except Corrupt as error:
+        if not str(error).endswith(LOG_ADVICE):  # another release wrote it
+            raise
+        return error
+    return None
+
+
+def _replace_log(directory: Path, node: NodeIdentity, damage: Corrupt) -> Iterator[RepairNote]:
+    disk, found = RealDisk(directory), collect(salvage.file_of(directory))
+    left = collect_entries(disk, state_swap.WAL_DIRECTORY, node.cluster_id, found.index)
+    if found.is_whole and left.base > found.index:
+        raise damage  # a sound state that does not belong to this log
+    if (directory / identity.NODE_CERTIFICATE_FILE).exists() and (
+        not found.has_meta
+        or decode_configuration(found.meta[CONFIGURATION]) != Configuration((node.node_id,))
+        or any(frame.kind == EntryKind.CONFIGURATION for frame in left.entries)
+    ):  # a member that has forgotten entries or votes must not come back
+        raise Corrupt(damage.file, damage.offset, "the log of a member is damaged", _rejoin_advice(directory))
+    try:
+        _write_log(directory, node, found, left)
+        kept = _keep_log(directory)
+    except OSError as error:
+        raise storage_error(error, f"making a new log in {directory}") from error
+    state_swap.commit(disk, state_swap.Swap((state_swap.WAL_DIRECTORY,)))
+    state_swap.carry_out(disk)
+    state_swap.finish(disk)
+    last = left.base + len(left.entries)
+    lost = f"entries {last + 1} to {left.last_index}" if left.last_index > last else "any later ones"
+    yield state_swap.WAL_DIRECTORY, str(damage).removesuffix(f"; {LOG_ADVICE}")
+    yield (
+        state_swap.WAL_DIRECTORY,
+        (
+            f"a new log was made. All entries up to {last} are kept, {lost} are given up. "
+            f"The old log is kept as {kept}: delete it when you no longer need "
+            "it"
+        ),
+    )
+
+
+def _write_log(directory: Path, node: NodeIdentity, found: SalvagedRows, left: SalvagedLog) -> None:
+    """Writes `wal.new` durably. Empty entries replace the lost ones, so that their revisions are
+    not reused.
+    """
+    disk, new = RealDisk(directory), state_swap.WAL_DIRECTORY + state_swap.NEW
+    term = max(left.last_term, int.from_bytes(found.meta.get(TERM, b""), "big"), 1)
+    write_log(directory, node.cluster_id, term, left.base, WAL_SEGMENT_BYTES)
+    with closing(Wal.open(disk, new, node.cluster_id, background=False)) as wal:
+        for frame in left.entries:
+            wal.append(frame.kind, frame.term, frame.index, bytes(frame.payload))
+        for index in range(wal.last_index + 1, left.last_index + 1):
+            wal.append(EntryKind.NORMAL, term, index, b"")
+    if (log_id := directory / identity.LOG_ID_FILE).exists():
+        identity.write_file(directory / new / log_id.name, log_id.read_bytes())
+    state_swap.sync_tree(disk, new)
+
+
+def _keep_log(directory: Path) -> Path:
+    """Keeps the old log as `wal.damaged.N`, using hard links that take no space, and returns that path."""
+    names = (directory / f"{state_swap.WAL_DIRECTORY}.damaged.{number}" for number in count(1))
+    kept = next(name for name in names if not name.exists())
+    shutil.copytree(directory / state_swap.WAL_DIRECTORY, kept, copy_function=os.link)
+    RealDisk(directory).sync_directory(kept.name)
+    return kept
+
+
+def _rejoin_advice(directory: Path) -> str:
+    return (
+        "remove this node on another one and join again. If there is no other member, remove "
+        f"{directory / identity.NODE_CERTIFICATE_FILE}, repeat this command, and run aspen "
+        "recover --force-new-cluster"
+    )
+
+
+def _continues(wal: Wal, found: SalvagedRows) -> bool:
+    return wal.first_index - 1 <= found.index <= wal.last_index
+
+
+def _is_alone(directory: Path, node: int, found: SalvagedRows, wal: Wal) -> bool:
+    """Returns whether the node is certainly the only member. A member that continued alone would split its
+    cluster.
+    """
+    if not (directory / identity.NODE_CERTIFICATE_FILE).exists():
+        return True
+    stored = found.meta.get(CONFIGURATION)
+    if stored is not None and decode_configuration(stored) != Configuration((node,)):
+        return False
+    since = found.index + 1 if found.has_meta and _continues(wal, found) else wal.first_index
+    if any(frame.kind == EntryKind.CONFIGURATION for frame in wal.replay(since)):
+        return False
+    if found.has_meta or wal.first_index == 1:
+        return stored is not None or node == 1  # only the founder begins without a configuration
+    table = [
+        manager.unpack(records.unpack(row).value)
+        for key, row in found.rows.items()
+        if key.startswith(manager.PREFIX)
+    ]
+    present = {member.node for member in table if member.state != "removed"}
+    return present == {node} or (not present and stored is not None)
+
+
+def _member_error(directory: Path, node: int, found: SalvagedRows, damage: Corrupt | None) -> Corrupt:
+    """Returns the error that explains how a cluster member recovers its state from the other members.
+
+    If `damage` prevents the state from opening, its rows are first salvaged into a quarantined state.
+    """
+    file = salvage.file_of(directory)
+    advice = "mount it: the state is fetched from another node; or remove this node and join again"
+    if damage is None:
+        return Corrupt(str(file), 0, _ELSEWHERE, advice)
+    try:
+        salvage.quarantined(directory, node, damage)
+    except Corrupt:
+        cause = "too little is left to tell whether other nodes are members and have what is damaged here"
+        return Corrupt(str(file), 0, cause, _rejoin_advice(directory))
+    cause = (
+        f"{_ELSEWHERE}; {len(found.rows)} rows were copied into a new state, and the old file is kept "
+        f"in {directory}"
+    )
+    return Corrupt(
+        str(file),
+        0,
+        cause,
+        f"{advice}. If no other member is left, remove "
+        f"{directory / quarantine.FILE_NAME}, run aspen recover --force-new-cluster, and "
+        "repeat this command",
+    )
+
+
+def _best_base(file: Path, found: SalvagedRows, wal: Wal) -> SalvagedRows:
+    """Returns the rows to rebuild from: `found`, or, if pages are lost, an earlier state that the log can
+    update without loss.
+    """
+    if found.has_meta and not found.gaps and _continues(wal, found):
+        return found
+    if found.has_meta and found.index < wal.first_index - 1:
+        return collect(file, uses_heads=False)  # the newer head is lost
+    previous = collect(file, previous=True)
+    if previous.is_whole and _continues(wal, previous):
+        return previous
+    return SalvagedRows({}, has_meta=True) if wal.first_index == 1 and _continues(wal, found) else found
+
+
+def _replace(
+    directory: Path, node: int, found: SalvagedRows, wal: Wal, damage: Corrupt | None
+) -> Iterator[RepairNote]:
+    file = str(salvage.file_of(directory))
+    index = max(found.index, wal.first_index - 1)
+    if index > wal.last_index:
+        cause = f"it ends with entry {wal.last_index}, the state has entry {index}"
+        raise Corrupt(
+            state_swap.WAL_DIRECTORY, 0, cause, "put the log of this state back, or restore a backup"
+        )
+    named: dict[bytes, RowDescription] = {}
+
+    def complete(state: StateDb) -> None:
+        with state.read_view() as read_view:
+            named.update(describe_rows(read_view, [*found.lost, *found.doubtful[:_NAMED_MAX]]))
+            stand_ins = [*replacement_rows(read_view, found.lost, index), *rebuilt_rows(read_view, index)]
+        state.apply(stand_ins, index)
+        state.refresh()
+        # Replayed now, because a normal start rejects an entry whose chunks were collected long ago.
+        entries = OfflineApplier(state, SystemClock(), SystemEntropy())
+        term = int.from_bytes(found.meta.get(TERM, b""), "big") if found.has_meta else _last_term(wal)
+        for frame in wal.replay(index + 1):
+            entries.replay(frame.kind, frame.payload)
+            term = frame.term
+        entries.close(term, Configuration((node,)))
+
+    kept = salvage.rebuild(directory, found, index, {}, complete)
+    if damage is not None:
+        yield file, str(damage).removeprefix(f"{file}: ").removesuffix(f"; {ADVICE}")
+    is_whole = found.is_whole and index == found.index
+    yield (
+        file,
+        (
+            f"a new state was made of {len(found.rows)} rows and {wal.last_index - index} entries of "
+            f"the log{', and nothing is lost' if is_whole else ''}. The old file is kept as {kept}: "
+            "delete it when you no longer need it"
+        ),
+    )
+    if index > found.index:
+        yield file, f"changes of entries {found.index + 1} to {index} may be lost: the log no longer has them"
+    yield from _loss_notes(file, found, named)
+
+
+def _last_term(wal: Wal) -> int:
+    last = list(wal.replay(max(wal.first_index, wal.last_index)))
+    return last[0].term if last else (wal.hard_state or (1, b""))[0]
+
+
+def _loss_notes(file: str, found: SalvagedRows, named: dict[bytes, RowDescription]) -> Iterator[RepairNote]:
+    for key in found.lost:
+        place = named[key]
+        yield place.where or place.what, f"{place.what}: lost, and given up"
+    if found.nameless:
+        yield file, f"{found.nameless} rows whose keys are damaged: lost, and given up"
+    for low, high in found.gaps:
+        yield file, f"pages are lost, and rows may be missing: {key_range(low, high)}"
+    if found.gaps:
+        yield file, "what is missing can only come from a backup (aspen restore)"
+    for key in found.doubtful[:_NAMED_MAX]:
+        place = named[key]
+        yield place.where or place.what, f"{place.what}: kept, but it may have been changed or deleted since"
+    if len(found.doubtful) > _NAMED_MAX:
+        yield (
+            file,
+            (
+                f"{len(found.doubtful) - _NAMED_MAX} more rows were kept that may have been changed or "
+                "deleted since: check files, keys and revoked credentials"
+            ),
+        )

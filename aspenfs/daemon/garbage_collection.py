@@ -1,0 +1,77 @@
+"""Deletes unreferenced chunks and compacts the chunk store, in small steps between requests."""
+
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.chunks.core.collector import ChunkCollector
+from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.features.files.core.volume import Volume
+from aspenfs.host.periodic import repeat
+
+PERIOD_S: Final = 2.0
+COLLECTIONS_MAX: Final = 20  # of a hundred chunks, each time
+SEARCH_ROWS: Final = 200  # in one turn of the loop, some 1 ms
+SEARCH_PAUSE_S: Final = 0.01
+
+
+class GarbageCollection:
+    """The background task that collects unreferenced chunks.
+
+    `on_compaction` is called after each compaction: with the NoSpace error if the disk was full, otherwise
+    with None.
+    """
+
+    def __init__(
+        self, volume: Volume, blobs: ChunkStore, on_compaction: Callable[[errors.NoSpace | None], object]
+    ) -> None:
+        self.garbage, self.blobs, self.on_compaction = volume.garbage, blobs, on_compaction
+        self._collector = ChunkCollector(volume)
+        self._must_compact = True
+        self._next_row: bytes | None = b""  # of the search for candidates under way; None: there is none
+
+    async def run(self) -> None:
+        """Searches for garbage and collects it, until cancelled. Raises SyncFailed, after which the node must
+        stop.
+        """
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(repeat, PERIOD_S, self._collect)
+            nursery.start_soon(repeat, PERIOD_S, self._search)
+
+    async def _search(self) -> float | None:
+        """Scans the next rows for unreferenced chunks that are not on the in-memory list of candidates.
+
+        Returns the pause before the next step, or None if no scan is in progress.
+        """
+        if self._next_row is None and self.garbage.overlooked and not self.garbage.candidates:
+            self.garbage.begin_search()
+            self._next_row = b""
+        if self._next_row is not None:
+            self._next_row = self._collector.find_garbage(self._next_row, SEARCH_ROWS)
+        return None if self._next_row is None else SEARCH_PAUSE_S
+
+    async def _collect(self) -> None:
+        for _ in range(COLLECTIONS_MAX if self.garbage.candidates else 0):
+            if not await self._collector.collect():
+                break
+            self._must_compact = True
+            await trio.lowlevel.checkpoint()
+        if self._must_compact:
+            await self._compact()
+
+    async def _compact(self) -> None:
+        """Gives the space of deleted chunks back to the disk."""
+        try:
+            for step in self.blobs.collect():
+                if step.needs_sync:
+                    await trio.to_thread.run_sync(self.blobs.sync)
+                await trio.lowlevel.checkpoint()
+        except errors.Busy:  # the cache of an object store is compacting
+            return
+        except errors.NoSpace as error:
+            self.on_compaction(error)
+            raise
+        self.on_compaction(None)
+        self._must_compact = False

@@ -1,0 +1,495 @@
+"""Parses the arguments of a mount: NAME[:/subtree] and the options after -o.
+
+Every option of `mount.aspen` is defined here, with its meaning and default. `cli/mount.py` checks whether the
+host can honour them, and `node.py` applies them.
+
+An unknown option is an error, because a mistyped `nosuid` must never mount with suid. If an option is
+repeated or given with its opposite, the last one wins, as in mount(8). The exceptions are `nosuid` and
+`nodev`, which always win, because mount(8) moves them to the front.
+
+The options in REMEMBERED configure the node rather than one mount. A mount inherits them from the previous
+one, unless it gives another value or clears them with `NAME=`.
+"""
+
+import dataclasses
+import difflib
+import grp
+import json
+import os
+import pwd
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal, Self, get_args
+
+from aspenfs import errors
+from aspenfs.host.paths import StateDirectory, state_directory
+from aspenfs.limits import CACHE_BYTES_MIN, MIB
+
+Atime = Literal["relatime", "noatime"]
+Consistency = Literal["open", "strict", "stale"]
+LogLevel = Literal["debug", "info", "warning", "error"]
+
+_OPTION = re.compile(r'(?:[^,"]|"[^"]*"?)+')
+NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+TIMEOUT_S_MAX = 3600.0  # nobody would tolerate a stale name for longer
+SPIN_US_MAX = 10_000  # longer would starve the timers of the same loop
+REMEMBERED = ("metrics", "http", "http_cert", "http_key", "unseal", "hooks", "upload", "cache_bytes")
+HOOKS_FILE = "/etc/aspenfs/hooks.toml"
+ID_MAX = 2**32 - 2  # (uid_t)-1 means "leave as it is" to chown(2)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class MountOptions:
+    """The settings of one mount. There is no `default_permissions`, because the kernel always
+    checks modes.
+    """
+
+    name: str  # of the cluster
+    subtree: str  # the directory that becomes the root of the mount: "/", "/files", "/files/a b"
+    mountpoint: str  # absolute
+    state_dir: str  # absolute
+    allow_other: bool  # users other than the one who mounts may enter
+    create: bool = False  # a state directory that holds no cluster gets a new one of one node
+    foreground: bool = False
+    read_only: bool = False
+    acl: bool | None = None  # POSIX access control lists; None: as the cluster has it
+    sync: bool = False  # every change waits until it is committed
+    wsync: bool = True  # in a cluster, close(2) and changes of names wait until they are committed
+    dev: bool = False
+    suid: bool = False
+    exec: bool = True
+    atime: Atime = "relatime"
+    uid: int | None = None  # shown as the owner of everything
+    gid: int | None = None
+    umask: int | None = None  # mode bits that are hidden from every file
+    consistency: Consistency = "open"
+    attr_timeout_s: float | None = None  # None: each tree's own
+    entry_timeout_s: float | None = None
+    spin_us: int | None = None  # how long to poll before sleeping; None: the daemon's own
+    metrics: str | None = None  # HOST:PORT of a loopback address that serves them over HTTP
+    http: str | None = None  # HOST:PORT of the HTTP address
+    http_cert: str | None = None  # absolute path of its certificate, with those that sign it, in PEM
+    http_key: str | None = None  # and of the certificate's key
+    unseal: str | None = None  # file with the key material that unseals the secrets at startup
+    hooks: str = HOOKS_FILE  # what hooks may do on this host
+    upload: Literal["behind", "through"] | None = None  # with an object store; None: the cluster's setting
+    cache_bytes: int | None = None  # likewise
+    log_level: LogLevel = "info"
+    listen: str | None = None  # HOST:PORT for other nodes; None: what the state directory says
+    advertise: tuple[str, ...] = ()  # HOST:PORT that other nodes connect to; (): from the state directory
+    fsname: str  # the first column of df(1); NAME[:/subtree] unless chosen
+    unit: str | None = None  # of systemd, which runs the daemon
+    # The options, given or remembered, that repeat this mount; without state_dir= and create.
+    words: tuple[str, ...] = dataclasses.field(default=(), compare=False)
+
+    @property
+    def nowsync(self) -> bool:
+        """Whether `nowsync` is in effect: `sync` overrides it."""
+        return not (self.wsync or self.sync)
+
+    def at(self, mountpoint: str) -> Self:
+        """Returns a copy with the given, resolved mountpoint."""
+        return dataclasses.replace(self, mountpoint=mountpoint)
+
+    def without(self, *names: str) -> Self:
+        """Returns a copy in which the named options, which must be in REMEMBERED, are cleared."""
+        words = tuple(word for word in self.words if _key(word) not in names)
+        return dataclasses.replace(self, words=words, **given_options(f"{name}=" for name in names))
+
+    def to_json(self) -> str:
+        return json.dumps(dataclasses.asdict(self))
+
+    @classmethod
+    def from_json(cls, text: str) -> Self:
+        fields = json.loads(text)
+        return cls(**fields | {name: tuple(fields.get(name, ())) for name in ("advertise", "words")})
+
+    def fuse_options(self) -> set[str]:
+        """Returns the options that are passed to libfuse. The daemon implements the others itself.
+
+        `sync` is not passed: the kernel's MS_SYNCHRONOUS would only add a round trip to a write that already
+        waits.
+        """
+        options = {
+            f"fsname={_escaped(self.fsname)}",
+            "subtype=aspen",
+            "default_permissions",
+            "ro" if self.read_only else "rw",
+            "dev" if self.dev else "nodev",
+            "suid" if self.suid else "nosuid",
+            "exec" if self.exec else "noexec",
+        }
+        if self.atime == "noatime":
+            options.add("noatime")
+        if self.allow_other:
+            options.add("allow_other")
+        return options
+
+
+def parse_mount(
+    spec: str,
+    mountpoint: str,
+    option_lists: Sequence[str],
+    *,
+    environ: Mapping[str, str],
+    uid: int,
+    foreground: bool = False,
+    sloppy: bool = False,
+    last_words: Sequence[str] = (),
+) -> MountOptions:
+    """Parses the mount command line of user `uid`. Raises InvalidArgument, naming the faulty option.
+
+    `option_lists` are the arguments of each -o. `last_words` are the `words` of the node's previous mount,
+    from which remembered options are inherited. With `sloppy` (mount -s), unknown options are ignored.
+    """
+    name, subtree = parse_spec(spec)
+    given, words = given_options(option_lists, sloppy=sloppy), list(split_options(option_lists))
+    kept = _inherited(last_words, words)
+    try:
+        values = {
+            "allow_other": uid == 0,
+            "foreground": foreground,
+            **given_options([join_options(kept)]),
+            **given,
+        }
+        _check_http(values.get("http"), values.get("http_cert"), values.get("http_key"))
+    except errors.InvalidArgument as error:
+        if not kept:
+            raise
+        raise errors.InvalidArgument(f"{error}; {remembered_text(kept)}") from None
+    values["words"] = _effective([*kept, *words])
+    values.setdefault("fsname", name if subtree == "/" else f"{name}:{subtree}")
+    values["state_dir"] = str(state_directory(environ, uid, values.get("state_dir")).path)
+    return MountOptions(name=name, subtree=subtree, mountpoint=mountpoint, **values)
+
+
+def state_directory_from_options(
+    option_lists: Sequence[str], environ: Mapping[str, str], uid: int
+) -> StateDirectory:
+    """Returns the state directory that `parse_mount` will choose for these options. Raises
+    InvalidArgument.
+    """
+    words = [word for word in split_options(option_lists) if _key(word) == "state_dir"]
+    return state_directory(environ, uid, given_options([join_options(words)]).get("state_dir"))
+
+
+def is_remembered(word: str) -> bool:
+    """Returns whether the next mount inherits this option. That includes `acl`, which the cluster may be
+    unable to record.
+    """
+    return word == "acl" or _key(word) in REMEMBERED
+
+
+def is_for_daemon(word: str) -> bool:
+    """Returns whether the daemon uses this option.
+
+    False for options that only mount(8), fstab(5) and systemd read, and for `rw`, which mount(8) always adds.
+    """
+    return word != "rw" and (_key(word) in _SWITCHES or _key(word) in _VALUES)
+
+
+def remembered_text(words: Iterable[str]) -> str:
+    """Returns a message that lists which of these options the node remembers, or "" if none."""
+    found = join_options(filter(is_remembered, words))
+    return found and f"this node remembers {found}{' (-o NAME= clears a value)' if '=' in found else ''}"
+
+
+def _key(word: str) -> str:
+    return word.partition("=")[0]
+
+
+def _inherited(last_words: Sequence[str], words: Sequence[str]) -> list[str]:
+    """Returns the options that a mount with `words` inherits from the previous one.
+
+    Clearing the HTTP address, its certificate or its key clears both the certificate and the key.
+    """
+    replaced = {_key(word) for word in words}
+    if "noacl" in replaced:
+        replaced.add("acl")
+    if {"http=", "http_cert=", "http_key="} & {*words}:
+        replaced |= {"http_cert", "http_key"}
+    return [word for word in last_words if is_remembered(word) and _key(word) not in replaced]
+
+
+def _effective(words: Sequence[str]) -> tuple[str, ...]:
+    """Returns the options that stay in effect, for `MountOptions.words`.
+
+    Drops overridden, cleared and unknown options, as well as `create` and `state_dir`.
+    """
+    found: dict[str, str] = {}
+    for word in words:
+        key = _key(word)
+        if key in _SWITCHES:
+            found[key if key in _WINNING else _SWITCHES[key][0]] = word
+        elif key in _VALUES:
+            found[word if key in _LISTS else key] = word
+        elif key in _DROPPED or key.startswith(("x-", "X-")):
+            found[word] = word
+    return tuple(
+        word for slot, word in found.items() if slot not in ("create", "state_dir") and word != f"{slot}="
+    )
+
+
+def join_options(words: Iterable[str]) -> str:
+    """Joins options into one argument of -o, quoting values with commas. The inverse of `split_options`."""
+    return ",".join(word.replace("=", '="', 1) + '"' if "," in word else word for word in words)
+
+
+def given_options(option_lists: Iterable[str], *, sloppy: bool = False) -> dict[str, Any]:
+    """Parses options into a dict of `MountOptions` fields. Raises InvalidArgument for a bad or unknown
+    option.
+    """
+    values: dict[str, Any] = {}
+    unknown: list[str] = []
+    barred: set[str] = set()
+    for option in split_options(option_lists):
+        key, has_value, text = option.partition("=")
+        if key in _DROPPED or key.startswith(("x-", "X-")):
+            continue
+        if key in _SWITCHES:
+            if has_value:
+                raise errors.InvalidArgument(f"option {key} takes no value, but there is {text!r}")
+            field, value = _SWITCHES[key]
+            values[field] = value
+            if key in _WINNING:
+                barred.add(field)
+        elif key in REMEMBERED and has_value and not text:
+            values[key] = HOOKS_FILE if key == "hooks" else None
+        elif key in _VALUES:
+            if not text:
+                raise errors.InvalidArgument(f"option {key} needs a value: {key}=…")
+            field, reader = _VALUES[key]
+            value = reader(key, text)
+            values[field] = (*values.get(field, ()), value) if field in _LISTS else value
+        elif key in _REFUSED:
+            raise errors.InvalidArgument(f"option {key}: {_REFUSED[key]}")
+        else:
+            unknown.append(key)
+    if unknown and not sloppy:
+        raise errors.InvalidArgument("; ".join(map(_unknown, unknown)))
+    return values | dict.fromkeys(barred, False)
+
+
+def parse_spec(spec: str) -> tuple[str, str]:
+    """Splits NAME[:/subtree] into the name and the normalized subtree. Raises InvalidArgument if either is
+    invalid.
+    """
+    name, has_subtree, path = spec.partition(":")
+    if not NAME_PATTERN.fullmatch(name):
+        raise errors.InvalidArgument(
+            f"{spec!r}: a cluster's name is 1 to 63 letters, digits, dots, hyphens and underscores, "
+            "the first a letter or digit; write NAME or NAME:/subtree"
+        )
+    if has_subtree and not path.startswith("/"):
+        raise errors.InvalidArgument(f"{spec!r}: the subtree starts with a slash: {name}:/{path}")
+    parts = [part for part in path.split("/") if part not in ("", ".")]
+    if ".." in parts:
+        raise errors.InvalidArgument(f"{spec!r}: '..' has no place in a subtree")
+    return name, "/" + "/".join(parts)
+
+
+def split_options(option_lists: Iterable[str]) -> Iterator[str]:
+    """Yields the non-empty options of all -o arguments in order. As in mount(8), a comma inside double quotes
+    does not separate options.
+    """
+    for option_list in option_lists:
+        for option in _OPTION.findall(option_list):
+            if option.strip():
+                yield option.strip().replace('"', "")
+
+
+def _escaped(text: str) -> str:
+    """Escapes an option's value with backslashes and three octal digits, which libfuse decodes.
+
+    pyfuse3 passes on only ASCII, and libfuse ends an option at a comma.
+    """
+    plain = {byte for byte in range(0x21, 0x7F) if byte not in b"\\,"}
+    return "".join(chr(byte) if byte in plain else f"\\{byte:03o}" for byte in os.fsencode(text))
+
+
+def _unknown(key: str) -> str:
+    near = difflib.get_close_matches(key, [*_SWITCHES, *_VALUES], n=3)
+    hint = f" (did you mean {' or '.join(near)}?)" if near else ""
+    return f"unknown option {key!r}{hint}"
+
+
+def _choice(choices: tuple[str, ...]) -> Callable[[str, str], str]:
+    def read(key: str, text: str) -> str:
+        if text not in choices:
+            raise errors.InvalidArgument(f"option {key} is one of {', '.join(choices)}; not {text!r}")
+        return text
+
+    return read
+
+
+def _seconds(key: str, text: str) -> float:
+    if re.fullmatch(r"\d+(\.\d+)?", text) and float(text) <= TIMEOUT_S_MAX:
+        return float(text)
+    raise errors.InvalidArgument(f"option {key} is in seconds, 0 to {TIMEOUT_S_MAX:.0f}; not {text!r}")
+
+
+def _microseconds(key: str, text: str) -> int:
+    if re.fullmatch(r"\d{1,9}", text) and int(text) <= SPIN_US_MAX:
+        return int(text)
+    raise errors.InvalidArgument(f"option {key} is in microseconds, 0 to {SPIN_US_MAX}; not {text!r}")
+
+
+def _cache_bytes(key: str, text: str) -> int:
+    if found := re.fullmatch(r"([0-9]{1,18})(?:([KMGT])(?:iB)?)?", text):
+        count = int(found[1]) << 10 * " KMGT".index(found[2] or " ")
+        if CACHE_BYTES_MIN <= count < 1 << 63:
+            return count
+    raise errors.InvalidArgument(
+        f"option {key} is a size like 500M or 20G, at least {CACHE_BYTES_MIN // MIB}M; not {text!r}"
+    )
+
+
+def _mode_mask(key: str, text: str) -> int:
+    if re.fullmatch(r"0*[0-7]{1,3}", text):
+        return int(text, 8)
+    raise errors.InvalidArgument(f"option {key} is octal, 0 to 777; not {text!r}")
+
+
+def _user(key: str, text: str) -> int:
+    return _id(key, text, lambda name: pwd.getpwnam(name).pw_uid)
+
+
+def _group(key: str, text: str) -> int:
+    return _id(key, text, lambda name: grp.getgrnam(name).gr_gid)
+
+
+def _id(key: str, text: str, by_name: Callable[[str], int]) -> int:
+    if re.fullmatch(r"\d{1,10}", text):
+        if int(text) <= ID_MAX:
+            return int(text)
+        raise errors.InvalidArgument(f"option {key}: {text} is above {ID_MAX}")
+    try:
+        return by_name(text)
+    except KeyError:
+        raise errors.InvalidArgument(f"option {key}: this machine knows no {text!r}") from None
+
+
+def _absolute(key: str, text: str) -> str:
+    if not os.path.isabs(text):
+        raise errors.InvalidArgument(f"option {key} is an absolute path; not {text!r}")
+    return os.path.normpath(text)
+
+
+def _address(key: str, text: str) -> str:
+    from aspenfs.cluster.peers import addresses  # imported late: it loads trio, which most mounts do not need
+
+    try:
+        return str(addresses.parse(text, listen=key == "listen"))
+    except errors.InvalidArgument as error:
+        raise errors.InvalidArgument(f"option {key}: {error}") from None
+
+
+def _metrics(key: str, text: str) -> str:
+    from aspenfs.web import metrics_endpoint  # imported late: it loads trio
+
+    try:
+        return metrics_endpoint.check(text)
+    except errors.InvalidArgument as error:
+        raise errors.InvalidArgument(f"option {key}: {error}") from None
+
+
+def _http(key: str, text: str) -> str:
+    if not re.search(r"(^[^:]+|\]):\d+$", text):
+        raise errors.InvalidArgument(f"option {key} is HOST:PORT, such as 127.0.0.1:8200; not {text!r}")
+    return _address("listen", text)
+
+
+def _check_http(where: str | None, certificate: str | None, key: str | None) -> None:
+    """Raises InvalidArgument unless `http`, `http_cert` and `http_key` form a valid combination."""
+    if (certificate is None) != (key is None):
+        raise errors.InvalidArgument("options http_cert and http_key belong together: give both")
+    if certificate is not None:
+        if where is None:
+            raise errors.InvalidArgument("option http_cert needs an address: http=HOST:PORT")
+    elif where is not None:
+        from aspenfs.cluster.peers import addresses  # imported late: it loads trio
+
+        if not addresses.parse(where, listen=True).is_loopback:
+            raise errors.InvalidArgument(
+                f"option http={where}: other hosts would send their tokens in clear; give http_cert= and "
+                "http_key= too, or a loopback address"
+            )
+
+
+def _plain(key: str, text: str) -> str:
+    """Validates text for the first column of df(1): it must be printable and have no spaces."""
+    if not text.isprintable() or " " in text:
+        raise errors.InvalidArgument(f"option {key} is printable, without spaces; not {text!r}")
+    return text
+
+
+# Words without a value: the field that each sets, and to what.
+_SWITCHES: dict[str, tuple[str, object]] = {
+    "ro": ("read_only", True),
+    "rw": ("read_only", False),
+    "sync": ("sync", True),
+    "dirsync": ("sync", True),  # and more than that
+    "async": ("sync", False),
+    "wsync": ("wsync", True),
+    "nowsync": ("wsync", False),
+    "dev": ("dev", True),
+    "nodev": ("dev", False),
+    "suid": ("suid", True),
+    "nosuid": ("suid", False),
+    "exec": ("exec", True),
+    "noexec": ("exec", False),
+    "atime": ("atime", "relatime"),  # the kernel's own meaning of it
+    "relatime": ("atime", "relatime"),
+    "noatime": ("atime", "noatime"),
+    "allow_other": ("allow_other", True),
+    "noallow_other": ("allow_other", False),
+    # mount(8) before util-linux 2.39 keeps dev and suid to itself, as the defaults that they are there.
+    "allow_dev": ("dev", True),
+    "allow_suid": ("suid", True),
+    "acl": ("acl", True),
+    "noacl": ("acl", False),
+    "create": ("create", True),
+}
+
+_WINNING = frozenset({"nosuid", "nodev"})
+
+_VALUES: dict[str, tuple[str, Callable[[str, str], object]]] = {
+    "uid": ("uid", _user),
+    "gid": ("gid", _group),
+    "umask": ("umask", _mode_mask),
+    "consistency": ("consistency", _choice(get_args(Consistency))),
+    "attr_timeout": ("attr_timeout_s", _seconds),
+    "entry_timeout": ("entry_timeout_s", _seconds),
+    "spin_us": ("spin_us", _microseconds),
+    "state_dir": ("state_dir", _absolute),
+    "log_level": ("log_level", _choice(get_args(LogLevel))),
+    "fsname": ("fsname", _plain),
+    "listen": ("listen", _address),
+    "advertise": ("advertise", _address),
+    "metrics": ("metrics", _metrics),
+    "http": ("http", _http),
+    "http_cert": ("http_cert", _absolute),
+    "http_key": ("http_key", _absolute),
+    "unseal": ("unseal", _absolute),
+    "hooks": ("hooks", _absolute),
+    "upload": ("upload", _choice(("behind", "through"))),
+    "cache_bytes": ("cache_bytes", _cache_bytes),
+}
+_LISTS = frozenset({"advertise"})  # repeatable: all values count, not just the last
+
+# Meant for mount(8), fstab(5) and systemd, which hand some of them on to us; or always so; or of no
+# consequence, as how lazily access times are written back, and what Linux has given up.
+# fmt: off
+_DROPPED = frozenset({
+    "_netdev", "nofail", "user", "users", "nouser", "owner", "noowner", "group", "nogroup", "noauto", "auto",
+    "defaults", "comment", "default_permissions", "diratime", "nodiratime", "lazytime", "nolazytime",
+    "norelatime", "nostrictatime", "iversion", "noiversion", "mand", "nomand", "silent", "loud", "symfollow",
+})
+# fmt: on
+
+_REFUSED = {
+    "remount": "only of what is mounted",
+    "nosymfollow": "libfuse does not hand it on; once it is mounted: mount -o remount,nosymfollow DIR",
+    "strictatime": "each read would be a write of the cluster; relatime and noatime are there",
+    "allow_root": "allow_other is there, with the permissions checked by the kernel",
+}

@@ -1,0 +1,3 @@
+"""What a node reports about itself and its cluster: the status document, health checks, recent events and
+metrics.
+"""

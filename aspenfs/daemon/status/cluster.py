@@ -1,0 +1,188 @@
+"""Builds the cluster's part of the status, for `cluster/`, `aspen status`, `aspen join` and Prometheus.
+
+The facts come from `cluster/members/overview.py` and `cluster/consensus/replication_lag.py`.
+`document.py` adds this node's own metrics.
+"""
+
+from collections.abc import Callable, Mapping, Sequence, Set
+from functools import partial
+from typing import Any, NamedTuple
+
+from aspenfs.cluster.consensus.driver import Consensus
+from aspenfs.cluster.consensus.replication_lag import ReplicationLag
+from aspenfs.cluster.members import overview
+from aspenfs.cluster.members.manager import MemberManager
+from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.cluster.members.reports import MemberReport, MemberReports
+from aspenfs.cluster.members.upgrades import LevelUpgrader
+from aspenfs.cluster.members.wall_clocks import wall_clock_problems
+from aspenfs.cluster.raft.clock_rates import ClockRates, RateBounds
+from aspenfs.cluster.rpc import PeerServicePort
+from aspenfs.cluster.state.quarantine import StateQuarantine
+from aspenfs.cluster.store.divergence import DigestComparison
+from aspenfs.cluster.transfer.client import StateTransferProgress
+from aspenfs.host.display import member_for_display, utc
+from aspenfs.kv import levels
+
+
+class ChunkFacts(NamedTuple):
+    """Counts of the chunks that the cluster's files refer to but this node does not have."""
+
+    missing: int = 0  # not on this node yet; they are being fetched
+    unavailable: int = 0  # missing, and on no reachable node
+    waiting_for_room: int = 0  # available on other nodes, but this node's disk is full
+
+
+class StateFacts(NamedTuple):
+    """The result of comparing the members' states, and this node's quarantine, if any."""
+
+    verdict: DigestComparison | None  # the last one
+    quarantine: StateQuarantine | None  # of this node
+
+
+class ClusterFacts(NamedTuple):
+    """The sources from which the cluster's status is read. The callables return current values."""
+
+    node: int  # this one
+    members: MemberManager
+    lags: ReplicationLag
+    consensus: Consensus
+    peering: PeerServicePort
+    blobs: Callable[[], ChunkFacts]
+    snapshot: Callable[[], StateTransferProgress | None]  # of this node's incoming state transfer
+    states: Callable[[], StateFacts]
+    clocks: ClockRates
+    troubles: Callable[[], Sequence[ClusterProblem]]  # of this node
+    reports: MemberReports  # the problems that other members report
+    upgrades: LevelUpgrader
+
+
+class ClusterStatus(NamedTuple):
+    """The cluster's contribution to the status document: fields, problems and metrics."""
+
+    fields: Mapping[str, Any]  # of the status
+    problems: list[ClusterProblem]
+    figures: Mapping[str, int | float]
+
+
+def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
+    members, consensus, peering = facts.members, facts.consensus, facts.peering
+    rows = overview.member_rows(
+        members,
+        facts.lags,
+        peering.network,
+        facts.node,
+        facts.reports.causes(facts.node),
+        facts.reports.releases(facts.node),
+    )
+    problems = overview.problems(rows, consensus.configuration, consensus.leader, facts.node, now_ns)
+    verdict, quarantine = facts.states()
+    name = partial(overview.name_of, members)
+    problems = overview.state_problems(verdict, quarantine, facts.node, name) + problems
+    reports = facts.reports.latest
+    problems += facts.troubles()
+    problems += _reported_problems(reports, name, {problem.cause for problem in problems})
+    ahead_ns = {facts.node: 0, **{node: report.ahead_ns for node, report in reports.items()}}
+    problems += wall_clock_problems(ahead_ns, facts.node, name)
+    network, certificates, blobs = peering.network, peering.certificates, facts.blobs()
+    if (problem := overview.clock_problem(facts.clocks.doubts, name)) is not None:
+        problems.append(problem)
+    if blobs.unavailable:
+        problems.append(_unavailable(blobs.unavailable))
+    shown = [member_for_display(row) for row in rows if row["state"] != "removed"]
+    fields: dict[str, Any] = {
+        "node": facts.node,
+        "release": facts.reports.releases(facts.node)[facts.node],
+        "leader": overview.name_of(members, consensus.leader) if consensus.leader else None,
+        "term": consensus.term,
+        "members": shown,
+        "listen": peering.settings.listen if network is not None and peering.settings is not None else None,
+        "certificate_expires": utc(certificates.expires_ns) if certificates is not None else None,
+    }
+    fields["feature_level"] = level = facts.upgrades.level
+    outdated = facts.upgrades.outdated()
+    if outdated:
+        missing = [text for needed, text in levels.MISSING.items() if needed > level]
+        fields["upgrade"] = {"members": outdated, "until_then": missing}
+    rates = facts.clocks.rates
+    if rates:
+        fields["clocks"] = [
+            {"name": name(node), "gains_ppm": [rate.low_ppm, rate.high_ppm]} for node, rate in rates.items()
+        ]
+    if verdict is not None:
+        result = "no majority" if not verdict.digest else "differ" if verdict.differing else "equal"
+        fields["states_compared"] = {"result": result, "entry": verdict.index, "at": utc(verdict.time_ns)}
+    progress = facts.snapshot()
+    if progress is not None:
+        fields["snapshot"] = {
+            "from": overview.name_of(members, progress.source),
+            "bytes": progress.bytes,
+            "bytes_total": progress.bytes_total,
+        }
+    figures = {
+        "leads": int(consensus.leading),
+        "has_leader": int(bool(consensus.leader)),
+        "term": consensus.term,
+        "members": len(shown),
+        "members_unreachable": sum(row["state"] == "unreachable" for row in shown),
+        "members_in_trouble": sum(bool(report.problems) for report in reports.values()),
+        "blobs_missing": blobs.missing,
+        "blobs_unavailable": blobs.unavailable,
+        "quarantine": int(quarantine is not None),
+        "feature_level": level,
+        **_comparison_metrics(verdict),
+        **_clock_metrics(facts.clocks),
+    }
+    lag = facts.lags.of(facts.node)
+    return ClusterStatus(fields, problems, figures if lag is None else {**figures, "lag": lag})
+
+
+def _comparison_metrics(verdict: DigestComparison | None) -> dict[str, int]:
+    """Returns the metrics of the last state comparison. `states_disagree` is 1 if the states differ and none
+    has a majority.
+    """
+    if verdict is None:
+        return {"members_diverged": 0, "states_disagree": 0, "states_compared_entry": 0}
+    diverged = {*verdict.differing, *verdict.quarantined} if verdict.digest else ()
+    disagree = not verdict.digest and verdict.differing != ()
+    return {
+        "members_diverged": len(diverged),
+        "states_disagree": int(disagree),
+        "states_compared_entry": verdict.index,
+    }
+
+
+def _clock_metrics(clocks: ClockRates) -> dict[str, int]:
+    """Returns the metrics of clock drift.
+
+    `clock_gain_ppm` is the drift of the voter's clock that differs most from this node's: the midpoint of its
+    measured bounds. It may be off by `clock_uncertainty_ppm` in either direction.
+    """
+    figures = {"read_leases_off": int(not clocks.leases_allowed()), "clocks_doubted": len(clocks.doubts)}
+    worst = max(clocks.rates.values(), key=lambda rate: abs(_middle(rate)), default=None)
+    if worst is None:
+        return figures
+    return {**figures, "clock_gain_ppm": _middle(worst), "clock_uncertainty_ppm": (worst.width_ppm + 1) // 2}
+
+
+def _middle(rate: RateBounds) -> int:
+    return (rate.low_ppm + rate.high_ppm) // 2
+
+
+def _unavailable(count: int) -> ClusterProblem:
+    return ClusterProblem(
+        f"{count} chunks of files are on no node that is reached: reading those files gives EIO",
+        "start the nodes that are down: one of them has the chunks",
+    )
+
+
+def _reported_problems(
+    reports: Mapping[int, MemberReport], name: Callable[[int], str], known: Set[str]
+) -> list[ClusterProblem]:
+    """Returns the problems that other members report about themselves, except for causes in `known`."""
+    return [
+        ClusterProblem(f"{name(node)}: {cause}", f"on {name(node)}: {advice}")
+        for node, report in reports.items()
+        for cause, advice in report.problems
+        if cause not in known
+    ]

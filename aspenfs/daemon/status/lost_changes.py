@@ -1,0 +1,107 @@
+"""Reports lost changes to the operator: in the log, in `aspen status`, and through `aspen sync`.
+
+A change is lost if it was accepted under a delegation and can no longer be committed. Paths go only to the
+log and the control socket, because every user may read cluster/ but not every directory. The errors that
+programs receive come from `features/files/tree/write_barrier.py`.
+"""
+
+import logging
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.features.files.core.changed_paths import paths_of
+from aspenfs.features.files.core.volume import Tasks, Volume
+from aspenfs.host.disk import sync_directory
+from aspenfs.host.display import loss_text, utc
+from aspenfs.kv.speculative.writes import EpochEnd
+from aspenfs.limits import LOSSES_MAX, LOST_PATHS_MAX
+
+log = logging.getLogger(__name__)
+
+# file in the state directory; exists until a nowsync mount has committed everything
+_MARKER: Final = "nowsync"
+_UNCLEAN: Final = "the last mount had the option nowsync, and ended before it could commit everything"
+_PROBLEM: Final = ClusterProblem(
+    "changes in files/ were lost after they had returned (mount option nowsync)",
+    "`aspen status` on that host lists the paths: repeat the work; `aspen sync` then fails once and ends "
+    "this problem",
+)
+
+
+class LostChanges:
+    """The most recent losses of changes on one mount. `note_event` adds a line to cluster/events."""
+
+    def __init__(
+        self, volume: Volume, tasks: Tasks, directory: Path, note_event: Callable[[str], None]
+    ) -> None:
+        self._volume, self._tasks, self._note_event = volume, tasks, note_event
+        self._marker, self._nowsync = directory / _MARKER, volume.delegations.nowsync
+        self._rows: list[dict[str, Any]] = []
+        self._unreported = 0  # changes lost with `nowsync` since the last `aspen sync`
+        volume.delegations.on_loss.append(self._on_loss)
+
+    def begin(self) -> None:
+        """Reports a previous `nowsync` mount that ended uncleanly, and updates the marker file. Call before
+        mounting.
+        """
+        if self._marker.exists() and not self._volume.store.alone:
+            self._add(None, _UNCLEAN)
+        try:
+            if self._nowsync:
+                self._marker.touch(0o600)
+                sync_directory(self._marker.parent)
+            else:
+                self._marker.unlink(missing_ok=True)
+        except OSError as error:  # a node must start on a full disk
+            log.warning("the next start cannot tell whether this mount has lost changes: %s", error)
+
+    def end(self) -> None:
+        """Removes the marker file after the unmount, unless a change is uncommitted, or lost and not yet
+        reported.
+        """
+        ahead = self._volume.store.ahead
+        if self._nowsync and not self._unreported and ahead.settled == ahead.position:
+            self._marker.unlink(missing_ok=True)
+
+    def rows(self, *, with_paths: bool) -> list[dict[str, Any]]:
+        """Returns the status field `losses`, oldest first: time, count (None if unknown), cause and paths."""
+        return [{key: row[key] for key in row if with_paths or key != "paths"} for row in self._rows]
+
+    def problems(self) -> list[ClusterProblem]:
+        """Returns a problem while `aspen sync` has yet to report a loss.
+
+        With `wsync` there is never one, because the affected call or open file reports each loss.
+        """
+        return [_PROBLEM] if self._unreported else []
+
+    def raise_unreported(self) -> None:
+        """For `aspen sync`: raises Lost once after a loss, as syncfs(2) reports a failed write-back."""
+        count, self._unreported = self._unreported, 0
+        if count:
+            raise errors.Lost(
+                f"{loss_text(count)} since the last `aspen sync`: `aspen status` lists the paths"
+            )
+
+    def _add(self, count: int | None, cause: str) -> dict[str, Any]:
+        row: dict[str, Any] = {"time": utc(self._volume.now()), "count": count, "cause": cause, "paths": []}
+        self._rows = [*self._rows, row][-LOSSES_MAX:]
+        log.warning("%s: %s", loss_text(count), cause)
+        self._note_event(f"{loss_text(count)}: {cause}")
+        return row
+
+    def _on_loss(self, loss: EpochEnd) -> None:
+        if self._nowsync:
+            self._unreported += loss.count
+        self._tasks.spawn(partial(self._find_paths, self._add(loss.count, str(loss.error)), loss))
+
+    async def _find_paths(self, row: dict[str, Any], loss: EpochEnd) -> None:
+        with suppress(errors.Diverged, errors.Corrupt):  # a damaged state has no names; the count is reported
+            paths = await paths_of(self._volume, loss.events, LOST_PATHS_MAX)
+            row["paths"] = [repr(os.fsdecode(b"files/" + path))[1:-1] for path in paths]  # printable
+            log.warning("changes were lost: paths=%s", row["paths"])

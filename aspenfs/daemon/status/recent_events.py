@@ -1,0 +1,124 @@
+"""The file `cluster/events`: recent changes of leader, members, connections and health, as seen by this node.
+
+Events are derived by polling the status, so a change that is undone between two polls is missed. The daemon's
+log is complete.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from aspenfs.host.display import utc
+from aspenfs.limits import EVENTS_MAX
+
+_LOOK_S: Final = 0.5
+
+
+class RecentEvent(NamedTuple):
+    time_ns: int  # wall clock
+    text: str
+
+
+class MemberSummary(NamedTuple):
+    name: str
+    role: str
+    state: str
+
+
+class StatusSummary(NamedTuple):
+    """The part of the status that is compared between two polls."""
+
+    leader: str
+    term: int
+    members: Mapping[int, MemberSummary]  # by id: names need not be unique
+    problems: frozenset[str]
+    feature_level: int
+    has_network: bool = False
+
+
+class RecentEvents:
+    """The most recent events, oldest first.
+
+    When the list is full, its older half is dropped at once. In between the file only grows, so `tail -f` can
+    follow it.
+    """
+
+    def __init__(self, status: Callable[[], Mapping[str, Any]], time_ns: Callable[[], int]) -> None:
+        """`status` returns the fields leader, term, members, problems and feature_level of the status
+        document.
+        """
+        self._status, self._time_ns = status, time_ns
+        self._last: StatusSummary | None = None
+        self.kept: list[RecentEvent] = []
+
+    def for_status(self) -> list[dict[str, str]]:
+        """Returns the events in the format of the status field `events`."""
+        return [{"time": utc(event.time_ns), "text": event.text} for event in self.kept]
+
+    async def run(self) -> None:
+        """Polls the status and records its changes, until cancelled."""
+        while True:
+            self.note_changes()
+            await trio.sleep(_LOOK_S)
+
+    def note_changes(self) -> None:
+        """Records an event for each change in the status since the previous call."""
+        now = _summarize(self._status())
+        if self._last is not None:
+            for text in differences(self._last, now):
+                self.note(text)
+        self._last = now
+
+    def note(self, text: str) -> None:
+        """Adds an event that has just happened."""
+        if len(self.kept) == EVENTS_MAX:
+            del self.kept[: EVENTS_MAX // 2]
+        self.kept.append(RecentEvent(self._time_ns(), text))
+
+
+def _summarize(status: Mapping[str, Any]) -> StatusSummary:
+    members = {
+        int(row["id"]): MemberSummary(str(row["name"]), role.replace("leader", "voter"), str(row["state"]))
+        for row in status.get("members", ())
+        if (role := str(row["role"])) != "none"
+    }
+    has_network = any(row["state"] == "here" and row.get("addresses") for row in status.get("members", ()))
+    problems = frozenset(str(problem["cause"]) for problem in status.get("problems", ()))
+    return StatusSummary(
+        str(status.get("leader") or ""),
+        int(status.get("term") or 0),
+        members,
+        problems,
+        int(status.get("feature_level") or 0),
+        has_network,
+    )
+
+
+def differences(before: StatusSummary, now: StatusSummary) -> Iterator[str]:
+    """Yields a line of text for each change: first the leader, then members, feature level and problems."""
+    if (before.leader, before.term) != (now.leader, now.term) and now.leader:
+        yield f"{now.leader} leads, term {now.term}"
+    elif before.leader and not now.leader:
+        yield f"no leader, term {now.term}"
+    members = {**before.members, **now.members}
+    names = Counter(member.name for member in members.values())
+    for node, (name, role, state) in sorted(members.items(), key=lambda item: (item[1].name, item[0])):
+        label = name if names[name] == 1 else f"{name} ({node})"
+        old = before.members.get(node)
+        is_introduced = state == "here" and now.has_network and not before.has_network  # it was alone
+        if old is None or old.name != name or is_introduced:
+            yield f"{label} joined as a {role}"
+        elif node not in now.members:
+            yield f"{label} is no member any more"
+        elif old.role != role:
+            yield f"{label} is a {role} now"
+        elif old.state != state:
+            yield f"{label}: {state}"
+    if before.feature_level != now.feature_level:
+        yield f"feature level {now.feature_level} is in force"
+    for problem in sorted(now.problems - before.problems):
+        yield f"problem: {problem}"
+    for problem in sorted(before.problems - now.problems):
+        yield f"over: {problem}"

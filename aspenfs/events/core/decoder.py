@@ -1,0 +1,24 @@
+"""The interface by which a tree turns the changes of its rows into events (`TreeRecord.events`)."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple
+
+from aspenfs.events.core.envelope import StreamEvent
+from aspenfs.kv.journal import JournalEntry
+
+
+class EventDecoder(NamedTuple):
+    """Turns journal entries into the events of one tree.
+
+    `decode` gets an entry with only the changes whose keys begin with one of `rows`. It must return the same
+    number of events, in the same order, on every node and at any later time, because positions count them.
+
+    The types and subjects of its events begin with one of `types` and `subjects`, so followers of other
+    events can skip it. `forget` frees its caches when nobody reads events.
+    """
+
+    rows: tuple[bytes, ...]
+    types: tuple[str, ...]
+    subjects: tuple[str, ...]
+    decode: Callable[[JournalEntry], Awaitable[Sequence[StreamEvent]]]
+    forget: Callable[[], None] = lambda: None

@@ -1,0 +1,147 @@
+"""An event, its position in the stream, and its form as a CloudEvent (CloudEvents 1.0, JSON format)."""
+
+import base64
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+
+GAP: Final = "gap"
+_OF_ITEMS: Final = ("opened", "closed", "reopened", "edited", "retitled", "labeled", "assigned", "commented",
+                    "comment_edited")  # fmt: skip
+TYPES: Final = (
+    *(f"kv.{name}" for name in ("write", "delete", "batch", "expired")),
+    "lease.expired",
+    *(f"files.{name}" for name in ("create", "write", "rename", "unlink", "attributes")),
+    *(f"secrets.{name}" for name in ("write", "metadata", "destroy", "delete")),
+    "forge.ref_update",
+    *(f"forge.repository.{name}" for name in ("created", "renamed", "deleted")),
+    *(f"forge.issue.{name}" for name in _OF_ITEMS),
+    *(f"forge.patch.{name}" for name in (*_OF_ITEMS, "revised", "merged")),
+    *(f"forge.review.{name}" for name in ("approved", "changes_requested", "withdrawn")),
+    *(f"cluster.{name}" for name in ("leader_change", "membership_change", "node_down", "node_up")),
+    "raft.snapshot",
+    GAP,
+)
+
+Envelope = Mapping[str, Any]
+# The first turns an envelope of schema version 1 into one of version 2, and so on. A change that would break
+# a consumer adds a step here, and events of the new version to tests/golden/events/.
+UPCASTS: Final[Sequence[Callable[[Envelope], Envelope]]] = ()
+SCHEMA_VERSION: Final = 1 + len(UPCASTS)
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_CONTROLS: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+
+
+class StreamPosition(NamedTuple):
+    """A place in the event stream. The next event to read is the first one at or after it."""
+
+    revision: int
+    ordinal: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class StreamEvent:
+    """One event of the stream.
+
+    `subject` is a path below the mount; `ordinal` numbers the events of a revision from 0. The stream, not
+    the decoder, fills in the fields from `revision` to `is_last`.
+
+    The last three fields are not in the envelope. `also` lists further subjects of the event. `below` lists
+    prefixes: the event may concern any subject below them.
+    """
+
+    type: str
+    subject: str
+    data: Mapping[str, Any]
+    revision: int = 0
+    ordinal: int = 0
+    time_ns: int = 0
+    source: str = ""
+    is_last: bool = field(default=False, compare=False)  # of its revision
+    also: Sequence[str] = field(default=(), compare=False)
+    below: Sequence[str] = field(default=(), compare=False)
+
+    @property
+    def id(self) -> str:
+        """The event's id, which is unique within `source` and equal on all nodes."""
+        return f"{self.revision}.{GAP if self.type == GAP else self.ordinal}"
+
+    @property
+    def following(self) -> StreamPosition:
+        """The position at which a follower continues after this event."""
+        return (
+            StreamPosition(self.revision + 1)
+            if self.is_last
+            else StreamPosition(self.revision, self.ordinal + 1)
+        )
+
+    def envelope(self) -> dict[str, Any]:
+        time = _EPOCH + timedelta(microseconds=self.time_ns // 1000)
+        return {
+            "specversion": "1.0",
+            "id": self.id,
+            "source": self.source,
+            "type": self.type,
+            "subject": self.subject,
+            "time": time.isoformat(timespec="microseconds").replace("+00:00", "Z"),
+            "datacontenttype": "application/json",
+            "schemaversion": SCHEMA_VERSION,
+            "revision": str(self.revision),  # an integer attribute of CloudEvents has 32 bits
+            "ordinal": self.ordinal,
+            "data": dict(self.data),
+        }
+
+
+def from_envelope(
+    envelope: Envelope, upcasts: Sequence[Callable[[Envelope], Envelope]] = UPCASTS
+) -> StreamEvent:
+    """Decodes a CloudEvent, and upgrades it to this release's schema.
+
+    Raises NotSupported if its schema is newer, and InvalidArgument if it is malformed.
+    """
+    version = _attribute(envelope, "schemaversion", int)
+    if version > 1 + len(upcasts):
+        raise errors.NotSupported(
+            f"the event {envelope.get('type')!r:.80} has schema version {version}, and this release reads "
+            f"versions up to {1 + len(upcasts)}: upgrade aspenfs on this host"
+        )
+    if version < 1:
+        raise errors.InvalidArgument(f"not an event: schema version {version}")
+    for step in upcasts[version - 1 :]:
+        envelope = step(envelope)
+    kind, subject, source, time, revision = (
+        _attribute(envelope, name, str) for name in ("type", "subject", "source", "time", "revision")
+    )
+    data, ordinal = _attribute(envelope, "data", dict), _attribute(envelope, "ordinal", int)
+    try:
+        time_ns = (datetime.fromisoformat(time) - _EPOCH) // timedelta(microseconds=1) * 1000
+        return StreamEvent(kind, subject, data, int(revision), ordinal, time_ns, source, is_last=kind == GAP)
+    except (TypeError, ValueError):
+        raise errors.InvalidArgument(f"not an event: time {time!r:.40}, revision {revision!r:.40}") from None
+
+
+def _attribute(envelope: object, name: str, kind: type) -> Any:
+    value = envelope.get(name) if isinstance(envelope, Mapping) else None
+    if type(value) is not kind:
+        raise errors.InvalidArgument(f"not an event: {name} must be {kind.__name__}")
+    return value
+
+
+def subject_of(path: bytes) -> str:
+    r"""Returns `path` as text, with \xNN for control characters and for bytes that are not UTF-8."""
+    return _CONTROLS.sub(lambda found: f"\\x{ord(found[0]):02x}", path.decode(errors="backslashreplace"))
+
+
+def bytes_field(name: str, value: bytes) -> dict[str, str]:
+    """Encodes bytes as fields of `StreamEvent.data`: as text if they are UTF-8, else as base64, like `aspen
+    kv get --json`.
+    """
+    try:
+        return {name: value.decode()}
+    except UnicodeDecodeError:
+        return {name: base64.b64encode(value).decode(), f"{name}_encoding": "base64"}

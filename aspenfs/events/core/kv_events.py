@@ -1,0 +1,44 @@
+"""Decodes the events of keys (`kv.*`) and of their leases (`lease.*`)."""
+
+from typing import Any, Final
+
+from aspenfs.events.core.decoder import EventDecoder
+from aspenfs.events.core.envelope import StreamEvent, bytes_field, subject_of
+from aspenfs.kv.commands import LEASE_EXPIRE
+from aspenfs.kv.journal import Change, JournalEntry
+from aspenfs.kv.keys import KEYS, LEASE
+
+
+def key_prefix(prefix: str) -> bytes | None:
+    """Translates a prefix of event subjects into the prefix of the store's keys that cause those events.
+
+    Returns None if the prefix may match events outside kv/, or contains an escape.
+    """
+    if not prefix.startswith("kv/") or "\\" in prefix:
+        return None
+    return KEYS + prefix.removeprefix("kv/").encode()
+
+
+async def _decode(entry: JournalEntry) -> list[StreamEvent]:
+    events = [_of_key(entry, change) for change in entry.changes if change.key.startswith(KEYS)]
+    if len(events) > 1:
+        written = sum(event.type == "kv.write" for event in events)
+        counts = {"written": written, "deleted": len(events) - written}
+        events.append(StreamEvent("kv.batch", "kv/", counts, also=[event.subject for event in events]))
+    leases = [str(change.lease) for change in entry.changes if change.key.startswith(LEASE)]
+    return events + [StreamEvent("lease.expired", f"leases/{lease}", {"lease": lease}) for lease in leases]
+
+
+def _of_key(entry: JournalEntry, change: Change) -> StreamEvent:
+    key = change.key.removeprefix(KEYS)
+    subject = subject_of(b"kv/" + key)
+    data: dict[str, Any] = {**bytes_field("key", key), "version": change.version}
+    if change.lease:
+        data["lease"] = str(change.lease)  # many readers of JSON would round 63 bits
+    if change.new is None:
+        return StreamEvent("kv.expired" if entry.kind == LEASE_EXPIRE else "kv.delete", subject, data)
+    value = bytes_field("value", change.new) if len(change.new) == change.size else {}
+    return StreamEvent("kv.write", subject, {**data, "size": change.size, **value})
+
+
+DECODER: Final = EventDecoder((KEYS, LEASE), ("kv.", "lease."), ("kv/", "leases/"), _decode)

@@ -1,0 +1,50 @@
+"""Filters events by patterns of their type and by a prefix of their subject."""
+
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+
+from aspenfs import errors
+from aspenfs.events.core.envelope import GAP, TYPES, StreamEvent
+
+
+class EventSelection:
+    """The filter of a follower of events. A gap always matches.
+
+    `types` are shell patterns, in which `*` matches dots too; without any, all types match. Raises
+    InvalidArgument for a pattern that matches no type, because its follower would wait for ever.
+    """
+
+    def __init__(self, types: Sequence[str] = (), prefix: str = "") -> None:
+        self.prefix = prefix
+        self.types = frozenset(name for pattern in types or ("*",) for name in _matching(pattern))
+        self._areas = {name.partition(".")[0] + "." for name in self.types}
+
+    def matches(self, event: StreamEvent) -> bool:
+        if event.type == GAP:
+            return True
+        return event.type in self.types and (
+            event.subject.startswith(self.prefix)
+            or any(subject.startswith(self.prefix) for subject in event.also)
+            or self.prefix.startswith(tuple(event.below))
+        )
+
+    def may_match(self, types: tuple[str, ...], subjects: tuple[str, ...]) -> bool:
+        """Returns whether the filter can match any event of a decoder with these prefixes of types and
+        subjects.
+
+        Each of `types` is the part of a type up to its first dot, such as "kv.".
+        """
+        return not self._areas.isdisjoint(types) and any(
+            start.startswith(self.prefix) or self.prefix.startswith(start) for start in subjects
+        )
+
+
+def _matching(pattern: str) -> list[str]:
+    found = [name for name in TYPES if fnmatchcase(name, pattern)]
+    if not found:
+        area = pattern.partition(".")[0] + "."
+        offers = [name for name in TYPES if name.startswith(area)] or dict.fromkeys(
+            name.partition(".")[0] + ".*" for name in TYPES if name != GAP
+        )
+        raise errors.InvalidArgument(f"no event type matches {pattern!r:.80}: use {', '.join(offers)}")
+    return found

@@ -1,0 +1,67 @@
+"""Produces the items of the control method `events.watch`, as a source for `control/subscriptions.py`."""
+
+from collections.abc import Iterator
+from contextlib import aclosing, suppress
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.control.command import Cursor
+from aspenfs.events.core import kv_events
+from aspenfs.events.core.envelope import StreamEvent, StreamPosition
+from aspenfs.events.core.selection import EventSelection
+from aspenfs.events.core.stream import EventPage, EventStream
+from aspenfs.events.service.idle_watchers import REPORT_S, IdleWatchers
+from aspenfs.kv.types import prefix_end
+
+_REPORT_S_MIN: Final = 1.0
+
+
+def item(following: StreamPosition, *events: StreamEvent) -> dict[str, Any]:
+    return {"events": [event.envelope() for event in events], "position": list(following)}
+
+
+class EventSource:
+    """The source of events for one watcher.
+
+    The watcher reads by itself up to the revision `committed`; then it waits among the `idle` watchers.
+    """
+
+    def __init__(
+        self, stream: EventStream, idle: IdleWatchers, wanted: EventSelection, committed: int
+    ) -> None:
+        self._stream, self._idle, self._wanted, self._committed = stream, idle, wanted, committed
+        self.selection = "events", wanted.prefix, wanted.types
+
+    async def wait(self, position: Cursor) -> Cursor:
+        position = StreamPosition(*position)
+        if self._stream.has_more(position, self._committed):
+            return position  # the idle watchers would have to wait for this one
+        if prefix := kv_events.key_prefix(self._wanted.prefix):
+            with suppress(errors.Compacted, errors.Lagged):  # the journal reaches back further
+                return await self._wait_for_key(prefix, position)
+        return await self._idle.wait(position, self._wanted)
+
+    async def _wait_for_key(self, prefix: bytes, position: StreamPosition) -> StreamPosition:
+        """Waits for a change of a key with `prefix`, and returns the position to read from.
+
+        The store finds watchers by key, so changes of other keys are not even decoded. It also returns
+        periodically to report progress, because a client's position must not grow older than the journal.
+        """
+        changes = self._stream.store.watch(prefix, prefix_end(prefix), from_revision=position.revision)
+        async with aclosing(changes):
+            while changes.next_revision == position.revision:
+                with trio.move_on_after(max(_REPORT_S_MIN, REPORT_S * self._stream.guest_count)):
+                    return max(position, StreamPosition((await anext(changes)).revision))
+            return StreamPosition(changes.next_revision)
+
+    async def read(self, position: Cursor) -> Iterator[tuple[object, Cursor]]:
+        self._committed = await self._stream.store.committed(0)
+        return _items(await self._stream.read(StreamPosition(*position), self._wanted))
+
+
+def _items(page: EventPage) -> Iterator[tuple[object, Cursor]]:
+    for event in page.events:
+        yield item(event.following, event), event.following
+    yield item(page.following), page.following

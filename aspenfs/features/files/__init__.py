@@ -1,0 +1,1 @@
+"""The feature files/: a POSIX file system with locks, quotas and a trash."""

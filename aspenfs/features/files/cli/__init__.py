@@ -1,0 +1,1 @@
+"""The commands `aspen quota` and `aspen trash`."""

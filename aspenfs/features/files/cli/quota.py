@@ -1,0 +1,92 @@
+"""`aspen quota`: limits on the bytes and inodes below a directory of files/."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import click
+
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.output import EXIT_CODES_HELP, escape_bytes, format_size, print_json
+from aspenfs.console.table import print_table
+from aspenfs.features.files.cli.client import PATHS_HELP, for_json, request
+from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.features.topics.cli.options import SIZE
+
+
+@click.group()
+def quota() -> None:
+    """Limits for a directory of files/ and all below it. Beyond them, writes fail with EDQUOT."""
+
+
+@quota.command(
+    "set",
+    epilog=f"""\b
+Examples:
+  aspen quota set /mnt/aspen/files/home/ada --bytes 20G --inodes 500000
+  aspen quota set files/home/ada --bytes 50G
+
+{PATHS_HELP}
+
+{EXIT_CODES_HELP}""",
+)
+@click.argument("directory", type=click.Path(readable=False))
+@click.option("--bytes", "size_bytes", type=SIZE, help="Of all files, without holes; 0 for no limit.")
+@click.option(
+    "--inodes", type=click.IntRange(min=0), metavar="N", help="Files and directories; 0 for no limit."
+)
+@json_option
+@click.pass_obj
+def set_(
+    settings: GlobalOptions, directory: str, size_bytes: int | None, inodes: int | None, as_json: bool
+) -> None:
+    """Give a directory a quota, or change its limits.
+
+    It counts what is there, while the directory stays in use. Quotas cannot be nested.
+    """
+    if size_bytes is None and inodes is None:
+        raise click.UsageError("give --bytes, --inodes or both")
+    found = request(settings, "quota.set", path=directory, bytes=size_bytes, inodes=inodes).result
+    if as_json:
+        print_json(for_json(found))
+    else:
+        _print([found])
+
+
+@quota.command("list", epilog=f"\b\nExample:\n  aspen quota list --json\n\n{EXIT_CODES_HELP}")
+@json_option
+@click.pass_obj
+def list_(settings: GlobalOptions, as_json: bool) -> None:
+    """Show each quota with its usage."""
+    result, found = request(settings, "quota.list")
+    found.sort(key=lambda one: one["path"])
+    if as_json:
+        print_json({"quotas": [for_json(one) for one in found], **result})
+        return
+    _print(found)
+    if result["counting"]:
+        click.echo("a directory is still being counted: its usage may be higher", err=True)
+
+
+@quota.command(
+    epilog=f"\b\nExample:\n  aspen quota remove files/home/ada\n\n{PATHS_HELP}\n\n{EXIT_CODES_HELP}"
+)
+@click.argument("directory", type=click.Path(readable=False))
+@json_option
+@click.pass_obj
+def remove(settings: GlobalOptions, directory: str, as_json: bool) -> None:
+    """Take the quota from a directory. Its files stay."""
+    request(settings, "quota.remove", path=directory)
+    if as_json:
+        print_json({"removed": True})
+
+
+def _print(quotas: Sequence[Mapping[str, Any]]) -> None:
+    rows = []
+    for one in quotas:
+        row = [escape_bytes(one["path"])]
+        for unit, text in (("bytes", format_size), ("inodes", "{:,}".format)):
+            used, limit = one[unit], one[f"{unit}_max"]
+            row += [text(used), text(limit), f"{100 * used // limit}%"] if limit else [text(used), "-", "-"]
+        rows.append(row)
+    head = "DIRECTORY", "BYTES", "LIMIT", "USE", "INODES", "LIMIT", "USE"
+    print_table(head, rows, empty="no quotas: `aspen quota set` makes one")

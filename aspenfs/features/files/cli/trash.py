@@ -1,0 +1,190 @@
+"""`aspen trash`: keeping, listing and restoring what was removed from files/."""
+
+import stat
+import sys
+from typing import Any
+
+import click
+
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.output import (
+    EXIT_CODES_HELP,
+    EXIT_REFUSED,
+    Failure,
+    escape_bytes,
+    format_size,
+    local_time,
+    print_json,
+)
+from aspenfs.console.table import print_table
+from aspenfs.features.files.cli.client import PATHS_HELP, for_json, request
+from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.features.topics.cli.options import TIME
+
+_PATH = click.Path(readable=False)
+
+
+@click.group()
+def trash() -> None:
+    """What was removed from files/, or replaced by a rename. It is off until `aspen trash keep TIME`."""
+
+
+@trash.command(
+    epilog=f"""\b
+Examples:
+  aspen trash keep 7d
+  aspen trash keep 0          turns it off
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("time", type=TIME, required=False)
+@json_option
+@click.pass_obj
+def keep(settings: GlobalOptions, time: int | None, as_json: bool) -> None:
+    """Set or show how long removed files are kept, on all hosts.
+
+    What is in the trash already keeps the time that it has.
+    """
+    result = request(settings, "trash.keep", retention_ms=time).result
+    if as_json:
+        print_json(result)
+    else:
+        click.echo(_retention(result["retention_ms"]))
+
+
+@trash.command(
+    "list",
+    epilog=f"\b\nExample:\n  aspen trash list files/home/ada --since 2h\n\n{PATHS_HELP}\n\n{EXIT_CODES_HELP}",
+)
+@click.argument("path", type=_PATH, required=False)
+@click.option("--since", type=TIME, help="Only what was removed within this time.")
+@json_option
+@click.pass_obj
+def list_(settings: GlobalOptions, path: str | None, since: int | None, as_json: bool) -> None:
+    """Show what was removed at and below PATH, the newest last."""
+    result, items = request(settings, "trash.list", path=path, since_ms=since)
+    items.sort(key=lambda item: item["removed_ns"])
+    if as_json:
+        print_json({"items": [for_json(item) for item in items], **result})
+        return
+    rows = [
+        (
+            item["id"],
+            local_time(item["removed_ns"]),
+            stat.filemode(item["mode"]),
+            str(item["uid"]),
+            format_size(item["size"]),
+            escape_bytes(item["path"]) + (" (replaced)" if item["replaced"] else ""),
+        )
+        for item in items
+    ]
+    print_table(("ID", "REMOVED", "MODE", "UID", "SIZE", "PATH"), rows)
+    total = format_size(sum(item["size"] for item in items))
+    click.echo(f"{_items(len(items))}, {total}; {_retention(result['retention_ms'])}")
+
+
+@trash.command(
+    epilog=f"""\b
+Examples:
+  aspen trash restore /mnt/aspen/files/project         undoes rm -r project, or rm -r project/*
+  aspen trash restore files/project --since 2h --dry-run
+  aspen trash restore files/notes --to files/notes.old
+
+{PATHS_HELP}
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("path", type=_PATH)
+@click.option("--to", type=_PATH, help="A new path for it, whose directories then decide who can reach it.")
+@click.option(
+    "--id", "chosen", metavar="ID", help="Which version, from `aspen trash list`. Default: the newest."
+)
+@click.option("--since", type=TIME, help="Of a directory: all that was removed within this time.")
+@click.option("--dry-run", is_flag=True, help="Name what would be restored, and change nothing.")
+@json_option
+@click.pass_obj
+def restore(
+    settings: GlobalOptions,
+    path: str,
+    to: str | None,
+    chosen: str | None,
+    since: int | None,
+    dry_run: bool,
+    as_json: bool,
+) -> None:
+    """Bring a file or a tree back, with owners, modes and attributes, and name each path.
+
+    A directory gets back what its last removal took, such as one `rm` or one `find`, but not the journals and
+    lock files that programs deleted. Nothing is overwritten: a name that is in use is skipped, and the exit
+    code is 1.
+    """
+    restored: list[Any] = []
+    skipped: list[Any] = []
+
+    def receive(item: Any) -> None:
+        if "reason" in item:
+            skipped.append(for_json(item))
+            if not as_json:
+                click.echo(f"aspen: skipped {escape_bytes(item['path'])}: {item['reason']}", err=True)
+        elif as_json:
+            restored.append(for_json(item))
+        else:
+            click.echo(escape_bytes(item["path"]))
+
+    params = {"path": path, "to": to, "id": chosen, "since_ms": since}
+    try:
+        result = request(settings, "trash.restore", receive, names=True, dry_run=dry_run, **params).result
+    except Failure as failure:
+        if "unknown parameter" not in failure.message or failure.name != "InvalidArgument":
+            raise
+        if dry_run:
+            advice = "Unmount and mount again, so that the installed release runs."
+            raise Failure("the running daemon is too old for --dry-run", advice=advice) from None
+        result = request(settings, "trash.restore", receive, **params).result  # as release 0.2.0 takes it
+    if as_json:
+        print_json({**result, "items": restored, "skipped": skipped, "dry_run": dry_run})
+    else:
+        verb = "would restore" if dry_run else "restored"
+        left = f"; the trash has {result['left']:,} more for this path (see --since and --id)"
+        click.echo(f"{verb} {_items(result['restored'])}{left if result['left'] else ''}")
+    if skipped:
+        sys.exit(EXIT_REFUSED)
+
+
+@trash.command(
+    epilog=f"""\b
+Examples:
+  aspen trash empty files/build
+  aspen trash empty --older-than 2d
+  aspen trash empty --all
+
+{PATHS_HELP}
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("path", type=_PATH, required=False)
+@click.option("--older-than", type=TIME, help="Only what was removed longer ago.")
+@click.option("--all", "everything", is_flag=True, help="The whole trash.")
+@json_option
+@click.pass_obj
+def empty(
+    settings: GlobalOptions, path: str | None, older_than: int | None, everything: bool, as_json: bool
+) -> None:
+    """Delete for good what was removed at and below PATH. It works on a full disk."""
+    if everything == (path is not None or older_than is not None):
+        raise click.UsageError("give a PATH, --older-than or both, or else --all")
+    result = request(settings, "trash.empty", path=path, older_ms=older_than).result
+    if as_json:
+        print_json(result)
+    else:
+        click.echo(f"deleted {_items(result['deleted'])}")
+
+
+def _items(count: int) -> str:
+    return "1 item" if count == 1 else f"{count:,} items"
+
+
+def _retention(retention_ms: int) -> str:
+    if retention_ms:
+        return f"removed files are kept for {TIME.shown(retention_ms)}"
+    return "the trash is off: `aspen trash keep 7d` turns it on"

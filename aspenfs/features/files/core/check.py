@@ -1,0 +1,426 @@
+"""The consistency check of files/: verifies its invariants row by row (docs/design/files.md, Invariants).
+
+It scans a State or Store that does not change meanwhile and yields problems, each with the operations that
+repair it if that needs no guessing. It changes nothing itself. A serving daemon runs it too, so it keeps only
+40 bytes per inode, in arrays that the garbage collector does not walk, and about 200 per chunk; rows are read
+again instead of being kept.
+"""
+
+import stat
+import struct
+from array import array
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.delegations import grants, ids
+from aspenfs.features.files.core.layout import Extent, Inode, dirent_key, inode_key, orphan_key
+from aspenfs.features.files.core.quotas import check
+from aspenfs.features.files.core.trash import rows as trash_rows
+from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.speculative import writers
+from aspenfs.kv.state import Scannable
+from aspenfs.kv.types import Operation, Record, add, delete, merge, patch, prefix_end, put
+
+LOST_AND_FOUND = b"lost+found"
+DIRECTORY: Final = stat.S_IFDIR >> 12
+NAMES_KEPT: Final = 16  # directories whose names are kept for paths
+UNKNOWN, ROOTED, UNROOTED, DETACHED = range(4)  # what is known of where an inode's chain of parents ends
+
+
+ChunksOf = Callable[[bytes, Record], Iterable[bytes]]  # the digests that a row names
+NO_OTHERS: Final[Mapping[bytes, ChunksOf]] = {}
+
+
+class Problem(NamedTuple):
+    """One inconsistency. `where` is a path or the name of a row. `mend` holds the operations that repair it,
+    or None if data is lost or a repair would have to guess.
+    """
+
+    where: str
+    text: str
+    mend: list[Operation] | None
+
+
+class _InodeColumns:
+    """What the scan has counted for each inode: one array per property, ordered by inode number."""
+
+    def __init__(self) -> None:
+        self.ids = array("Q")
+        self.kinds = bytearray()  # type bits of the mode, shifted right by 12
+        self.names = array("I")  # entries that name it
+        self.parents = array("Q")  # the directory of the last of them
+        self.entries = array("I")  # of a directory, and how many of them are directories
+        self.directories = array("I")
+        self.bytes = array("Q")  # in extents
+
+    def add(self, identifier: int, kind: int) -> None:
+        self.ids.append(identifier)
+        self.kinds.append(kind)
+        for column in (self.names, self.parents, self.entries, self.directories, self.bytes):
+            column.append(0)
+
+    def find(self, identifier: int) -> int:
+        """Returns the index of an inode in the arrays, or -1 if it is absent."""
+        at = bisect_left(self.ids, identifier)
+        return at if at < len(self.ids) and self.ids[at] == identifier else -1
+
+
+class FilesystemCheck:
+    """One run of the consistency check. `problems()` performs it and may be interrupted between problems."""
+
+    def __init__(
+        self,
+        state: Scannable,
+        has_chunk: Callable[[bytes], bool] | None,
+        named: Mapping[bytes, ChunksOf] = NO_OTHERS,
+    ) -> None:
+        """`named` maps the key prefixes of other trees to functions that list the chunks a row references."""
+        self.state, self.has_chunk, self.named = state, has_chunk, named
+        self.table = _InodeColumns()
+        self.references: dict[bytes, int] = {}  # digest -> extents that name it
+        self._home = 0  # the id of lost+found, once an inode needs it
+        self._names: dict[int, dict[int, bytes]] = {}
+
+    @property
+    def inodes(self) -> int:
+        return len(self.table.ids)
+
+    def problems(self) -> Iterator[Problem]:
+        has_unknown, last_id = False, self._stored_integer(layout.COUNTER_KEY)
+        for key, record in self._rows(layout.INODE_PREFIX):
+            if len(record.value) < layout.INODE.size or record.value[80] != layout.FORMAT:
+                yield Problem(repr(key), "not an inode of a known format", None)
+                has_unknown = True
+                continue
+            ino = int.from_bytes(key[3:11], "big")
+            self.table.add(ino, layout.unpack_inode(record.value).mode >> 12)
+            if layout.delegation_id_of(record.value) > max(last_id, 0):
+                yield Problem(f"inode {ino}", "is marked for a future delegation", [ids.write(ino, 0)])
+        if has_unknown:
+            return  # the names and extents of such an inode would look stray, and a repair would delete them
+        if not self.inodes and not any(True for _ in self._rows(layout.DIRENT_PREFIX)):
+            return  # a store without a file system
+        if self.table.find(layout.ROOT) < 0:
+            yield Problem("/", "the root directory is missing", None)
+            return
+        yield from self._entries()
+        yield from self._reachable()
+        yield from self._extents()
+        yield from self._counts()
+        yield from self._attributes()
+        yield from self._others()
+        yield from self._chunks()
+        yield from self._grants()
+        yield from self._totals()
+        for ino, text, mend in check.faults(self.state, self._named_in):
+            yield Problem(self.path(ino), text, mend)
+
+    def _rows(self, prefix: bytes) -> Iterator[tuple[bytes, Record]]:
+        return self.state.scan(prefix, prefix_end(prefix))
+
+    def _inode(self, identifier: int) -> Inode:
+        record = self.state.get(inode_key(identifier))
+        assert record is not None, "the state stands still"
+        return layout.unpack_inode(record.value)
+
+    def _named_in(self, identifier: int) -> int:
+        return self.table.parents[self.table.find(identifier)]
+
+    def _has_item(self, identifier: int) -> bool:
+        """Whether the trash has an item for this inode."""
+        return next(self.state.scan(*trash_rows.span(identifier)), None) is not None
+
+    # --- names ---
+
+    def _entries(self) -> Iterator[Problem]:
+        table = self.table
+        parent, above = 0, -1
+        for key, record in self._rows(layout.DIRENT_PREFIX):
+            identifier = int.from_bytes(key[3:11], "big")
+            if identifier != parent:
+                parent, above = identifier, table.find(identifier)
+            if above < 0 or table.kinds[above] != DIRECTORY:
+                text = f"entry in inode {parent}, which is not a directory"
+                yield Problem(self._entry(key), text, [delete(key)])
+                continue
+            if len(record.value) != layout.DIRENT.size:
+                yield Problem(self._entry(key), "not an entry of a known format", None)
+                continue
+            child, kind = layout.DIRENT.unpack(record.value)
+            below = table.find(child)
+            if below < 0:
+                yield Problem(self._entry(key), f"names inode {child}, which is not there", [delete(key)])
+                continue
+            table.entries[above] += 1
+            table.names[below] += 1
+            table.parents[below] = parent
+            right = table.kinds[below]
+            if right != kind:
+                mend = [put(key, layout.DIRENT.pack(child, right))]
+                yield Problem(self._entry(key), "the entry's type is not the inode's", mend)
+            if right == DIRECTORY:
+                table.directories[above] += 1
+                yield from self._directory(key, parent, child, below)
+
+    def _directory(self, key: bytes, parent: int, child: int, below: int) -> Iterator[Problem]:
+        if self.table.names[below] > 1:
+            yield Problem(self._entry(key), "a directory with a second name", None)
+            return
+        recorded = self._inode(child).parent
+        if recorded != parent:
+            mend = [merge(inode_key(child), patch(layout.PARENT, pack_u64(parent)[::-1]))]
+            yield Problem(self._entry(key), f"its parent is recorded as {recorded}", mend)
+
+    def _reachable(self) -> Iterator[Problem]:
+        """Checks that every inode has a name and that every chain of parents ends at the root."""
+        table = self.table
+        orphans = {int.from_bytes(key[3:11], "big") for key, _ in self._rows(layout.ORPHAN_PREFIX)}
+        for gone in sorted(orphan for orphan in orphans if table.find(orphan) < 0):
+            yield Problem(f"orphan {gone}", "its inode is not there", [delete(orphan_key(gone))])
+        ends = bytearray(self.inodes)
+        ends[table.find(layout.ROOT)] = ROOTED
+        for row, identifier in enumerate(table.ids):
+            if identifier == layout.ROOT or identifier in orphans:
+                continue
+            if not table.names[row]:
+                if self._inode(identifier).flags & layout.IN_TRASH and self._has_item(identifier):
+                    continue
+                yield Problem(f"inode {identifier}", "has no name", self._adopt(identifier, table.kinds[row]))
+            elif self._end(row, ends) == UNROOTED:
+                yield Problem(f"inode {identifier}", "is in a loop of directories", None)
+
+    def _end(self, row: int, ends: bytearray) -> int:
+        """Returns where an inode's chain of parents ends, and caches that in `ends` for each inode on it."""
+        table, chain = self.table, []
+        while row >= 0 and ends[row] == UNKNOWN and table.names[row]:
+            ends[row] = UNROOTED  # unless the way ends elsewhere than on itself
+            chain.append(row)
+            row = table.find(table.parents[row])
+        end = DETACHED if row < 0 or ends[row] == UNKNOWN else ends[row]
+        for at in chain:
+            ends[at] = end
+        return end
+
+    def _adopt(self, identifier: int, kind: int) -> list[Operation]:
+        """Returns the operations that link a nameless inode into /lost+found, creating that if necessary."""
+        operations: list[Operation] = []
+        if not self._home:
+            self._home, operations = self._lost_and_found()
+        home = self._home
+        edits = [add(layout.ENTRIES, 1)]
+        if kind == DIRECTORY:
+            edits.append(add(layout.NLINK, 1))
+            operations.append(merge(inode_key(identifier), patch(layout.PARENT, pack_u64(home)[::-1])))
+        else:
+            operations.append(merge(inode_key(identifier), patch(layout.NLINK, layout.I64(1))))
+        name = b"#%d" % identifier
+        return [
+            *operations,
+            put(dirent_key(home, name), layout.DIRENT.pack(identifier, kind)),
+            merge(inode_key(home), *edits),
+        ]
+
+    def _lost_and_found(self) -> tuple[int, list[Operation]]:
+        """Returns the inode number of /lost+found, and the operations that create it if it is missing. If a
+        file has that name, lost+found.1 is used, and so on.
+        """
+        key, tried = dirent_key(layout.ROOT, LOST_AND_FOUND), 0
+        while (record := self.state.get(key)) is not None:
+            row = self.table.find(int.from_bytes(record.value[:8], "little"))
+            if row >= 0 and self.table.kinds[row] == DIRECTORY:
+                return self.table.ids[row], []
+            tried += 1
+            key = dirent_key(layout.ROOT, b"%s.%d" % (LOST_AND_FOUND, tried))
+        # A new id, because the directory of an earlier repair may exist under another name.
+        home = max(self._stored_integer(layout.COUNTER_KEY), self.table.ids[-1], layout.FIRST_ID) + 1
+        fields = (2, 0, 0, 0, 0, 0, 0, 0o40700, 0, 0, 0, layout.ROOT, layout.FORMAT, 0)
+        return home, [
+            _set(layout.COUNTER_KEY, home),
+            put(key, layout.DIRENT.pack(home, DIRECTORY)),
+            put(inode_key(home), layout.INODE.pack(*fields)),
+            merge(inode_key(layout.ROOT), add(layout.ENTRIES, 1), add(layout.NLINK, 1)),
+            merge(layout.USAGE_KEY, add(0, 1)),
+        ]
+
+    # --- bytes ---
+
+    def _extents(self) -> Iterator[Problem]:
+        table = self.table
+        last, row, end, size = 0, -1, 0, 0
+        for key, record in self._rows(layout.EXTENT_PREFIX):
+            identifier = int.from_bytes(key[3:11], "big")
+            if identifier != last:
+                last, row, end = identifier, table.find(identifier), 0
+                size = self._inode(identifier).size if row >= 0 else 0
+            if row < 0:
+                yield Problem(f"inode {identifier}", "bytes of an inode that is not there", [delete(key)])
+                continue
+            try:
+                extent = layout.unpack_extent(key, record.value)
+            except (struct.error, IndexError):
+                yield Problem(self.path(identifier), f"not an extent of a known format: {key.hex()}", None)
+                continue
+            if extent.offset < end:
+                yield Problem(self.path(identifier), f"extents overlap at {extent.offset}", None)
+            end = extent.offset + extent.length
+            if end > size:
+                text = f"extent {extent.offset}+{extent.length} beyond size {size}"
+                mend = [merge(inode_key(identifier), patch(layout.SIZE, layout.I64(end)))]
+                yield Problem(self.path(identifier), text, mend)
+            table.bytes[row] += extent.length
+            if extent.data is None:
+                yield from self._named(identifier, extent)
+
+    def _named(self, identifier: int, extent: Extent) -> Iterator[Problem]:
+        digest = extent.digest
+        self.references[digest] = self.references.get(digest, 0) + 1
+        if self.has_chunk is not None and not self.has_chunk(digest):
+            text = f"bytes {extent.offset}+{extent.length} are lost: no blob {digest.hex()}"
+            yield Problem(self.path(identifier), text, None)
+
+    def _counts(self) -> Iterator[Problem]:
+        table = self.table
+        for key, record in self._rows(layout.INODE_PREFIX):
+            identifier = int.from_bytes(key[3:11], "big")
+            row = table.find(identifier)
+            # An inode without a name gets its counts with its new name.
+            if row < 0 or (identifier != layout.ROOT and not table.names[row]):
+                continue
+            inode = layout.unpack_inode(record.value)
+            if inode.flags & layout.IN_TRASH:
+                mend = [trash_rows.set_flags(identifier, inode.flags & ~layout.IN_TRASH)]
+                yield Problem(self.path(identifier), "has a name, but is flagged as in the trash", mend)
+            if table.kinds[row] == DIRECTORY:
+                counts = [("nlink", inode.nlink, 2 + table.directories[row], layout.NLINK)]
+                counts.append(("entries", inode.entries, table.entries[row], layout.ENTRIES))
+            else:
+                counts = [("allocated", inode.allocated, table.bytes[row], layout.ALLOCATED)]
+                counts.append(("nlink", inode.nlink, table.names[row], layout.NLINK))
+            for what, found, right, field in counts:
+                if found != right:
+                    mend = [merge(key, patch(field, layout.I64(right)))]
+                    yield Problem(self.path(identifier), f"{what} is {found}, should be {right}", mend)
+
+    def _attributes(self) -> Iterator[Problem]:
+        last, flags = 0, 0
+        for key, _ in self._rows(layout.XATTR_PREFIX):
+            identifier = int.from_bytes(key[3:11], "big")
+            if self.table.find(identifier) < 0:
+                if not self._has_item(identifier):  # a directory in the trash keeps them
+                    text = "attribute of an inode that is not there"
+                    yield Problem(f"inode {identifier}", text, [delete(key)])
+                continue
+            if identifier != last:
+                last, flags = identifier, self._inode(identifier).flags
+            if not flags & layout.HAS_XATTRS:
+                mend = [merge(inode_key(identifier), patch(layout.FLAGS, bytes([flags | layout.HAS_XATTRS])))]
+                yield Problem(self.path(identifier), "has hidden extended attributes", mend)
+
+    def _others(self) -> Iterator[Problem]:
+        """Counts the chunk references in the rows of other trees, and reports missing chunks."""
+        for prefix, chunks_of in self.named.items():
+            for key, record in self._rows(prefix):
+                for digest in chunks_of(key, record):
+                    self.references[digest] = self.references.get(digest, 0) + 1
+                    if self.has_chunk is not None and not self.has_chunk(digest):
+                        yield Problem(_text(key), f"bytes are lost: no blob {digest.hex()}", None)
+
+    def _chunks(self) -> Iterator[Problem]:
+        counted = 0
+        for key, record in self._rows(layout.CHUNK_PREFIX):
+            found = int.from_bytes(record.value[:8], "little", signed=True)
+            right = self.references.get(key[3:], 0)
+            counted += right > 0
+            if found != right:
+                text = f"counted {found} times, named {right} times"
+                mend = merge(key, patch(0, layout.I64(right)))  # the chunk's location follows the count
+                yield Problem(f"blob {key[3:].hex()}", text, [mend])
+        if counted == len(self.references):
+            return
+        for digest, right in self.references.items():
+            key = layout.CHUNK_PREFIX + digest
+            if self.state.get(key) is None:
+                yield Problem(f"blob {digest.hex()}", f"not counted, named {right} times", [_set(key, right)])
+
+    def _grants(self) -> Iterator[Problem]:
+        """Checks that each grant is attached to the lease of its holder's writer epoch. Otherwise it could
+        not be revoked.
+        """
+        for key, record in self._rows(layout.GRANT_PREFIX):
+            is_whole = len(record.value) >= grants.ROW.size
+            writer = writers.find(self.state, grants.unpack(key, record).holder) if is_whole else None
+            if writer is None or writer.lease != record.lease:
+                yield Problem(f"grant {int.from_bytes(key[3:], 'big')}", "has no holder", [delete(key)])
+
+    def _totals(self) -> Iterator[Problem]:
+        usage = self._stored_integer(layout.USAGE_KEY)
+        if usage != self.inodes:
+            mend = [_set(layout.USAGE_KEY, self.inodes + (1 if self._home > self.table.ids[-1] else 0))]
+            yield Problem("usage", f"{usage} inodes counted, {self.inodes} are there", mend)
+        greatest, counter = self.table.ids[-1], self._stored_integer(layout.COUNTER_KEY)
+        if greatest > counter:
+            yield Problem(
+                "counter",
+                f"inode {greatest} beyond the last handed out {counter}",
+                [_set(layout.COUNTER_KEY, max(greatest, self._home))],
+            )
+
+    def _stored_integer(self, key: bytes) -> int:
+        record = self.state.get(key)
+        return 0 if record is None else int.from_bytes(record.value[:8], "little", signed=True)
+
+    # --- words for people ---
+
+    def path(self, identifier: int) -> str:
+        """Returns an inode's path for messages, as far up as its parents are known."""
+        parts: list[str] = []
+        while identifier != layout.ROOT and len(parts) < 4096:
+            parent = self._parent(identifier)
+            name = self._children(parent).get(identifier) if parent else None
+            if name is None:
+                parts.append(f"<inode {identifier}>")
+                break
+            parts.append(_text(name))
+            identifier = parent
+        return "/" + "/".join(reversed(parts))
+
+    def _entry(self, key: bytes) -> str:
+        return f"{self.path(int.from_bytes(key[3:11], 'big')).rstrip('/')}/{_text(key[11:])}"
+
+    def _parent(self, identifier: int) -> int:
+        row = self.table.find(identifier)
+        if row < 0:
+            return 0
+        return self.table.parents[row] or self._inode(identifier).parent
+
+    def _children(self, parent: int) -> dict[int, bytes]:
+        names = self._names.get(parent)
+        if names is None:
+            if len(self._names) == NAMES_KEPT:
+                del self._names[next(iter(self._names))]
+            names = self._names[parent] = {}
+            for key, record in self._rows(layout.DIRENT_PREFIX + pack_u64(parent)):
+                names[int.from_bytes(record.value[:8], "little")] = key[11:]
+        return names
+
+
+def unreferenced_chunks(state: Scannable, digests: Iterable[bytes]) -> Iterator[bytes]:
+    """Yields the digests that have no reference count row. A crash between storing a chunk and referencing it
+    leaves such chunks.
+    """
+    for digest in digests:
+        if state.get(layout.CHUNK_PREFIX + digest) is None:
+            yield digest
+
+
+def _set(key: bytes, value: int) -> Operation:
+    return put(key, layout.I64(value))
+
+
+def _text(name: bytes) -> str:
+    return name.decode("utf-8", "backslashreplace")
+
+
+__all__ = ["FilesystemCheck", "Problem", "Scannable", "unreferenced_chunks"]

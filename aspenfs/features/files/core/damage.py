@@ -1,0 +1,231 @@
+"""Damaged rows of a state: describes them as paths and keys, reads the rest of the state around them, and
+builds replacement rows.
+
+Detecting the damage and deciding on a repair happen elsewhere.
+"""
+
+import stat
+from collections.abc import Collection, Iterator, Sequence
+from itertools import chain
+from typing import Final, NamedTuple
+
+from aspenfs.errors import Corrupt
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.check import DIRECTORY, Scannable
+from aspenfs.kv import keys
+from aspenfs.kv.keys import KEYS, pack_u64
+from aspenfs.kv.types import NO_ATTRIBUTES, Record, prefix_end
+
+_DEPTH_MAX: Final = 4096
+_NO_CHUNK: Final = bytes(32)
+_LOST_BYTES_MAX: Final = 1 << 31  # in one extent, whose length has 32 bits
+_RECREATABLE_KINDS: Final = frozenset(
+    kind >> 12 for kind in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO, stat.S_IFSOCK)
+)
+_TREES: Final = {b"f/": "files/", b"g/": "forge/", KEYS: "kv/", b"q/": "topics/", b"s/": "secrets/"}
+_OF_INODES: Final = {
+    layout.INODE_PREFIX: "owner, mode, size and times",
+    layout.XATTR_PREFIX: "an extended attribute",
+    layout.EXTENT_PREFIX: "bytes",
+    layout.ORPHAN_PREFIX: "a note that it has no name",
+    layout.HOLD_PREFIX: "a note of who has it open",
+}
+
+
+class RowDescription(NamedTuple):
+    """Describes a row for a user. `where` is a path below the mountpoint, or empty; `what` names the affected
+    part of that path, or of the store.
+    """
+
+    where: str
+    what: str
+
+    def __str__(self) -> str:
+        return f"{self.where} ({self.what})" if self.where else self.what
+
+
+class UndamagedRows:
+    """A view of a state that skips damaged rows instead of raising Corrupt."""
+
+    def __init__(self, state: Scannable) -> None:
+        self._state = state
+
+    def get(self, key: bytes) -> Record | None:
+        try:
+            return self._state.get(key)
+        except Corrupt as error:
+            if not error.key:
+                raise
+            return None
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
+        while True:
+            try:
+                yield from self._state.scan(start, end)
+                return
+            except Corrupt as error:
+                if not error.key:
+                    raise
+                start = error.key + b"\0"
+                if end and start >= end:
+                    return
+
+
+def describe_rows(state: Scannable, damaged: Collection[bytes]) -> dict[bytes, RowDescription]:
+    """Describes each damaged key, using the readable rest of `state`. Scans all directory entries
+    of files/.
+    """
+    rows = UndamagedRows(state)
+    inodes = {_inode(key) for key in damaged if key[:3] in _OF_INODES or key[:3] == layout.DIRENT_PREFIX}
+    paths = _paths(rows, inodes) if inodes else {}
+    return {key: _place(key, paths) for key in damaged}
+
+
+def key_range(low: bytes, high: bytes | None) -> str:
+    """Describes the key range [low, high) for a user. `high` is None for an unbounded range."""
+    if not low and high is None:
+        return f"anywhere; this concerns {', '.join(_TREES.values())}"
+    span = f"from {_bound(low) if low else 'the first row'} to {_bound(high) if high else 'the last row'}"
+    trees = [name for start, name in _TREES.items() if low < prefix_end(start) and (not high or start < high)]
+    return f"{span}; this concerns {', '.join(trees)}" if trees else span
+
+
+def _bound(key: bytes) -> str:
+    if key[:3] == layout.DIRENT_PREFIX:
+        return f"the name {_text(key[11:])!r} in inode {_inode(key)} of files/"
+    if key[:3] in _OF_INODES:
+        return f"{_OF_INODES[key[:3]]} of inode {_inode(key)} of files/"
+    if key.startswith(KEYS):
+        return f"kv/{_text(key[2:80])}"
+    return f"a row of {_TREES.get(key[:2], 'the store itself')}"
+
+
+def _inode(key: bytes) -> int:
+    return int.from_bytes(key[3:11], "big")
+
+
+def _place(key: bytes, paths: dict[int, str]) -> RowDescription:
+    kind = key[:3]
+    if kind == layout.DIRENT_PREFIX:
+        return RowDescription(f"{paths[_inode(key)]}/{_text(key[11:])}", "the name")
+    if kind in _OF_INODES:
+        what = _OF_INODES[kind]
+        if kind == layout.EXTENT_PREFIX:
+            what = f"bytes from {int.from_bytes(key[11:19], 'big')} on"
+        elif kind == layout.XATTR_PREFIX:
+            what = f"the attribute {_text(key[11:])}"
+        return RowDescription(paths[_inode(key)], what)
+    if key.startswith(KEYS):
+        return RowDescription(f"kv/{_text(key[2:])}", "the key")
+    if key.startswith(keys.VERSION_OF):
+        return RowDescription("", f"an old version of the key {_text(key[2:-10])}")
+    return RowDescription("", f"a row of the store's own, {key[:40].hex()}")
+
+
+def _paths(rows: UndamagedRows, inodes: set[int]) -> dict[int, str]:
+    """Returns a path for each of these inodes; for a file with several hard links, any one of them."""
+    names: dict[int, tuple[int, bytes]] = {}  # parent, name
+    for key, record in rows.scan(layout.DIRENT_PREFIX, prefix_end(layout.DIRENT_PREFIX)):
+        child = int.from_bytes(record.value[:8], "little")
+        if child in inodes:
+            names[child] = _inode(key), key[11:]
+    return {inode: _path(rows, inode, names) for inode in inodes}
+
+
+def _path(rows: UndamagedRows, inode: int, names: dict[int, tuple[int, bytes]]) -> str:
+    parts: list[str] = []
+    while inode != layout.ROOT and len(parts) < _DEPTH_MAX:
+        at = names.get(inode) or _directory(rows, inode)
+        if at is None:
+            parts.append(f"<inode {inode}>")
+            break
+        inode, name = at
+        parts.append(_text(name))
+    return "/".join(["files", *reversed(parts)])
+
+
+def _directory(rows: UndamagedRows, inode: int) -> tuple[int, bytes] | None:
+    """Returns the parent and the name of a directory, or None if they cannot be read."""
+    record = rows.get(layout.inode_key(inode))
+    if record is None:
+        return None
+    parent = layout.unpack_inode(record.value).parent
+    prefix = layout.DIRENT_PREFIX + pack_u64(parent)
+    for key, entry in rows.scan(prefix, prefix_end(prefix)):
+        if int.from_bytes(entry.value[:8], "little") == inode:
+            return parent, key[11:]
+    return None
+
+
+def _text(name: bytes) -> str:
+    return name.decode("utf-8", "backslashreplace")
+
+
+# --- going on without them ---
+
+
+def replacement_rows(state: Scannable, lost: Collection[bytes], revision: int) -> list[tuple[bytes, Record]]:
+    """Returns rows to write in place of lost ones, so that intact data stays reachable and lost data does not
+    read as zeros.
+
+    A file that lost its inode gets a new one, owned by root with mode 0600. Lost ranges become extents of a
+    chunk that does not exist, so reading them gives EIO. `FilesystemCheck` repairs the counts afterwards.
+    """
+    found: dict[bytes, bytes] = {}
+    has_names = False
+    for key, entry in state.scan(layout.DIRENT_PREFIX, prefix_end(layout.DIRENT_PREFIX)):
+        has_names = True
+        child, kind = layout.DIRENT.unpack(entry.value)
+        if kind in _RECREATABLE_KINDS and state.get(layout.inode_key(child)) is None:
+            found[layout.inode_key(child)] = _new_inode(state, child, kind, _inode(key))
+    root = layout.inode_key(layout.ROOT)
+    if (has_names or root in lost) and state.get(root) is None:
+        found[root] = _new_inode(state, layout.ROOT, DIRECTORY, layout.ROOT)
+    starts: dict[int, list[int]] = {}  # of the lost extents whose keys are known
+    for key in sorted(lost):
+        if key.startswith(layout.EXTENT_PREFIX) and state.get(key) is None:
+            starts.setdefault(_inode(key), []).append(int.from_bytes(key[11:19], "big"))
+    stored = state.scan(layout.INODE_PREFIX, prefix_end(layout.INODE_PREFIX))
+    for key, value in chain(list(found.items()), ((key, record.value) for key, record in stored)):
+        if len(value) >= layout.INODE.size and stat.S_ISREG((inode := layout.unpack_inode(value)).mode):
+            for start, end in _losses(state, _inode(key), inode, starts.get(_inode(key), ())):
+                found.update(_lost_bytes(_inode(key), start, end))
+    return [(key, Record(value, revision, revision, 1, 0, 0, NO_ATTRIBUTES)) for key, value in found.items()]
+
+
+def _losses(state: Scannable, ino: int, inode: layout.Inode, starts: Sequence[int]) -> list[tuple[int, int]]:
+    """Returns the lost byte ranges of a file: from each offset in `starts` to the next extent. If the inode
+    counts more bytes than that explains, returns all holes, since any may be a lost extent.
+    """
+    prefix = layout.EXTENT_PREFIX + pack_u64(ino)
+    holes, end, missing = [], 0, inode.allocated
+    for key, record in state.scan(prefix, prefix_end(prefix)):
+        extent = layout.unpack_extent(key, record.value)
+        if end < extent.offset:
+            holes.append((end, extent.offset))
+        end, missing = max(end, extent.offset + extent.length), missing - extent.length
+    holes.append((end, inode.size))
+    named = [
+        (min(at for at in starts if start <= at), stop)
+        for start, stop in holes
+        if any(start <= at < stop for at in starts)
+    ]
+    return named if sum(stop - start for start, stop in named) >= missing else holes
+
+
+def _lost_bytes(ino: int, start: int, end: int) -> Iterator[tuple[bytes, bytes]]:
+    for offset in range(start, end, _LOST_BYTES_MAX):
+        gone = layout.Extent(offset, min(end - offset, _LOST_BYTES_MAX), None, 0, _NO_CHUNK)
+        yield layout.extent_key(ino, offset), layout.pack_extent(gone)
+
+
+def _new_inode(state: Scannable, inode: int, kind: int, parent: int) -> bytes:
+    size, is_directory = 0, kind == DIRECTORY
+    prefix = layout.EXTENT_PREFIX + pack_u64(inode)
+    for key, record in state.scan(prefix, prefix_end(prefix)):
+        extent = layout.unpack_extent(key, record.value)
+        size = extent.offset + extent.length
+    mode = kind << 12 | (0o700 if is_directory else 0o600)
+    return layout.INODE.pack(
+        1, size, 0, 0, 0, 0, 0, mode, 0, 0, 0, parent if is_directory else 0, layout.FORMAT, 0
+    )

@@ -1,0 +1,467 @@
+"""Routes transactions under delegations: a node that holds an inode is its only writer, and so can reply
+before the commit.
+
+In a cluster every transaction on inodes passes through `Delegations.txn`. It is *covered* if this node holds
+all of its inodes; then it is accepted at once and committed later in a batch (`kv/speculative/writes.py`).
+Any other transaction recalls its inodes from their holders, waits for its commit, and may acquire free inodes
+on the way.
+
+Only this module records which inodes have uncommitted changes on this node. The protocol and the states of an
+inode are in docs/design/delegations.md.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Final
+
+from aspenfs.chunks.core import references
+from aspenfs.features.files.core import layout, scopes
+from aspenfs.features.files.core.delegations import grants, ids
+from aspenfs.features.files.core.delegations.grants import Grant, OwnGrants
+from aspenfs.features.files.core.delegations.ids import Footprint
+from aspenfs.features.files.core.delegations.policy import DelegationPolicy
+from aspenfs.features.files.core.delegations.recall_handler import RecallHandler
+from aspenfs.features.files.core.delegations.recalls import COMMIT, RECALL, Recalls
+from aspenfs.features.files.core.ports import VolumePort
+from aspenfs.kv.speculative.writes import EpochEnd
+from aspenfs.kv.types import Compare, Event, Operation, TxnResult
+from aspenfs.limits import TXN_OPS_MAX
+from aspenfs.seams import PeerRequests
+
+_OVERTAKEN: Final = TxnResult(0, False, ())  # as after a failed compare: the caller reads again
+_UNASKED_MAX: Final = 10_000  # inodes; then the set starts anew
+
+
+class InflightInodes:
+    """Tracks the inodes that an in-flight proposal of this node may still change.
+
+    No change is accepted early on such an inode, because it would be evaluated on other rows than it is
+    finally applied to.
+    """
+
+    def __init__(self) -> None:
+        self.closed = Counter[int]()  # inode -> proposals
+        self._in_doubt: dict[int, int] = {}  # inode -> the last ticket at the time of the failure
+        self._ticket = 0
+
+    def close(self, inodes: Sequence[int]) -> int:
+        """Marks the inodes as having a proposal in flight. Returns a ticket to pass to `decided`."""
+        self.closed.update(inodes)
+        self._ticket += 1
+        return self._ticket
+
+    def open(self, inodes: Sequence[int]) -> None:
+        for ino in inodes:
+            self.closed[ino] -= 1
+            if not self.closed[ino]:
+                del self.closed[ino]
+
+    def doubt(self, inodes: Sequence[int]) -> None:
+        """Keeps the inodes blocked after a proposal failed or was cancelled, since it may still
+        take effect.
+        """
+        self.closed.update(ino for ino in inodes if ino not in self._in_doubt)
+        self._in_doubt.update(dict.fromkeys(inodes, self._ticket))
+
+    def decided(self, ticket: int) -> None:
+        """Records that a proposal was applied, and unblocks the inodes of earlier failed ones: a node's
+        proposals apply in order, so those are decided too.
+        """
+        for ino in [ino for ino, last in self._in_doubt.items() if last < ticket]:
+            del self._in_doubt[ino]
+            self.open((ino,))
+
+
+class Delegations:
+    """Runs the delegation protocol for one volume. Without `peers` it respects other holders but acquires
+    nothing.
+
+    With `nowsync`, calls on this mount return before their commit, so other nodes must request a commit
+    before they read. The callbacks in `on_loss` run when accepted changes are lost.
+    """
+
+    def __init__(self, volume: VolumePort, peers: PeerRequests | None, *, nowsync: bool) -> None:
+        self._volume, self._store, self.nowsync = volume, volume.store, nowsync
+        self.own = OwnGrants(volume, nowsync=nowsync)
+        self.policy = DelegationPolicy(volume.store, volume.monotonic_ns, volume.fences)
+        self.inflight_inodes, self.recalls, self.holder = (
+            InflightInodes(),
+            Recalls(volume, peers),
+            RecallHandler(volume, self),
+        )
+        self.on_loss: list[Callable[[EpochEnd], object]] = []
+        self._positions: dict[int, int] = {}  # inode -> the last accepted transaction that relies on it
+        self._nowsync_grants: dict[int, Grant] = {}  # the grants of other `nowsync` nodes, by number
+        # Inodes under none of these grants; saves reading their ids.
+        self._without_nowsync_holder: set[int] = set()
+        self._is_observing = False  # a node alone does not pay for an observer
+        self._may_hold = peers is not None
+        if peers is not None:
+            self.holder.register(peers)
+            self._store.ahead.ended.append(self._on_life_ended)
+
+    # --- reading ---
+
+    async def barrier(
+        self,
+        inodes: Collection[int] | None = None,
+        *,
+        every_holder: bool = False,
+        scope: Collection[int] | None = None,
+    ) -> int:
+        """Waits until local reads of `inodes` show every change that has returned on any node, and returns
+        the revision. May raise NoQuorum.
+
+        With `inodes` None it waits for all committed changes and contacts no holder. `every_holder` also
+        contacts holders with `wsync`, for files that they have created or written and not closed yet. `scope`
+        narrows the wait to the parts of `inodes` that are read (`features/files/core/scopes.py`).
+        """
+        await self._store.barrier(scope or inodes)
+        if inodes and every_holder and not self._store.alone:
+            await self._demand(COMMIT, inodes)
+        elif inodes and not self._without_nowsync_holder.issuperset(inodes) and self.has_nowsync_peers():
+            await self.ask(inodes)
+        return self._store.revision
+
+    async def path_barrier(self, steps: Sequence[tuple[int, bytes, int]], reads: Collection[int]) -> None:
+        """Runs a `barrier` for the inodes `reads` and for the path components `steps`, each given as
+        directory, name and inode.
+        """
+        scope = [*reads]
+        for parent, name, child in steps:
+            scope += (*scopes.of_name(layout.dirent_key(parent, name)), -child)
+        await self._store.barrier(scope)
+        if self.has_nowsync_peers():
+            self._observe()
+            # A holder changes a name ahead of the log only if it holds both the directory and the inode.
+            held = [parent for parent, _, child in steps if self._nowsync_holders((child,))]
+            await self.ask({*reads, *held})
+
+    def has_nowsync_peers(self) -> bool:
+        """Whether another node may have changes that have returned and are not committed."""
+        return bool(self._nowsync_grants) if self._is_observing else not self._store.alone
+
+    async def ask(self, inodes: Collection[int]) -> None:
+        """Makes the `nowsync` holders of these inodes commit their changes, and waits until those are applied
+        locally. This is the second half of `barrier`.
+        """
+        if self.has_nowsync_peers():
+            self._observe()
+            for grant, held in self._nowsync_holders(inodes).items():
+                await self.recalls.demand(COMMIT, grant, held)
+
+    async def ask_all(self) -> None:
+        """Runs a `barrier` for all inodes, as a backup needs. It skips holders that do not reply, and revokes
+        no grant.
+        """
+        await self._store.barrier()
+        if self.has_nowsync_peers():
+            self._observe()
+            for grant in {grant.holder: grant for grant in self._nowsync_grants.values()}.values():
+                await self.recalls.request(COMMIT, grant, ())
+            await self._store.barrier()
+
+    def _nowsync_holders(self, inodes: Iterable[int]) -> dict[Grant, list[int]]:
+        found: dict[Grant, list[int]] = {}
+        self._without_nowsync_holder = (
+            self._without_nowsync_holder if len(self._without_nowsync_holder) <= _UNASKED_MAX else set()
+        )
+        for ino in inodes:
+            if ino in self._without_nowsync_holder:
+                continue
+            grant = self._nowsync_grants.get(ids.read(self._store, ino))
+            if grant is None:
+                self._without_nowsync_holder.add(ino)
+            else:
+                found.setdefault(grant, []).append(ino)
+        return found
+
+    def holds(self, ino: int) -> bool:
+        """Whether this node holds the delegation of the inode."""
+        return bool(self.own.open) and ids.read(self._store, ino) in self.own.open
+
+    def other_holder(self, ino: int) -> Grant | None:
+        """Returns the grant under which another node, or an earlier writer epoch of this one, holds the
+        inode; None if there is none.
+        """
+        mark = ids.read(self._store, ino)
+        grant = None if mark in self.own.open else grants.read(self._store, mark)
+        return None if grant is None or self.own.is_own(grant) else grant
+
+    # --- uncommitted work ---
+
+    def is_under_way(self, ino: int) -> bool:
+        """Whether an accepted change of this inode, or of a name in it, is not committed yet."""
+        return ino in self._positions and self._positions[ino] > self._store.ahead.settled
+
+    async def wait_committed(self, ino: int | None = None) -> None:
+        """Proposes the accepted changes, and waits for the commit of those on `ino` (None: of all).
+
+        Raises the cause if they are lost meanwhile. After NoQuorum they may still take effect.
+        """
+        if self._positions:
+            ahead = self._store.ahead
+            position = ahead.position if ino is None else self._positions.get(ino, 0)
+            if position > ahead.settled:
+                await ahead.wait(position)
+
+    async def wait_all_committed(self, inodes: Iterable[int]) -> None:
+        """Waits for the commit of the accepted changes on several inodes, like `wait_committed`."""
+        await self.wait_committed(max(inodes, key=lambda ino: self._positions.get(ino, 0), default=0))
+
+    # --- changing ---
+
+    async def txn(
+        self,
+        compares: Sequence[Compare],
+        then: Sequence[Operation],
+        *,
+        fences: Sequence[Compare] = (),
+        is_maintenance: bool = False,
+    ) -> TxnResult:
+        """Runs a transaction, and returns once it is accepted or committed. `fences` must still hold at the
+        commit.
+
+        It may fail although the caller's compares hold, if an inode changes its holder; then read again and
+        retry. `is_maintenance` marks background work, which acquires no inodes and may overtake unrelated
+        changes.
+        """
+        store, footprint = self._store, ids.footprint(compares, then)
+        if footprint is None:
+            return await self._propose([*compares, *fences], then)
+        inodes = footprint.existing
+        mark = self._cover(footprint, then)
+        if mark and not (store.ahead.has_room and store.is_current(inodes)):
+            before = self._predecessor(inodes, is_maintenance=is_maintenance)
+            await store.ahead.wait_for_room()
+            await store.barrier(inodes)
+            if 0 < before <= store.ahead.settled:
+                await store.ahead.wait(before)  # raises if it was lost meanwhile
+            # Even without a lease, the barrier shows that the grant was valid during this call. Force since
+            # then is a loss, as it would be a moment later.
+            mark = self._cover(footprint, then)
+        if not mark:
+            return await self._commit([*compares, *fences], then, footprint, is_maintenance=is_maintenance)
+        if footprint.created:
+            then = ids.with_delegation_id(then, self.own.use_current() or mark)
+        result = store.ahead.accept(compares, then, fences)
+        if result.succeeded:
+            position = store.ahead.position
+            for ino in inodes + footprint.created:
+                self._positions[ino] = position
+        return result
+
+    async def recall(self, ino: int) -> None:
+        """Recalls an inode from another holder. Call it before a check that is made outside its transaction:
+        the holder's uncommitted changes would otherwise come between the check and the change.
+        """
+        if not (self._store.alone or self.is_under_way(ino)):
+            await self._demand(RECALL, (ino,))
+
+    def _predecessor(self, inodes: Sequence[int], *, is_maintenance: bool) -> int:
+        """Returns the queue position of the uncommitted change that a new one must follow, and fail with; 0
+        if there is none.
+
+        With `nowsync` it must follow all earlier changes, so that a loss leaves a prefix of those that have
+        returned.
+        """
+        ahead = self._store.ahead
+        if self.nowsync and not is_maintenance:
+            position = ahead.position
+        else:
+            position = max((self._positions.get(ino, 0) for ino in inodes), default=0)
+        return position if position > ahead.settled else 0
+
+    def _cover(self, footprint: Footprint, then: Sequence[Operation]) -> int:
+        """Returns the delegation id of one of the transaction's inodes if it can be accepted before its
+        commit, else 0. Records the use of the grants.
+        """
+        store, own, closed, mark = self._store, self.own.open, self.inflight_inodes.closed, 0
+        if not (own and footprint.is_coverable and store.ahead.is_alive):
+            return 0
+        for ino in footprint.existing:
+            mark = ids.read(store, ino)
+            if mark not in own or ino in closed:
+                return 0
+            own[mark].note()
+        if footprint.may_name_chunks and (digests := list(layout.named_by(then))):
+            # A chunk that cannot reach a majority would lose the whole queue. A copy or a cut may name one
+            # that this node lacks.
+            can_push = all(map(self._volume.blobs.has, digests)) and self._volume.replicas.poll_room()
+            return mark if can_push else 0
+        return mark
+
+    async def _commit(
+        self,
+        compares: list[Compare],
+        then: Sequence[Operation],
+        footprint: Footprint,
+        *,
+        is_maintenance: bool,
+    ) -> TxnResult:
+        """Proposes a transaction that is not covered, with compares that no other node holds its inodes."""
+        inodes = footprint.existing
+        ticket = self.inflight_inodes.close(inodes)
+        try:
+            if before := self._predecessor(inodes, is_maintenance=is_maintenance):
+                await self._store.ahead.wait(before)
+            is_taken = await self._demand(RECALL, inodes) and any(map(self.other_holder, inodes))
+            if is_taken or ids.is_outdated(self._store, compares):
+                return _OVERTAKEN
+            compares += ids.guards(self._store, compares, inodes)
+            if self.own.current and not is_maintenance:
+                then = self._acquire_with(compares, then, footprint)
+            try:
+                result = await self._propose(compares, then)
+            except BaseException:
+                self.inflight_inodes.doubt(inodes)
+                raise
+            self.inflight_inodes.decided(ticket)
+            if (
+                len(inodes) == 1
+                and not is_maintenance
+                and self.policy.note_result(inodes[0], result.succeeded)
+            ):
+                await self._seize(inodes[0])
+            return result
+        finally:
+            self.inflight_inodes.open(inodes)
+
+    async def _seize(self, ino: int) -> None:
+        """Acquires an inode whose changes keep losing against those of a faster node. The transaction
+        compares only the delegation id, so that node's changes do not make it fail.
+        """
+        if self.own.current and self._store.get(layout.inode_key(ino)) and not self.other_holder(ino):
+            await self._propose([ids.unchanged(self._store, ino)], [ids.write(ino, self.own.use_current())])
+
+    async def _demand(self, kind: str, inodes: Iterable[int]) -> bool:
+        """Sends a request to each other node that holds some of these inodes, and waits for its effect.
+        Returns False, without suspending, if there is no such node.
+        """
+        held: dict[Grant, list[int]] = {}
+        for ino in inodes:
+            if (grant := self.other_holder(ino)) is not None:
+                held.setdefault(grant, []).append(ino)
+        for grant, some in held.items():
+            await self.recalls.demand(kind, grant, some)
+        return bool(held)
+
+    def _acquire_with(
+        self, compares: list[Compare], then: Sequence[Operation], footprint: Footprint
+    ) -> Sequence[Operation]:
+        """Returns the operations, extended to write this node's delegation id into the inodes that it
+        acquires. Appends the necessary compares to `compares`.
+        """
+        if footprint.created and self.policy.takes_new_inodes:
+            then = ids.with_delegation_id(then, self.own.use_current())
+        # The guards of chunks are still to come, at most one for each operation.
+        room = max(0, TXN_OPS_MAX - len(then) - len(compares))
+        taken = [ino for ino in self.policy.choose(footprint, then) if not self.is_under_way(ino)][:room]
+        compares += [ids.unchanged(self._store, ino) for ino in taken if ino not in footprint.existing]
+        return [*then, *(ids.write(ino, self.own.use_current()) for ino in taken)]
+
+    async def _propose(self, compares: list[Compare], then: Sequence[Operation]) -> TxnResult:
+        if self._volume.replicas.is_clustered:
+            compares += references.guards(self._store, then)
+        return await self._store.txn(compares, then, origin=self._volume)
+
+    # --- giving up ---
+
+    async def release(self, number: int, inodes: Sequence[int]) -> None:
+        """Gives up these inodes of grant `number`: clears their delegation id after their pending changes,
+        and waits for the commit.
+        """
+        store = self._store
+        await store.barrier(inodes)  # the recalling node may have applied the delegation ids first
+        held = [ino for ino in inodes if ids.read(store, ino) == number]
+        if held:
+            compares = [ids.unchanged(store, ino) for ino in held]
+            await self.txn(compares, [ids.write(ino, 0) for ino in held], is_maintenance=True)
+        await self.wait_all_committed(inodes)
+
+    async def end_closed(self) -> None:
+        """Deletes the closed grants, after all changes accepted under them are committed."""
+        if closed := self.own.closed():
+            await self._store.ahead.drain()
+            await self.own.delete(closed)
+
+    # --- lifecycle ---
+
+    async def round(self) -> None:
+        """Gives up idle grants and keeps a current one open. Call it about twice a second. May raise
+        NoQuorum.
+        """
+        if self._store.alone or not self._may_hold:
+            return
+        self._observe()
+        self.policy.forget_quiet()
+        settled = self._store.ahead.settled
+        self._positions = {ino: position for ino, position in self._positions.items() if position > settled}
+        self.own.close_idle()
+        await self.end_closed()
+        await self.own.renew()
+
+    async def end(self) -> None:
+        """Commits the accepted changes and ends all grants, at the unmount."""
+        self.own.close_all()
+        if self._may_hold:
+            await self._store.ahead.end()
+
+    def figures(self) -> dict[str, int]:
+        """Returns the counters for `aspen status`. An unused current grant does not count as held."""
+        return {
+            "delegations_held": sum(use.is_used or use.last_ns > 0 for use in self.own.open.values()),
+            "changes_accepted": self._store.ahead.position,
+            "changes_lost": self._store.ahead.lost_count,
+            "recalls": self.holder.recalls,
+            "revocations": self.recalls.revocations,
+        }
+
+    def state_replaced(self) -> None:
+        """Reads the grants again after the state was replaced as a whole."""
+        self._nowsync_grants.clear()
+        self._without_nowsync_holder.clear()
+        for grant in grants.read_all(self._store):
+            self._on_grant(grant)
+
+    def _observe(self) -> None:
+        if not self._is_observing:
+            self.state_replaced()
+            self._store.observe(self._on_applied, (layout.INODE_PREFIX[:2],))
+            self._is_observing = True
+
+    def _on_applied(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        if origin is self._volume:
+            return
+        changed = []
+        for key, record, previous in events:
+            kind = key[:3]
+            if kind == layout.INODE_PREFIX:
+                ino = int.from_bytes(key[3:], "big")
+                self._without_nowsync_holder.discard(ino)
+                if record and not (
+                    previous and layout.is_same_but_for_maintenance(record.value, previous.value)
+                ):
+                    changed.append(ino)
+            elif kind == layout.GRANT_PREFIX:
+                if record is None:
+                    self._nowsync_grants.pop(int.from_bytes(key[3:], "big"), None)
+                else:
+                    self._on_grant(grants.unpack(key, record))
+        if changed and self._may_hold:
+            self.policy.note_contended(changed)
+
+    def _on_grant(self, grant: Grant) -> None:
+        if grant.holder != self._store.node_id:
+            if grant.nowsync:
+                self._nowsync_grants[grant.number] = grant
+        elif grant.is_recalled and self.own.is_own(grant):
+            self.policy.pause()
+            self.own.close(grant.number)
+            self.holder.spawn(self.end_closed)
+
+    def _on_life_ended(self, loss: EpochEnd) -> None:
+        self.own.close_all()
+        if loss.count:
+            for report in self.on_loss:
+                report(loss)

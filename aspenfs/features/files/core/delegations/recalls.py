@@ -1,0 +1,106 @@
+"""Recalls inodes that another node holds under a delegation.
+
+A node tries three things in turn (docs/design/delegations.md, "Recall"):
+
+1. A request to the holder: to release the inodes or, for a read, to commit its changes to them.
+2. A flag in the grant. It reaches a holder that still follows the log, which then ends the grant.
+3. Force: it revokes the lease of the holder's writer row. That is safe at any moment, but loses the holder's
+   uncommitted changes.
+
+The holder's side is in `recall_handler.py`.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from aspenfs import errors, limits
+from aspenfs.features.files.core.delegations import grants
+from aspenfs.features.files.core.delegations.grants import Grant
+from aspenfs.features.files.core.layout import grant_key
+from aspenfs.features.files.core.ports import VolumePort
+from aspenfs.kv.speculative import writers
+from aspenfs.kv.types import exists
+from aspenfs.seams import PeerRequests
+
+# Requests. The body of the first two is the number of a grant and a list of inodes.
+RECALL: Final = "delegation.recall"
+COMMIT: Final = "delegation.commit"
+LEAVE: Final = "delegation.leave"
+# Answers.
+FAILED, BUSY, DONE = range(3)
+
+_POLL_MS: Final = 20
+
+
+class Recalls:
+    """Sends this node's requests to the holders of delegations. `revocations` counts the forced
+    revocations.
+    """
+
+    def __init__(self, volume: VolumePort, peers: PeerRequests | None) -> None:
+        self._volume, self._store, self._peers = volume, volume.store, peers
+        self.revocations = 0
+        self.on_force: list[Callable[[int], object]] = []  # called with the holder
+
+    async def demand(self, kind: str, grant: Grant, inodes: Sequence[int]) -> None:
+        """Sends RECALL or COMMIT to a grant's holder, escalating up to a revocation. Returns once its effect,
+        or the grant's end, is applied locally. May raise NoQuorum.
+        """
+        if grant.holder == self._store.node_id or not self._volume.is_member(grant.holder):
+            await grants.revoke(self._store, grant.lease)  # that writer epoch can commit nothing any more
+            return
+        answer = await self.request(kind, grant, inodes)
+        if answer == DONE:
+            await self._store.barrier(inodes)
+            return
+        if self._peers is None or grant.holder not in self._peers.connected():
+            patience_ms = limits.RECALL_UNREACHABLE_MS
+        else:
+            patience_ms = limits.RECALL_SILENT_MS
+        if kind == COMMIT or answer == BUSY:
+            patience_ms *= 2  # a mere read, or a holder that is alive, is less reason to lose work
+        await self._store.txn([exists(grant_key(grant.number))], [grants.set_recalled(grant.number)])
+        if not await self._wait_ended(grant, patience_ms):
+            await self._force(grant)
+
+    async def request(self, kind: str, grant: Grant, inodes: Sequence[int]) -> int:
+        """Sends a request to a grant's holder, repeating it while the reply is BUSY. Returns the last reply,
+        or FAILED if there is none.
+        """
+        answer, body = FAILED, (grant.number, list(inodes))
+        if self._peers is not None:
+            for _ in range(limits.RECALL_REQUESTS_MAX):
+                try:
+                    timeout_s = limits.RECALL_REQUEST_MS / 1000
+                    answer = await self._peers.request(grant.holder, kind, body, timeout_s=timeout_s)
+                except errors.AspenError:
+                    return FAILED
+                if answer != BUSY:
+                    break
+        return answer
+
+    async def _wait_ended(self, grant: Grant, patience_ms: int) -> bool:
+        """Waits for a grant to end. Returns False if its holder commits nothing for `patience_ms`, or after
+        RECALL_WAIT_MS_MAX.
+
+        It counts polls, not time: a stall of this node or an election must not count against the holder.
+        """
+        tasks, key = self._volume.tasks, writers.key_of(grant.holder)
+        assert tasks is not None  # a volume in a cluster has tasks
+        writer, silent_ms = self._store.get(key), 0
+        for _ in range(limits.RECALL_WAIT_MS_MAX // _POLL_MS):
+            await self._store.barrier()
+            if grants.read(self._store, grant.number) is None:
+                return True
+            before, writer = writer, self._store.get(key)
+            silent_ms = silent_ms + _POLL_MS if writer == before else 0
+            if silent_ms > patience_ms:
+                break
+            await tasks.wait(tasks.event(), _POLL_MS / 1000)
+        return False
+
+    async def _force(self, grant: Grant) -> None:
+        await grants.revoke(self._store, grant.lease)
+        self.revocations += 1
+        for report in self.on_force:
+            report(grant.holder)

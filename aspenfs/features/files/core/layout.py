@@ -1,0 +1,230 @@
+"""The keys and values in which files/ is stored, byte by byte (docs/design/key-layout.md).
+
+    f/i <id>            inode     struct INODE, ending in the 6-byte delegation id; then a symlink's target
+    f/d <parent> name   dirent    child id u64, type u8 (mode >> 12)
+    f/x <id> name       xattr     value
+    f/e <id> <offset>   extent    kind u8; inline: the bytes; chunk: length u32, offset in it u32, digest
+    f/o <id>            orphan    inode without a name that may still be open: nothing, or 1 during deletion
+    f/h <id> <host>     hold      the host uses this orphan; attached to the lease of its session
+    f/s <host>          session   the host has files/ mounted; the revision up to which it has
+                                  acknowledged orphans, i64
+    f/l <id> <host>     locks     the host's held and requested locks on this file (`locks/rows.py`)
+    f/k <host>          kept      the host keeps its locks outside the store (`locks/rows.py`)
+    f/g <number>        grant     the holder of the inodes with this delegation id (`delegations/grants.py`)
+    f/w <host>          writer    how much of the node's work is committed (`kv/speculative/writers.py`)
+    f/b digest          chunk     number of extents that reference it, i64
+    f/n                 counter   the last inode id handed out to a host, i64
+    f/u                 usage     number of inodes, i64
+    f/q, f/v, f/p <id>  quota     a directory's limits, its usage, a pending walk (`quotas/rows.py`)
+    f/c, f/t <id> ...   trash     the retention, and the removed names of an inode (`trash/rows.py`)
+
+<x> is u64 big-endian, so that byte order is numeric order; numbers inside values are little-endian.
+"""
+
+import struct
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from aspenfs.kv.commands import Command, operations_of
+from aspenfs.kv.types import ADD, MERGE, PUT, Edit, Operation
+
+ROOT: Final = 1
+FIRST_ID: Final = 16  # ids below are reserved
+
+INODE_PREFIX: Final = b"f/i"
+DIRENT_PREFIX: Final = b"f/d"
+XATTR_PREFIX: Final = b"f/x"
+EXTENT_PREFIX: Final = b"f/e"
+ORPHAN_PREFIX: Final = b"f/o"
+HOLD_PREFIX: Final = b"f/h"
+SESSION_PREFIX: Final = b"f/s"
+LOCK_PREFIX: Final = b"f/l"
+KEPT_LOCKS_PREFIX: Final = b"f/k"
+GRANT_PREFIX: Final = b"f/g"
+CHUNK_PREFIX: Final = b"f/b"
+COUNTER_KEY: Final = b"f/n"
+USAGE_KEY: Final = b"f/u"
+QUOTA_PREFIX: Final = b"f/q"
+QUOTA_USAGE_PREFIX: Final = b"f/v"
+PENDING_PREFIX: Final = b"f/p"
+RETENTION_KEY: Final = b"f/c"
+TRASH_PREFIX: Final = b"f/t"
+
+FORMAT: Final = 1
+INODE: Final = struct.Struct("<7q4IQBB6x")
+DIRENT: Final = struct.Struct("<QB")
+CHUNK_EXTENT: Final = struct.Struct("<BII32s")
+EXTENT_INLINE: Final = 0
+EXTENT_CHUNK: Final = 1
+
+# Offsets of the fields that merges edit.
+NLINK, SIZE, ALLOCATED, ENTRIES, ATIME, MTIME, CTIME = range(0, 56, 8)
+MODE, UID, GID, RDEV = range(56, 72, 4)
+PARENT = 72
+FORMAT_AT, FLAGS, DELEGATION_ID = 80, 81, 82
+TARGET = INODE.size
+HAS_XATTRS: Final = 1
+MAY_STRADDLE: Final = 2  # the file had several names when it was tagged: some may lie outside its quota
+IN_TRASH: Final = 4  # the file has no name, and items of the trash keep it
+DIRECTORY: Final = 0o4  # the type bits of a mode, shifted right by 12
+
+ORPHAN_LIVE, ORPHAN_GOING = b"", b"\1"  # a node may still hold it; its deletion has begun
+
+U32 = struct.Struct("<I").pack
+I64 = struct.Struct("<q").pack
+TIMES2 = struct.Struct("<qq").pack  # mtime and ctime lie side by side
+
+
+class Inode(NamedTuple):
+    """The decoded row of an inode. `allocated` and `size` are in bytes, times in ns.
+
+    A directory has `entries` but no size; every other type has a size but no entries. The unused one of these
+    two fields stores the `birth_time`.
+    """
+
+    nlink: int
+    size: int
+    allocated: int  # of a directory: its `quota`
+    entries: int
+    atime: int
+    mtime: int
+    ctime: int
+    mode: int
+    uid: int
+    gid: int
+    rdev: int
+    parent: int  # of a directory; of all others: their `quota`
+    format: int
+    flags: int
+
+    @property
+    def birth_time(self) -> int:
+        """The creation time in ns; 0 for inodes created by release 0.1.0, which does not record it."""
+        return self.size if self.mode >> 12 == DIRECTORY else self.entries
+
+    @property
+    def quota(self) -> int:
+        """The inode number of the directory whose quota this inode is charged to, or 0."""
+        return self.allocated if self.mode >> 12 == DIRECTORY else self.parent
+
+
+class Extent(NamedTuple):
+    """A range of `length` bytes at `offset` in a file. The bytes are inline in `data` or, if that is None, at
+    `start` in the chunk `digest`.
+    """
+
+    offset: int
+    length: int
+    data: bytes | None
+    start: int
+    digest: bytes
+
+
+def inode_key(ino: int) -> bytes:
+    return INODE_PREFIX + ino.to_bytes(8, "big")
+
+
+def dirent_key(parent: int, name: bytes) -> bytes:
+    return DIRENT_PREFIX + parent.to_bytes(8, "big") + name
+
+
+def xattr_key(ino: int, name: bytes) -> bytes:
+    return XATTR_PREFIX + ino.to_bytes(8, "big") + name
+
+
+def extent_key(ino: int, offset: int) -> bytes:
+    return EXTENT_PREFIX + ino.to_bytes(8, "big") + offset.to_bytes(8, "big")
+
+
+def orphan_key(ino: int) -> bytes:
+    return ORPHAN_PREFIX + ino.to_bytes(8, "big")
+
+
+def hold_prefix(ino: int) -> bytes:
+    return HOLD_PREFIX + ino.to_bytes(8, "big")
+
+
+def hold_key(ino: int, host: int) -> bytes:
+    return HOLD_PREFIX + ino.to_bytes(8, "big") + host.to_bytes(8, "big")
+
+
+def session_key(host: int) -> bytes:
+    return SESSION_PREFIX + host.to_bytes(8, "big")
+
+
+def lock_prefix(ino: int) -> bytes:
+    return LOCK_PREFIX + ino.to_bytes(8, "big")
+
+
+def lock_key(ino: int, host: int) -> bytes:
+    return LOCK_PREFIX + ino.to_bytes(8, "big") + host.to_bytes(8, "big")
+
+
+def kept_locks_key(host: int) -> bytes:
+    return KEPT_LOCKS_PREFIX + host.to_bytes(8, "big")
+
+
+def grant_key(number: int) -> bytes:
+    return GRANT_PREFIX + number.to_bytes(8, "big")
+
+
+def delegation_id_of(value: bytes) -> int:
+    """Returns the delegation id in an inode's row (`delegations/ids.py`)."""
+    return int.from_bytes(value[DELEGATION_ID:TARGET], "little")
+
+
+def is_same_but_for_maintenance(one: bytes, other: bytes) -> bool:
+    """Whether two rows of an inode differ at most in their access time and delegation id."""
+    return one[MTIME:DELEGATION_ID] == other[MTIME:DELEGATION_ID] and one[:ATIME] == other[:ATIME]
+
+
+def unpack_inode(value: bytes) -> Inode:
+    return Inode._make(INODE.unpack_from(value))
+
+
+def unpack_extent(key: bytes, value: bytes) -> Extent:
+    offset = int.from_bytes(key[11:19], "big")
+    if value[0] == EXTENT_INLINE:
+        return Extent(offset, len(value) - 1, value[1:], 0, b"")
+    _, length, start, digest = CHUNK_EXTENT.unpack(value)
+    return Extent(offset, length, None, start, digest)
+
+
+def pack_extent(extent: Extent) -> bytes:
+    if extent.data is not None:
+        return b"\0" + extent.data
+    return CHUNK_EXTENT.pack(EXTENT_CHUNK, extent.length, extent.start, extent.digest)
+
+
+def slice_extent(extent: Extent, start: int, stop: int) -> Extent:
+    """Returns the part of an extent between the file offsets `start` and `stop`."""
+    skip = start - extent.offset
+    if extent.data is not None:
+        data = extent.data[skip : skip + stop - start]
+        return Extent(start, len(data), data, 0, b"")
+    return Extent(start, stop - start, None, extent.start + skip, extent.digest)
+
+
+def named_digests(command: Command) -> Iterator[bytes]:
+    """Yields the digests of the chunks that a logged transaction references. Its replay needs these
+    chunks.
+    """
+    return named_by(operations_of(command))
+
+
+def named_by(operations: Sequence[Operation]) -> Iterator[bytes]:
+    """Yields the digests of the chunks that these operations reference, possibly repeated: those in extents
+    that they put, and, for any tree, those whose reference count they increase.
+    """
+    for operation in operations:
+        code, key = operation[:2]
+        if code == PUT and key.startswith(EXTENT_PREFIX):
+            value = operation[2]
+            if value[0] == EXTENT_CHUNK:
+                yield CHUNK_EXTENT.unpack(value)[3]
+        elif code == MERGE and key.startswith(CHUNK_PREFIX) and _increments(operation[2]):
+            yield key[len(CHUNK_PREFIX) :]
+
+
+def _increments(edits: Sequence[Edit]) -> bool:
+    return any(edit[0] == ADD and edit[2] > 0 for edit in edits)

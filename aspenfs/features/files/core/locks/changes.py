@@ -1,0 +1,121 @@
+"""The queued changes to one file's locks: requests, releases and deadlock checks.
+
+Each defines its effect on the lock table, and what replaces it after a failed commit. The queue is in
+`manager.py`, the conflict rules in `vfs/lock_table.py`.
+"""
+
+from collections.abc import Callable
+
+from aspenfs import errors
+from aspenfs.kv.types import Compare
+from aspenfs.kv.watch import Signal
+from aspenfs.limits import LOCKS_MAX
+from aspenfs.vfs.lock_table import (
+    Lock,
+    Table,
+    blocking_locks,
+    earlier_requests,
+    is_request,
+    with_lock,
+    with_request,
+    with_request_undone,
+    without_range,
+)
+
+
+class LockChange:
+    """A queued change of a file's lock table. It is retried until it commits, or until this node's session
+    ends with all its locks.
+    """
+
+    def __init__(self, change: Callable[[Table], Table] = tuple) -> None:
+        self._change = change
+        self.over: Signal | None = None  # set when it is committed, or could not be for a while
+
+    def made(self, table: Table, conditions: list[Compare]) -> Table:
+        """Returns the table with this change applied. Appends any further compares for its commit to
+        `conditions`.
+        """
+        return self._change(table)
+
+    def foreseen(self, table: Table) -> Table:
+        """Returns the table as local processes see it while the change is queued. A release counts at once,
+        because it cannot be refused; a request or a deadlock check counts only once it is committed.
+        """
+        return self._change(table)
+
+    def failed(self, error: errors.AspenError) -> "LockChange | None":
+        """Returns the change to queue instead, if any, after a commit that failed or whose outcome is
+        unknown.
+        """
+        return self
+
+    def end(self) -> None:
+        if self.over is not None:
+            self.over.set()
+
+
+class LockRequest(LockChange):
+    """A request for a lock. After its commit it has an `error`, or is granted, or waits with
+    `wanted.ticket`.
+    """
+
+    def __init__(self, wanted: Lock, *, waits: bool) -> None:
+        super().__init__()
+        self.wanted, self.waits = wanted, waits
+        self.before: Table | None = None  # the table without it
+        self.error: errors.AspenError | None = None
+        self.is_dropped = False
+
+    def made(self, table: Table, conditions: list[Compare]) -> Table:
+        if self.is_dropped:
+            return table
+        self.before, self.error, wanted = table, None, self.wanted._replace(ticket=0)
+        self.wanted = wanted
+        blocking_lock = blocking_locks(table, wanted)
+        if not blocking_lock and not (self.waits and earlier_requests(table, wanted)):
+            after = with_lock(table, wanted)
+        else:
+            # As on Linux: a stronger flock(2) lock is a new one, and its owner has none meanwhile.
+            after = without_range(table, wanted) if wanted.is_flock else table
+            if not self.waits:
+                self.error = errors.WouldBlock("somebody else has a lock there")
+                return after
+            after = with_request(after, wanted)
+            self.wanted = after[-1]
+        if len(after) > max(LOCKS_MAX, len(table)):
+            self.error = errors.NoLocks(f"a file has at most {LOCKS_MAX} locked ranges")
+            return table
+        return after
+
+    def failed(self, error: errors.AspenError) -> LockChange | None:
+        self.error = error
+        return self.undo()
+
+    def undo(self) -> LockChange:
+        """Drops the request; returns a change that releases the lock if it was granted."""
+        self.is_dropped = True
+        return LockChange(
+            lambda table: (
+                table if self.before is None else with_request_undone(table, self.wanted, self.before)
+            )
+        )
+
+
+class DeadlockCheck(LockChange):
+    """Withdraws a request that is part of a deadlock. Only one request of a cycle is withdrawn: the
+    transaction compares that the other requests still wait."""
+
+    def __init__(self, request: LockRequest, circle: Callable[[], list[Compare]]) -> None:
+        super().__init__()
+        self.request, self._deadlock_compares, self.found = request, circle, False
+
+    def made(self, table: Table, conditions: list[Compare]) -> Table:
+        circle = self._deadlock_compares()
+        self.found = bool(circle)
+        conditions += circle
+        return tuple(lock for lock in table if not self.found or not is_request(lock, self.request.wanted))
+
+    def failed(self, error: errors.AspenError) -> LockChange | None:
+        # The withdrawal may still commit, and a caller that kept waiting would take that for its grant.
+        return self.request.undo() if self.found else None

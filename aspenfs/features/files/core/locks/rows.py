@@ -1,0 +1,163 @@
+"""Stores file locks in rows `f/l <inode> <node>`, and decides which rows are valid (docs/design/locks.md).
+
+A row holds one node's locks and waiting requests on one file, and names that node's session. It is void once
+the session has ended; no lease or clock is consulted. A change of a file's locks compares all of the file's
+lock rows, and that there are no others, so it commits only on the table that it was computed from.
+"""
+
+import struct
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.files.core.layout import (
+    I64,
+    KEPT_LOCKS_PREFIX,
+    LOCK_PREFIX,
+    lock_key,
+    lock_prefix,
+    session_key,
+)
+from aspenfs.features.files.core.volume import Volume
+from aspenfs.kv.types import (
+    EQUAL,
+    Compare,
+    Operation,
+    Record,
+    compare_mod_revision,
+    delete,
+    prefix_end,
+    put,
+    range_empty,
+)
+from aspenfs.limits import LOCK_HOSTS_MAX
+from aspenfs.vfs.lock_table import Lock, Table
+
+FORMAT: Final = 1
+_HEAD: Final = struct.Struct("<BBq")  # format, whether anybody waits, revision that made the session
+_LOCK: Final = struct.Struct("<QQqqqqIB")  # owner, handle, start, end, since, ticket, pid, kind
+_FLOCK, _EXCLUSIVE = 1, 2
+
+
+def pack(session: int, table: Sequence[Lock]) -> bytes:
+    """Encodes one node's locks on a file as a row."""
+    parts = [_HEAD.pack(FORMAT, any(lock.ticket for lock in table), session)]
+    for _, owner, is_flock, is_exclusive, start, end, handle, pid, since, ticket in table:
+        kind = is_flock * _FLOCK | is_exclusive * _EXCLUSIVE
+        parts.append(_LOCK.pack(owner, handle, start, end, since, ticket, pid, kind))
+    return b"".join(parts)
+
+
+def unpack(host: int, value: bytes) -> tuple[int, Table]:
+    """Decodes a row into its session and its locks. Raises NotSupported if a newer release wrote it."""
+    if value[0] != FORMAT:
+        raise errors.NotSupported(f"locks of format {value[0]}")
+    table = tuple(
+        Lock(
+            host, owner, bool(kind & _FLOCK), bool(kind & _EXCLUSIVE), start, end, handle, pid, since, ticket
+        )
+        for owner, handle, start, end, since, ticket, pid, kind in _LOCK.iter_unpack(value[_HEAD.size :])
+    )
+    return _HEAD.unpack_from(value)[2], table
+
+
+class LockRows(NamedTuple):
+    """The stored locks of one file.
+
+    By node, `records` has the raw rows, and `sessions` and `parts` the session and locks of each row that is
+    not void. `table` combines the locks of the nodes in `counted`.
+    """
+
+    ino: int
+    records: dict[int, Record]
+    sessions: dict[int, int]
+    parts: dict[int, Table]
+    counted: frozenset[int]
+    table: Table
+
+    def compares(self) -> list[Compare]:
+        """Returns compares that hold while the file has exactly these lock rows."""
+        start, end = lock_prefix(self.ino), prefix_end(lock_prefix(self.ino))
+        compares = []
+        for host, record in self.records.items():
+            key = lock_key(self.ino, host)
+            compares += [range_empty(start, key), compare_mod_revision(key, EQUAL, record.mod_revision)]
+            start = key + b"\0"
+        return [*compares, range_empty(start, end)]
+
+    def operations(self, table: Table, own: int, session: int) -> list[Operation]:
+        """Returns the operations that store `table`, a changed copy of `self.table`. The row of node `own`
+        gets `session`, and void rows are deleted.
+        """
+        after = {host: [lock for lock in table if lock.host == host] for host in {own, *self.records}}
+        operations = []
+        for host, locks in after.items():
+            if host in self.parts and (host not in self.counted or tuple(locks) == self.parts[host]):
+                continue
+            key = lock_key(self.ino, host)
+            if locks:
+                operations.append(put(key, pack(session if host == own else self.sessions[host], locks)))
+            elif host in self.records:
+                operations.append(delete(key))
+        return operations
+
+
+def read(volume: Volume, ino: int, *, alone: bool = False) -> LockRows:
+    """Reads the locks of a file. With `alone`, only this node's locks count. Raises NoLocks if too many nodes
+    have locks on it.
+    """
+    prefix = lock_prefix(ino)
+    records = {
+        int.from_bytes(key[11:19], "big"): record
+        for key, record in volume.store.range(prefix, prefix_end(prefix))
+    }
+    if len(records) > LOCK_HOSTS_MAX:
+        raise errors.NoLocks(f"more than {LOCK_HOSTS_MAX} hosts have locks on inode {ino}")
+    sessions, parts = dict[int, int](), dict[int, Table]()
+    for host, record in records.items():
+        session, table = unpack(host, record.value)
+        if is_live(volume, host, session):
+            sessions[host], parts[host] = session, table
+    own = volume.store.node_id
+    counted = frozenset(host for host in parts if host == own or not alone)
+    table = tuple(lock for host, part in parts.items() if host in counted for lock in part)
+    return LockRows(ino, records, sessions, parts, counted, table)
+
+
+def is_live(volume: Volume, host: int, session: int) -> bool:
+    """Whether a node's session still exists in the local state. An ended session never resumes."""
+    row = volume.store.get(session_key(host))
+    return row is not None and row.create_revision == session and volume.is_member(host)
+
+
+def files(volume: Volume, *, waited_for: bool = False) -> Iterator[int]:
+    """Yields the inodes that have lock rows; with `waited_for`, only those with a waiting request."""
+    last = 0
+    for key, record in volume.store.scan(LOCK_PREFIX, prefix_end(LOCK_PREFIX)):
+        ino = int.from_bytes(key[3:11], "big")
+        if ino != last and (record.value[1] or not waited_for):
+            last = ino
+            yield ino
+
+
+# --- hosts whose locks are not in rows: `f/k` node ---
+
+BY_KERNEL: Final = b""  # its kernel keeps them, and nobody else will ever know them
+
+
+def in_memory(session: int) -> bytes:
+    """Returns the `f/k` value of a node that keeps its locks in memory until other nodes join."""
+    return I64(session)
+
+
+def nodes_with_private_locks(volume: Volume) -> Iterator[tuple[int, bool]]:
+    """Yields each other node whose locks are not in rows, and whether that is permanent because its kernel
+    keeps them.
+    """
+    for key, record in volume.store.range(KEPT_LOCKS_PREFIX, prefix_end(KEPT_LOCKS_PREFIX)):
+        host, value = int.from_bytes(key[3:11], "big"), record.value
+        if host != volume.store.node_id and volume.is_member(host):
+            if value == BY_KERNEL:
+                yield host, True
+            elif is_live(volume, host, int.from_bytes(value[:8], "little")):
+                yield host, False

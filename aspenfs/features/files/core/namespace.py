@@ -1,0 +1,459 @@
+"""Directory entries: creates inodes, and adds and removes their names (POSIX.1-2017, link(2), unlink(2)).
+
+Every operation is one transaction. The kernel checks permissions (default_permissions). This module checks
+what depends on the tree itself (existence, types, emptiness), and the transaction's compares check it again
+when it is applied. rename(2) is in `rename.py`.
+"""
+
+import stat
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.chunks.core.references import References
+from aspenfs.features.files.core import acl
+from aspenfs.features.files.core.content import FileContent
+from aspenfs.features.files.core.delegations import ids
+from aspenfs.features.files.core.layout import (
+    CTIME,
+    DIRECTORY,
+    DIRENT,
+    DIRENT_PREFIX,
+    ENTRIES,
+    FORMAT,
+    GID,
+    HAS_XATTRS,
+    I64,
+    IN_TRASH,
+    INODE,
+    MODE,
+    MTIME,
+    NLINK,
+    ORPHAN_LIVE,
+    TIMES2,
+    USAGE_KEY,
+    Inode,
+    dirent_key,
+    hold_prefix,
+    inode_key,
+    orphan_key,
+    unpack_inode,
+    xattr_key,
+)
+from aspenfs.features.files.core.quotas import rows as quota_rows
+from aspenfs.features.files.core.quotas import tags
+from aspenfs.features.files.core.transaction import Transaction
+from aspenfs.features.files.core.trash import rows as trash_rows
+from aspenfs.features.files.core.trash.rows import UNKNOWN_REMOVER, Remover
+from aspenfs.features.files.core.volume import ATTEMPTS, Volume, conflict
+from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.types import (
+    EQUAL,
+    Compare,
+    Edit,
+    Operation,
+    absent,
+    add,
+    compare_field,
+    compare_mod_revision,
+    compare_value,
+    delete,
+    delete_range,
+    exists,
+    merge,
+    patch,
+    prefix_end,
+    put,
+    range_empty,
+)
+from aspenfs.limits import LINKS_MAX, NAME_BYTES_MAX, SYMLINK_BYTES_MAX
+
+SYMLINK: Final = stat.S_IFLNK >> 12
+
+Identify = Callable[[int], Remover]  # gives the remover of a name of this inode; called if the trash is on
+
+
+def check_name_length(name: bytes) -> None:
+    if len(name) > NAME_BYTES_MAX:
+        raise errors.NameTooLong(f"a name has at most {NAME_BYTES_MAX} bytes")
+
+
+class DirectoryEntry(NamedTuple):
+    """A directory entry: `kind` is the type bits of the mode, shifted right by 12."""
+
+    name: bytes
+    ino: int
+    kind: int
+
+
+class UnlinkedInode(NamedTuple):
+    """An inode after one of its names was removed. `gone` means that its row was deleted too."""
+
+    ino: int
+    inode: Inode
+    gone: bool
+
+
+class Namespace:
+    """Finds, creates, links and removes names in one volume.
+
+    `in_use(ino)` returns whether this node has the inode open, `is_known(ino)` whether this node's kernel has
+    looked it up and not forgotten it.
+    """
+
+    def __init__(
+        self,
+        volume: Volume,
+        content: FileContent,
+        in_use: Callable[[int], bool],
+        is_known: Callable[[int], bool],
+    ) -> None:
+        self.volume, self.content, self.store = volume, content, volume.store
+        self.in_use, self.is_known = in_use, is_known
+        self.deleting: set[int] = set()  # files, not open, that a transaction in flight destroys
+
+    # --- reading ---
+
+    def find(self, parent: int, name: bytes) -> tuple[int, int]:
+        """Returns the inode number and kind of a directory entry. Raises NotFound or NameTooLong."""
+        record = self.store.get(DIRENT_PREFIX + parent.to_bytes(8, "big") + name)
+        if record is None:
+            check_name_length(name)
+            raise errors.NotFound(name)
+        return DIRENT.unpack(record.value)
+
+    def entries(self, parent: int, after: bytes | None, limit: int) -> list[DirectoryEntry]:
+        """Returns up to `limit` entries in byte order of their names, following `after` (None: from the
+        start).
+        """
+        prefix = DIRENT_PREFIX + pack_u64(parent)
+        start = prefix if after is None else prefix + after + b"\0"
+        found = self.store.range(start, prefix_end(prefix), limit=limit)
+        unpack = DIRENT.unpack
+        return [DirectoryEntry(key[11:], *unpack(record[0])) for key, record in found]
+
+    async def refresh(self, parent: int, name: bytes | None = None) -> None:
+        """Fetches the uncommitted changes that `nowsync` holders have made to `parent`, and to its
+        subdirectory `name`, which must be empty for the coming change.
+
+        Call it before changing a name. An operation that fails early proposes no transaction, so no compare
+        would detect that it has read outdated rows.
+        """
+        delegations = self.volume.delegations
+        if delegations.has_nowsync_peers():
+            await delegations.ask((parent,))
+            record = None if name is None else self.store.get(dirent_key(parent, name[:NAME_BYTES_MAX]))
+            if record is not None and DIRENT.unpack(record.value)[1] == DIRECTORY:
+                await delegations.ask(DIRENT.unpack(record.value)[:1])
+
+    # --- making ---
+
+    async def make(
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        uid: int,
+        gid: int,
+        rdev: int = 0,
+        target: bytes = b"",
+        ino: int = 0,
+    ) -> tuple[int, Inode]:
+        """Creates an inode of any type under a new name, and returns its number and fields. Raises
+        AlreadyExists if the name is taken.
+
+        `mode` includes the type bits. `ino` is a never used inode number, or 0 to allocate one. In a
+        set-group-ID directory the inode gets the directory's group, and a subdirectory also gets the bit
+        (mkdir(2), inode(7)).
+        """
+        ino = ino or await self.volume.new_id()
+        await self.refresh(parent)
+        for _ in range(ATTEMPTS):
+            inode, compares, then = self._making(parent, name, mode, uid, gid, rdev, target, ino)
+            result = await self.volume.txn(compares, then, charges=quota_rows.creation_charges(inode))
+            if result.succeeded:
+                return ino, inode
+        raise conflict("create")
+
+    def _making(
+        self,
+        parent: int,
+        name: bytes,
+        mode: int,
+        uid: int,
+        gid: int,
+        rdev: int,
+        target: bytes,
+        ino: int,
+    ) -> tuple[Inode, Sequence[Compare], Sequence[Operation]]:
+        """Returns a new inode, and the compares and operations that create it."""
+        check_name_length(name)
+        if len(target) > SYMLINK_BYTES_MAX:
+            raise errors.NameTooLong(f"a symbolic link's target has at most {SYMLINK_BYTES_MAX} bytes")
+        name_key, parent_key = dirent_key(parent, name), inode_key(parent)
+        compares, mode_now, gid_now, quota, inherited = self.inheritance(parent, ino, mode, gid)
+        if self.store.get(name_key) is not None:
+            raise errors.AlreadyExists(name)
+        now = self.volume.now()
+        kind = mode >> 12
+        # The fields that a type does not use hold the time of birth and the quota.
+        if kind == DIRECTORY:
+            counts, up = (2, now, quota, 0), parent
+        else:
+            counts, up = (1, len(target), 0, now), quota
+        flags = HAS_XATTRS if inherited else 0
+        fields = (*counts, now, now, now, mode_now, uid, gid_now, rdev, up, FORMAT, flags)
+        then = (
+            put(name_key, DIRENT.pack(ino, kind)),
+            put(inode_key(ino), INODE.pack(*fields) + target),
+            merge(parent_key, *parent_edits(1, 1 if kind == DIRECTORY else 0, now)),
+            merge(USAGE_KEY, add(0, 1)),
+            *inherited,
+        )
+        return Inode(*fields), (absent(name_key), *compares), then
+
+    def inheritance(
+        self, parent: int, ino: int, mode: int, gid: int
+    ) -> tuple[list[Compare], int, int, int, list[Operation]]:
+        """Computes what a new inode inherits from `parent`. Returns the compares that keep the result valid,
+        the mode, the group, the quota, and the operations that store its ACLs.
+        """
+        key = inode_key(parent)
+        above = self.volume.directory(parent)
+        compares = [quota_rows.same_tag(parent, above)]
+        if not self.store.alone:
+            compares += _same(key, above, MODE), ids.unchanged(self.store, parent)
+        directory = mode >> 12 == DIRECTORY
+        if above.mode & stat.S_ISGID:
+            compares.append(_same(key, above, GID))
+            gid = above.gid
+            if directory:
+                mode |= stat.S_ISGID
+        inherited: list[Operation] = []
+        if above.flags & HAS_XATTRS and mode >> 12 != SYMLINK:
+            default = self.store.get(xattr_key(parent, acl.DEFAULT))
+            revision = 0 if default is None else default.mod_revision
+            compares.append(compare_mod_revision(xattr_key(parent, acl.DEFAULT), EQUAL, revision))
+            if default is not None:
+                mode, inherited = self._inherit(default.value, ino, mode, directory)
+        return compares, mode, gid, above.quota, inherited
+
+    @staticmethod
+    def _inherit(default: bytes, ino: int, mode: int, directory: bool) -> tuple[int, list[Operation]]:
+        """Returns the mode of a new inode under a default ACL, and the operations that store its ACLs."""
+        access, mode = acl.inherited(acl.parse(default), mode)
+        operations: list[Operation] = []
+        if not acl.is_minimal(access):
+            operations.append(put(xattr_key(ino, acl.ACCESS), acl.pack(access)))
+        if directory:
+            operations.append(put(xattr_key(ino, acl.DEFAULT), default))
+        return mode, operations
+
+    async def make_unnamed(self, parent: int, mode: int, uid: int, gid: int, ino: int) -> Inode:
+        """Creates a regular file without a name, for O_TMPFILE. It starts as an orphan that the caller has
+        open, and inherits group and ACL from `parent`. Raises NotFound if `parent` is gone.
+        """
+        for _ in range(ATTEMPTS):
+            compares, mode_now, gid_now, quota, inherited = self.inheritance(parent, ino, mode, gid)
+            now = self.volume.now()
+            flags = HAS_XATTRS if inherited else 0
+            inode = Inode(0, 0, 0, now, now, now, now, mode_now, uid, gid_now, 0, quota, FORMAT, flags)
+            then = (
+                put(inode_key(ino), INODE.pack(*inode)),
+                put(orphan_key(ino), ORPHAN_LIVE),
+                merge(USAGE_KEY, add(0, 1)),
+                *inherited,
+            )
+            if (await self.volume.txn(compares, then, charges=quota_rows.creation_charges(inode))).succeeded:
+                return inode
+        raise conflict("create")
+
+    async def link(self, ino: int, parent: int, name: bytes, *, first: bool = False) -> Inode:
+        """Adds a hard link to a non-directory and returns the updated inode. `first` allows a file that has
+        never had a name. Raises NotPermitted, TooManyLinks or AlreadyExists.
+        """
+        check_name_length(name)
+        key = inode_key(ino)
+        await self.refresh(parent)
+        for _ in range(ATTEMPTS):
+            record = self.store.get(key)
+            if record is None:
+                raise errors.NotFound(f"inode {ino}")
+            inode = unpack_inode(record.value)
+            kind = inode.mode >> 12
+            if kind == DIRECTORY:
+                raise errors.NotPermitted("a directory has one name")
+            if inode.nlink == 0 and not first:
+                raise errors.NotFound("the file has no name any more")
+            now = self.volume.now()
+            change = Transaction()
+            self.add_name(change, parent, name, ino, inode, now)
+            if await change.apply(self.volume):
+                return inode._replace(nlink=inode.nlink + 1, ctime=now)
+        raise conflict("link")
+
+    def add_name(
+        self, change: Transaction, parent: int, name: bytes, ino: int, inode: Inode, now: int
+    ) -> None:
+        """Adds a hard link for an existing file to the transaction `change`. Raises TooManyLinks,
+        AlreadyExists, or CrossTree if the link would cross a quota's border.
+        """
+        key, name_key = inode_key(ino), dirent_key(parent, name)
+        if inode.nlink >= LINKS_MAX:
+            raise errors.TooManyLinks(f"an inode has at most {LINKS_MAX} names")
+        if self.store.get(name_key) is not None:
+            raise errors.AlreadyExists(name)
+        tags.on_link(self.volume, change, ino, inode, parent)
+        change.compares.append(absent(name_key))
+        change.require_unchanged(self.volume, key)
+        change.then += (
+            put(name_key, DIRENT.pack(ino, inode.mode >> 12)),
+            merge(key, add(NLINK, 1), patch(CTIME, I64(now))),
+            merge(inode_key(parent), *parent_edits(1, 0, now)),
+        )
+        if inode.nlink == 0 and self.store.get(orphan_key(ino)):  # a file in the trash may be no orphan
+            holds = hold_prefix(ino)
+            change.compares.append(compare_value(orphan_key(ino), EQUAL, ORPHAN_LIVE))
+            change.then += (delete(orphan_key(ino)), delete_range(holds, prefix_end(holds)))
+
+    # --- removing ---
+
+    async def unlink(self, parent: int, name: bytes, identify: Identify | None = None) -> UnlinkedInode:
+        """Removes the name of a non-directory. Raises NotFound or IsADirectory."""
+        await self.refresh(parent)
+        for _ in range(ATTEMPTS):
+            ino, kind = self.find(parent, name)
+            if kind == DIRECTORY:
+                raise errors.IsADirectory(name)
+            now = self.volume.now()
+            change = Transaction()
+            removed = self.drop_name(change, parent, name, ino, kind, now, identify=identify)
+            change.then.append(merge(inode_key(parent), *parent_edits(-1, 0, now)))
+            if await self.apply(change):
+                return removed
+        raise conflict("unlink")
+
+    async def rmdir(self, parent: int, name: bytes, identify: Identify | None = None) -> UnlinkedInode:
+        """Removes an empty directory. Raises NotFound, NotADirectory or DirectoryNotEmpty."""
+        await self.refresh(parent, name)
+        for _ in range(ATTEMPTS):
+            ino, kind = self.find(parent, name)
+            if kind != DIRECTORY:
+                raise errors.NotADirectory(name)
+            now = self.volume.now()
+            change = Transaction()
+            removed = self.drop_name(change, parent, name, ino, kind, now, identify=identify)
+            change.then.append(merge(inode_key(parent), *parent_edits(-1, -1, now)))
+            if await self.apply(change):
+                return removed
+        raise conflict("rmdir")
+
+    def drop_name(
+        self,
+        change: Transaction,
+        parent: int,
+        name: bytes,
+        ino: int,
+        kind: int,
+        now: int,
+        keep: bool = False,
+        *,
+        is_replaced: bool = False,
+        identify: Identify | None = None,
+    ) -> UnlinkedInode:
+        """Adds the removal of a name to the transaction `change`. The caller updates the parent's row.
+
+        A file that loses its last name stays as an orphan if `keep` is set or it is open. In a cluster it
+        always does, because another node may have it open.
+        """
+        key, name_key = inode_key(ino), dirent_key(parent, name)
+        record = self.store.get(key)
+        if record is None:
+            raise errors.NotFound(f"inode {ino}")
+        inode = unpack_inode(record.value)
+        change.compares += (
+            compare_value(name_key, EQUAL, DIRENT.pack(ino, kind)),
+            compare_mod_revision(key, EQUAL, record.mod_revision),
+        )
+        change.then.append(delete(name_key))
+        if retention_ns := trash_rows.retention_ns(self.store):
+            row = record.value if kind == DIRECTORY else b""
+            remover = UNKNOWN_REMOVER if identify is None else identify(ino)
+            item = trash_rows.TrashItem(
+                ino, now, parent, name, now + retention_ns, is_replaced, 0, row, remover
+            )
+            change.then.append(item.written())
+            if kind == DIRECTORY:
+                inode = inode._replace(flags=0)  # so its extended attributes stay, for the item
+            elif inode.nlink == 1:
+                change.then.append(trash_rows.set_flags(ino, inode.flags | IN_TRASH))
+                keep = True
+        if kind == DIRECTORY:
+            if inode.entries:
+                raise errors.DirectoryNotEmpty(name)
+            below = DIRENT_PREFIX + pack_u64(ino)
+            change.compares.append(range_empty(below, prefix_end(below)))
+            change.destroy(ino, inode, [])
+            change.count(-1)
+            return UnlinkedInode(ino, inode._replace(nlink=0, ctime=now), True)
+        if inode.nlink > 1:
+            change.then.append(merge(key, add(NLINK, -1), patch(CTIME, I64(now))))
+            return UnlinkedInode(ino, inode._replace(nlink=inode.nlink - 1, ctime=now), False)
+        after = inode._replace(nlink=0, ctime=now)
+        released = None
+        if self.store.alone and not keep and not self.in_use(ino):
+            released = (
+                self.content.release_operations(ino, inode.size) if inode.allocated else ([], References())
+            )
+        if released is None:
+            change.then += (
+                merge(key, add(NLINK, -1), patch(CTIME, I64(now))),
+                put(orphan_key(ino), b""),
+            )
+            return UnlinkedInode(ino, after, False)
+        change.destroy(ino, inode, released[0])
+        change.count(-1)
+        change.references.append(released[1])
+        change.deleting = ino
+        return UnlinkedInode(ino, after, True)
+
+    async def apply(self, change: Transaction) -> bool:
+        """Runs `Transaction.apply`, and lists the inode that it deletes in `deleting` while it is
+        in flight.
+        """
+        self.deleting.add(change.deleting)
+        try:
+            return await change.apply(self.volume)
+        finally:
+            self.deleting.discard(change.deleting)
+
+    async def keep(self, ino: int) -> None:
+        """Stops the in-flight deletion of a file that has just been opened.
+
+        The deleting transaction fails its compare, and its retry leaves an orphan. Raises Stale if the
+        deletion was committed first.
+        """
+        key = inode_key(ino)
+        if not (await self.volume.txn([exists(key)], [merge(key, add(NLINK, 0))])).succeeded:
+            raise errors.Stale(f"inode {ino} is gone")
+
+
+def _same(key: bytes, inode: Inode, offset: int) -> Compare:
+    """Returns a compare that the eight bytes at `offset` of an inode's row (one field, or two adjacent ones)
+    are unchanged.
+    """
+    return compare_field(
+        key, offset, EQUAL, int.from_bytes(INODE.pack(*inode)[offset : offset + 8], "little", signed=True)
+    )
+
+
+def parent_edits(entries: int, directories: int, now: int) -> list[Edit]:
+    """Returns the edits of a directory's row when it gains `entries` entries, of which `directories` are
+    subdirectories. Both are negative for a loss.
+    """
+    edits: list[Edit] = [patch(MTIME, TIMES2(now, now))]
+    if entries:
+        edits.append(add(ENTRIES, entries))
+    if directories:
+        edits.append(add(NLINK, directories))
+    return edits

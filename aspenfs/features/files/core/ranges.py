@@ -1,0 +1,218 @@
+"""Operations on byte ranges of files: punching holes, finding holes, and copying without moving data
+(fallocate(2), lseek(2), copy_file_range(2)).
+
+A hole is a range that no extent covers. A copy references the chunks of its source, so it costs one row per
+MiB; only inline bytes are really copied. Long operations run in steps, each one transaction that also updates
+the inode's times, so a crash leaves a prefix of the steps.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.chunks.core.references import References
+from aspenfs.features.files.core.content import (
+    EXTENTS_A_STEP,
+    INLINE_BYTES_A_STEP,
+    REFERENCES_A_STEP,
+    FileContent,
+    FreeStep,
+)
+from aspenfs.features.files.core.layout import (
+    ALLOCATED,
+    I64,
+    MTIME,
+    SIZE,
+    TIMES2,
+    Extent,
+    Inode,
+    inode_key,
+    slice_extent,
+)
+from aspenfs.features.files.core.volume import Fence, Volume
+from aspenfs.features.files.core.writer import NEW_CHUNKS_MAX, FileWriter, WritePiece
+from aspenfs.kv.types import Operation, add, merge, patch
+from aspenfs.limits import CHUNK_BYTES_MAX, COPY_BYTES_MAX, FILE_BYTES_MAX
+
+# Holes are reported in whole blocks, as on a local disk: a program with O_DIRECT reads on where a hole ends.
+BLOCK_BYTES: Final = 4096
+
+
+class FileRanges:
+    """Finds holes, punches holes and copies ranges in one volume's files. Offsets and lengths are
+    in bytes.
+    """
+
+    def __init__(self, volume: Volume, content: FileContent, writer: FileWriter) -> None:
+        self.volume, self.store, self.content, self.writer = volume, volume.store, content, writer
+
+    # --- finding ---
+
+    def seek_data(self, ino: int, offset: int, size: int) -> int:
+        """Returns the offset of the next data at or after `offset` in a file of `size` bytes, or `size` if
+        there is none.
+        """
+        first = next(self.content.extents(ino, _floor(offset), size), None)
+        return size if first is None else max(offset, _floor(first.offset))
+
+    async def seek_hole(self, ino: int, offset: int, size: int) -> int:
+        """Returns the offset of the next hole at or after `offset` in a file of `size` bytes, or `size` if
+        there is none.
+        """
+        if self.volume.opened(ino).allocated == size:
+            return size  # however many extents there are: whoever copies a file asks this first
+        while True:
+            for count, extent in enumerate(self.content.extents(ino, _floor(offset), size), 1):
+                if _floor(extent.offset) > offset:
+                    return offset
+                offset = max(offset, _floor(extent.offset + extent.length + BLOCK_BYTES - 1))
+                if count == EXTENTS_A_STEP:
+                    break
+            else:
+                return min(offset, size)
+            await self.volume.yield_to_loop()
+
+    # --- holes ---
+
+    async def clear(
+        self, ino: int, start: int, end: int, fence: Fence = None, *, extends: bool = False
+    ) -> None:
+        """Punches a hole at [start, end). With `extends`, a shorter file also grows to `end`. Raises Stale or
+        TooLarge.
+        """
+        if extends and end > FILE_BYTES_MAX:
+            raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
+
+        def plan(inode: Inode, start: int, references: References) -> FreeStep:
+            operations, freed, reached = self._cleared(ino, inode, start, end, references)
+            now = self.volume.now()
+            edits = [patch(MTIME, TIMES2(now, now))]
+            if freed:
+                edits.append(add(ALLOCATED, -freed))
+            if extends and reached == end > inode.size:
+                edits.append(patch(SIZE, I64(end)))
+            return FreeStep([*operations, merge(inode_key(ino), *edits)], freed, reached, now)
+
+        await self.content.free_in_steps(ino, start, end, plan, fence, "hole in")
+
+    def _cleared(
+        self, ino: int, inode: Inode, start: int, end: int, references: References
+    ) -> tuple[list[Operation], int, int]:
+        """Plans one step of punching a hole at [start, end). Returns the operations, the bytes freed, and the
+        offset that the step reaches.
+        """
+        if start >= min(end, inode.size) or not inode.allocated:
+            return [], 0, end
+        overlaps: list[Extent] = []
+        digests: set[bytes] = set()
+        inline_bytes = 0
+        for extent in self.content.extents(ino, start, end):
+            if (
+                len(digests) == REFERENCES_A_STEP
+                or len(overlaps) == EXTENTS_A_STEP
+                or inline_bytes > INLINE_BYTES_A_STEP
+            ):
+                end = extent.offset
+                break
+            overlaps.append(extent)
+            if extent.data is None:
+                digests.add(extent.digest)
+            else:
+                inline_bytes += extent.length
+        if not overlaps:
+            return [], 0, end
+        operations, freed = self.content.carve(ino, overlaps, start, end, references)
+        return [*operations, *references.operations()], -freed, end
+
+    # --- copies ---
+
+    async def copy(self, source: int, start: int, ino: int, at: int, length: int, fence: Fence = None) -> int:
+        """Copies up to `length` bytes from offset `start` of `source` to offset `at` of `ino`, and returns
+        the number copied. Within one file the ranges must not overlap.
+
+        The copy is short at the end of the source, beyond COPY_BYTES_MAX, or if a step after the first fails.
+        The first step may raise Stale, TooLarge or NoSpace.
+        """
+        end = min(start + min(length, COPY_BYTES_MAX), self.volume.opened(source).size)
+        if start >= end:
+            return 0
+        if at + end - start > FILE_BYTES_MAX:
+            raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
+        done = start
+        while done < end:
+            try:
+                done = await self._copy_some(source, done, end, ino, at - start, fence)
+            except errors.AspenError:
+                if done == start:
+                    raise
+                break
+            await self.volume.yield_to_loop()
+        return done - start
+
+    async def _copy_some(self, source: int, start: int, end: int, ino: int, shift: int, fence: Fence) -> int:
+        """Copies the first part of [start, end) to the offsets `shift` bytes further on in `ino`. Returns the
+        source offset reached.
+        """
+        pieces: list[WritePiece] = []
+        reached = stop = start
+        inline_bytes = 0
+        try:
+            for extent in self._runs(source, start, end):
+                stop = extent.offset
+                if reached < stop and self._has_data(ino, reached + shift, stop + shift):
+                    break
+                pieces.append(self._piece(extent, stop + shift))
+                reached = stop = extent.offset + extent.length
+                inline_bytes += len(extent.data or b"")
+                if len(pieces) == NEW_CHUNKS_MAX or inline_bytes >= CHUNK_BYTES_MAX:
+                    break
+            else:
+                stop = end
+            written = 0
+            while written < len(pieces):
+                written += len(await self.writer.write_some(ino, pieces[written:], fence))
+        finally:
+            for piece in pieces:
+                self.writer.done_with(piece)
+        if reached < stop:
+            await self.clear(ino, reached + shift, stop + shift, fence, extends=True)
+        return stop
+
+    def _runs(self, ino: int, start: int, end: int) -> Iterator[Extent]:
+        """Yields the extents in [start, end), clipped to that range. Adjacent inline extents are merged, up
+        to CHUNK_BYTES_MAX.
+        """
+        some: list[bytes] = []
+        begin = reached = start
+        for extent in self.content.extents(ino, start, end):
+            found = slice_extent(extent, max(start, extent.offset), min(end, extent.offset + extent.length))
+            if some and (
+                found.data is None
+                or found.offset != reached
+                or found.offset + found.length - begin > CHUNK_BYTES_MAX
+            ):
+                yield Extent(begin, reached - begin, b"".join(some), 0, b"")
+                some = []
+            if found.data is None:
+                yield found
+                continue
+            if not some:
+                begin = found.offset
+            some.append(found.data)
+            reached = found.offset + found.length
+        if some:
+            yield Extent(begin, reached - begin, b"".join(some), 0, b"")
+
+    def _has_data(self, ino: int, start: int, end: int) -> bool:
+        return bool(self.content.overlapping(ino, start, end, 1))
+
+    def _piece(self, extent: Extent, at: int) -> WritePiece:
+        now = self.volume.now()
+        if extent.data is None:
+            return self.writer.shared(now, at, extent.digest, extent.start, extent.length)
+        return self.writer.piece(now, at, extent.data)
+
+
+def _floor(offset: int) -> int:
+    """Rounds an offset down to the start of its block."""
+    return offset & -BLOCK_BYTES

@@ -1,0 +1,219 @@
+"""rename(2) and the flags of renameat2(2), each call as one transaction.
+
+Covers moving, replacing, exchanging, whiteouts, and preventing directory loops. What happens to a replaced
+inode is in `namespace.py`.
+"""
+
+import stat
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.files.core.layout import (
+    CTIME,
+    DIRECTORY,
+    DIRENT,
+    ENTRIES,
+    FORMAT,
+    HAS_XATTRS,
+    I64,
+    INODE,
+    PARENT,
+    ROOT,
+    Inode,
+    dirent_key,
+    inode_key,
+)
+from aspenfs.features.files.core.namespace import Namespace, UnlinkedInode, check_name_length, parent_edits
+from aspenfs.features.files.core.quotas import rows as quota_rows
+from aspenfs.features.files.core.quotas import tags
+from aspenfs.features.files.core.transaction import Transaction
+from aspenfs.features.files.core.volume import ATTEMPTS, conflict
+from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.types import (
+    EQUAL,
+    Edit,
+    absent,
+    add,
+    compare_mod_revision,
+    compare_value,
+    delete,
+    merge,
+    patch,
+    put,
+)
+
+RENAME_NOREPLACE: Final = 1
+RENAME_EXCHANGE: Final = 2
+RENAME_WHITEOUT: Final = 4
+RENAME_LOCK: Final = b"f/r"  # changed by every move of a directory to another parent
+_RENAME_FLAGS: Final = (
+    0,
+    RENAME_NOREPLACE,
+    RENAME_EXCHANGE,
+    RENAME_WHITEOUT,
+    RENAME_WHITEOUT | RENAME_NOREPLACE,
+)
+
+
+async def rename(
+    names: Namespace,
+    parent: int,
+    name: bytes,
+    new_parent: int,
+    new_name: bytes,
+    flags: int,
+    owner: tuple[int, int] = (0, 0),
+) -> UnlinkedInode | None:
+    """Performs renameat2(2) and returns the replaced inode, if any. `owner` is the user and group of a
+    whiteout.
+    """
+    check_name_length(new_name)
+    if flags not in _RENAME_FLAGS:
+        raise errors.InvalidArgument(f"rename flags {flags:#x} are not supported")
+    whiteout = await names.volume.new_id() if flags & RENAME_WHITEOUT else 0
+    if parent != new_parent:
+        await names.refresh(parent)
+    await names.refresh(new_parent, new_name)
+    for _ in range(ATTEMPTS):
+        ino, kind = names.find(parent, name)
+        names.volume.directory(new_parent)
+        try:
+            victim, victim_kind = names.find(new_parent, new_name)
+        except errors.NotFound:
+            victim, victim_kind = 0, 0
+        if victim == ino or (parent == new_parent and name == new_name):
+            return None
+        if flags & RENAME_NOREPLACE and victim:
+            raise errors.AlreadyExists(new_name)
+        now = names.volume.now()
+        change = Transaction()
+        if flags & RENAME_EXCHANGE:
+            if not victim:
+                raise errors.NotFound(new_name)
+            _exchange(
+                names, change, (parent, name, ino, kind), (new_parent, new_name, victim, victim_kind), now
+            )
+            removed = None
+        else:
+            removed = _move(
+                names, change, (parent, name, ino, kind), (new_parent, new_name, victim, victim_kind), now
+            )
+            if whiteout:
+                _leave_whiteout(names, change, parent, name, whiteout, owner, now)
+        if await names.apply(change):
+            return removed
+    raise conflict("rename")
+
+
+def _leave_whiteout(
+    names: Namespace,
+    change: Transaction,
+    parent: int,
+    name: bytes,
+    ino: int,
+    owner: tuple[int, int],
+    now: int,
+) -> None:
+    """Adds a whiteout, a character device 0/0, at the old name of a rename. In an upper layer of overlayfs it
+    hides that name in all lower layers.
+    """
+    compares, mode, gid, quota, inherited = names.inheritance(parent, ino, stat.S_IFCHR, owner[1])
+    flags = HAS_XATTRS if inherited else 0
+    inode = Inode(1, 0, 0, now, now, now, now, mode, owner[0], gid, 0, quota, FORMAT, flags)
+    change.compares += compares
+    change.then += (
+        put(dirent_key(parent, name), DIRENT.pack(ino, stat.S_IFCHR >> 12)),
+        put(inode_key(ino), INODE.pack(*inode)),
+        merge(inode_key(parent), add(ENTRIES, 1)),
+        *inherited,
+    )
+    change.count(1)
+    change.charge(quota, quota_rows.weight(inode))
+
+
+def _move(
+    names: Namespace,
+    change: Transaction,
+    source: tuple[int, bytes, int, int],
+    target: tuple[int, bytes, int, int],
+    now: int,
+) -> UnlinkedInode | None:
+    (parent, name, ino, kind), (new_parent, new_name, victim, victim_kind) = source, target
+    removed = None
+    name_key, new_key = dirent_key(parent, name), dirent_key(new_parent, new_name)
+    entry = DIRENT.pack(ino, kind)
+    directory = 1 if kind == DIRECTORY else 0
+    if victim:
+        if directory and victim_kind != DIRECTORY:
+            raise errors.NotADirectory(new_name)
+        if not directory and victim_kind == DIRECTORY:
+            raise errors.IsADirectory(new_name)
+        # An open by the old name may be under way with an inode that the kernel has looked up: rename
+        # must look atomic to it, so it finds the old file, not none.
+        keep = names.is_known(victim)
+        removed = names.drop_name(
+            change, new_parent, new_name, victim, victim_kind, now, keep, is_replaced=True
+        )
+        if not (removed.gone or removed.inode.nlink):
+            change.allowance[removed.inode.quota] = quota_rows.weight(removed.inode)
+    else:
+        change.compares.append(absent(new_key))
+    change.compares.append(compare_value(name_key, EQUAL, entry))
+    change.then += (delete(name_key), put(new_key, entry))
+    _moved(names, change, ino, kind, parent, new_parent, now)
+    if parent == new_parent:
+        change.then.append(
+            merge(inode_key(parent), *parent_edits(-1 if victim else 0, -directory if victim else 0, now))
+        )
+    else:
+        change.then += (
+            merge(inode_key(parent), *parent_edits(-1, -directory, now)),
+            merge(inode_key(new_parent), *parent_edits(0 if victim else 1, 0 if victim else directory, now)),
+        )
+    return removed
+
+
+def _exchange(
+    names: Namespace,
+    change: Transaction,
+    one: tuple[int, bytes, int, int],
+    other: tuple[int, bytes, int, int],
+    now: int,
+) -> None:
+    for (parent, name, ino, kind), (new_parent, new_name, _, new_kind) in ((one, other), (other, one)):
+        entry = DIRENT.pack(ino, kind)
+        change.compares.append(compare_value(dirent_key(parent, name), EQUAL, entry))
+        change.then.append(put(dirent_key(new_parent, new_name), entry))
+        _moved(names, change, ino, kind, parent, new_parent, now)
+        if parent != new_parent:
+            gained = (new_kind == DIRECTORY) - (kind == DIRECTORY)
+            change.then.append(merge(inode_key(parent), *parent_edits(0, gained, now)))
+    if one[0] == other[0]:
+        change.then.append(merge(inode_key(one[0]), *parent_edits(0, 0, now)))
+
+
+def _moved(
+    names: Namespace, change: Transaction, ino: int, kind: int, parent: int, new_parent: int, now: int
+) -> None:
+    """Adds the updates of the moved inode itself: its ctime, its quota and, for a directory, its parent."""
+    edits: list[Edit] = [patch(CTIME, I64(now))]
+    if kind == DIRECTORY and parent != new_parent:
+        _refuse_loop(names, ino, new_parent)
+        lock = names.store.get(RENAME_LOCK)
+        revision = 0 if lock is None else lock.mod_revision
+        if not change.locked:
+            change.compares.append(compare_mod_revision(RENAME_LOCK, EQUAL, revision))
+            change.then.append(put(RENAME_LOCK, b""))
+            change.locked = True
+        edits.append(patch(PARENT, pack_u64(new_parent)[::-1]))
+    tags.on_rename(names.volume, change, ino, parent, new_parent)
+    change.then.append(merge(inode_key(ino), *edits))
+
+
+def _refuse_loop(names: Namespace, ino: int, new_parent: int) -> None:
+    """Raises InvalidArgument if a directory would move into itself or one of its descendants."""
+    at = new_parent
+    while at != ROOT:
+        if at == ino:
+            raise errors.InvalidArgument("a directory cannot move into itself")
+        at = names.volume.inode(at).parent

@@ -1,0 +1,186 @@
+"""Mount sessions: the row that shows other nodes that a node is alive and has files/ mounted.
+
+The row is attached to a lease. While it exists, no later orphan is deleted until this node has acknowledged
+it (`orphans.py`). When the node dies, the lease expires and its rows are deleted. A single node uses a lease
+of years, so that it writes nothing while idle. It needs the row nevertheless, before another node can join
+and unlink a file that it has open.
+"""
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.files.core.layout import (
+    I64,
+    ORPHAN_LIVE,
+    SESSION_PREFIX,
+    hold_key,
+    orphan_key,
+    session_key,
+)
+from aspenfs.features.files.core.volume import ATTEMPTS, Volume, conflict
+from aspenfs.kv.types import (
+    EQUAL,
+    Compare,
+    Event,
+    Operation,
+    Record,
+    absent,
+    compare_create_revision,
+    compare_mod_revision,
+    compare_value,
+    prefix_end,
+    put,
+)
+from aspenfs.limits import LEASE_TTL_MS_MAX, SESSION_KEEPALIVE_MS, SESSION_TTL_MS
+
+HOLDS_A_STEP: Final = 96  # hold rows that one transaction puts or takes away, a compare and an operation each
+_NS_PER_MS: Final = 1_000_000
+
+
+class PeerSession(NamedTuple):
+    """Another node's session: the revision that created it, and the revision up to which it has acknowledged
+    orphans.
+    """
+
+    key: bytes
+    created: int
+    acknowledged: int
+
+
+class MountSession:
+    """This node's session. `created` is the revision that created its row, or 0 while it has none."""
+
+    def __init__(self, volume: Volume) -> None:
+        self.volume, self.store = volume, volume.store
+        self.created = 0
+        self.lease = self._ttl_ms = 0
+        self._kept_alive_ns = 0
+
+    @property
+    def key(self) -> bytes:
+        return session_key(self.store.node_id)
+
+    @property
+    def is_ours(self) -> Compare:
+        """A compare that this session's row still exists, and with it every row on its lease."""
+        return compare_create_revision(self.key, EQUAL, self.created)
+
+    def on_change(self, event: Event) -> None:
+        """Marks the session as ended if the event deletes its row, as happens when its lease expires."""
+        if event.key == self.key and event.record is None:
+            self.created = 0
+
+    async def refresh(self, in_use: Sequence[int]) -> list[int]:
+        """Creates the session or keeps it alive. Call it periodically.
+
+        `in_use` lists the orphans that this node has open. Returns those for which a new session wrote hold
+        rows.
+        """
+        if not self.created:
+            return await self._open(in_use)
+        if self._ttl_ms != SESSION_TTL_MS:
+            if not self.store.alone:
+                await self._shorten()
+        elif self.volume.monotonic_ns() - self._kept_alive_ns >= SESSION_KEEPALIVE_MS * _NS_PER_MS:
+            # A node that cannot follow the log, because its disk is full, acknowledges nothing either. Its
+            # session must end, or no node would ever get the space of a deleted file back.
+            await self.store.barrier()
+            now = self.volume.monotonic_ns()
+            try:
+                await self.store.lease_keepalive(self.lease)
+            except errors.LeaseNotFound:
+                self.created = 0
+                return await self._open(in_use)
+            self._kept_alive_ns = now
+        return []
+
+    async def _open(self, in_use: Sequence[int]) -> list[int]:
+        """Creates the session's row, with hold rows for the orphans in `in_use` that still exist. Returns the
+        orphans held.
+        """
+        now = self.volume.monotonic_ns()
+        ttl_ms = LEASE_TTL_MS_MAX if self.store.alone else SESSION_TTL_MS
+        lease = await self.store.lease_grant(ttl_ms)
+        for _ in range(ATTEMPTS):
+            # This node's previous run may have left a row that is not applied here yet, or is still on its
+            # way to the leader.
+            earlier = self.store.get(self.key)
+            if earlier is not None:
+                await self._revoke(earlier.lease)
+            held = [ino for ino in in_use if self._is_live(ino)][:HOLDS_A_STEP]
+            compares: list[Compare] = [absent(self.key)]
+            compares += [compare_value(orphan_key(ino), EQUAL, ORPHAN_LIVE) for ino in held]
+            operations: list[Operation] = [put(self.key, I64(0), lease)]
+            operations += self.holds(held, lease)
+            result = await self.volume.txn(compares, operations)
+            if result.succeeded:
+                self.created, self.lease, self._ttl_ms = result.revision, lease, ttl_ms
+                self._kept_alive_ns = now
+                return held
+            await self.store.barrier()
+        raise conflict("session")
+
+    def _is_live(self, ino: int) -> bool:
+        row = self.store.get(orphan_key(ino))
+        return row is not None and row.value == ORPHAN_LIVE
+
+    def holds(self, inos: Iterable[int], lease: int) -> list[Operation]:
+        """Returns the operations that write hold rows for these orphans, attached to `lease`."""
+        return [put(hold_key(ino, self.store.node_id), b"", lease) for ino in inos]
+
+    async def _shorten(self) -> None:
+        """Moves the session's row to a short lease after other nodes have joined. No other row is on the long
+        lease, because a single node writes no hold rows.
+        """
+        row = self.store.get(self.key)
+        now = self.volume.monotonic_ns()
+        lease = await self.store.lease_grant(SESSION_TTL_MS)
+        value = I64(0) if row is None else row.value
+        if not (await self.volume.txn([self.is_ours], [put(self.key, value, lease)])).succeeded:
+            self.created = 0
+            return
+        earlier, self.lease, self._ttl_ms, self._kept_alive_ns = self.lease, lease, SESSION_TTL_MS, now
+        await self._revoke(earlier)
+
+    async def close(self) -> None:
+        """Ends the session at the unmount, which deletes its hold rows too."""
+        if self.created:
+            self.created = 0
+            await self._revoke(self.lease)
+
+    async def _revoke(self, lease: int) -> None:
+        with suppress(errors.LeaseNotFound):  # it has ended by itself
+            await self.store.lease_revoke(lease)
+
+    def others(self) -> list[PeerSession]:
+        """Returns the sessions of all other members. A node is always a member before it creates one."""
+        return [
+            PeerSession(key, row.create_revision, int.from_bytes(row.value[:8], "little", signed=True))
+            for key, row in self._rows()
+            if self.volume.is_member(_host(key))
+        ]
+
+    def _rows(self) -> list[tuple[bytes, Record]]:
+        found = self.store.range(SESSION_PREFIX, prefix_end(SESSION_PREFIX))
+        return [(key, row) for key, row in found if key != self.key]
+
+    async def repair_peer_sessions(self) -> None:
+        """Ends the sessions of removed members, and moves long-leased sessions to a short lease.
+
+        A node that died just after running alone leaves its row on a lease of years. A node that is still
+        alive replaces the short lease with its own.
+        """
+        ttls_ms = {lease: ttl_ms for lease, ttl_ms, _ in self.store.leases()}
+        for key, row in self._rows():
+            if not self.volume.is_member(_host(key)):
+                await self._revoke(row.lease)
+            elif ttls_ms.get(row.lease, 0) > SESSION_TTL_MS:
+                lease = await self.store.lease_grant(SESSION_TTL_MS)
+                same = compare_mod_revision(key, EQUAL, row.mod_revision)
+                await self.volume.txn([same], [put(key, row.value, lease)])
+
+
+def _host(key: bytes) -> int:
+    return int.from_bytes(key[len(SESSION_PREFIX) :], "big")

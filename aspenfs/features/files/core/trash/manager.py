@@ -1,0 +1,146 @@
+"""Sets the trash's retention, and lists, empties and expires its items (docs/design/trash.md).
+
+A file whose last item is deleted becomes an orphan again, and `features/files/core/orphans.py` deletes it.
+`Namespace.drop_name` creates items; `restore.py` restores them.
+"""
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.delegations import ids
+from aspenfs.features.files.core.directory_paths import DirectoryPaths, is_within
+from aspenfs.features.files.core.layout import (
+    IN_TRASH,
+    RETENTION_KEY,
+    TRASH_PREFIX,
+    inode_key,
+    orphan_key,
+    xattr_key,
+)
+from aspenfs.features.files.core.namespace import Namespace
+from aspenfs.features.files.core.orphans import Orphans
+from aspenfs.features.files.core.transaction import Transaction
+from aspenfs.features.files.core.trash import rows as trash_rows
+from aspenfs.features.files.core.trash.rows import TrashItem
+from aspenfs.features.files.core.volume import ATTEMPTS, conflict
+from aspenfs.kv import levels
+from aspenfs.kv.types import delete, delete_range, prefix_end, put
+from aspenfs.limits import TRASH_LATE_MS, TRASH_LATE_SHARE, TXN_OPS_MAX
+
+_ITEMS_A_STEP: Final = TXN_OPS_MAX // 4  # each takes three operations at most
+_LATE_NS: Final = TRASH_LATE_MS * 1_000_000
+
+TrashListing = list[tuple[bytes, TrashItem]]  # with their paths
+
+
+class Trash:
+    """Lists, empties and expires the trash of one volume."""
+
+    def __init__(self, names: Namespace, orphans: Orphans) -> None:
+        self.names, self.orphans, self._volume, self._store = names, orphans, names.volume, names.store
+        self._due_ns = 0  # of the next search for expired items
+        self._retention_ns = 0  # at the last search
+
+    async def keep(self, retention_ns: int) -> None:
+        """Sets the retention of names that are removed from now on; 0 turns the trash off."""
+        if retention_ns:
+            await self._store.require_level(levels.TRASH)
+        setting = put(RETENTION_KEY, layout.I64(retention_ns)) if retention_ns else delete(RETENTION_KEY)
+        await self._volume.txn([], [setting])
+
+    async def search(self, top: bytes, visit: Callable[[TrashListing], Awaitable[None]]) -> None:
+        """Passes the items at and below the path `top` to `visit`, in batches, some of which may be empty."""
+        paths, items = DirectoryPaths(self.names), list[TrashItem]()
+        while items := await self._after(items):
+            found = [(await paths.path(item.parent) + b"/" + item.name, item) for item in items]
+            await visit([(path, item) for path, item in found if is_within(path, top)])
+
+    async def empty(
+        self, top: bytes, before_ns: int | None, progress: Callable[[int], Awaitable[None]]
+    ) -> None:
+        """Deletes the items at and below `top` that were removed before `before_ns` (None: all). `progress`
+        receives each batch's count.
+        """
+        directories: list[TrashItem] = []  # they go last, because the paths of other items depend on them
+
+        async def visit(found: TrashListing) -> None:
+            items = [item for _, item in found if before_ns is None or item.removed_ns < before_ns]
+            directories.extend(item for item in items if item.directory_row)
+            await progress(await self._end([item for item in items if not item.directory_row]))
+
+        await self.search(top, visit)
+        for at in range(0, len(directories), _ITEMS_A_STEP):
+            await progress(await self._end(directories[at : at + _ITEMS_A_STEP]))
+            await self._volume.yield_to_loop()
+
+    async def expire(self) -> None:
+        """Deletes the expired items. It is cheap to call often, because it scans only when an item is
+        overdue.
+        """
+        now, retention_ns = self._volume.now(), trash_rows.retention_ns(self._store)
+        if now < self._due_ns and retention_ns == self._retention_ns:
+            return
+        due_ns, items = now + min(retention_ns or _LATE_NS, _LATE_NS), list[TrashItem]()
+        while items := await self._after(items):
+            await self._end([item for item in items if item.expires_ns <= now])
+            due_ns = min([due_ns, *(_overdue_ns(item) for item in items if item.expires_ns > now)])
+        self._due_ns, self._retention_ns = due_ns, retention_ns
+
+    async def _after(self, items: Sequence[TrashItem]) -> list[TrashItem]:
+        """Returns the batch of items that follows `items`, or the first batch if `items` is empty."""
+        await self._volume.yield_to_loop()
+        start = items[-1].key + b"\0" if items else TRASH_PREFIX
+        rows = self._store.range(start, prefix_end(TRASH_PREFIX), limit=_ITEMS_A_STEP)
+        return [trash_rows.unpack(*row) for row in rows]
+
+    async def _end(self, items: Sequence[TrashItem]) -> int:
+        """Deletes these items from the trash. Returns how many of them were still restorable."""
+        if len(items) > 1 and sum(map(_has_attribute_rows, items)) > 1:
+            # Together they may have more attributes than one transaction can delete.
+            return sum([await self._end([item]) for item in items])
+        for _ in range(ATTEMPTS):
+            items = [trash_rows.unpack(item.key, row) for item in items if (row := self._store.get(item.key))]
+            count = sum(trash_rows.inode_of(self._store, item) is not None for item in items)
+            change = Transaction()
+            for item in items:
+                change.require_unchanged(self._volume, item.key)
+                change.then.append(delete(item.key))
+                if _has_attribute_rows(item):
+                    change.then.append(delete_range(xattr_key(item.ino, b""), xattr_key(item.ino + 1, b"")))
+            files = Counter(item.ino for item in items if not item.directory_row)
+            orphaned = [ino for ino, ended in files.items() if self._release(change, ino, ended)]
+            if not items or await change.apply(self._volume, is_maintenance=True):
+                self.orphans.to_delete.update(dict.fromkeys(orphaned))
+                return count
+        raise conflict("emptying the trash")
+
+    def _release(self, change: Transaction, ino: int, ended: int) -> bool:
+        """Adds to `change` the effect on a file of deleting `ended` of its items. Returns True if the file
+        becomes an orphan.
+        """
+        row = self._store.get(inode_key(ino))
+        flags = 0 if row is None else layout.unpack_inode(row.value).flags
+        if not flags & IN_TRASH:
+            change.compares.append(ids.unchanged(self._store, ino))  # the flags too
+            return False
+        is_last = len(self._store.range(*trash_rows.span(ino), limit=ended + 1)) == ended
+        # The row is written in any case, so that two nodes cannot each leave the last item to the other.
+        change.require_unchanged(self._volume, inode_key(ino))
+        change.then.append(trash_rows.set_flags(ino, flags & ~IN_TRASH if is_last else flags))
+        if not is_last or self._store.get(orphan_key(ino)):
+            return False
+        change.then.append(put(orphan_key(ino), layout.ORPHAN_LIVE))
+        return True
+
+
+def _has_attribute_rows(item: TrashItem) -> bool:
+    return bool(item.directory_row and item.directory_row[layout.FLAGS] & layout.HAS_XATTRS)
+
+
+def _overdue_ns(item: TrashItem) -> int:
+    """Returns the time at which an expired item triggers a scan. It lies after the expiry, so that one scan
+    of all items deletes several.
+    """
+    return item.expires_ns + (item.expires_ns - item.removed_ns) // TRASH_LATE_SHARE

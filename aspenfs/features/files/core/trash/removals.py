@@ -1,0 +1,187 @@
+"""Groups trash items into *removals*: what one command, such as one `rm -r`, deleted (docs/design/trash.md).
+
+Programs delete journals and lock files all the time, and restoring one does harm: SQLite rolls a committed
+transaction back, and git refuses to work. So these are left out. `features/files/tree/removers.py` identifies
+the removing process; `restore.py` restores.
+"""
+
+import re
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from typing import Final, NamedTuple
+
+from aspenfs.features.files.core.layout import Inode
+from aspenfs.features.files.core.trash.rows import TrashItem
+from aspenfs.limits import TRASH_PAUSE_S
+
+COMMAND_PAUSE_S: Final = 600  # `find` may search and `rm -i` may wait; longer, and a process id may be reused
+_REPEATS_MIN: Final = 3  # a name that its writer removes so often is a lock file, whatever it is called
+_ITEMS_A_STEP: Final = 1_000
+_NS_PER_S: Final = 10**9
+
+_JOURNAL_OR_LOCK: Final = re.compile(
+    rb".*(-journal|-wal|-shm|\.lck|\.pid|\.sw[o-px]|\.lock)|lock", re.I | re.S
+)
+_DEPENDENCY_LIST: Final = re.compile(rb"(Cargo|Gemfile|Pipfile|composer|flake|poetry|uv|yarn)\.lock")
+
+
+class RestorableItem(NamedTuple):
+    """A trash item that can be restored. `parent` is its directory's current inode number, which changes each
+    time that directory is restored.
+    """
+
+    item: TrashItem
+    parent: int
+    born_ns: int
+    modified_ns: int
+
+    @classmethod
+    def of(cls, item: TrashItem, parent: int, inode: Inode) -> "RestorableItem":
+        return cls(item, parent, inode.birth_time, inode.mtime)
+
+
+class Removals:
+    """Selects what to restore among the trash items below one path. A query may return several items of the
+    same name.
+    """
+
+    def __init__(self, yield_to_loop: Callable[[], Awaitable[None]]) -> None:
+        self._yield_to_loop = yield_to_loop
+        self._all: list[RestorableItem] = []
+        self._repeats = Counter[tuple[int, int, bytes]]()  # by remover, directory and name
+
+    def add(self, candidate: RestorableItem) -> None:
+        self._all.append(candidate)
+        if candidate.item.remover.is_writer:
+            self._repeats[candidate.item.remover.id, candidate.parent, candidate.item.name] += 1
+
+    async def since(self, since_ns: int) -> list[RestorableItem]:
+        """Returns the items removed by any process since `since_ns`, without programs' journals and lock
+        files.
+        """
+        return await self._without_cleanup(await self._where(lambda item: item.removed_ns >= since_ns))
+
+    async def last_item(self, directories: Collection[int]) -> TrashItem | None:
+        """Returns an item of the last removal from these directories; None if programs only cleaned up."""
+        found = [
+            each
+            async for each in self._each(self._all)
+            if each.parent in directories
+            and not _is_journal_or_lock(each.item)
+            and not self._is_cleanup(each)
+        ]
+        # A program that goes on making and deleting files must not hide the accident before it.
+        foreign_ns = max(
+            (each.item.removed_ns for each in found if not each.item.remover.is_writer), default=0
+        )
+        items = (each.item for each in found if not 0 < foreign_ns < each.born_ns)
+        return max(items, key=lambda item: item.removed_ns, default=None)
+
+    async def around(self, last: TrashItem, existing: Collection[int]) -> list[RestorableItem]:
+        """Returns all items of the removal that `last` belongs to. `existing` lists the directories that are
+        not in the trash.
+        """
+        run = await self._where(lambda item: item.remover.id == last.remover.id)
+        run = await self._without_cleanup(_without_pause(run, last))
+        made_ns = max(
+            (each.born_ns for each in run if each.item.remover.is_writer and each.born_ns < last.removed_ns),
+            default=0,
+        )
+        # What a process deleted of its own files while it was still making others was part of its work.
+        run = [each for each in run if not each.item.remover.is_writer or each.item.removed_ns >= made_ns]
+        if not last.remover.id:
+            run = _without_lone_locks(run, existing)
+        return run + await self._of_other_removers(run, last, existing)
+
+    async def _of_other_removers(
+        self, run: list[RestorableItem], last: TrashItem, existing: Collection[int]
+    ) -> list[RestorableItem]:
+        """Returns the items that other processes deleted from the removed directories as part of the same
+        removal.
+        """
+        others: dict[int, list[RestorableItem]] = {}
+        async for each in self._each(self._all):
+            remover = each.item.remover
+            if remover.id != last.remover.id and not remover.is_writer and each.parent not in existing:
+                others.setdefault(remover.id, []).append(each)
+        first = min((last, *(each.item for each in run)), key=lambda item: item.removed_ns)
+        if all(each.item.directory_row for each in run):  # as in `rm dir/*; rmdir dir`
+            before = [each for items in others.values() for each in _unless_only_locks(items)]
+            return _without_pause(before, first, TRASH_PAUSE_S)
+        found: list[RestorableItem] = []
+        for items in others.values():
+            meanwhile = (
+                each.item for each in items if first.removed_ns < each.item.removed_ns < last.removed_ns
+            )
+            if item := next(meanwhile, None):
+                found += _unless_only_locks(_without_pause(items, item))
+                await self._yield_to_loop()
+        return found
+
+    def _is_cleanup(self, candidate: RestorableItem) -> bool:
+        """Whether the item is a journal or lock file that was deleted by a process that had written it."""
+        item = candidate.item
+        repeats = self._repeats[item.remover.id, candidate.parent, item.name]
+        return item.remover.is_writer and (_is_journal_or_lock(item) or repeats >= _REPEATS_MIN)
+
+    async def _without_cleanup(self, candidates: list[RestorableItem]) -> list[RestorableItem]:
+        """Filters out the journals and lock files that their own writers deleted. A write-ahead log is kept
+        if its database was removed unchanged, because it may hold commits.
+        """
+        modified_ns = {(each.parent, each.item.name + b"-wal"): each.modified_ns for each in candidates}
+        return [
+            each
+            async for each in self._each(candidates)
+            if not self._is_cleanup(each)
+            or 0 < modified_ns.get((each.parent, each.item.name), 0) <= each.item.removed_ns
+        ]
+
+    async def _where(self, is_wanted: Callable[[TrashItem], bool]) -> list[RestorableItem]:
+        return [each async for each in self._each(self._all) if is_wanted(each.item)]
+
+    async def _each(self, candidates: Iterable[RestorableItem]) -> AsyncIterator[RestorableItem]:
+        for count, candidate in enumerate(candidates, 1):
+            yield candidate
+            if count % _ITEMS_A_STEP == 0:
+                await self._yield_to_loop()
+
+
+def _is_journal_or_lock(item: TrashItem) -> bool:
+    return bool(_JOURNAL_OR_LOCK.fullmatch(item.name)) and not _DEPENDENCY_LIST.fullmatch(item.name)
+
+
+def _unless_only_locks(candidates: list[RestorableItem]) -> list[RestorableItem]:
+    """Returns the candidates, or none if all are journals or lock files: a script releases its lock with a
+    separate `rm`.
+    """
+    return [] if all(_is_journal_or_lock(each.item) for each in candidates) else candidates
+
+
+def _without_lone_locks(candidates: list[RestorableItem], existing: Collection[int]) -> list[RestorableItem]:
+    """Filters out journals and lock files of existing directories, unless their database is among the
+    candidates. Used when the remover is unknown.
+    """
+    names = {(each.parent, each.item.name) for each in candidates}
+    return [
+        each
+        for each in candidates
+        if each.parent not in existing
+        or not _is_journal_or_lock(each.item)
+        or (each.parent, each.item.name.rpartition(b"-")[0]) in names
+    ]
+
+
+def _without_pause(
+    candidates: list[RestorableItem], item: TrashItem, pause_s: int = 0
+) -> list[RestorableItem]:
+    """Returns the candidates removed in the same burst as `item`, with no gap longer than `pause_s`. By
+    default the gap depends on the item's remover.
+    """
+    pause_s = pause_s or (COMMAND_PAUSE_S if item.remover.is_command else TRASH_PAUSE_S)
+    seconds = {each.item.removed_ns // _NS_PER_S for each in candidates}
+    first = last = item.removed_ns // _NS_PER_S
+    while earlier := seconds.intersection(range(first - pause_s, first)):
+        first = min(earlier)
+    while later := seconds.intersection(range(last + 1, last + pause_s + 1)):
+        last = max(later)
+    return [each for each in candidates if first <= each.item.removed_ns // _NS_PER_S <= last]

@@ -1,0 +1,120 @@
+"""The stored rows of the trash: its retention, and one *item* per removed name (docs/design/trash.md).
+
+Listing and expiry are in `manager.py`, restoring in `restore.py`.
+"""
+
+import struct
+from typing import Final, NamedTuple
+
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.layout import IN_TRASH, TRASH_PREFIX, Inode
+from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Operation, Record, RowLookup, merge, patch, put
+
+_KEY: Final = struct.Struct(">3sQqQ")  # then the name
+_VALUE: Final = struct.Struct("<q?Q")  # then, of a directory, its row and its remover
+_REMOVER: Final = struct.Struct("<Q")
+REMOVER_ID_BYTES: Final = 7  # the eighth byte has the flags
+
+
+class Remover(NamedTuple):
+    """The process that removed a name. All `rm` processes started by one `find` or `xargs` share one `id`."""
+
+    id: int  # 0: not known
+    is_command: bool  # `rm`, `find` or the like, whose whole run is one removal
+    is_writer: bool  # it had created the inode, or opened it for writing
+
+    @property
+    def packed(self) -> int:
+        return self.id << 8 | self.is_command << 1 | self.is_writer
+
+    @classmethod
+    def unpack(cls, packed: int) -> "Remover":
+        return cls(packed >> 8, bool(packed & 2), bool(packed & 1))
+
+
+UNKNOWN_REMOVER: Final = Remover(0, False, False)
+
+
+class TrashItem(NamedTuple):
+    """A removed name in the trash. A file's inode stays in the store; a directory's is copied into
+    the item.
+    """
+
+    ino: int
+    removed_ns: int
+    parent: int
+    name: bytes
+    expires_ns: int
+    is_replaced: bool  # by a rename
+    restored_as: int  # the new number of a restored directory, else 0
+    directory_row: bytes
+    remover: Remover
+
+    @property
+    def key(self) -> bytes:
+        return _KEY.pack(TRASH_PREFIX, self.ino, self.removed_ns, self.parent) + self.name
+
+    @property
+    def id(self) -> str:
+        """The id by which a user chooses among several items of one path."""
+        return f"{self.removed_ns:x}"
+
+    def written(self) -> Operation:
+        # The remover lies in bytes that release 0.2.0 ignores, so its nodes read the item.
+        if not self.directory_row:
+            return put(self.key, _VALUE.pack(self.expires_ns, self.is_replaced, self.remover.packed))
+        value = _VALUE.pack(self.expires_ns, self.is_replaced, self.restored_as)
+        return put(self.key, value + self.directory_row + _REMOVER.pack(self.remover.packed))
+
+
+def unpack(key: bytes, row: Record) -> TrashItem:
+    head = *_KEY.unpack_from(key)[1:], key[_KEY.size :]
+    expires_ns, is_replaced, number = _VALUE.unpack_from(row.value)
+    end = _VALUE.size + layout.INODE.size
+    if directory_row := row.value[_VALUE.size : end]:
+        restored_as, remover = number, int.from_bytes(row.value[end : end + _REMOVER.size], "little")
+    else:
+        restored_as, remover = 0, number
+    return TrashItem._make(
+        (*head, expires_ns, is_replaced, restored_as, directory_row, Remover.unpack(remover))
+    )
+
+
+def span(ino: int) -> tuple[bytes, bytes]:
+    """Returns the key range that holds an inode's trash items."""
+    return TRASH_PREFIX + pack_u64(ino), TRASH_PREFIX + pack_u64(ino + 1)
+
+
+def retention_ns(rows: RowLookup) -> int:
+    """Returns how long removed names are kept; 0 while the trash is off."""
+    row = rows.get(layout.RETENTION_KEY)
+    return 0 if row is None else int.from_bytes(row.value[:8], "little")
+
+
+def set_flags(ino: int, flags: int) -> Operation:
+    return merge(layout.inode_key(ino), patch(layout.FLAGS, bytes([flags])))
+
+
+def inode_of(rows: RowLookup, item: TrashItem) -> Inode | None:
+    """Returns the inode that an item would restore. Returns None if it is already restored, or if its file
+    lost its last name while the trash was off.
+    """
+    if item.directory_row:
+        return None if item.restored_as else layout.unpack_inode(item.directory_row)
+    row = rows.get(layout.inode_key(item.ino))
+    inode = None if row is None else layout.unpack_inode(row.value)
+    return inode if inode and (inode.nlink or inode.flags & IN_TRASH) else None
+
+
+def successor(store: Store, directory: int) -> tuple[int, TrashItem | None]:
+    """Returns a directory's current inode number, which changes each time it is restored, and its item if it
+    is in the trash.
+    """
+    while found := store.range(*span(directory), limit=1):
+        item = unpack(*found[0])
+        if not item.restored_as:
+            return directory, item
+        directory = item.restored_as
+    return directory, None

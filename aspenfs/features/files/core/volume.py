@@ -1,0 +1,261 @@
+"""The shared base of the file system: the store, chunks, the clock, delegations, and inode allocation.
+
+Concurrency rule of this package: an operation reads state, checks it, and proposes one transaction whose
+compares cover what it relied on. On a single node, or under a delegation, no other change can come in
+between. Otherwise a compare may fail, and the operation starts over. So this package takes no locks.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from aspenfs import errors, limits
+from aspenfs.chunks.core import references
+from aspenfs.chunks.core.garbage import GarbageCandidates
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.delegations.manager import Delegations
+from aspenfs.features.files.core.ports import LocalChunks as LocalChunks
+from aspenfs.features.files.core.ports import ObjectTier as ObjectTier
+from aspenfs.features.files.core.ports import Replicas as Replicas
+from aspenfs.features.files.core.ports import Tasks as Tasks
+from aspenfs.features.files.core.quotas.accounting import QuotaAccounting
+from aspenfs.features.files.core.quotas.rows import NO_CHARGES, Charges
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import (
+    EQUAL,
+    Compare,
+    Operation,
+    TxnResult,
+    absent,
+    add,
+    compare_create_revision,
+    get,
+    merge,
+    put,
+)
+from aspenfs.seams import Clock, PeerRequests
+
+ATTEMPTS: Final = 64  # at a transaction whose compares fail, before Conflict
+
+# The session under which this node had locks on a file when a call began; None if it had none. The call takes
+# it before its first await, because `Volume.fences` loses the entry once the node finds its locks lost.
+Fence = int | None
+
+
+class NoReplicas:
+    """The `Replicas` of a single node: there are no other copies of its chunks."""
+
+    is_clustered, may_collect, removes_rows = False, True, True
+    objects = None
+
+    def poll_room(self) -> bool:
+        return True
+
+    def room_bytes(self) -> int:
+        return limits.FILE_BYTES_MAX
+
+    def is_pinned(self, digest: bytes) -> bool:
+        return False
+
+    async def fetch(self, digest: bytes, ahead: Sequence[bytes] = ()) -> bytes:
+        advice = "`aspen check` names the files; restore them from a backup"
+        raise errors.Unavailable(f"chunk {digest.hex()}, which a file names, can not be read: {advice}")
+
+
+async def _no_pause() -> None:
+    """Does nothing: the default `yield_to_loop`, for a volume without concurrent tasks."""
+
+
+def _always_member(_: int) -> bool:
+    return True
+
+
+class Volume:
+    """One file system in a store. All changes of its inodes go through `txn`."""
+
+    def __init__(
+        self,
+        store: Store,
+        blobs: LocalChunks,
+        clock: Clock,
+        *,
+        replicas: Replicas | None = None,
+        garbage: GarbageCandidates | None = None,
+        tasks: Tasks | None = None,
+        is_member: Callable[[int], bool] = _always_member,
+        yield_to_loop: Callable[[], Awaitable[None]] = _no_pause,
+        peers: PeerRequests | None = None,
+        nowsync: bool = False,
+    ) -> None:
+        """`replicas` gives access to the chunks on other nodes. `is_member` tests cluster membership in the
+        locally applied state. `yield_to_loop` is awaited between the steps of long work, so that other tasks
+        can run. For `peers` and `nowsync` see `Delegations`.
+        """
+        self.store, self.blobs = store, blobs
+        self.replicas: Replicas = replicas or NoReplicas()
+        self.now, self.monotonic_ns = clock.time_ns, clock.monotonic_ns
+        self.tasks, self.is_member, self.yield_to_loop = tasks, is_member, yield_to_loop
+        self._next_id = self._last_id = 0
+        self._blocks: list[int] = []  # the last ids of blocks that are reserved and not begun
+        # Files that this node has locks on -> the revision that made the session under which it has them.
+        self.fences: dict[int, int] = {}
+        self.forfeited: set[int] = set()  # files that a process may still write under a lost lock
+        # Chunks that were stored but that no accepted transaction names yet: they must not be collected.
+        self.pinned: dict[bytes, int] = {}
+        self.garbage = garbage or GarbageCandidates(store)
+        self.delegations = Delegations(self, peers, nowsync=nowsync)
+        sleep = None if tasks is None else lambda seconds: tasks.wait(tasks.event(), seconds)
+        self.ledger = QuotaAccounting(store, clock.monotonic_ns, sleep)
+
+    async def format(self, mode: int = 0o40755, uid: int = 0, gid: int = 0) -> None:
+        """Makes the root directory if there is none."""
+        if self.store.get(layout.inode_key(layout.ROOT)) is not None:
+            return
+        now = self.now()
+        fields = (2, now, 0, 0, now, now, now, mode, uid, gid, 0, layout.ROOT, layout.FORMAT, 0)
+        root = layout.INODE.pack(*fields)
+        await self.store.txn(
+            [absent(layout.inode_key(layout.ROOT))],
+            [
+                put(layout.inode_key(layout.ROOT), root),
+                put(layout.COUNTER_KEY, layout.I64(layout.FIRST_ID)),
+                put(layout.USAGE_KEY, layout.I64(1)),
+            ],
+            origin=self,
+        )
+
+    @property
+    def formatted(self) -> bool:
+        """Whether there is a root directory."""
+        return self.store.get(layout.inode_key(layout.ROOT)) is not None
+
+    async def new_id(self) -> int:
+        """Returns an inode number that is never used again. Nodes reserve blocks of them in the log (ADR
+        0004).
+        """
+        while self._next_id >= self._last_id:
+            if self._blocks:
+                self._last_id = self._blocks.pop(0)
+                self._next_id = self._last_id - limits.INODE_BLOCK
+            else:
+                await self._reserve_ids()
+        self._next_id += 1
+        is_half_used = self._last_id - self._next_id == limits.INODE_BLOCK // 2
+        if is_half_used and not self._blocks and self.tasks is not None and not self.store.alone:
+            self.tasks.spawn(self._reserve_ids_ahead)
+        return self._next_id
+
+    async def _reserve_ids(self) -> None:
+        blocks = self._blocks  # `forget_ids` may replace the list meanwhile
+        reserve = [merge(layout.COUNTER_KEY, add(0, limits.INODE_BLOCK)), get(layout.COUNTER_KEY)]
+        result = await self.store.txn([], reserve, origin=self)
+        blocks.append(int.from_bytes(result.responses[1].value[:8], "little", signed=True))
+
+    async def _reserve_ids_ahead(self) -> None:
+        with suppress(errors.AspenError):  # the call that needs the block tries again, and reports the error
+            await self._reserve_ids()
+
+    def forget_ids(self) -> None:
+        """Discards the reserved inode numbers, after damage to the state that recorded the reservation."""
+        self._next_id = self._last_id = 0
+        self._blocks = []
+
+    def inode(self, ino: int) -> layout.Inode:
+        """Returns the decoded row of an inode. Raises NotFound if it does not exist."""
+        record = self.store.get(layout.INODE_PREFIX + ino.to_bytes(8, "big"))
+        if record is None:
+            raise errors.NotFound(f"inode {ino}")
+        return layout.Inode._make(layout.INODE.unpack_from(record.value))
+
+    def opened(self, ino: int) -> layout.Inode:
+        """Returns the decoded row of a file that this node has open. Raises Stale if it was deleted while
+        this node was cut off.
+        """
+        try:
+            return self.inode(ino)
+        except errors.NotFound as error:
+            raise errors.Stale(str(error)) from None
+
+    def directory(self, ino: int) -> layout.Inode:
+        inode = self.inode(ino)
+        if inode.mode & 0o170000 != 0o040000:
+            raise errors.NotADirectory(f"inode {ino}")
+        return inode
+
+    def txn(
+        self,
+        compares: Sequence[Compare],
+        then: Sequence[Operation],
+        fences: Sequence[Compare] = (),
+        *,
+        is_maintenance: bool = False,
+        charges: Charges = NO_CHARGES,
+        allowance: Charges = NO_CHARGES,
+    ) -> Awaitable[TxnResult]:
+        """Runs a transaction; this is the only way to change inodes. Observers see the volume as its origin.
+
+        In a cluster it may return before the commit, and may fail although the compares hold
+        (`Delegations.txn`). `allowance` is the part of the quota `charges` that no quota may refuse.
+        """
+        if charges:
+            run = partial(self.txn, compares, fences=fences, is_maintenance=is_maintenance)
+            return self.ledger.txn(run, then, charges, allowance)
+        if not self.store.alone:
+            return self.delegations.txn(compares, then, fences=fences, is_maintenance=is_maintenance)
+        if self.replicas.is_clustered:
+            compares = [*compares, *references.guards(self.store, then)]
+        return self.store.txn([*compares, *fences] if fences else compares, then, origin=self)
+
+    async def write(
+        self,
+        ino: int,
+        same: Compare,
+        then: Sequence[Operation],
+        charges: Charges,
+        fence: Fence,
+        *,
+        is_reserved: bool = False,
+    ) -> TxnResult:
+        """Runs a transaction that changes a file's bytes, under the `fence` that its call began with.
+
+        `is_reserved` means that its bytes are already reserved in the quota. Raises LockLost if this node was
+        cut off and other nodes may have taken its locks.
+        """
+        fences, allowance = self.fence_compares(ino, fence), charges if is_reserved else NO_CHARGES
+        result = await self.txn((same,), then, fences, charges=charges, allowance=allowance)
+        if not result.succeeded:
+            self.fence_compares(ino, fence)
+        return result
+
+    def fence(self, ino: int) -> Fence:
+        """Returns the lock fence for a call that begins now. If a process still relies on a lost lock of the
+        file, it is one that always fails.
+        """
+        return 0 if ino in self.forfeited else self.fences.get(ino)
+
+    def fence_compares(self, ino: int, fence: Fence) -> list[Compare]:
+        """Returns compares that hold while the session of `fence` lasts. Raises LockLost if it has ended.
+
+        A call that began without a lock is fenced by the locks that this node has taken since.
+        """
+        created = self.fences.get(ino) if fence is None else fence
+        if created is None:
+            return []
+        key = layout.session_key(self.store.node_id)
+        row = self.store.get(key)
+        if row is None or row.create_revision != created:
+            raise errors.LockLost(f"the locks on inode {ino} were lost while this host was cut off")
+        return [compare_create_revision(key, EQUAL, created)]
+
+    def unreference(self, digests: Iterable[bytes]) -> None:
+        """Makes chunks that have lost a reference candidates for garbage collection."""
+        self.garbage.add(digests)
+
+    def inode_count(self) -> int:
+        record = self.store.get(layout.USAGE_KEY)
+        return 0 if record is None else int.from_bytes(record.value[:8], "little", signed=True)
+
+
+def conflict(what: str) -> errors.Conflict:
+    return errors.Conflict(f"{what}: changed by others {ATTEMPTS} times in a row")

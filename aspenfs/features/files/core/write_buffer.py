@@ -1,0 +1,235 @@
+"""The write buffer: merges consecutive WRITE requests of a file into one transaction, in a cluster.
+
+A WRITE returns once its bytes are in a *run*, an in-memory buffer that later writes extend, in two cases:
+
+- The kernel splits a cached write at the end of a page, and sends the second part after the reply to the
+  first. If each part of an append were a transaction, another node's append could land between them.
+- A *stream* of small writes would cost every node one transaction each, and be stored in small chunks. In a
+  file that several nodes change, each would also wait for its commit.
+
+A WRITE is buffered only if there is room for its bytes: they are reserved in the file's quota, and the disks
+are not nearly full. Otherwise it is written at once, so that its own caller gets the error.
+
+A file has one run at a time, so the writers of one node never conflict with each other.
+`writer.py` turns runs into extents; `features/files/tree/write_barrier.py` decides which calls flush a run.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.files.core.volume import Fence, Tasks
+from aspenfs.features.files.core.writer import FileWriter, WritePiece
+from aspenfs.limits import CHUNK_BYTES_MAX, CHUNK_SEGMENT_BYTES, FILE_BYTES_MAX, KIB, WAL_SEGMENT_BYTES
+
+PAGE_BYTES: Final = 4096  # the kernel's
+PAUSES_MAX: Final = 10  # of about a millisecond, for which the second part of an append is awaited
+STREAM_WRITES: Final = 8  # consecutive writes before a stream: small files stay in the log, without chunks
+STREAM_S: Final = 0.025  # for which the run of a stream stays open
+SHARED_STREAM_S: Final = 0.1  # in a contended file, whose writer then stands still for a commit
+SHARED_RUN_BYTES: Final = 8 * CHUNK_BYTES_MAX  # in such a file; as an append it must fit one transaction
+SPLIT_ROOM_BYTES: Final = 960 * KIB  # a run of cached appends keeps this room for both parts of a split one
+STREAM_FREE_BYTES: Final = WAL_SEGMENT_BYTES + CHUNK_SEGMENT_BYTES  # log and collection may take it at once
+
+
+class _Run:
+    """Consecutive buffered bytes of one file. For an append, `start` and `end` are only the offsets that the
+    kernel assumes.
+    """
+
+    def __init__(
+        self, ino: int, start: int, appends: bool, tasks: Tasks, *, fence: Fence, quota: int, is_shared: bool
+    ) -> None:
+        self.ino, self.start, self.end, self.appends = ino, start, start, appends
+        self.fence, self.quota = fence, quota
+        self.reserved_bytes = 0  # in the quota: all of its bytes once it is answered
+        self.due, self.written = tasks.event(), tasks.event()
+        self.end_max = start + (SHARED_RUN_BYTES if is_shared else CHUNK_BYTES_MAX)
+        self.duration_s = SHARED_STREAM_S if is_shared else STREAM_S
+        # Its first bytes, whose chunks travel to other nodes while it grows.
+        self.pieces: list[WritePiece] = []
+        self.parts: list[bytes] = []  # the rest, from `parts_start` on
+        self.parts_start = start
+        self.is_open = True  # its transaction has not begun
+        self.is_answered = False  # the WRITE of some part has returned
+        self.is_split = False  # its last part may be the first one of an append
+        self.is_due = False  # it waits only for the second one
+        self.failure: errors.AspenError | None = None  # of such parts
+
+    def can_take(self, offset: int, size: int, appends: bool, fence: Fence) -> bool:
+        fits = offset + size <= self.end_max and fence == self.fence
+        return self.is_open and offset == self.end and appends == self.appends and fits
+
+
+def _may_be_split(offset: int, size: int) -> bool:
+    """Whether a WRITE from the page cache may be the first part of a larger write(2)."""
+    return offset % PAGE_BYTES != 0 and (offset + size) % PAGE_BYTES == 0
+
+
+class WriteBuffer:
+    """Buffers the writes of one mount, in at most one run per file.
+
+    `on_failure(ino, error)` is called if bytes could not be written after their WRITE had returned, and
+    `invalidate(ino)` if the kernel's pages differ from what was stored.
+    """
+
+    def __init__(
+        self,
+        writer: FileWriter,
+        on_failure: Callable[[int, errors.AspenError], None],
+        invalidate: Callable[[int], None],
+    ) -> None:
+        self._writer, self._on_failure, self._invalidate = writer, on_failure, invalidate
+        self._volume, self._ledger = writer.volume, writer.volume.ledger
+        self.runs: Final[dict[int, _Run]] = {}  # by inode
+        self._streaks: dict[int, tuple[int, int]] = {}  # inode -> end and number of its consecutive writes
+
+    async def write(
+        self,
+        tasks: Tasks,
+        ino: int,
+        offset: int,
+        data: bytes,
+        fence: Fence,
+        *,
+        appends: bool,
+        cached: bool,
+        may_defer: bool,
+    ) -> None:
+        """Writes `data` at `offset`, or at the end of the file if `appends`.
+
+        `cached` means that the data comes through the page cache. With `may_defer` the call may return before
+        the transaction. Raises TooLarge, NoSpace, Stale, QuotaExceeded or LockLost.
+        """
+        if offset + len(data) > FILE_BYTES_MAX:
+            raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
+        while (run := self.runs.get(ino)) is not None:
+            if run.can_take(offset, len(data), appends, fence) and self._ledger.fits(run.quota, len(data)):
+                break
+            await (self._write(run) if run.is_open else run.written.wait())
+            if run.failure is not None:  # these bytes would land after a gap
+                raise run.failure
+        if fence is not None:
+            self._volume.fence_compares(ino, fence)  # the lock may have been lost while this call waited
+        if run is None:
+            quota = self._volume.opened(ino).quota
+            is_shared = self._volume.delegations.policy.is_contended(ino)
+            run = _Run(ino, offset, appends, tasks, fence=fence, quota=quota, is_shared=is_shared)
+            self.runs[ino] = run
+            may_defer = may_defer and self._ledger.fits(quota, len(data))
+        elif run.end - run.parts_start >= CHUNK_BYTES_MAX:
+            self._cut_piece(run)
+        run.parts.append(data)
+        run.end += len(data)
+        is_splittable = appends and cached
+        run.is_split = is_splittable and _may_be_split(offset, len(data))
+        is_full = run.end_max - run.end <= (SPLIT_ROOM_BYTES if is_splittable else 0)
+        streams = self._extend_streak(run, offset) and not (is_full or run.is_due)
+        if run.is_answered or (may_defer and (streams or run.is_split)):
+            self._ledger.reserve(run.quota, len(data))
+            run.reserved_bytes += len(data)
+        streams = streams and may_defer and self._may_stream(run)
+        if not (streams or (may_defer and run.is_split and self._has_disk_room(run, 0))):
+            await self._write(run)
+        elif not run.is_answered:
+            run.is_answered, run.is_due = True, not streams
+            tasks.spawn(partial(self._expire, tasks, run))
+
+    def _may_stream(self, run: _Run) -> bool:
+        """Whether the run may stay open: its quota, this node's disk and a majority's disks have room."""
+        if self._ledger.must_commit(run.quota):
+            return False
+        return run.is_answered or (
+            self._has_disk_room(run, STREAM_FREE_BYTES) and self._volume.replicas.poll_room()
+        )
+
+    def _has_disk_room(self, run: _Run, spare_bytes: int) -> bool:
+        """Whether this node's disk has room for all runs at their maximum size. Tested once per run."""
+        if run.is_answered:
+            return True
+        wanted_bytes = sum(each.end_max - each.parts_start for each in self.runs.values())
+        return self._volume.replicas.room_bytes() >= wanted_bytes + spare_bytes
+
+    def _cut_piece(self, run: _Run) -> None:
+        """Turns the run's next bytes, at most one chunk, into a `WritePiece`. If that raises NoSpace, the run
+        is unchanged.
+        """
+        data, offset = b"".join(run.parts), None if run.appends else run.parts_start
+        piece = self._writer.piece(self._volume.now(), offset, data[:CHUNK_BYTES_MAX])
+        run.pieces.append(piece)
+        run.parts = [data[piece.length :]] if len(data) > piece.length else []
+        run.parts_start += piece.length
+
+    def _extend_streak(self, run: _Run, offset: int) -> bool:
+        """Counts the write at `offset` among the file's consecutive writes. Returns True if they form a
+        stream.
+        """
+        end, count = self._streaks.get(run.ino, (0, 0))
+        count = count + 1 if offset == end else 1
+        self._streaks[run.ino] = run.end, count
+        delegations = self._volume.delegations
+        if count > 1 and (run.is_answered or delegations.policy.is_contended(run.ino)):
+            return True
+        return count > STREAM_WRITES and delegations.holds(run.ino)
+
+    def forget(self, ino: int) -> None:
+        """Resets the file's count of consecutive writes."""
+        self._streaks.pop(ino, None)
+
+    async def finish(self, ino: int) -> None:
+        """Flushes a file's run: waits until its acknowledged writes are in the store or have failed."""
+        run = self.runs.get(ino)
+        if run is not None and run.is_answered:
+            self.forget(ino)
+            run.due.set()  # its own task writes it, because the caller may be cancelled
+            await run.written.wait()
+
+    def drop_all(self) -> None:
+        """Discards the runs whose transaction has not begun. The caller must report the loss."""
+        for run in [run for run in self.runs.values() if run.is_open]:
+            self._end(run, None)
+
+    async def _expire(self, tasks: Tasks, run: _Run) -> None:
+        if not run.is_due:
+            await tasks.wait(run.due, run.duration_s)
+            run.is_due = True
+        for _ in range(PAUSES_MAX):  # not a deadline: a stall of the daemon must not tear the append
+            if run.is_open and run.is_split:
+                await tasks.pause()
+        if run.is_open:
+            with suppress(errors.AspenError):  # `on_failure` has got it
+                await self._write(run)
+
+    async def _write(self, run: _Run) -> None:
+        run.is_open = False
+        start, failure = None, None
+        try:
+            while run.parts_start < run.end:
+                self._cut_piece(run)
+            starts: list[int] = []
+            while len(starts) < len(run.pieces):
+                starts += await self._writer.write_some(
+                    run.ino, run.pieces[len(starts) :], run.fence, is_reserved=run.reserved_bytes > 0
+                )
+            start = starts[0] if starts else run.start
+        except errors.AspenError as error:
+            failure = error
+            raise
+        finally:
+            if start is None and run.is_answered:
+                run.failure = failure or errors.Lost(f"a write to inode {run.ino} was given up")
+                self._on_failure(run.ino, run.failure)
+            self._end(run, start)
+
+    def _end(self, run: _Run, written_at: int | None) -> None:
+        run.is_open = False
+        del self.runs[run.ino]
+        self._ledger.release(run.quota, run.reserved_bytes)
+        for piece in run.pieces:
+            self._writer.done_with(piece)
+        if written_at != run.start:
+            self._invalidate(run.ino)
+        run.due.set()
+        run.written.set()

@@ -1,0 +1,348 @@
+"""Writes bytes into files: turns each piece into extents, with as many pieces per transaction as fit.
+
+A write is one transaction that also updates the inode's size and times, so a crash leaves a prefix of the
+writes. Small pieces are stored inline and travel in the log. An inline extent that small appends have grown
+to INLINE_EXTENT_BYTES_MAX is *sealed*: converted to a chunk. Larger pieces become chunks at once.
+
+The transaction compares the inode's revision, which every change of its bytes advances. If that fails, the
+write is planned again, so an append always goes to the real end of the file. `write_buffer.py` decides
+when to write.
+"""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.chunks.core.references import References
+from aspenfs.features.files.core.content import EXTENTS_A_STEP, OPS_ROOM, FileContent
+from aspenfs.features.files.core.layout import (
+    ALLOCATED,
+    CHUNK_EXTENT,
+    EXTENT_CHUNK,
+    EXTENT_INLINE,
+    I64,
+    MTIME,
+    SIZE,
+    TIMES2,
+    Inode,
+    extent_key,
+    inode_key,
+    named_by,
+    unpack_inode,
+)
+from aspenfs.features.files.core.quotas.rows import growth_charges
+from aspenfs.features.files.core.volume import ATTEMPTS, Fence, Volume, conflict
+from aspenfs.kv.types import (
+    EQUAL,
+    PUT,
+    Edit,
+    Operation,
+    add,
+    append,
+    compare_mod_revision,
+    merge,
+    patch,
+    put,
+)
+from aspenfs.limits import (
+    CHUNK_BYTES_MAX,
+    FILE_BYTES_MAX,
+    INLINE_EXTENT_BYTES_MAX,
+    INLINE_WRITE_BYTES_MAX,
+    MIB,
+)
+
+INLINE_BYTES_MAX: Final = MIB // 2  # of one transaction, plus the remains of extents that its last piece cuts
+NEW_CHUNKS_MAX: Final = 32  # new chunks of one transaction; they are sent to other nodes before it
+
+
+class WritePiece:
+    """Bytes to write at `offset`, or at the end of the file if that is None.
+
+    They are either inline `data`, or `length` bytes at `start` in the chunk `digest`, which is pinned until
+    the piece is written or dropped. `time` is the time of the write in ns.
+    """
+
+    __slots__ = ("data", "digest", "length", "offset", "start", "time")
+
+    def __init__(
+        self,
+        time: int,
+        offset: int | None,
+        data: bytes,
+        digest: bytes = b"",
+        start: int = 0,
+        length: int = 0,
+    ) -> None:
+        self.offset, self.data, self.digest, self.start = offset, data, digest, start
+        self.length, self.time = length or len(data), time
+
+    def halves(self, offset: int) -> tuple["WritePiece", "WritePiece"]:
+        """Splits the piece into two halves, the first of which starts at `offset`."""
+        half, time = self.length // 2, self.time
+        if self.digest:
+            return (
+                WritePiece(time, offset, b"", self.digest, self.start, half),
+                WritePiece(time, offset + half, b"", self.digest, self.start + half, self.length - half),
+            )
+        return WritePiece(time, offset, self.data[:half]), WritePiece(time, offset + half, self.data[half:])
+
+
+class _Step(NamedTuple):
+    """The effect of one piece: operations on extents, the bytes added, the offsets of the changed extents,
+    the inline bytes rewritten next to it, and the digest of a chunk sealed from an inline extent.
+    """
+
+    operations: list[Operation]
+    allocated: int
+    changed: set[int]
+    put_back: int = 0
+    sealed: bytes = b""
+
+
+# The pieces' offsets, operations on extents, references, bytes added, the end of the last byte, sealed
+# chunks.
+WritePlan = tuple[list[int], list[Operation], References, int, int, list[bytes]]
+
+
+class _Plan:
+    """A transaction under construction that writes several pieces to one file."""
+
+    def __init__(self) -> None:
+        self.starts: list[int] = []  # where each goes
+        self.spans: list[tuple[int, int]] = []
+        self.changed: set[int] = set()
+        self.operations: list[Operation] = []
+        self.references = References()
+        self.allocated = self.size = self.inline_bytes = self.blobs = 0
+        self.sealed: list[bytes] = []
+
+    def has_room(self, start: int, piece: WritePiece) -> bool:
+        """Whether the piece may fit into this transaction; `take` decides."""
+        end = start + piece.length
+        return (
+            all(end <= low or high <= start for low, high in self.spans)
+            and self.blobs < NEW_CHUNKS_MAX
+            and self.inline_bytes + len(piece.data) <= INLINE_BYTES_MAX
+        )
+
+    def take(self, start: int, piece: WritePiece, step: _Step, references: References) -> bool:
+        """Adds a piece. Returns False if it must wait for the next transaction, because this one is full or
+        already changes the same extent.
+        """
+        deltas = len(self.references.deltas.keys() | references.deltas.keys())
+        if step.changed & self.changed or len(self.operations) + len(step.operations) + deltas > OPS_ROOM:
+            return False
+        self.starts.append(start)
+        self.spans.append((start, start + piece.length))
+        self.changed |= step.changed
+        self.operations += step.operations
+        for digest, delta in references.deltas.items():
+            self.references.change(digest, delta)
+        self.allocated += step.allocated
+        self.size = max(self.size, start + piece.length)
+        self.inline_bytes += len(piece.data) + step.put_back
+        self.blobs += bool(piece.digest or step.sealed)
+        if step.sealed:
+            self.sealed.append(step.sealed)
+        return True
+
+
+class FileWriter:
+    """Writes to the files of one volume."""
+
+    def __init__(self, volume: Volume, content: FileContent) -> None:
+        self.volume, self.store, self.content, self.blobs = volume, volume.store, content, volume.blobs
+
+    async def write(self, ino: int, offset: int | None, data: bytes, fence: Fence = None) -> int:
+        """Writes all of `data` at `offset`, or at the end if that is None (O_APPEND). Returns the offset
+        used.
+        """
+        written_at = offset
+        for at in range(0, len(data), CHUNK_BYTES_MAX):
+            chunk = data if len(data) <= CHUNK_BYTES_MAX else data[at : at + CHUNK_BYTES_MAX]
+            piece = self.piece(self.volume.now(), None if offset is None else offset + at, chunk)
+            try:
+                (went,) = await self.write_some(ino, (piece,), fence)
+            finally:
+                self.done_with(piece)
+            written_at = went if written_at is None else written_at
+        return written_at or 0
+
+    def piece(self, time: int, offset: int | None, data: bytes) -> WritePiece:
+        """Makes a piece from at most CHUNK_BYTES_MAX bytes. Large data is stored and pinned as a chunk at
+        once, which may raise NoSpace.
+        """
+        if len(data) < INLINE_WRITE_BYTES_MAX:
+            return WritePiece(time, offset, data)
+        return WritePiece(time, offset, b"", self._pin(data), 0, len(data))
+
+    def shared(self, time: int, offset: int, digest: bytes, start: int, length: int) -> WritePiece:
+        """Makes a piece from `length` bytes at `start` of an already referenced chunk, and pins the chunk."""
+        self._keep(digest)
+        return WritePiece(time, offset, b"", digest, start, length)
+
+    def done_with(self, piece: WritePiece) -> None:
+        if piece.digest:
+            self._unpin(piece.digest)
+
+    async def write_some(
+        self, ino: int, pieces: Sequence[WritePiece], fence: Fence = None, *, is_reserved: bool = False
+    ) -> list[int]:
+        """Writes as many of the pieces, in order, as fit into one transaction, at least one. Returns their
+        offsets. For `fence` and `is_reserved` see `Volume.write`. Raises Stale or TooLarge.
+        """
+        key = inode_key(ino)
+        for _ in range(ATTEMPTS):
+            record = self.store.get(key)
+            if record is None:
+                raise errors.Stale(f"inode {ino} is gone")
+            inode = unpack_inode(record.value)
+            same = compare_mod_revision(key, EQUAL, record.mod_revision)
+            plan = self._plan(ino, inode, pieces) if len(pieces) > 1 else self._single(ino, inode, pieces[0])
+            if plan is None:
+                return [await self._write_halves(ino, inode, pieces[0], fence, is_reserved)]
+            starts, operations, references, allocated, size, sealed = plan
+            # Never before the last change, so that a search for newer files finds this write.
+            written = max(pieces[len(starts) - 1].time, inode.ctime)
+            edits: list[Edit] = [patch(MTIME, TIMES2(written, written))]
+            if size > inode.size:
+                edits.append(patch(SIZE, I64(size)))
+            if allocated:
+                edits.append(add(ALLOCATED, allocated))
+            if references.deltas:
+                operations += references.operations()
+            operations.append(merge(key, *edits))
+            charges = growth_charges(inode, allocated)
+            try:
+                result = await self.volume.write(
+                    ino, same, operations, charges, fence, is_reserved=is_reserved
+                )
+            finally:
+                for digest in sealed:
+                    self._unpin(digest)
+            if result.succeeded:
+                if references.deltas:
+                    self.volume.unreference(references.lost())
+                    if (objects := self.volume.replicas.objects) is not None and objects.writes_through:
+                        objects.track(ino, named_by(operations))
+                return starts
+        raise conflict(f"write to inode {ino}")
+
+    async def _write_halves(
+        self, ino: int, inode: Inode, piece: WritePiece, fence: Fence, is_reserved: bool
+    ) -> int:
+        start = inode.size if piece.offset is None else piece.offset
+        for half in piece.halves(start):
+            await self.write_some(ino, (half,), fence, is_reserved=is_reserved)
+        return start
+
+    # --- planning ---
+
+    def _single(self, ino: int, inode: Inode, piece: WritePiece) -> WritePlan | None:
+        """Plans the transaction for one piece. Returns None if the piece needs more than one transaction."""
+        start = inode.size if piece.offset is None else piece.offset
+        size = start + piece.length
+        if size > FILE_BYTES_MAX:
+            raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
+        references = References()
+        step = self._step(ino, inode, start, piece, references)
+        if step is None or len(step.operations) + len(references.deltas) > OPS_ROOM:
+            self._drop(step)
+            return None
+        sealed = [step.sealed] if step.sealed else []
+        return [start], step.operations, references, step.allocated, size, sealed
+
+    def _plan(self, ino: int, inode: Inode, pieces: Sequence[WritePiece]) -> WritePlan | None:
+        """Plans one transaction for as many leading pieces as fit. Returns None if even the first needs more
+        than one transaction.
+        """
+        plan = _Plan()
+        end = inode.size
+        for piece in pieces:
+            start = end if piece.offset is None else piece.offset
+            if start + piece.length > FILE_BYTES_MAX or (plan.starts and not plan.has_room(start, piece)):
+                break
+            references = References()
+            step = self._step(ino, inode, start, piece, references)
+            if step is None or not plan.take(start, piece, step, references):
+                self._drop(step)
+                break
+            end = max(end, plan.size)
+        if not plan.starts:
+            return self._single(ino, inode, pieces[0])
+        return plan.starts, plan.operations, plan.references, plan.allocated, plan.size, plan.sealed
+
+    def _drop(self, step: _Step | None) -> None:
+        if step is not None and step.sealed:
+            self._unpin(step.sealed)
+
+    def _step(
+        self, ino: int, inode: Inode, start: int, piece: WritePiece, references: References
+    ) -> _Step | None:
+        """Computes the effect of a piece on the stored extents. Returns None if it overwrites more extents
+        than one transaction may delete.
+        """
+        end, data = start + piece.length, piece.data
+        operations: list[Operation] = []
+        allocated, changed = 0, {start}
+        if start < inode.size and inode.allocated:
+            overlaps = self.content.overlapping(ino, start, end, EXTENTS_A_STEP)
+            if len(overlaps) >= EXTENTS_A_STEP:
+                return None
+            if len(overlaps) == 1 and data:
+                only = overlaps[0]
+                if only.data is not None and only.offset <= start and end <= only.offset + only.length:
+                    at = 1 + start - only.offset
+                    return _Step([merge(extent_key(ino, only.offset), patch(at, data))], 0, {only.offset})
+            operations, allocated = self.content.carve(ino, overlaps, start, end, references)
+            changed.update(extent.offset for extent in overlaps)
+        elif data and start and inode.allocated:
+            grown = self._grow(ino, start, data, references)
+            if grown is not None:
+                return grown
+        if data:
+            operations.append(put(extent_key(ino, start), b"\0" + data))
+        else:
+            references.change(piece.digest, 1)
+            value = CHUNK_EXTENT.pack(EXTENT_CHUNK, piece.length, piece.start, piece.digest)
+            operations.append(put(extent_key(ino, start), value))
+        put_back = sum(len(operation[2]) for operation in operations[:-1] if operation[0] == PUT)
+        return _Step(operations, allocated + piece.length, changed, put_back)
+
+    def _grow(self, ino: int, start: int, data: bytes, references: References) -> _Step | None:
+        """Appends small data to the inline extent that ends at `start`, sealing it as a chunk if it grows too
+        large. Returns None if there is no such extent.
+        """
+        found = self.store.range(extent_key(ino, 0), extent_key(ino, start), limit=1, reverse=True)
+        if not found:
+            return None
+        key, record = found[0]
+        offset = int.from_bytes(key[11:19], "big")
+        if record.value[0] != EXTENT_INLINE or offset + len(record.value) - 1 != start:
+            return None
+        if len(record.value) - 1 + len(data) <= INLINE_EXTENT_BYTES_MAX:
+            return _Step([merge(key, append(data))], len(data), {offset})
+        joined = record.value[1:] + data
+        digest = self._pin(joined)
+        references.change(digest, 1)
+        value = CHUNK_EXTENT.pack(EXTENT_CHUNK, len(joined), 0, digest)
+        return _Step([put(key, value)], len(data), {offset}, sealed=digest)
+
+    # --- pins on chunks that are not referenced yet ---
+
+    def _pin(self, data: bytes) -> bytes:
+        digest = self.blobs.put(data)
+        self._keep(digest)
+        return digest
+
+    def _keep(self, digest: bytes) -> None:
+        self.volume.pinned[digest] = self.volume.pinned.get(digest, 0) + 1
+
+    def _unpin(self, digest: bytes) -> None:
+        pins = self.volume.pinned[digest] - 1
+        if pins:
+            self.volume.pinned[digest] = pins
+        else:
+            del self.volume.pinned[digest]
+            self.volume.unreference((digest,))  # cheap to look at again, costly to forget

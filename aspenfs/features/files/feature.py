@@ -1,0 +1,83 @@
+"""Declares the feature files/, the POSIX file system: its tree, commands, events and background tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from aspenfs.features.record import TreeRecord
+
+if TYPE_CHECKING:
+    from aspenfs.control.command import Command
+    from aspenfs.events.core.decoder import EventDecoder
+    from aspenfs.features.files.tree.tree import FilesTree
+    from aspenfs.features.resources import Resources
+    from aspenfs.vfs.tree import Tree
+
+
+def _make(resources: Resources) -> Tree:
+    from aspenfs.features.files.tree.tree import FilesTree
+
+    return FilesTree(
+        resources.volume, resources.usage, resources.mount, atime=resources.atime, sync=resources.sync
+    )
+
+
+def _essential() -> Sequence[bytes]:
+    from aspenfs.features.files.core import layout
+
+    return (
+        layout.SESSION_PREFIX,
+        layout.HOLD_PREFIX,
+        layout.ORPHAN_PREFIX,
+        layout.LOCK_PREFIX,
+        layout.GRANT_PREFIX,
+    )
+
+
+def _control(resources: Resources, tree: FilesTree) -> Mapping[str, Command]:
+    from aspenfs.features.files.service.rpc import files_commands
+
+    return files_commands(tree)
+
+
+async def _begin(resources: Resources, tree: FilesTree) -> None:
+    from aspenfs.features.files.service import maintenance
+
+    await maintenance.begin(resources, tree)
+
+
+async def _run(resources: Resources, tree: FilesTree) -> None:
+    from aspenfs.features.files.service import maintenance
+
+    await maintenance.run(resources, tree)
+
+
+async def _end(resources: Resources, tree: FilesTree) -> None:
+    from aspenfs.features.files.service import maintenance
+
+    await maintenance.end(resources, tree)
+
+
+def _events(resources: Resources, tree: FilesTree) -> EventDecoder:
+    from aspenfs.features.files.service.events import decoder
+
+    return decoder(resources.store, resources.directory)
+
+
+# The chunks that its extents name are counted and checked by `core/check.py`, for all trees.
+TREE: Final = TreeRecord(
+    name="files",
+    make=_make,
+    events=_events,
+    essential=_essential,
+    commands={
+        "quota": ("aspenfs.features.files.cli.quota", "quota", "Limits for directories: set, list, remove."),
+        "trash": ("aspenfs.features.files.cli.trash", "trash", "Removed files: keep, list, restore, empty."),
+    },
+    control=_control,
+    begin=_begin,
+    run=_run,
+    end=_end,
+    figures=lambda tree: tree.volume.delegations.figures(),
+)

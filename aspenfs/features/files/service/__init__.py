@@ -1,0 +1,1 @@
+"""The background tasks, events and control methods of files/."""

@@ -1,0 +1,36 @@
+"""Builds the content of `cluster/locks`: the held file locks and the waiting requests."""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from aspenfs.features.files.core.locks.manager import Locks
+from aspenfs.host.display import utc
+from aspenfs.vfs.inodes import INO_BITS
+from aspenfs.vfs.lock_table import END_MAX, Lock
+
+
+def lock_status_rows(
+    locks: Locks, inode_of: Callable[[int], int], names: Mapping[int, str]
+) -> list[Mapping[str, Any]]:
+    """Returns one row per lock or waiting request, ordered by file. `inode_of` converts an inode of files/ to
+    the number that `ls -i` shows; `names` maps node ids to names.
+    """
+    return [
+        {
+            "inode": ino if ino >> INO_BITS else inode_of(ino),  # those of keys are whole already
+            "host": names.get(lock.host, f"node {lock.host}"),
+            "pid": lock.pid,
+            "state": "waits" if lock.ticket else "held",
+            "kind": "flock" if lock.is_flock else "fcntl",
+            "mode": "exclusive" if lock.is_exclusive else "shared",
+            "bytes": _range(lock),
+            "since": utc(lock.since),
+        }
+        for ino, lock in locks.all()
+    ]
+
+
+def _range(lock: Lock) -> str:
+    if lock.end == END_MAX:
+        return f"{lock.start}-" if lock.start else "all"
+    return f"{lock.start}-{lock.end}"

@@ -1,0 +1,122 @@
+"""The background maintenance of files/: its session, delegations, orphans, locks and access times.
+
+`begin` runs before anything is served, `run` alongside the mount, `end` after it. The node may become part of
+a cluster at any time, so all of it also runs on a single node. No failure here may end the mount: failed work
+is retried, and work left at the end is done by the next start, or by other nodes once the session has ended.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.files.core.orphans import BATCH
+from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.features.resources import Resources
+from aspenfs.host.periodic import TRANSIENT_ERRORS, repeat
+
+log = logging.getLogger(__name__)
+
+PUBLISH_S: Final = 0.1  # locks that were taken while the node was alone
+ROUND_S: Final = 0.5  # of orphans and of delegations
+REAP_S: Final = 0.5
+REAP_AGAIN_S: Final = 0.05  # while there are orphans to end
+ATIMES_S: Final = 2.0
+TIDY_S: Final = 10.0  # locks of nodes that are gone
+CARE_S: Final = 5.0  # expired items of the trash, abandoned walks of quotas
+BEGIN_MAX_S: Final = 10.0  # that a mount waits for its session before it serves
+BEGIN_AGAIN_S: Final = 0.1
+STEP_MAX_S: Final = 5.0  # for each step of the end
+
+
+async def begin(resources: Resources, tree: FilesTree) -> None:
+    """Opens this node's session, which shows other nodes that it may have files open. If that fails or takes
+    longer than BEGIN_MAX_S, the mount is served without one for now.
+    """
+    forced = partial(log.info, "node=%d did not answer a recall: its delegations are revoked")
+    tree.volume.delegations.recalls.on_force.append(forced)
+    with trio.move_on_after(BEGIN_MAX_S) as waiting:
+        try:
+            await _begin_session(resources, tree)
+        except TRANSIENT_ERRORS as error:
+            log.warning("served without a session yet: %s", error)
+    if waiting.cancelled_caught:
+        log.warning("served without a session yet: no answer within %g s", BEGIN_MAX_S)
+    log.info("left by the last mount: orphans=%d", tree.orphans.recover())
+
+
+async def _begin_session(resources: Resources, tree: FilesTree) -> None:
+    """Opens the session, declares where locks are kept, and starts delegations. Retries when a step's outcome
+    is unknown, as after a state transfer to a node that was away.
+    """
+    while True:
+        try:
+            await tree.orphans.round()
+            await tree.locks.begin(by_kernel=not resources.has_network)
+            return await tree.volume.delegations.round()
+        except errors.OutcomeUnknown:
+            await trio.sleep(BEGIN_AGAIN_S)
+
+
+async def run(resources: Resources, tree: FilesTree) -> None:
+    """Runs the periodic maintenance tasks until cancelled."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(repeat, ROUND_S, tree.orphans.round)
+        nursery.start_soon(repeat, ROUND_S, tree.volume.delegations.round)
+        nursery.start_soon(repeat, REAP_S, partial(_reap, tree))
+        nursery.start_soon(repeat, ATIMES_S, tree.stats.flush_atimes)
+        nursery.start_soon(repeat, TIDY_S, tree.locks.tidy)
+        for work in (tree.trash.expire, tree.quotas.upkeep):
+            nursery.start_soon(repeat, CARE_S, partial(_on_maintenance_node, tree, work))
+        if resources.has_network:
+            nursery.start_soon(repeat, PUBLISH_S, partial(_publish, tree))
+
+
+async def _reap(tree: FilesTree) -> float | None:
+    most = 2 * BATCH if tree.store.alone else 8 * BATCH  # a node alone does not suspend between batches
+    # With other nodes, orphans that are held somewhere are looked at again only now and then.
+    if await tree.reap(most) or (tree.store.alone and tree.orphans.to_delete):
+        return REAP_AGAIN_S
+    return None
+
+
+async def _on_maintenance_node(tree: FilesTree, work: Callable[[], Awaitable[None]]) -> None:
+    if tree.orphans.runs_maintenance:
+        await work()
+
+
+async def _publish(tree: FilesTree) -> None:
+    if not tree.store.alone:
+        await tree.locks.publish()
+
+
+async def end(resources: Resources, tree: FilesTree) -> None:
+    """Commits all writes, and gives up this node's delegations, locks, session and orphans. Call it after
+    `run` has ended, whose next round would open a new session.
+    """
+    orphans = tree.orphans
+    orphans.unmounted()
+    for work in (
+        tree.gate.sync,
+        tree.volume.delegations.end,
+        *(tree.locks.end, orphans.session.close),
+        partial(_reap_all, tree),
+    ):
+        with trio.move_on_after(STEP_MAX_S):
+            try:
+                await work()
+            except TRANSIENT_ERRORS as error:
+                log.warning("left to the next start: %s", error)
+
+    try:
+        await tree.sync()
+    except TRANSIENT_ERRORS as error:
+        log.warning("left to the next start: %s", error)
+
+
+async def _reap_all(tree: FilesTree) -> None:
+    while await tree.reap():
+        pass

@@ -1,0 +1,174 @@
+"""The methods `quota.*` and `trash.*` of the control socket (docs/design/control-socket.md).
+
+This module checks parameters and builds replies. Long work sends an empty item each second, so that the
+client does not time out.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.control.command import Call, Command
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.directory_paths import DirectoryPaths, find_directory
+from aspenfs.features.files.core.quotas import rows as quota_rows
+from aspenfs.features.files.core.trash import rows as trash_rows
+from aspenfs.features.files.core.trash.manager import TrashListing
+from aspenfs.features.files.core.trash.restore import Restoration
+from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.limits import TRASH_RETENTION_MS_MAX
+
+_NS_PER_MS: Final = 1_000_000
+_NUMBER_MAX: Final = (1 << 63) - 1
+_BEAT_S: Final = 1.0
+
+
+class _Request:
+    def __init__(self, tree: FilesTree, call: Call) -> None:
+        self._tree, self._store, self._call = tree, tree.store, call
+        self._count, self._beat_at = 0, trio.current_time() + _BEAT_S
+
+    # --- quotas ---
+
+    async def set_quota(self) -> Any:
+        directory = find_directory(self._tree.names, self._path("path"))
+        await self._tree.quotas.set(directory, self._int_param("bytes"), self._int_param("inodes"))
+        await self._tree.quotas.walk(self._progress)
+        return self._quota(directory, self._path("path"))
+
+    async def remove_quota(self) -> None:
+        await self._tree.quotas.remove(find_directory(self._tree.names, self._path("path")))
+        await self._tree.quotas.walk(self._progress)
+
+    async def list_quotas(self) -> Any:
+        paths = DirectoryPaths(self._tree.names)
+        for directory in self._tree.quotas.directories():
+            await self._call.item(self._quota(directory, await paths.path(directory)))
+        return {"counting": self._tree.quotas.is_counting}
+
+    def _quota(self, directory: int, path: bytes) -> dict[str, Any]:
+        limits = quota_rows.limits_of(self._store, directory) or quota_rows.NOTHING
+        used = self._tree.volume.ledger.usage(directory)
+        return {
+            "path": path,
+            "bytes": used.bytes,
+            "bytes_max": limits.bytes or None,
+            "inodes": used.inodes,
+            "inodes_max": limits.inodes or None,
+        }
+
+    # --- the trash ---
+
+    async def keep(self) -> Any:
+        if (retention_ms := self._int_param("retention_ms")) is not None:
+            if retention_ms > TRASH_RETENTION_MS_MAX:
+                raise errors.InvalidArgument("the trash keeps files for 100 years at most")
+            await self._tree.trash.keep(retention_ms * _NS_PER_MS)
+        return self._retention()
+
+    async def list_items(self) -> Any:
+        since_ns = self._ago_ns("since_ms") or 0
+
+        async def visit(found: TrashListing) -> None:
+            for path, item in found:
+                if item.removed_ns >= since_ns and (inode := trash_rows.inode_of(self._store, item)):
+                    await self._call.item(
+                        {
+                            "path": path,
+                            "id": item.id,
+                            "removed_ns": item.removed_ns,
+                            "mode": inode.mode,
+                            "expires_ns": item.expires_ns,
+                            "replaced": item.is_replaced,
+                            "uid": inode.uid,
+                            "gid": inode.gid,
+                            "size": 0 if item.directory_row else inode.size,
+                        }
+                    )
+            await self._progress(0)
+
+        await self._tree.trash.search(self._path("path", is_optional=True), visit)
+        return self._retention()
+
+    async def restore(self) -> Any:
+        # The command of release 0.2.0 takes every item for a skipped one, so names are sent on request.
+        sends_names, is_dry_run = self._bool_param("names"), self._bool_param("dry_run")
+
+        async def report(path: bytes, reason: str) -> None:
+            if reason:
+                await self._call.item({"path": path, "reason": reason})
+            else:
+                await (self._call.item({"path": path}) if path and sends_names else self._progress(0))
+
+        mount, chosen = self._tree.mount, str(self._call.params.get("id") or "")
+        restoration = Restoration(self._tree.trash, mount.invalidate_name, report, is_dry_run=is_dry_run)
+        path, to = self._path("path"), self._path("to", is_optional=True)
+        await restoration.run(path, to=to, id=chosen, since_ns=self._ago_ns("since_ms"))
+        await mount.wait_invalidated(layout.ROOT)
+        return {"restored": restoration.restored, "left": restoration.left}
+
+    async def empty(self) -> Any:
+        top = self._path("path", is_optional=True)
+        await self._tree.trash.empty(top, self._ago_ns("older_ms"), self._progress)
+        return {"deleted": self._count}
+
+    def _retention(self) -> dict[str, int]:
+        return {"retention_ms": trash_rows.retention_ns(self._store) // _NS_PER_MS}
+
+    # --- parameters and progress ---
+
+    def _path(self, name: str, *, is_optional: bool = False) -> bytes:
+        path = self._call.params.get(name)
+        if path is None and is_optional:
+            return b""
+        if type(path) is not bytes or b"\0" in path or {b"", b".", b".."} & set(path.split(b"/")):
+            raise errors.InvalidArgument(f"{name!r} is a path like files/a/b, as bytes")
+        return path
+
+    def _int_param(self, name: str) -> int | None:
+        number = self._call.params.get(name)
+        if number is None or (type(number) is int and 0 <= number <= _NUMBER_MAX):
+            return number
+        raise errors.InvalidArgument(f"{name!r} is a number from 0 to {_NUMBER_MAX}")
+
+    def _bool_param(self, name: str) -> bool:
+        flag = self._call.params.get(name)
+        if flag is None or type(flag) is bool:
+            return bool(flag)
+        raise errors.InvalidArgument(f"{name!r} is true or false")
+
+    def _ago_ns(self, name: str) -> int | None:
+        age_ms = self._int_param(name)
+        return None if age_ms is None else self._tree.volume.now() - age_ms * _NS_PER_MS
+
+    async def _progress(self, count: int) -> None:
+        self._count += count
+        if trio.current_time() >= self._beat_at:
+            self._beat_at = trio.current_time() + _BEAT_S
+            await self._call.item({})
+
+
+def files_commands(tree: FilesTree) -> dict[str, Command]:
+    def command(method: Callable[[_Request], Awaitable[Any]], *known: str) -> Command:
+        async def handle(call: Call) -> Any:
+            if unknown := call.params.keys() - known:  # a misspelt `path` must not empty the whole trash
+                raise errors.InvalidArgument(f"unknown parameter {unknown.pop()!r:.40}")
+            await tree.gate.enter()
+            await tree.volume.delegations.ask_all()
+            result = await method(_Request(tree, call))
+            await tree.gate.sync()
+            return result
+
+        return Command(handle)
+
+    return {
+        "quota.set": command(_Request.set_quota, "path", "bytes", "inodes"),
+        "quota.remove": command(_Request.remove_quota, "path"),
+        "quota.list": command(_Request.list_quotas),
+        "trash.keep": command(_Request.keep, "retention_ms"),
+        "trash.list": command(_Request.list_items, "path", "since_ms"),
+        "trash.restore": command(_Request.restore, "path", "to", "id", "since_ms", "names", "dry_run"),
+        "trash.empty": command(_Request.empty, "path", "older_ms"),
+    }

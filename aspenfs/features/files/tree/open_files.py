@@ -1,0 +1,357 @@
+"""Open regular files of files/: reads, writes, and the count of handles for each inode.
+
+What a call waits for is in `write_barrier.py`; names and attributes are in `tree.py`.
+"""
+
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.attributes import AttributeOperations, GroupMembership, without_set_ids
+from aspenfs.features.files.core.content import FileContent
+from aspenfs.features.files.core.locks.manager import Locks
+from aspenfs.features.files.core.namespace import Namespace
+from aspenfs.features.files.core.orphans import Orphans
+from aspenfs.features.files.core.ranges import FileRanges
+from aspenfs.features.files.core.volume import Fence, Volume
+from aspenfs.features.files.core.writer import FileWriter
+from aspenfs.features.files.tree.inode_stats import InodeStats
+from aspenfs.features.files.tree.quota import check_quota
+from aspenfs.features.files.tree.write_barrier import ErrorReportingFile, WriteBarrier
+from aspenfs.limits import INLINE_WRITE_BYTES_MAX
+from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.permissions import in_group
+from aspenfs.vfs.tree import (
+    FALLOC_KEEP_SIZE,
+    FALLOC_PUNCH_HOLE,
+    FALLOC_ZERO_RANGE,
+    Caller,
+    OpenFile,
+    Usage,
+    is_write_back,
+    must_append_whole,
+)
+
+_NO_NAME: Final = layout.I64(0)  # how the value of an inode begins when its nlink is 0
+
+
+def closes_later(flags: int) -> bool:
+    """Whether an open(2) with these flags that creates or truncates a file may leave the wait for its commit
+    to close(2).
+
+    O_EXCL may not: programs use it as a lock, which must survive this node. A read-only descriptor may get no
+    FLUSH.
+    """
+    return bool(flags & os.O_ACCMODE) and not flags & (os.O_EXCL | os.O_DSYNC)
+
+
+class OpenFiles:
+    """Opens files and counts their handles for one mount. Handles reach the file system's parts
+    through it.
+    """
+
+    def __init__(
+        self,
+        volume: Volume,
+        mount: Mount,
+        usage: Callable[[], Usage],
+        *,
+        names: Namespace,
+        content: FileContent,
+        writer: FileWriter,
+        gate: WriteBarrier,
+        attributes: AttributeOperations,
+        orphans: Orphans,
+        locks: Locks,
+        stats: InodeStats,
+    ) -> None:
+        self.volume, self.store, self.mount, self.usage = volume, volume.store, mount, usage
+        self.names, self.content, self.attributes, self.stats = names, content, attributes, stats
+        self.gate, self.orphans, self.locks = gate, orphans, locks
+        self.ranges = FileRanges(volume, content, writer)
+        self.counts: dict[int, int] = {}  # inode -> handles
+        self.writers: dict[tuple[int, int], int] = {}  # (inode, thread) -> unclosed handles for writing
+        self.mappable: dict[int, int] = {}  # inode -> handles through which it may be mapped for writing
+        self.unnamed: set[int] = set()  # made with O_TMPFILE, and `link` may still give them a name
+
+    async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        """Opens an existing file. Raises Stale if a rename or unlink removed it after the kernel's lookup,
+        which the kernel then repeats.
+        """
+        # First, so that an unlink of the last name from now on leaves an orphan.
+        handle, fence = self.new_handle(ino, flags, caller), self.volume.fence(ino)
+        try:
+            record = self.store.get(layout.INODE_PREFIX + ino.to_bytes(8, "big"))
+            # An inode without a name that nothing holds may be about to end.
+            if record is None or (record[0].startswith(_NO_NAME) and not self.orphans.may_open(ino)):
+                raise errors.Stale(f"inode {ino} is gone")
+            if ino in self.names.deleting:
+                await self.names.keep(ino)
+            if flags & os.O_TRUNC:
+                await self.gate.enter()
+                await self.truncate(ino, 0, caller, fence)
+                await self.gate.leave(ino, close_follows=closes_later(flags))
+        except BaseException:
+            self.released(handle)
+            raise
+        return handle
+
+    async def truncate(self, ino: int, size: int, caller: Caller, fence: Fence) -> layout.Inode:
+        """Sets a file's size, then removes its privileges. Returns the inode as it was between the
+        two steps.
+        """
+        inode = await self.content.truncate(ino, size, fence)
+        is_member = partial(in_group, caller)
+        await self.attributes.drop_privileges(ino, set_ids=caller.uid != 0, is_member=is_member)
+        return inode
+
+    def new_handle(self, ino: int, flags: int, caller: Caller) -> "OpenInode":
+        """Returns a new handle, and counts the inode as open until `released`. The inode need not
+        exist yet.
+        """
+        self.counts[ino] = self.counts.get(ino, 0) + 1
+        if flags & os.O_ACCMODE == os.O_RDWR:
+            self.mappable[ino] = self.mappable.get(ino, 0) + 1
+        handle = OpenInode(self, ino, flags, caller)
+        if flags & os.O_ACCMODE and caller.pid:  # 0: a process in another pid namespace
+            handle.writer = writer = ino, caller.pid
+            self.writers[writer] = self.writers.get(writer, 0) + 1
+        return handle
+
+    def closed(self, handle: "OpenInode") -> None:
+        """Records a close(2) on the handle. Its opener no longer counts as a writer, since a later error may
+        not reach it.
+        """
+        writer, handle.writer = handle.writer, None
+        if writer is not None:
+            self.writers[writer] -= 1
+            if not self.writers[writer]:
+                del self.writers[writer]
+
+    def released(self, handle: "OpenInode") -> None:
+        self.closed(handle)
+        ino = handle.ino
+        if handle.flags & os.O_ACCMODE == os.O_RDWR:
+            self.mappable[ino] -= 1
+            if not self.mappable[ino]:
+                del self.mappable[ino]
+        left = self.counts[ino] - 1
+        if left:
+            self.counts[ino] = left
+            return
+        del self.counts[ino]
+        self.unnamed.discard(ino)
+        self.gate.forget(ino)
+        self.locks.lost.pop(ino, None)
+        if not self.mount.knows(ino):
+            self.orphans.unused(ino)
+
+    async def before_write(self, ino: int, unprivileged: bool, is_member: GroupMembership) -> None:
+        """Removes a file's privileges before its content changes: capabilities and, if the writer is
+        `unprivileged`, set-user-ID and set-group-ID bits. The kernel does this for writes to its pages, but
+        by its cached attributes, which may be old; it does not do it for direct I/O."""
+        await self.gate.before_write_check(ino)
+        record = self.store.get(layout.inode_key(ino))
+        if record is None:
+            return  # the write itself raises the error
+        inode = layout.unpack_inode(record.value)
+        mode = without_set_ids(inode, is_member) if unprivileged else inode.mode
+        if mode != inode.mode or self.attributes.has_capabilities(ino, inode):
+            await self.gate.enter()
+            await self.attributes.drop_privileges(ino, set_ids=unprivileged, is_member=is_member)
+
+    def size_of(self, ino: int) -> int:
+        return self.volume.opened(ino).size
+
+    def check_room(self, ino: int, length: int) -> None:
+        """Raises NoSpace if this node's disk certainly cannot hold a range of `length` bytes of the file."""
+        usage, held = self.usage(), self.volume.opened(ino).allocated
+        if length - min(length, held) > usage.blocks_free * usage.block_bytes:
+            raise errors.NoSpace(f"{length} bytes are more than the disk of the state directory has")
+
+
+class OpenInode(ErrorReportingFile):
+    """One open file description of a regular file in files/."""
+
+    __slots__ = (
+        "appends",
+        "direct_io",
+        "files",
+        "flags",
+        "is_member",
+        "needs_flush",
+        "times_lost",
+        "unprivileged",
+        "writer",
+    )
+
+    def __init__(self, files: OpenFiles, ino: int, flags: int, opener: Caller) -> None:
+        ErrorReportingFile.__init__(self, files.gate, ino)
+        self.files, self.flags, self.unprivileged = files, flags, opener.uid != 0
+        self.is_member: GroupMembership = partial(in_group, opener)
+        self.times_lost = files.locks.times_lost
+        self.writer: tuple[int, int] | None = None  # in `OpenFiles.writers`
+        self.appends = bool(flags & os.O_APPEND)
+        self.direct_io = must_append_whole(flags, files.store.alone)
+        objects = files.volume.replicas.objects
+        self.needs_flush = objects is not None and bool(flags & os.O_ACCMODE) and objects.writes_through
+
+    async def read(self, offset: int, size: int) -> bytes:
+        files = self.files
+        await self.gate.enter(self.ino)
+        try:
+            inode = files.volume.inode(self.ino)
+            try:
+                data = files.content.read(self.ino, offset, size, inode.size)
+            except errors.Corrupt as problem:
+                data = await files.content.read_through(self.ino, offset, size, problem)
+        except errors.NotFound as error:  # this node was cut off for so long that the orphan was deleted
+            raise errors.Stale(str(error)) from None
+        files.stats.record_read(self.ino, inode)
+        return data  # type: ignore[return-value]  # any buffer will do for the kernel
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        files, ino, is_member = self.files, self.ino, self.is_member
+        fence = files.volume.fence(ino)
+        if files.locks.lost:
+            self.check_locks()
+        if not mapped:  # an error would drop the page, and reach no program
+            self.raise_late_error()
+        if unprivileged is None:
+            unprivileged = self.unprivileged
+        objects = files.volume.replicas.objects
+        if objects is not None and offset + len(data) >= INLINE_WRITE_BYTES_MAX:  # else it makes no chunk
+            await objects.wait_for_room()
+        if (self.direct_io or unprivileged) and not mapped:
+            await files.before_write(ino, unprivileged, is_member)
+        appends = self.appends and not await self._is_write_back(offset, len(data), mapped)
+        await self.gate.write(
+            ino, offset, data, fence, appends=appends, cached=not self.direct_io, mapped=bool(mapped)
+        )
+        return len(data)
+
+    def note_writer(self, is_member: GroupMembership) -> None:
+        self.is_member = is_member
+
+    def check_locks(self) -> None:
+        # The file was open when this node lost its locks.
+        if self.files.locks.lost.get(self.ino, 0) > self.times_lost:
+            raise errors.LockLost(f"the locks on inode {self.ino} were lost while this host was cut off")
+
+    def lock_granted(self) -> None:
+        """Makes the handle writable again after a loss of locks, since a new lock was taken through it."""
+        self.times_lost = self.files.locks.times_lost
+
+    async def _is_write_back(self, offset: int, size: int, mapped: bool | None) -> bool:
+        """Whether a write is the write-back of mapped pages. These keep their offset even if the handle
+        appends.
+        """
+        if mapped is None and self.flags & os.O_ACCMODE == os.O_RDWR:
+            await self.gate.enter(self.ino)
+            return is_write_back(self.flags, offset, size, self.files.size_of(self.ino))
+        return bool(mapped)
+
+    async def allocate(self, mode: int, offset: int, length: int, unprivileged: bool) -> None:
+        """Implements fallocate(2). It reserves no space, because chunks are appended and never overwritten in
+        place, but it refuses a length that this node's disk or the quota cannot hold.
+        """
+        files, ino, end = self.files, self.ino, offset + length
+        extends = not mode & FALLOC_KEEP_SIZE
+        fence = await self.before_change(unprivileged)
+        if mode & (FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE):
+            await files.ranges.clear(ino, offset, end, fence, extends=extends)
+        else:
+            files.check_room(ino, length)
+            await check_quota(files.volume, ino, offset, length)
+            await files.ranges.clear(ino, end, end, fence, extends=extends)  # changes only size and times
+        await self.after_change()
+
+    async def seek(self, offset: int, whence: int) -> int:
+        files, ino, ranges = self.files, self.ino, self.files.ranges
+        await self.gate.enter(self.ino)
+        size = files.size_of(ino)
+        if offset >= size:
+            raise errors.NoDevice(f"inode {ino} ends at {size}")
+        if whence == os.SEEK_DATA:
+            found = ranges.seek_data(ino, offset, size)
+            if found > offset and await self._write_back_hole(offset, found):
+                found = ranges.seek_data(ino, offset, size)
+            if found >= size:
+                raise errors.NoDevice(f"inode {ino} has no data behind {offset}")
+            return found
+        before, found = -1, await ranges.seek_hole(ino, offset, size)
+        while before < found < size:
+            before = found
+            if await self._write_back_hole(found, ranges.seek_data(ino, found, size)):
+                found = await ranges.seek_hole(ino, found, size)
+        return found
+
+    async def _write_back_hole(self, start: int, end: int) -> bool:
+        """Flushes the bytes that programs wrote into the hole [start, end) through mappings. Returns False,
+        doing nothing, if no handle allows a writable mapping of the file.
+        """
+        if self.ino not in self.files.mappable:
+            return False
+        await self.files.mount.write_back(self.ino, start, end)
+        await self.gate.enter(self.ino)
+        return True
+
+    async def copy(
+        self, offset: int, target: OpenFile, target_offset: int, length: int, unprivileged: bool
+    ) -> int:
+        if not isinstance(target, OpenInode):
+            return await super().copy(offset, target, target_offset, length, unprivileged)
+        files, ino = self.files, self.ino
+        fence = await target.before_change(unprivileged)
+        files.stats.record_read(ino, files.volume.opened(ino))
+        copied = await files.ranges.copy(ino, offset, target.ino, target_offset, length, fence)
+        await target.after_change()
+        return copied
+
+    async def before_change(self, unprivileged: bool) -> Fence:
+        """Prepares fallocate(2) or a copy into this file: checks locks, flushes buffered writes and removes
+        privileges. Returns the call's lock fence.
+        """
+        self.check_locks()
+        fence, is_member = self.files.volume.fence(self.ino), self.is_member
+        await self.gate.enter()
+        self.raise_late_error()
+        await self.files.before_write(self.ino, unprivileged, is_member)
+        return fence
+
+    async def after_change(self) -> None:
+        """Completes a call begun with `before_change`. It syncs under O_SYNC and O_DSYNC, because the kernel
+        sends no FSYNC for such a call.
+        """
+        if self.flags & os.O_DSYNC:
+            await self.sync(True)
+        await self.gate.leave(self.ino, close_follows=True)
+
+    async def flush(self, thread: int = 0) -> None:
+        self.files.closed(self)
+        try:
+            await self.gate.enter(self.ino)
+            if self.needs_flush:
+                await self._upload()
+            await self.gate.leave(self.ino)
+        finally:  # a loss during the wait counts as reported
+            self.raise_late_error()
+
+    async def _upload(self) -> None:
+        """With upload=through, waits until the chunks that this node wrote are in the object store."""
+        if (objects := self.files.volume.replicas.objects) is not None:
+            await objects.flush(self.ino)
+
+    async def sync(self, data_only: bool) -> None:
+        await self.gate.enter(self.ino)
+        await self._upload()
+        await super().sync(data_only)
+
+    async def release(self) -> None:
+        await self.gate.enter(self.ino)
+        self.files.released(self)

@@ -1,0 +1,91 @@
+"""Identifies the process that removes a name, to record it in the trash item (docs/design/trash.md).
+
+While the trash is off, nothing is recorded or read. `features/files/core/trash/removals.py` groups items by
+their remover.
+"""
+
+import hashlib
+import os
+import re
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from aspenfs.features.files.core.trash import rows as trash_rows
+from aspenfs.features.files.core.trash.rows import REMOVER_ID_BYTES, UNKNOWN_REMOVER, Remover
+from aspenfs.features.files.core.volume import Volume
+from aspenfs.vfs.tree import Caller
+
+WRITTEN_INODES_MAX: Final = 16_384  # then the one that was opened longest ago is forgotten
+WRITERS_MAX: Final = 16  # threads that are remembered for one inode
+_CACHED_NS: Final = 10**9  # too short for the id of a thread to be used again
+_SHELLS_MAX: Final = 2  # between `find` and its `rm`
+
+_REMOVING: Final = frozenset((b"rm", b"rmdir", b"unlink"))
+_REPEATING: Final = frozenset((b"find", b"xargs", b"parallel", b"fd", b"fdfind", b"bfs"))
+_SHELLS: Final = frozenset((b"sh", b"ash", b"dash", b"bash", b"ksh", b"zsh"))
+_STATUS: Final = re.compile(rb"Name:\t(.*?)\n.*?^Tgid:\t(\d+)$.*?^PPid:\t(\d+)$", re.DOTALL | re.MULTILINE)
+
+
+class RemoverProcess(NamedTuple):
+    name: bytes
+    pid: int
+    parent: int
+
+
+def process_of(thread: int) -> RemoverProcess | None:
+    """Returns the process of a thread; None if it has ended or this daemon cannot see it."""
+    # Unlike `status`, `stat` waits for an execve(2), which may be waiting for this daemon to close a file.
+    try:
+        found = _STATUS.match(Path(f"/proc/{thread}/status").read_bytes())
+    except OSError:
+        return None
+    return None if found is None else RemoverProcess(found[1], int(found[2]), int(found[3]))
+
+
+class Removers:
+    """Identifies the removing processes on one mount, and remembers which threads wrote each inode."""
+
+    def __init__(self, volume: Volume) -> None:
+        self._volume = volume
+        self._mount = b"%d %d" % (volume.store.node_id, volume.now())  # other hosts have the same process ids
+        self._writers: dict[int, tuple[int, ...]] = {}  # by inode: threads; both with the newest last
+        self._cached = 0, 0, 0, UNKNOWN_REMOVER  # a thread, until when, its process, its remover
+
+    def note_writer(self, ino: int, caller: Caller) -> None:
+        """Records that the caller has created an inode, or opens it for writing."""
+        if trash_rows.retention_ns(self._volume.store):
+            others = [thread for thread in self._writers.pop(ino, ()) if thread != caller.pid]
+            self._writers[ino] = (*others, caller.pid)[-WRITERS_MAX:]
+            if len(self._writers) > WRITTEN_INODES_MAX:
+                del self._writers[next(iter(self._writers))]
+
+    def identify(self, caller: Caller | None, ino: int) -> Remover:
+        """Returns the remover for a name of `ino` that the caller removes."""
+        if caller is None or not caller.pid:  # 0: it is outside the daemon's PID namespace
+            return UNKNOWN_REMOVER
+        thread, until_ns, pid, remover = self._cached
+        now_ns = self._volume.monotonic_ns()
+        if thread != caller.pid or now_ns >= until_ns:
+            pid, remover = self._read(caller.pid)
+            self._cached = caller.pid, now_ns + _CACHED_NS, pid, remover
+        is_writer = not remover.is_command and any(
+            writer == caller.pid or os.path.exists(f"/proc/{pid}/task/{writer}")
+            for writer in self._writers.get(ino, ())
+        )
+        return remover._replace(is_writer=is_writer)
+
+    def _read(self, thread: int) -> tuple[int, Remover]:
+        process = process_of(thread) or RemoverProcess(b"", thread, 0)
+        command = (_repeating_ancestor(process) if process.name in _REMOVING else None) or process
+        digest = hashlib.blake2b(b"%b %d" % (self._mount, command.pid), digest_size=REMOVER_ID_BYTES).digest()
+        is_command = command.name in _REMOVING | _REPEATING
+        return process.pid, Remover(int.from_bytes(digest, "little"), is_command, False)
+
+
+def _repeating_ancestor(process: RemoverProcess) -> RemoverProcess | None:
+    """Returns the `find` or `xargs` that has started a process, directly or through shells."""
+    ancestor = process_of(process.parent)
+    for _ in range(_SHELLS_MAX):
+        if ancestor is not None and ancestor.name in _SHELLS:
+            ancestor = process_of(ancestor.parent)
+    return ancestor if ancestor is not None and ancestor.name in _REPEATING else None

@@ -1,0 +1,447 @@
+"""The tree files/: translates the mount's operations on names and attributes into calls of the POSIX core.
+
+What a call waits for is in `write_barrier.py`, open files in `open_files.py`, and attributes that
+only this mount keeps in `inode_stats.py`.
+
+In a cluster a transaction suspends, and other transactions may be applied meanwhile. So the attributes in a
+reply are read when the reply is built, with no await after that.
+"""
+
+import os
+import stat
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.attributes import AttributeOperations
+from aspenfs.features.files.core.content import FileContent
+from aspenfs.features.files.core.locks.manager import Locks
+from aspenfs.features.files.core.namespace import Namespace, UnlinkedInode
+from aspenfs.features.files.core.orphans import Orphans
+from aspenfs.features.files.core.quotas.manager import Quotas
+from aspenfs.features.files.core.rename import rename
+from aspenfs.features.files.core.trash.manager import Trash
+from aspenfs.features.files.core.volume import ATTEMPTS, Volume, conflict
+from aspenfs.features.files.core.writer import FileWriter
+from aspenfs.features.files.tree.inode_stats import InodeStats
+from aspenfs.features.files.tree.listing import DirectoryLister
+from aspenfs.features.files.tree.open_files import OpenFiles, closes_later
+from aspenfs.features.files.tree.quota import within_quota
+from aspenfs.features.files.tree.removers import Removers
+from aspenfs.features.files.tree.write_barrier import ErrorReportingFile, WriteBarrier
+from aspenfs.kv.types import Event, Record
+from aspenfs.kv.watch import Signal
+from aspenfs.vfs.lock_table import Lock
+from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.permissions import check_create_race, check_owner, check_setattr, in_group
+from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Step, Tree, Usage
+
+INODES_MAX: Final = (1 << 48) - 1
+_OWNER: Final = ("uid", "gid")
+
+
+class FilesTree(Tree):
+    """The `Tree` of files/, the POSIX file system. `usage` returns the size and free space of the disk."""
+
+    name = "files"
+    root = layout.ROOT
+    keyspaces = (layout.INODE_PREFIX[:2],)
+    writable = checks_paths = True
+    entry_timeout_s = attr_timeout_s = negative_timeout_s = 3600.0  # all changes pass through this daemon
+
+    def __init__(
+        self,
+        volume: Volume,
+        usage: Callable[[], Usage],
+        mount: Mount | None = None,
+        *,
+        atime: bool = True,
+        sync: bool = False,
+    ) -> None:
+        """`atime` and `sync` are the mount options."""
+        self.volume, self.store, self.usage = volume, volume.store, usage
+        self.mount = mount = mount or Mount()
+        self.content = FileContent(volume)
+        self.names = Namespace(volume, self.content, self.is_open, mount.knows)
+        self.writer = FileWriter(volume, self.content)
+        self.gate = WriteBarrier(volume, self.writer, mount, self.is_open, waits_always=sync)
+        self.read_gate = self.gate
+        self.orphans = Orphans(volume, self.content, self.is_open, mount.knows)
+        self.locks = Locks(volume, self.orphans.session, lambda _: self.gate.enter())
+        self.attributes = AttributeOperations(volume, mount.drop_attributes)
+        self.stats = InodeStats(volume, self.attributes, keep_atime=atime)
+        self.open_files = OpenFiles(
+            volume,
+            mount,
+            usage,
+            names=self.names,
+            content=self.content,
+            writer=self.writer,
+            gate=self.gate,
+            attributes=self.attributes,
+            orphans=self.orphans,
+            locks=self.locks,
+            stats=self.stats,
+        )
+        self.quotas, self.trash = Quotas(self.names), Trash(self.names, self.orphans)
+        self.removers = Removers(volume)
+        self.listing = DirectoryLister(self.store, self.names, self.stats)
+
+    @property
+    def origin(self) -> object:
+        return self.volume
+
+    def is_open(self, ino: int) -> bool:
+        return ino in self.open_files.counts
+
+    # --- reading ---
+
+    async def lookup(self, parent: int, name: bytes) -> Attr:
+        ino, _ = self.names.find(parent, name)
+        if await self.gate.enter(ino):
+            ino, _ = self.names.find(parent, name)
+        return self.stats.current(ino)
+
+    async def getattr(self, ino: int) -> Attr:
+        await self.gate.enter(ino)
+        return self.stats.current(ino)
+
+    def is_current(self) -> bool:
+        return not self.volume.delegations.has_nowsync_peers() and self.store.is_current()
+
+    def before_path(self, steps: Sequence[Step], reads: Collection[int]) -> Awaitable[object]:
+        return self.volume.delegations.path_barrier(steps, reads)
+
+    def entry_is(self, parent: int, name: bytes, ino: int) -> bool:
+        row = self.store.get(layout.dirent_key(parent, name))
+        return row is not None and layout.DIRENT.unpack(row.value)[0] == ino
+
+    def birth_time_ns(self, ino: int) -> int:
+        record = self.store.get(layout.inode_key(ino))
+        return 0 if record is None else layout.unpack_inode(record.value).birth_time
+
+    async def readlink(self, ino: int) -> bytes:
+        record = self.store.get(layout.inode_key(ino))
+        if record is None:
+            raise errors.Stale(f"inode {ino} is gone")
+        self.stats.record_read(ino, layout.unpack_inode(record.value))
+        return record.value[layout.TARGET :]
+
+    async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        if flags & os.O_ACCMODE != os.O_RDONLY:
+            self.removers.note_writer(ino, caller)
+        return await self.open_files.open(ino, flags, caller)
+
+    def open_directory(self, ino: int) -> OpenFile:
+        return ErrorReportingFile(self.gate, ino)
+
+    def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        return self.listing.list_names(ino, behind, limit)
+
+    def listing_version(self, ino: int) -> int | None:
+        record = self.store.get(layout.inode_key(ino))
+        return None if record is None else record.mod_revision
+
+    async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
+        await self.gate.enter()
+        found = self.listing.lookup_all(ino, names)
+        return await super().lookup_all(ino, names) if found is None else found
+
+    async def statfs(self) -> Usage:
+        count = self.volume.inode_count()
+        return self.usage()._replace(inodes=INODES_MAX, inodes_free=INODES_MAX - count)
+
+    def usage_at(self, ino: int, whole: Usage) -> Usage:
+        return within_quota(self.volume, ino, whole)
+
+    # --- changing ---
+
+    async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
+        fence = self.volume.fence(ino)
+        await self.gate.enter()
+        deleted = self.stats.deleted.get(ino)
+        owner = None  # the uid that must still own the inode when the change is applied
+        if caller.uid and self.mount.owners_shown:
+            attr = deleted or self.stats.existing(ino)
+            wanted = check_setattr(attr, wanted, caller, self.volume.now())
+            owner = caller.uid if caller.uid == attr.uid else None
+        if deleted is not None:
+            return self.stats.change_deleted(ino, wanted)
+        size, change = wanted.size, _changes(wanted)
+        # tar and cp -p set owner, mode and times between their last write and close(2).
+        is_writer = (ino, caller.pid) in self.open_files.writers
+        close_follows = is_writer and size is None and self.volume.delegations.is_under_way(ino)
+        inode = None
+        # Owner first, size, then times and mode, which also undo what a size change did to the times.
+        if size is not None:
+            owners: dict[str, int] = {name: change.pop(name) for name in _OWNER if name in change}
+            if owners:
+                await self.attributes.change(ino, owners, owner)
+            inode = await self.open_files.truncate(ino, size, caller, fence)
+        if change or size is None:  # chown(path, -1, -1) changes ctime alone
+            inode = await self.attributes.change(ino, change, owner)
+        self.stats.on_setattr(ino, wanted)
+        await self.gate.leave(ino, close_follows=close_follows)
+        return self.stats.current(ino) if inode is None else self.stats.after_change(ino, inode)
+
+    async def create(
+        self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
+    ) -> tuple[Attr, OpenFile]:
+        for _ in range(ATTEMPTS):
+            try:
+                return await self._create(parent, name, stat.S_IFREG | mode & 0o7777, flags, caller)
+            except errors.AlreadyExists:
+                if flags & os.O_EXCL:
+                    raise
+            await self.gate.before_lookup(parent, name)  # an open shows what other nodes have closed
+            try:
+                found = self.stats.current(self.names.find(parent, name)[0])
+            except errors.NotFound:
+                continue  # it was removed meanwhile
+            if not stat.S_ISREG(found.mode):
+                raise errors.Stale(f"{name!r} has come meanwhile, and is no regular file")
+            check_create_race(found, flags, caller, owners_shown=self.mount.owners_shown)
+            try:
+                handle = await self.open(found.ino, flags, caller)
+                return self.stats.current(found.ino), handle
+            except (errors.NotFound, errors.Stale):
+                continue
+        raise conflict("create")
+
+    async def _create(
+        self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
+    ) -> tuple[Attr, OpenFile]:
+        await self.gate.enter()
+        ino = await self.volume.new_id()
+        handle = self.open_files.new_handle(ino, flags, caller)  # first: another node may unlink it at once
+        self.removers.note_writer(ino, caller)
+        try:
+            _, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid, ino=ino)
+            await self.gate.leave(ino, close_follows=closes_later(flags))
+        except BaseException:
+            self.open_files.released(handle)
+            raise
+        return self.stats.after_change(ino, inode), handle
+
+    async def make_unnamed(self, parent: int, mode: int, flags: int, caller: Caller) -> tuple[Attr, OpenFile]:
+        await self.gate.enter()
+        ino = await self.volume.new_id()
+        handle = self.open_files.new_handle(ino, flags, caller)
+        try:
+            mode = stat.S_IFREG | mode & 0o7777
+            inode = await self.names.make_unnamed(parent, mode, caller.uid, caller.gid, ino)
+        except BaseException:
+            self.open_files.released(handle)
+            raise
+        self.orphans.removed(ino)
+        if not flags & os.O_EXCL:
+            self.open_files.unnamed.add(ino)
+        return self.stats.after_change(ino, inode), handle
+
+    async def mknod(self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller) -> Attr:
+        return await self._make(parent, name, mode, caller, rdev=rdev)
+
+    async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
+        return await self._make(parent, name, stat.S_IFDIR | mode & 0o7777, caller)
+
+    async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Attr:
+        return await self._make(parent, name, stat.S_IFLNK | 0o777, caller, target=target)
+
+    async def _make(
+        self, parent: int, name: bytes, mode: int, caller: Caller, *, rdev: int = 0, target: bytes = b""
+    ) -> Attr:
+        await self.gate.enter()
+        ino, inode = await self.names.make(parent, name, mode, caller.uid, caller.gid, rdev, target)
+        self.removers.note_writer(ino, caller)
+        await self.gate.leave(parent)
+        return self.stats.after_change(ino, inode)
+
+    async def link(self, ino: int, parent: int, name: bytes) -> Attr:
+        await self.gate.enter()
+        self.gate.before_link(ino)
+        inode = await self.names.link(ino, parent, name, first=ino in self.open_files.unnamed)
+        if ino in self.open_files.unnamed:
+            self.open_files.unnamed.discard(ino)
+            self.orphans.over(ino)
+        await self.gate.leave(parent)
+        return self.stats.after_change(ino, inode)
+
+    def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> Awaitable[None]:
+        return self.unlink(parent, name, caller)
+
+    def rmdir_by(self, parent: int, name: bytes, caller: Caller | None) -> Awaitable[None]:
+        return self.rmdir(parent, name, caller)
+
+    async def unlink(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
+        await self.gate.enter()
+        self._removed(await self.names.unlink(parent, name, partial(self.removers.identify, caller)))
+        await self.gate.leave(parent)
+
+    async def rmdir(self, parent: int, name: bytes, caller: Caller | None = None) -> None:
+        await self.gate.enter()
+        self._removed(await self.names.rmdir(parent, name, partial(self.removers.identify, caller)))
+        await self.gate.leave(parent)
+
+    async def rename(
+        self,
+        parent: int,
+        name: bytes,
+        new_parent: int,
+        new_name: bytes,
+        flags: int,
+        caller: Caller | None = None,
+    ) -> None:
+        await self.gate.enter()
+        self.gate.before_rename(parent, name)
+        owner = (0, 0) if caller is None else (caller.uid, caller.gid)
+        removed = await rename(self.names, parent, name, new_parent, new_name, flags, owner)
+        if removed is not None:
+            self._removed(removed)
+        await self.gate.leave(parent)
+
+    def _removed(self, removed: UnlinkedInode) -> None:
+        ino, inode, gone = removed
+        if gone:
+            self.stats.keep_deleted(ino, inode)
+        elif not inode.nlink:
+            self.orphans.removed(ino)
+            self.volume.ledger.note_orphan(ino, inode)
+
+    def on_change(self, event: Event, own: bool) -> None:
+        key, record, previous = event
+        kind = key[:3]
+        if kind == layout.INODE_PREFIX:
+            if record is None and previous is not None:
+                ino = int.from_bytes(key[3:11], "big")
+                self.stats.on_row_deleted(ino, previous, kernel_knows=self.mount.knows(ino))
+            elif previous is None and not own:  # its deletion may have been lost
+                self.stats.forget(int.from_bytes(key[3:11], "big"))
+        elif kind == layout.ORPHAN_PREFIX or kind == layout.SESSION_PREFIX:
+            self.orphans.on_change(event)
+        if kind == layout.LOCK_PREFIX or kind == layout.SESSION_PREFIX:
+            self.locks.on_change(event)
+
+    def replaced(self) -> None:
+        self.orphans.state_replaced()
+        self.locks.state_replaced()
+
+    # --- locks ---
+
+    async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
+        await self.locks.lock(ino, wanted, waits=waits, readable=partial(self.mount.wait_invalidated, ino))
+
+    async def unlock(self, ino: int, owner: Lock) -> None:
+        await self.locks.unlock(ino, owner)
+
+    def lock_now(self, ino: int, wanted: Lock, *, waits: bool) -> bool:
+        return self.locks.lock_now(ino, wanted, waits=waits)
+
+    def unlock_now(self, ino: int, owner: Lock) -> bool:
+        return self.locks.unlock_now(ino, owner)
+
+    def may_have_locks(self, ino: int) -> bool:
+        return self.locks.may_have(ino)
+
+    def blocking_lock(self, ino: int, wanted: Lock) -> Lock | None:
+        return self.locks.blocking_lock(ino, wanted)
+
+    def release_locks(self, ino: int, *, owner: int = 0, handle: int = 0) -> Signal | None:
+        return self.locks.released(ino, handle) if handle else self.locks.closed(ino, owner)
+
+    # --- extended attributes ---
+
+    async def getxattr(self, ino: int, name: bytes) -> bytes:
+        return self.attributes.get(ino, name)
+
+    def has_default_acl(self, ino: int) -> bool:
+        return self.attributes.has_default_acl(ino)
+
+    async def listxattr(self, ino: int) -> Sequence[bytes]:
+        return self.attributes.list(ino)
+
+    async def setxattr(self, ino: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
+        await self.gate.enter()
+        keeps_group = await self._check_acl_change(ino, name, caller)
+        await self.attributes.set(ino, name, value, keeps_group=keeps_group)
+        await self.gate.leave(ino)
+
+    async def _check_acl_change(self, ino: int, name: bytes, caller: Caller | None) -> bool:
+        """Raises NotPermitted if the caller changes an ACL without owning the inode. Returns whether the
+        set-group-ID bit stays.
+        """
+        if caller is None or not caller.uid or not self.mount.owners_shown or not name.startswith(b"system."):
+            return True
+        await self.volume.delegations.recall(ino)
+        attr = self.stats.existing(ino)
+        check_owner(attr, caller)
+        return in_group(caller, attr.gid)
+
+    async def removexattr(self, ino: int, name: bytes, caller: Caller | None = None) -> None:
+        await self.gate.enter()
+        await self._check_acl_change(ino, name, caller)
+        try:
+            await self.attributes.remove(ino, name)
+        except errors.NoAttribute:
+            if not name.startswith(b"system."):
+                raise  # removing an access control list that does not exist succeeds
+        await self.gate.leave(ino)
+
+    # --- lifecycle ---
+
+    async def sync(self) -> None:
+        await self.stats.flush_atimes()
+        await self.gate.sync()
+
+    def forgotten(self, ino: int) -> None:
+        self.stats.forget(ino)
+        if not self.is_open(ino):
+            self.orphans.unused(ino)
+
+    async def reap(self, most: int = 64) -> int:
+        """Deletes up to `most` orphans that no node holds any more. Returns the number deleted."""
+        return await self.orphans.reap(most)
+
+    def parent_of(self, ino: int) -> int:
+        return self.volume.directory(ino).parent
+
+    def inode_of_key(self, key: bytes) -> int:
+        return int.from_bytes(key[3:11], "big") & INODES_MAX  # other rows invalidate nothing anyway
+
+    def invalidations(self, event: Event) -> Iterable[Invalidation]:
+        key = event.key
+        kind = key[:3]
+        ino = int.from_bytes(key[3:11], "big")
+        if kind == layout.DIRENT_PREFIX:
+            previous = event.previous
+            child = 0 if previous is None else layout.DIRENT.unpack(previous.value)[0]
+            yield Invalidation(parent=ino, name=key[11:], child=child)
+            yield Invalidation(ino=ino)
+        elif kind == layout.INODE_PREFIX:
+            if not _is_atime_only(event):
+                yield Invalidation(ino=ino, data=_size(event.record) != _size(event.previous))
+        elif kind == layout.XATTR_PREFIX:
+            yield Invalidation(ino=ino)
+        elif kind == layout.EXTENT_PREFIX:
+            yield Invalidation(ino=ino, data=True)
+
+
+def _is_atime_only(event: Event) -> bool:
+    """Whether only an access time has changed. Then nothing is invalidated: an invalidation during a read(2)
+    makes the kernel go on with the old size, which a process with a lock must not see."""
+    record, previous = event.record, event.previous
+    if record is None or previous is None:
+        return False
+    before, now = previous.value, record.value
+    return before[: layout.ATIME] == now[: layout.ATIME] and before[layout.MTIME :] == now[layout.MTIME :]
+
+
+def _size(record: Record | None) -> bytes | None:
+    return None if record is None else record.value[layout.SIZE : layout.SIZE + 8]
+
+
+def _changes(wanted: SetAttr) -> dict[str, int]:
+    mode, uid, gid, _, atime, mtime, ctime = wanted
+    some = {"mode": mode, "uid": uid, "gid": gid, "atime": atime, "mtime": mtime, "ctime": ctime}
+    return {name: value for name, value in some.items() if value is not None}

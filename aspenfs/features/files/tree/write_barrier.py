@@ -1,0 +1,223 @@
+"""Decides what each operation of files/ waits for, and reports errors that occur after a call has returned.
+
+Under a delegation a change is accepted at once and committed later
+(`features/files/core/delegations/manager.py`). The write barrier decides which calls wait for that commit, by
+the table in docs/design/writes.md. Without a delegation the transaction itself has waited, and nothing is
+left to wait for.
+
+`daemon/status/lost_changes.py` reports lost changes to the operator.
+"""
+
+from collections.abc import Callable, Collection
+
+from aspenfs import errors
+from aspenfs.features.files.core import layout, scopes
+from aspenfs.features.files.core.volume import Fence, Volume
+from aspenfs.features.files.core.write_buffer import WriteBuffer
+from aspenfs.features.files.core.writer import FileWriter
+from aspenfs.kv.speculative.writes import EpochEnd
+from aspenfs.limits import LOST_INODES_MAX
+from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.tree import OpenFile
+
+
+class WriteBarrier:
+    """Orders one mount's operations after buffered writes, commits and other nodes' changes.
+
+    It implements `vfs.tree.ReadGate`. On a single node only `sync` suspends. `waits_always` is the mount
+    option `sync`.
+    """
+
+    def __init__(
+        self,
+        volume: Volume,
+        writer: FileWriter,
+        mount: Mount,
+        is_open: Callable[[int], bool],
+        *,
+        waits_always: bool,
+    ) -> None:
+        self._volume, self._store, self._writer, self._mount = volume, volume.store, writer, mount
+        self._delegations, self._is_open, self._waits_always = volume.delegations, is_open, waits_always
+        self._write_buffer = WriteBuffer(writer, self._on_failure, mount.invalidate_data)
+        self.error_count = 0  # failures of changes that had returned; it numbers them
+        self._errors: dict[int, tuple[int, errors.AspenError]] = {}  # by open inode; 0 stands for all
+        self._unreported: dict[int, errors.AspenError] = {}  # by any call; by inode, oldest first
+        self._delegations.on_loss.append(self._on_loss)
+
+    # --- the changes of other nodes ---
+
+    async def before_read(self, ino: int) -> None:
+        await (self._store.barrier() if self._store.alone else self._delegations.barrier((ino,)))
+
+    async def before_lookup(self, parent: int, name: bytes) -> None:
+        if self._store.alone:
+            await self._store.barrier()
+            return
+        key = layout.dirent_key(parent, name)
+        scope = scopes.of_name(key)
+        # The first barrier may bring another inode. One that the second brings has come during this call.
+        for _ in range(2):
+            row, revision = self._store.get(key), self._store.revision
+            if row is None:  # even with `wsync`, a new file is open before its commit
+                await self._delegations.barrier((parent,), every_holder=True, scope=scope)
+            else:
+                ino = layout.DIRENT.unpack(row.value)[0]
+                await self._delegations.barrier((parent, ino), scope=(*scope, ino))
+            if self._store.revision == revision or self._store.get(key) == row:
+                return
+
+    async def before_listing(self, ino: int) -> None:
+        await self._store.barrier()  # for all inodes: a listing carries the attributes of its entries
+        if self._delegations.other_holder(ino):
+            await self._delegations.barrier((ino,), every_holder=True)
+
+    async def before_entries(self, parent: int, names: Collection[bytes]) -> None:
+        if self._delegations.has_nowsync_peers():
+            rows = (self._store.get(layout.dirent_key(parent, name)) for name in names)
+            await self._delegations.ask([layout.DIRENT.unpack(row.value)[0] for row in rows if row])
+
+    # --- the changes of this node ---
+
+    async def enter(self, ino: int | None = None) -> bool:
+        """Flushes buffered writes into the store before an operation. Returns False if there were none, and
+        so it did not suspend.
+
+        A read passes its inode. A change passes none and flushes all files, so that it cannot overtake any
+        write.
+        """
+        runs = self._write_buffer.runs
+        if not runs:
+            return False
+        for each in list(runs) if ino is None else (ino,):
+            await self._write_buffer.finish(each)
+        return True
+
+    async def before_write_check(self, ino: int) -> None:
+        """Recalls a file from another holder before a write checks its mode. This is skipped within a split
+        append: its first part has passed the check, and the wait would tear it.
+        """
+        run = self._write_buffer.runs.get(ino)
+        if run is None or not (run.is_open and run.is_split):
+            await self._delegations.recall(ino)
+
+    async def leave(self, ino: int, *, close_follows: bool = False) -> None:
+        """Waits, if the mount options require it, for the commit of a change to an inode or to a name in it.
+
+        `close_follows` means that the caller has yet to close the file, so close(2) can wait instead. Raises
+        Lost, or NoQuorum, after which the change may still take effect.
+        """
+        if self._delegations.is_under_way(ino) and not self._returns_early(close_follows):
+            await self._delegations.wait_committed(ino)
+
+    def _returns_early(self, close_follows: bool) -> bool:
+        if self._waits_always:
+            return False
+        return self._delegations.nowsync or (close_follows and self._mount.sends_flush)
+
+    async def write(
+        self, ino: int, offset: int, data: bytes, fence: Fence, *, appends: bool, cached: bool, mapped: bool
+    ) -> None:
+        """Performs one WRITE request. `cached` means that it comes through the page cache, `mapped` that it
+        comes from a memory mapping.
+        """
+        tasks = self._volume.tasks
+        if tasks is None or (self._store.alone and not self._write_buffer.runs):
+            await self._writer.write(ino, None if appends else offset, data, fence)
+            return
+        if self._delegations.nowsync:  # a loss must leave a prefix of the changes of all files
+            for other in [each for each in self._write_buffer.runs if each != ino]:
+                await self._write_buffer.finish(other)
+        # Without FLUSH, close(2) would return while bytes are still in a run. It does not follow a mapping.
+        may_defer = self._mount.sends_flush and not (self._waits_always or mapped)
+        await self._write_buffer.write(
+            tasks, ino, offset, data, fence, appends=appends, cached=cached, may_defer=may_defer
+        )
+        await self.leave(ino, close_follows=True)
+
+    async def sync(self) -> None:
+        """Waits until all changes that have returned on this mount are committed. Raises the errors of
+        `leave`.
+        """
+        await self.enter()
+        await self._delegations.wait_committed()
+        await self._store.committed()
+
+    # --- errors of changes that have returned ---
+
+    def _on_failure(self, ino: int, error: errors.AspenError) -> None:
+        self.error_count += 1
+        self._errors[ino] = self.error_count, error
+        if ino:
+            self._note_unreported([ino], error)
+
+    def _note_unreported(self, inodes: list[int], error: errors.AspenError) -> None:
+        unreported = self._unreported | dict.fromkeys(inodes, error)
+        self._unreported = dict(list(unreported.items())[-LOST_INODES_MAX:])
+
+    def _on_loss(self, loss: EpochEnd) -> None:
+        self._write_buffer.drop_all()  # their bytes would land after a gap
+        self._on_failure(0, loss.error)
+        keys = (event.key for event in loss.events if event.key.startswith(layout.INODE_PREFIX))
+        inodes = [int.from_bytes(key[3:], "big") for key in keys]
+        if not self._delegations.nowsync:  # the other changes belong to calls that are still waiting
+            inodes = list(filter(self._is_open, inodes))
+        self._note_unreported(inodes, loss.error)
+
+    def before_link(self, ino: int) -> None:
+        """Raises the error of a lost change to this inode if no call has reported it yet. A program that
+        writes a temporary file and then gives it its name would otherwise replace a good file with an
+        incomplete one.
+        """
+        if error := self._unreported.pop(ino, None):
+            raise error.with_traceback(None)
+
+    def before_rename(self, parent: int, name: bytes) -> None:
+        """Runs the check of `before_link` on the inode that is about to be renamed."""
+        if self._unreported and (row := self._store.get(layout.dirent_key(parent, name))):
+            self.before_link(layout.DIRENT.unpack(row.value)[0])
+
+    def take_error(self, ino: int, since: int, *, syncs: bool) -> errors.AspenError | None:
+        """Returns the delayed error that a descriptor must report, or None. `since` is the `error_count` at
+        the descriptor's last check or its opening.
+
+        With `syncs` it also returns an earlier unreported loss on the inode, because programs open a
+        directory after a rename in order to sync it.
+        """
+        if syncs and ino in self._unreported:
+            return self._unreported.pop(ino).with_traceback(None)
+        for key in (0, ino):
+            number, error = self._errors.get(key, (0, None))
+            if error is not None and number > since:
+                self._unreported.pop(ino, None)
+                return error.with_traceback(None)
+        return None
+
+    def forget(self, ino: int) -> None:
+        """Drops the write statistics and stored error of an inode that is no longer open."""
+        self._write_buffer.forget(ino)
+        self._errors.pop(ino, None)
+
+
+class ErrorReportingFile(OpenFile):
+    """An open file or directory that reports, once each, the errors of changes that failed after their call
+    had returned.
+    """
+
+    __slots__ = ("errors_seen", "gate", "ino")
+
+    def __init__(self, gate: WriteBarrier, ino: int) -> None:
+        self.gate, self.ino, self.errors_seen = gate, ino, gate.error_count
+
+    def raise_late_error(self, *, syncs: bool = False) -> None:
+        gate, since = self.gate, self.errors_seen
+        if syncs or since != gate.error_count:
+            self.errors_seen = gate.error_count
+            if error := gate.take_error(self.ino, since, syncs=syncs):
+                raise error
+
+    async def sync(self, data_only: bool) -> None:
+        try:
+            await self.gate.sync()
+        finally:  # a loss during the wait counts as reported
+            self.raise_late_error(syncs=True)

@@ -1,0 +1,1 @@
+"""The feature forge/: git repositories with issues, patches and reviews."""

@@ -1,0 +1,1 @@
+"""The commands `aspen forge`, `aspen issue`, `aspen patch` and `aspen review`."""

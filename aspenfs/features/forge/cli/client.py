@@ -1,0 +1,146 @@
+"""Shared code of the commands for issues, patches, reviews and policies: arguments, text input and
+requests.
+"""
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import wraps
+from typing import IO, Any, Final
+
+import click
+from click.shell_completion import CompletionItem
+
+from aspenfs import errors
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.client import ControlResponse
+from aspenfs.console.output import EXIT_COMPARE_FAILED, Failure, escape_bytes, failures, print_json
+from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.limits import MIB
+
+FILE_BYTES_MAX: Final = MIB  # more than any text that the daemon takes, also in UTF-16
+NUMBER: Final = click.IntRange(1, 2**32 - 1)
+_NOT_UTF8: Final = re.compile("[\udc80-\udcff]")  # as Python keeps such bytes of a command line
+Callback = Callable[..., None]
+
+
+@dataclass(frozen=True, slots=True)
+class TrackerClient:
+    """Sends one command's tracker requests and prints results. It holds the repository and the common
+    options.
+    """
+
+    settings: GlobalOptions
+    name: str
+    user: str | None
+    as_json: bool
+    kind: str
+
+    def ask(self, method: str, /, *, patience_s: float = 0, **params: Any) -> ControlResponse:
+        """Calls a tracker method of the daemon. It never retries, because that could open a second issue."""
+        items: list[Any] = []
+        params |= {"name": self.name, "user": self.user, "kind": self.kind}
+        for name, value in params.items():
+            if _NOT_UTF8.search("".join(value) if isinstance(value, (str, tuple)) else ""):
+                raise Failure(f"{name}: is not UTF-8", advice="check the terminal's encoding")
+        with failures(), self.settings.client(timeout_s=max(patience_s, self.settings.timeout_s)) as client:
+            try:
+                return ControlResponse(client.follow(f"tracker.{method}", items.append, **params), items)
+            except errors.Stale as error:
+                raise Failure(str(error), exit_code=EXIT_COMPARE_FAILED, name="Stale") from None
+
+    def print(self, result: Any, text: str) -> None:
+        if self.as_json:
+            print_json(result)
+        else:
+            click.echo(safe(text))
+
+
+def on_repository(callback: Callback) -> Callback:
+    """Adds the argument REPO, --as and --json to a command, and passes them to it as a `TrackerClient`."""
+
+    @wraps(callback)
+    def call(repo: str, user: str | None, as_json: bool, **given: Any) -> None:
+        context = click.get_current_context()
+        callback(TrackerClient(context.obj, repo, user, as_json, _kind(context)), **given)
+
+    user = click.option(
+        "--as",
+        "user",
+        metavar="USER",
+        envvar="ASPEN_FORGE_USER",
+        show_envvar=True,
+        help="Act as this user of the host, with that user's rights.",
+    )
+    return click.argument("repo", shell_complete=complete_repository)(user(json_option(call)))
+
+
+def on_item(callback: Callback) -> Callback:
+    """Adds the arguments of `on_repository` and the argument NUMBER to a command."""
+    return on_repository(click.argument("number", type=NUMBER, shell_complete=_complete_number)(callback))
+
+
+def with_text(what: str) -> Callable[[Callback], Callback]:
+    """Adds -m and -F to a command, and passes their content as `text`, which is None if neither is given."""
+
+    def decorate(callback: Callback) -> Callback:
+        @wraps(callback)
+        def call(asking: TrackerClient, message: str | None, file: IO[bytes] | None, **given: Any) -> None:
+            if message is not None and file is not None:
+                raise click.UsageError("give --message or --file, not both")
+            callback(asking, text=message if file is None else read_text(file), **given)
+
+        file = click.option("-F", "--file", type=click.File("rb"), help="The same from a file; - is stdin.")
+        return click.option("-m", "--message", metavar="TEXT", help=what)(file(call))
+
+    return decorate
+
+
+def read_text(file: IO[bytes]) -> str:
+    from aspenfs.features.secrets.core.age.keys import text_of
+
+    with failures():
+        data = file.read(FILE_BYTES_MAX + 1)
+    name = getattr(file, "name", "-")
+    if len(data) > FILE_BYTES_MAX:
+        raise Failure(f"{name}: more than {FILE_BYTES_MAX} bytes", name="TooLarge")
+    try:
+        return text_of(data)
+    except errors.InvalidArgument as error:
+        raise Failure(f"{name}: {error}", advice="save it as UTF-8", name="InvalidArgument") from None
+
+
+def safe(text: str) -> str:
+    """Escapes control characters, except newlines and tabs, so that other users' text is safe for a
+    terminal.
+    """
+    return "\n".join("\t".join(map(escape_bytes, line.split(b"\t"))) for line in text.encode().split(b"\n"))
+
+
+def _kind(context: click.Context) -> str:
+    return "issue" if context.parent is not None and context.parent.command.name == "issue" else "patch"
+
+
+def _call_for_completion(context: click.Context, method: str, **params: Any) -> ControlResponse:
+    try:
+        with GlobalOptions(context.find_root().params.get("state_dir"), timeout_s=2).client() as client:
+            return client.call(method, **params)
+    except (errors.AspenError, Failure):
+        return ControlResponse([], [])  # a completion has no place for an error
+
+
+def complete_repository(context: click.Context, param: click.Parameter, typed: str) -> list[str]:
+    return [
+        one["name"]
+        for one in _call_for_completion(context, "forge.list").result
+        if one["name"].startswith(typed)
+    ]
+
+
+def _complete_number(context: click.Context, param: click.Parameter, typed: str) -> list[CompletionItem]:
+    state, name = "closed" if context.command.name == "reopen" else "open", context.params.get("repo")
+    found = _call_for_completion(
+        context, "tracker.list", name=name, kind=_kind(context), state=state, limit=500
+    ).items
+    offers = [CompletionItem(str(one["number"]), help=safe(one["title"])) for one in found]
+    return [offer for offer in offers if offer.value.startswith(typed)]

@@ -1,0 +1,360 @@
+"""`aspen forge`: commands that create and administer repositories and their access rights."""
+
+import os
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+import click
+
+from aspenfs.cli.aspen import GlobalOptions, LazyGroup
+from aspenfs.console.output import (
+    EXIT_CODES_HELP,
+    Failure,
+    escape_bytes,
+    failures,
+    format_duration,
+    format_size,
+    local_time,
+    print_json,
+)
+from aspenfs.console.table import print_table
+from aspenfs.features.kv.cli.kv import json_option
+
+LONG_S: Final = 24 * 3_600.0  # for work on all objects
+_UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
+COMMANDS: Final = {
+    "policy": ("aspenfs.features.forge.cli.policy", "policy", "Print or replace the policy file."),
+    "check": ("aspenfs.features.forge.cli.policy", "check", "Report or list results of checks for a commit."),
+    "reflog": ("aspenfs.features.forge.cli.policy", "reflog", "List who changed which ref."),
+    "create": (__name__, "create", "Make an empty repository."),
+    "list": (__name__, "list_", "List repositories."),
+    "show": (__name__, "show", "What a repository has, and who may do what."),
+    "set": (__name__, "set_", "Change description, default branch, readers, writers, rules."),
+    "token": (
+        "aspenfs.features.forge.cli.token",
+        "token",
+        "Make a token for git over HTTPS and the web pages.",
+    ),
+    "rename": (__name__, "rename", "Give a repository another name."),
+    "delete": (__name__, "delete", "Delete a repository with its history."),
+    "gc": (__name__, "gc", "Repack a repository and drop old unreachable objects."),
+    "fsck": (__name__, "fsck", "Verify every object of a repository."),
+    "import": ("aspenfs.features.forge.cli.remotes", "import_", "Bring a repository in, from a path or URL."),
+    "mirror": ("aspenfs.features.forge.cli.remotes", "mirror", "Follow another repository, or push to one."),
+}
+
+
+@click.group(
+    cls=LazyGroup,
+    table=COMMANDS,
+    epilog=f"""\b
+Try:
+  aspen forge create team/app --writer @developers
+  git clone /mnt/aspen/forge/team/app.git        on any host
+  aspen forge import https://example.org/lib.git
+  aspen forge set team/app --protect main
+
+{EXIT_CODES_HELP}""",
+)
+def forge() -> None:
+    """Git repositories that every host has: clone, fetch and push by path, below forge/ of the mount."""
+
+
+def ask(settings: GlobalOptions, method: str, **params: Any) -> Any:
+    with failures(), settings.client() as client:
+        return client.call(f"forge.{method}", **params).result
+
+
+def ask_patiently(settings: GlobalOptions, method: str, **params: Any) -> Any:
+    with failures(), settings.client(timeout_s=LONG_S) as client:
+        return client.call(f"forge.{method}", **params).result
+
+
+def path_of(settings: GlobalOptions, name: str) -> str:
+    """Returns the path of a bare repository in this host's mount."""
+    with failures(), settings.client() as client:
+        mountpoint = client.call("status").result["mountpoint"]
+    return os.path.join(mountpoint, "forge", name.removesuffix(".git") + ".git")
+
+
+class Age(click.ParamType[int]):
+    """Parses 0, now, 30s, 15m, 12h, 3d or 2w into seconds. A bare number is refused, since 14 may
+    mean days.
+    """
+
+    name = "age"
+
+    def convert(self, value: str | int, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        if value in ("0", "now"):
+            return 0
+        matched = re.fullmatch(r"([0-9]{1,7})([smhdw])", str(value))
+        if matched is None:
+            self.fail(f"{value!r} is not a time like 30s, 15m, 12h, 3d or 2w", param, ctx)
+        return int(matched[1]) * _UNITS_S[matched[2]]
+
+
+_description = click.option("--description", metavar="TEXT", help="What it is, in a line.")
+_branch = click.option("--branch", metavar="NAME", help="The default branch.  [new repositories: main]")
+_reader = click.option(
+    "--reader",
+    "readers",
+    multiple=True,
+    metavar="WHO",
+    help="Who may clone: a user, @group or '*'; several times.  [new repositories: *]",
+)
+_writer = click.option(
+    "--writer",
+    "writers",
+    multiple=True,
+    metavar="WHO",
+    help="Who may push, alike. root always may.  [new repositories: who makes it]",
+)
+_fsck = click.option(
+    "--fsck",
+    type=click.Choice(["hashes", "objects", "strict"]),
+    help="Verify new objects by hash, as `git fsck`, or as `git fsck --strict`.  [new repositories: hashes]",
+)
+_keep = click.option(
+    "--keep-unreachable",
+    "keep_unreachable_s",
+    type=Age(),
+    help="How long objects stay after the last ref to them is gone.  [new repositories: 2w]",
+)
+
+
+def setting_options(command: Callable[..., None]) -> Callable[..., None]:
+    for option in reversed((_description, _branch, _reader, _writer, _fsck, _keep)):
+        command = option(command)
+    return command
+
+
+def given_options(**values: Any) -> dict[str, Any]:
+    """Returns the options that the user has set, with tuples converted to lists."""
+    return {
+        name: list(value) if isinstance(value, tuple) else value
+        for name, value in values.items()
+        if value not in (None, ())
+    }
+
+
+@click.command("create")
+@click.argument("name")
+@setting_options
+@json_option
+@click.pass_obj
+def create(settings: GlobalOptions, /, name: str, as_json: bool, **given: Any) -> None:
+    """Make the empty repository NAME, such as demo or team/demo."""
+    made = ask(settings, "create", name=name, **given_options(**given))
+    if as_json:
+        print_json(made)
+    else:
+        click.echo(path_of(settings, made["name"]))
+
+
+@click.command("list")
+@click.argument("folder", default="")
+@json_option
+@click.pass_obj
+def list_(settings: GlobalOptions, folder: str, as_json: bool) -> None:
+    """List repositories, all or those below FOLDER."""
+    found = ask(settings, "list", folder=folder.strip("/"))
+    if as_json:
+        print_json(found)
+        return
+    rows = [
+        [
+            one["name"],
+            str(one["branches"]),
+            str(one["tags"]),
+            format_size(one["bytes"]),
+            escape_bytes(one["description"].encode()),
+        ]
+        for one in found
+    ]
+    print_table(["NAME", "BRANCHES", "TAGS", "SIZE", "DESCRIPTION"], rows, empty="no repositories")
+
+
+@click.command("show")
+@click.argument("name")
+@json_option
+@click.pass_obj
+def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
+    """Show what the repository NAME has, and who may do what."""
+    found = ask(settings, "show", name=name)
+    if as_json:
+        print_json(found)
+    else:
+        _print(settings, found)
+
+
+def _print(settings: GlobalOptions, found: Mapping[str, Any]) -> None:
+    lines = {
+        "path": path_of(settings, found["name"]),
+        "description": found["description"] or "-",
+        "default branch": found["branch"],
+        "refs": f"{found['branches']} branches, {found['tags']} tags",
+        "size": _space(found),
+        "made": local_time(found["created_ns"]),
+        "may clone": ", ".join(found["readers"]) or "who may push",
+        "may push": ", ".join(found["writers"]) or "admins",
+        "admins": ", ".join(found["admins"]) or "root",
+        "fsck": found["fsck"],
+        "unreachable": f"objects stay {format_duration(found['keep_unreachable_s'])}",
+        "last gc": local_time(found["collected_ns"]) if found["collected_ns"] else "never",
+        **mirror_lines(found["mirror"]),
+    }
+    for number, rule in enumerate(found["rules"], 1):
+        lines[f"rule {number}"] = _rule(rule)
+    print_lines(lines)
+
+
+def _rule(rule: Mapping[str, Any]) -> str:
+    text = "fast-forward only" if rule["fast_forward"] or rule["approvals"] or rule["checks"] else "changes"
+    text += f" by {', '.join(rule['who'])}" if rule["who"] else ""
+    text += f"; approvals: {rule['approvals']}" if rule["approvals"] else ""
+    text += f"; checks: {', '.join(rule['checks'])}" if rule["checks"] else ""
+    return f"{rule['refs']}: {text}"
+
+
+def print_lines(lines: Mapping[str, str]) -> None:
+    width = max(map(len, lines))
+    for label, text in lines.items():
+        click.echo(escape_bytes(os.fsencode(f"{label:<{width}}  {text}")))
+
+
+def _space(found: Mapping[str, Any]) -> str:
+    text = f"{format_size(found['bytes'])} in {found['packs']} pack{'s' * (found['packs'] != 1)}"
+    if found["retired_bytes"]:
+        text += f"; {format_size(found['retired_bytes'])} in replaced packs, freed within a day"
+    return text
+
+
+def mirror_lines(mirror: Mapping[str, Any] | None) -> dict[str, str]:
+    if mirror is None:
+        return {}
+    when = f"every {format_duration(mirror['every_s'])}" if mirror["every_s"] else "on request"
+    lines = {
+        "mirror to" if mirror["push"] else "mirror of": mirror["address"],
+        "mirror runs": f"{when}, on {mirror['host']}, {'with' if mirror['prune'] else 'without'} pruning",
+        "last success": "never",
+    }
+    if mirror["succeeded_ns"]:
+        lines["last success"] = f"{local_time(mirror['succeeded_ns'])}, refs changed: {mirror['changed']}"
+    if mirror["error"]:
+        lines["last failure"] = f"{local_time(mirror['tried_ns'])}, {mirror['error']}"
+    return lines
+
+
+@click.command("set")
+@click.argument("name")
+@setting_options
+@click.option(
+    "--protect",
+    multiple=True,
+    metavar="BRANCH[=WHO,...]",
+    help="Nothing of its history can be lost, and only WHO may push to it. 'release-*' is several branches.",
+)
+@click.option("--unprotect", multiple=True, metavar="BRANCH", help="Remove all rules for that branch.")
+@json_option
+@click.pass_obj
+def set_(
+    settings: GlobalOptions,
+    /,
+    name: str,
+    protect: Sequence[str],
+    unprotect: Sequence[str],
+    as_json: bool,
+    **given: Any,
+) -> None:
+    """Change settings of the repository NAME."""
+    wanted = given_options(**given)
+    if protect or unprotect:
+        rules = ask(settings, "show", name=name)["rules"]
+        for branch in unprotect:
+            kept = [rule for rule in rules if rule["refs"] != f"refs/heads/{branch}"]
+            if kept == rules:
+                raise Failure(f"{branch} is not protected", advice=f"`aspen forge show {name}` lists what is")
+            rules = kept
+        for text in protect:
+            branch, _, who = text.partition("=")
+            refs = f"refs/heads/{branch}"
+            if all(rule["refs"] != refs for rule in rules):
+                rules.append({"refs": refs})
+            rule = next(rule for rule in rules if rule["refs"] == refs)  # its approvals and checks stay
+            rule.update(who=who.split(",") if who else [], fast_forward=True)
+        wanted["rules"] = rules
+    found = ask(settings, "set", name=name, **wanted)
+    if as_json:
+        print_json(found)
+    else:
+        _print(settings, found)
+
+
+@click.command("rename")
+@click.argument("name")
+@click.argument("new_name")
+@click.pass_obj
+def rename(settings: GlobalOptions, name: str, new_name: str) -> None:
+    """Call the repository NAME NEW_NAME. Clones need its new path."""
+    ask(settings, "rename", name=name, new_name=new_name)
+    click.echo(path_of(settings, new_name))
+
+
+@click.command("delete")
+@click.argument("name")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.pass_obj
+def delete(settings: GlobalOptions, name: str, yes: bool) -> None:
+    """Delete the repository NAME with all its history, on all hosts."""
+    found = ask(settings, "show", name=name)
+    if not yes:
+        click.confirm(
+            f"{found['name']}: {found['branches']} branches, {format_size(found['bytes'])}. Delete it?",
+            abort=True,
+        )
+    ask_patiently(settings, "delete", name=name)
+
+
+@click.command("gc")
+@click.argument("name")
+@click.option(
+    "--prune",
+    "keep_s",
+    type=Age(),
+    help="Drop what has been unreachable that long, such as 3d or now.  [default: the repository's setting]",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Spare neither the last hour's objects nor replaced packs. Pushes and clones under way may fail.",
+)
+@json_option
+@click.pass_obj
+def gc(settings: GlobalOptions, name: str, keep_s: int | None, force: bool, as_json: bool) -> None:
+    """Repack the repository NAME, and drop objects that have long been unreachable.
+
+    Pushes and clones go on meanwhile. It also happens in the background.
+    """
+    found = ask_patiently(settings, "gc", name=name, keep_s=keep_s, force=force)
+    if as_json:
+        print_json(found)
+        return
+    lines = {"objects dropped": str(found["dropped"]), "size": _space(found)}
+    if keep_s is not None and keep_s < _UNITS_S["h"] and not force:
+        lines["spared"] = "objects of the last hour, for pushes under way; --force drops them too"
+    print_lines(lines)
+
+
+@click.command("fsck")
+@click.argument("name")
+@click.pass_obj
+def fsck(settings: GlobalOptions, name: str) -> None:
+    """Verify every object of the repository NAME, as this host has it."""
+    found = ask_patiently(settings, "fsck", name=name)
+    for line in found["said"].splitlines():
+        click.echo(escape_bytes(line.encode()))
+    if not found["clean"]:
+        advice = "a malformed object was pushed like that; for damage on a disk, run `aspen check`"
+        raise Failure(f"git fsck has found errors in {name}", advice=advice)
+    click.echo("clean")

@@ -1,0 +1,188 @@
+"""`aspen issue`, and the commands that `aspen patch` has in common with it."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from textwrap import indent
+from typing import Any, Final
+
+import click
+
+from aspenfs.console.output import EXIT_CODES_HELP, local_time, print_json
+from aspenfs.console.table import aligned, print_table
+from aspenfs.features.forge.cli.client import NUMBER, TrackerClient, on_item, on_repository, safe, with_text
+
+
+@click.command()
+@on_repository
+@click.argument("title")
+@with_text("The description, in Markdown.")
+@click.option("--label", "labels", multiple=True, metavar="NAME", help="Add a label; repeatable.")
+@click.option("--assignee", "assignees", multiple=True, metavar="USER", help="Assign it; repeatable.")
+def create(asking: TrackerClient, /, text: str | None, **given: Any) -> None:
+    """Open an issue, and print its number."""
+    item = asking.ask("open", body=text, **given).result
+    asking.print(item, str(item["number"]))
+
+
+@click.command("list")
+@on_repository
+@click.option(
+    "--state", type=click.Choice(["open", "closed", "merged", "all"]), default="open", show_default=True
+)
+@click.option("--label", metavar="NAME", help="Only those with this label.")
+@click.option("--assignee", metavar="USER", help="Only those assigned to USER.")
+@click.option("--author", metavar="USER", help="Only those opened by USER.")
+@click.option("--search", metavar="WORDS", help="Only those with all these words in the title.")
+@click.option("--before", type=NUMBER, metavar="N", help="Only those with a lower number: the next page.")
+@click.option("--limit", type=NUMBER, metavar="N", default=50, show_default=True, help="How many at most.")
+def list_(asking: TrackerClient, /, state: str, limit: int, **given: Any) -> None:
+    """List by state, label or person, newest first."""
+    found = asking.ask("list", state=None if state == "all" else state, limit=limit + 1, **given).items
+    if asking.as_json:
+        print_json(found[:limit])
+        return
+    columns = [
+        "number",
+        "state",
+        "author",
+        *(["branch"] if asking.kind == "patch" else []),
+        "labels",
+        "title",
+    ]
+    rows = [[safe(_cell(one[name])) for name in columns] for one in found[:limit]]
+    empty = f"no {asking.kind} found" if state == "all" else f"no {state} {asking.kind} found"
+    print_table([name.upper() for name in columns], rows, empty=empty)
+    if len(found) > limit:
+        click.echo(f"there are more: --before {found[limit - 1]['number']}", err=True)
+
+
+@click.command()
+@on_item
+def show(asking: TrackerClient, number: int) -> None:
+    """Show description, comments and events."""
+    item, timeline = asking.ask("show", number=number)
+    facts = [(name, _cell(item[name])) for name in ("state", "author", "labels", "assignees") if item[name]]
+    if item["kind"] == "patch":
+        facts += patch_facts(item)
+    parts = ["\n".join([f"{item['kind']} {number}: {item['title']}", *aligned(facts)]), _quoted(item["body"])]
+    parts.append("\n".join(map(_entry, timeline)))
+    asking.print({**item, "timeline": timeline}, "\n\n".join(filter(None, parts)))
+
+
+def patch_facts(patch: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    yield "branch", patch["branch"]
+    ref = f"refs/patches/{patch['number']}/head"
+    yield "head", f"{patch['head'][:12]} (revision {len(patch['revisions'])}, {ref})"
+    for one in patch["reviews"]:
+        note = (
+            "" if one["counts"] else " (does not count)" if one["commit"] == patch["head"] else " (outdated)"
+        )
+        yield "review", f"{one['author']}: {one['verdict']}{note}"
+    for one in patch["checks"]:
+        yield "check", f"{one['name']}: {one['state']} {one['url']}"
+    if patch["state"] == "open":
+        yield "merge", "blocked: " + "; ".join(patch["obstacles"]) if patch["obstacles"] else "allowed"
+
+
+def _cell(value: object) -> str:
+    return (", ".join(value) if isinstance(value, list) else str(value)) or "-"
+
+
+def _quoted(text: str) -> str:
+    """Indents a user's text, so that it cannot be mistaken for a line of the timeline."""
+    return indent(text.rstrip(), "    ")
+
+
+def _entry(entry: Mapping[str, Any]) -> str:
+    start = f"{local_time(entry['created_ns'])}  {entry['author']}"
+    if entry["type"] == "comment":
+        edited = " (edited)" if entry["edited_ns"] else ""
+        return f"{start} wrote comment {entry['number']}{edited}\n{_quoted(entry['text'])}"
+    details = "; ".join(
+        f"{name}: {value[:12] if name == 'commit' else value}"
+        for name, value in entry["details"].items()
+        if value
+    )
+    return f"{start} {entry['action']}" + (f" ({details})" if details else "")
+
+
+@click.command()
+@on_item
+@with_text("The comment, in Markdown.")
+@click.option("--replace", type=NUMBER, metavar="N", help="Replace the text of comment N.")
+def comment(asking: TrackerClient, number: int, text: str | None, replace: int | None) -> None:
+    """Add a comment."""
+    if text is None:
+        raise click.UsageError("give the comment with --message or --file")
+    made = asking.ask("comment", number=number, text=text, replace=replace).result
+    asking.print(made, f"{asking.kind} {number}: comment {made['number']}")
+
+
+@click.command()
+@on_item
+@click.option("--title", metavar="TEXT", help="The new title.")
+@with_text("The new description.")
+@click.option("--if-title", metavar="TEXT", help="Change nothing unless this is still the title.")
+def edit(
+    asking: TrackerClient, number: int, title: str | None, text: str | None, if_title: str | None
+) -> None:
+    """Change the title or the description."""
+    if title is None and text is None:
+        raise click.UsageError("give --title, --message or --file")
+    expected = {} if if_title is None else {"title": if_title}
+    _change(asking, "edit", "title", number=number, title=title, body=text, expected=expected)
+
+
+@click.command()
+@on_item
+def close(asking: TrackerClient, number: int) -> None:
+    """Set the state to closed."""
+    _change(asking, "edit", "state", number=number, state="closed")
+
+
+@click.command()
+@on_item
+def reopen(asking: TrackerClient, number: int) -> None:
+    """Set the state to open again."""
+    _change(asking, "edit", "state", number=number, state="open")
+
+
+@click.command()
+@on_item
+@click.argument("labels", nargs=-1, required=True)
+@click.option("--remove", is_flag=True, help="Remove the labels.")
+def label(asking: TrackerClient, number: int, labels: Sequence[str], remove: bool) -> None:
+    """Add or remove labels."""
+    _change(asking, "label", "labels", number=number, **{"remove" if remove else "add": labels})
+
+
+@click.command()
+@on_item
+@click.argument("users", nargs=-1, required=True)
+@click.option("--remove", is_flag=True, help="Remove the assignees.")
+def assign(asking: TrackerClient, number: int, users: Sequence[str], remove: bool) -> None:
+    """Add or remove assignees."""
+    _change(asking, "assign", "assignees", number=number, **{"remove" if remove else "add": users})
+
+
+def _change(asking: TrackerClient, method: str, printed: str, /, **params: Any) -> None:
+    item = asking.ask(method, **params).result
+    asking.print(item, f"{item['kind']} {item['number']}: {_cell(item[printed])}")
+
+
+COMMON: Final = (list_, show, comment, edit, close, reopen, label, assign)
+
+
+@click.group(
+    commands=[create, *COMMON],
+    epilog=f"""\b
+Try:
+  aspen issue create team/app 'Login fails' -m 'Since v1.2.' --label bug
+  aspen issue list team/app --label bug
+  aspen issue comment team/app 1 -m 'I will look.' --as ann
+  aspen issue close team/app 1
+
+{EXIT_CODES_HELP}""",
+)
+def issue() -> None:
+    """The issues of a repository. Users without access to the daemon's socket have them as files, in
+    forge/REPO/issues/ of the mount."""

@@ -1,0 +1,100 @@
+"""`aspen forge policy|check|reflog`: commands for a repository's policy, check results and ref history."""
+
+import os
+from typing import IO, Any
+
+import click
+
+from aspenfs.console.output import local_time, print_json
+from aspenfs.console.table import print_table
+from aspenfs.features.forge.cli.client import TrackerClient, on_repository, read_text, safe
+
+
+@click.command(
+    epilog="""\b
+Try:
+  aspen forge policy team/app > policy.toml
+  $EDITOR policy.toml
+  aspen forge policy team/app policy.toml"""
+)
+@on_repository
+@click.argument("file", type=click.File("rb"), required=False)
+def policy(asking: TrackerClient, file: IO[bytes] | None) -> None:
+    """Print the policy of REPO as TOML, or replace it by FILE (- is stdin).
+
+    A rule has refs (a pattern), and any of: who, fast_forward, approvals, reviewers, checks.
+    """
+    found = asking.ask("policy", text=None if file is None else read_text(file)).result
+    if asking.as_json:
+        print_json(found["policy"])
+    else:
+        click.echo(found["text"], nl=False)
+
+
+@click.command(
+    epilog="""\b
+Try:
+  aspen forge check team/app 4f2a91c tests success --url https://ci.example.org/7
+  aspen forge check team/app refs/patches/2/head"""
+)
+@on_repository
+@click.argument("commit")
+@click.argument("check", required=False)
+@click.argument("state", type=click.Choice(["pending", "success", "failure", "error"]), required=False)
+@click.option("--url", metavar="URL", help="Where the details are.")
+@click.option("--description", metavar="TEXT", help="The result in a line.")
+def check(asking: TrackerClient, /, commit: str, **report: Any) -> None:
+    """List the results of checks for COMMIT, or report the result of CHECK.
+
+    Report for the id that was tested: a ref may have moved since.
+    """
+    if report["state"] is None and any(report.values()):
+        raise click.UsageError("a report needs CHECK and one of pending, success, failure, error")
+    found = asking.ask("checks", commit=commit, **report).result
+    if asking.as_json:
+        print_json(found)
+        return
+    rows = [[safe(one[name]) for name in ("name", "state", "author", "url", "description")] for one in found]
+    print_table(["CHECK", "STATE", "BY", "URL", "DESCRIPTION"], rows, empty="no results")
+
+
+@click.command(
+    epilog="""\b
+To get back what a forced push has removed:
+  aspen forge reflog team/app main
+  git -C /mnt/aspen/forge/team/app.git branch rescued OLD"""
+)
+@on_repository
+@click.argument("ref", default="")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 10_000),
+    metavar="N",
+    default=50,
+    show_default=True,
+    help="How many at most.",
+)
+def reflog(asking: TrackerClient, ref: str, limit: int) -> None:
+    """List who changed the refs of REPO, or only REF; newest first."""
+    found = asking.ask("reflog", ref=os.fsencode(ref), limit=limit).items
+    if asking.as_json:
+        print_json(found)
+        return
+    rows = [
+        [
+            local_time(one["time_ns"]),
+            one["user"],
+            one["host"] or "-",
+            one["ref"],
+            _value(one["old"]),
+            _value(one["new"]),
+            one["token"] or "-",
+        ]
+        for one in found
+    ]
+    head = ["WHEN", "USER", "HOST", "REF", "OLD", "NEW", "ACCESSOR"]
+    print_table(head, [list(map(safe, row)) for row in rows], empty="no changes")
+
+
+def _value(value: str | None) -> str:
+    return "-" if value is None else value[5:] if value.startswith("ref: ") else value[:12]

@@ -1,0 +1,96 @@
+"""Branch protection: which rules apply to a ref, and which required approvals and check results a commit
+lacks.
+"""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.policy import RefRule, RepositorySettings, allows
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker.issue_store import unpack
+from aspenfs.features.forge.core.tracker.items import APPROVE, Review, TrackerItem
+
+SUCCESS: Final = "success"
+CHECK_STATES: Final = ("pending", SUCCESS, "failure", "error")
+SYMBOLIC_DEPTH_MAX: Final = 5  # git follows no more
+
+
+class CheckResult(NamedTuple):
+    """The latest result of one check for one commit. `url` is empty, or begins with http:// or https://."""
+
+    name: str
+    state: str
+    url: str
+    description: str
+    author: str
+    created_ns: int
+
+
+def checks_key(repository: Repository, commit: str) -> bytes:
+    return rows.CHECKS + repository.id + bytes.fromhex(commit)
+
+
+def read_checks(repository: Repository, commit: str) -> list[CheckResult]:
+    record = repository.store.get(checks_key(repository, commit))
+    return [CheckResult(*one) for one in unpack(record.value)] if record else []
+
+
+def symbolic_ref_chain(repository: Repository, name: bytes) -> list[bytes]:
+    """Returns `name`, followed by the name of each ref that it points to through symbolic refs."""
+    names = [name]
+    while len(names) <= SYMBOLIC_DEPTH_MAX and names[-1] in repository.refs.symbolic:
+        names.append(repository.refs.known[names[-1]].removeprefix(SYMBOLIC))
+    return names
+
+
+def rules_of(repository: Repository, settings: RepositorySettings, name: bytes) -> list[RefRule]:
+    """Returns the rules that match a ref, or any symbolic ref that points to it."""
+    if not settings.rules:
+        return []
+    names = [name, *(one for one in repository.refs.symbolic if name in symbolic_ref_chain(repository, one))]
+    return [rule for rule in settings.rules if any(map(rule.matches, names))]
+
+
+def counting(settings: RepositorySettings, patch: TrackerItem, reviewers: Sequence[str] = ()) -> list[Review]:
+    """Returns the reviews that count: those of the patch's head by `reviewers`, or by writers if that is
+    empty.
+
+    Reviews by anybody who has pushed a revision of the patch do not count.
+    """
+    authors = {revision.author for revision in patch.revisions}
+    return [
+        review
+        for review in patch.reviews
+        if review.commit == patch.head
+        and review.author not in authors
+        and (allows(reviewers, review.who) if reviewers else settings.may_write(review.who))
+    ]
+
+
+def unmet_requirements(
+    settings: RepositorySettings,
+    rules: Sequence[RefRule],
+    patch: TrackerItem | None,
+    checks: Sequence[CheckResult],
+) -> list[str]:
+    """Returns a phrase for each unmet requirement of `rules`. `patch` is the patch with that head, if any."""
+    found, states = [], {check.name: check.state for check in checks}
+    for rule in rules:
+        if rule.approvals and patch is None:
+            found.append("it takes approved patches only: push to refs/for/<branch>")
+        elif rule.approvals and patch is not None:
+            reviews = counting(settings, patch, rule.reviewers)
+            found += [f"{one.author} requests changes" for one in reviews if one.verdict != APPROVE]
+            if (count := sum(one.verdict == APPROVE for one in reviews)) < rule.approvals:
+                by = ", ".join(rule.reviewers) or "writers"
+                found.append(
+                    f"{count} of {rule.approvals} required approvals (by {by}; authors do not count)"
+                )
+        found += [
+            f"check {name}: {states.get(name, 'no result')}"
+            for name in rule.checks
+            if states.get(name) != SUCCESS
+        ]
+    return list(dict.fromkeys(found))

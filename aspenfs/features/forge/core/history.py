@@ -1,0 +1,393 @@
+"""Reads a repository's history for browsing: revisions, commits, trees, files, logs, diffs and blame.
+
+Object ids are 40 hex digits, as in refs. Reads show this node's state: the caller first waits for a barrier
+and checks read access. Diffs, blame and the log of a path raise NotSupported on a host without git. Only
+object ids and literal paths are passed to git.
+"""
+
+import codecs
+import re
+import stat
+from collections.abc import Hashable, Mapping
+from contextlib import suppress
+from heapq import heappop, heappush
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.forge.core.git_runner import GitOutput, GitRunner
+from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, TAGS
+from aspenfs.features.forge.core.objects.lookup import GitObjectLocation, GitObjectReader, locate
+from aspenfs.features.forge.core.objects.pack_format import COMMIT, TAG, TREE, TYPE_NAMES
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.limits import MIB
+from aspenfs.lru import Lru
+
+EMPTY_TREE: Final = b"4b825dc642cb6eb9a060e54bf8d69288fbee4904"
+SUBMODULE: Final = 0o160000
+ID_PREFIX: Final = re.compile(rb"[0-9a-f]{7,40}")
+OUTPUT_BYTES_MAX: Final = 16 * MIB  # of a diff or blame
+PARSED_BYTES_MAX: Final = 8 * MIB  # of a commit, tag or tree: about 200,000 entries
+ANCESTORS_MAX: Final = 10_000  # in main~N
+_NESTING_MAX: Final = 16  # tags of tags, symbolic refs to symbolic refs
+_TIME_S_MAX: Final = 2**63 // 10**9  # stat(2) has room for it
+_REVISION: Final = re.compile(rb"([^~^]+)((?:[~^]\d{0,5}){0,8})")
+_PERSON: Final = re.compile(rb"([^<]*)<([^>]*)>(?: (\d{1,20}) ([+-]\d{4}))?")
+_TREE_ENTRY: Final = re.compile(rb"([0-7]{1,7}) ([^\0]*)\0(.{20})", re.DOTALL)
+
+
+class GitPerson(NamedTuple):
+    name: str
+    email: str
+    time_s: int
+    zone: str  # +0100
+
+
+class Commit(NamedTuple):
+    """A parsed commit. `message` is decoded with the commit's declared encoding; `raw` has the original
+    bytes.
+    """
+
+    id: bytes
+    tree: bytes
+    parents: tuple[bytes, ...]
+    author: GitPerson
+    committer: GitPerson
+    message: str
+    raw: bytes
+
+    @property
+    def subject(self) -> str:
+        return self.message.strip().partition("\n")[0].strip()
+
+    @property
+    def signature(self) -> bytes:
+        """The commit's `gpgsig` header, or empty. The signature is not verified."""
+        return header(self.raw, b"gpgsig")
+
+
+class GitTreeEntry(NamedTuple):
+    """One entry of a git tree object."""
+
+    name: bytes
+    mode: int
+    id: bytes
+
+    @property
+    def is_directory(self) -> bool:
+        return stat.S_ISDIR(self.mode)
+
+    @property
+    def is_link(self) -> bool:
+        return stat.S_ISLNK(self.mode)
+
+    @property
+    def is_submodule(self) -> bool:
+        return stat.S_IFMT(self.mode) == SUBMODULE
+
+
+class BlameLine(NamedTuple):
+    commit: bytes
+    text: bytes  # without its newline
+
+
+# Keys begin with the repository's id: knowing an object id must not open another repository's object.
+_commits: Final = Lru[Hashable, Commit].of_bytes(8 * MIB)
+_trees: Final = Lru[Hashable, Mapping[bytes, GitTreeEntry]].of_bytes(64 * MIB)
+_outputs: Final = Lru[Hashable, GitOutput].of_bytes(2 * OUTPUT_BYTES_MAX)
+
+
+class GitHistory:
+    """Read access to the history of one repository. Instances are cheap to create.
+
+    Methods raise NotFound for an object that is missing or of the wrong type.
+    """
+
+    def __init__(self, repository: Repository, git: GitRunner) -> None:
+        self._repository, self._git = repository, git
+
+    # --- revisions ---
+
+    def ref(self, name: bytes) -> bytes | None:
+        """Returns the object id of a ref, following symbolic refs, or None if there is none."""
+        for _ in range(_NESTING_MAX):
+            value = self._repository.refs.get(name)
+            if value is None or not value.startswith(SYMBOLIC):
+                return value
+            name = value[len(SYMBOLIC) :]
+        return None
+
+    async def resolve(self, revision: bytes) -> Commit:
+        """Returns the commit that a revision names, with git's order of precedence.
+
+        A revision is HEAD, a ref, a tag, a branch or an id of at least 7 digits, optionally followed by `~N`
+        and `^N`.
+        """
+        matched = _REVISION.fullmatch(revision)
+        if matched is None:
+            raise _unknown(revision)
+        name = matched[1]
+        refs = (self.ref(prefix + name) for prefix in (b"", b"refs/", TAGS, HEADS))
+        named = None if OBJECT_ID.fullmatch(name) else next(filter(None, refs), None)
+        commit = await self.commit((await self.peel(named or await self.expand(name)))[1])
+        for sign, digits in re.findall(rb"([~^])(\d*)", matched[2]):
+            number = int(digits or 1)
+            steps, parent = (number, 0) if sign == b"~" else (min(number, 1), number - 1)
+            for _ in range(steps):
+                if steps > ANCESTORS_MAX or parent >= len(commit.parents):
+                    raise _unknown(revision)
+                commit = await self.commit(commit.parents[parent])
+                await self._repository.chunks.yield_to_loop()
+        return commit
+
+    async def expand(self, digits: bytes) -> bytes:
+        """Returns the full id for an abbreviated one. If several objects match, exactly one must be
+        a commit.
+        """
+        if not ID_PREFIX.fullmatch(digits):
+            raise _unknown(digits)
+        if OBJECT_ID.fullmatch(digits):
+            return digits
+        repository = self._repository
+        names = set(repository.loose(bytes.fromhex(digits[:6].decode())))
+        for pack, stored in list(repository.packs.items()):
+            if not stored.retired_ns:
+                names.update((await repository.index(pack, stored)).starting(digits, 16))
+        found = [one for name in names if (one := name.hex().encode()).startswith(digits)]
+        if len(found) > 1:
+            found = [one for one in found if await (await self._locate(one)).type() == COMMIT]
+        if len(found) != 1:
+            raise _unknown(digits)
+        return found[0]
+
+    async def peel(self, identity: bytes) -> tuple[int, bytes]:
+        """Returns the type and id of an object, after following annotated tags to their target."""
+        for _ in range(_NESTING_MAX):
+            if _commits.get((self._repository.id, identity)) is not None:
+                return COMMIT, identity
+            kind = await (await self._locate(identity)).type()
+            if kind != TAG:
+                return kind, identity
+            identity = header(await self._whole(identity, TAG), b"object")
+        raise _unknown(identity)
+
+    # --- objects ---
+
+    async def _locate(self, identity: bytes) -> GitObjectLocation:
+        if not OBJECT_ID.fullmatch(identity):
+            raise _unknown(identity)
+        return await locate(self._repository, bytes.fromhex(identity.decode()))
+
+    async def _whole(self, identity: bytes, kind: int) -> bytes:
+        located = await self._locate(identity)
+        if await located.type() != kind:
+            raise errors.NotFound(f"{identity.decode()} is no {TYPE_NAMES[kind].decode()}")
+        reader = await located.open()
+        if reader.size > PARSED_BYTES_MAX:
+            raise errors.TooLarge(f"{identity.decode()} is too large to show: clone the repository")
+        return await reader.read(0, reader.size)
+
+    async def size(self, identity: bytes) -> int:
+        """Returns the size of an object of any type, without inflating it."""
+        return await (await self._locate(identity)).size()
+
+    async def open(self, identity: bytes) -> GitObjectReader:
+        """Returns a reader for an object of any type. Read a large object one MiB at a time."""
+        return await (await self._locate(identity)).open()
+
+    async def commit(self, identity: bytes) -> Commit:
+        key = self._repository.id, identity
+        found = _commits.get(key)
+        if found is None:
+            found = parse_commit(identity, await self._whole(identity, COMMIT))
+            _commits.keep(key, found, 2 * len(found.raw) + 800)
+        return found
+
+    async def entries(self, tree: bytes) -> Mapping[bytes, GitTreeEntry]:
+        """Returns a tree's entries by name, in git's order.
+
+        Names that git refuses to check out, such as `..` and `.git`, are left out.
+        """
+        key = self._repository.id, tree
+        known = {} if tree == EMPTY_TREE else _trees.get(key)
+        if known is not None:
+            return known
+        content, at, count = await self._whole(tree, TREE), 0, 0
+        found: dict[bytes, GitTreeEntry] = {}
+        while matched := _TREE_ENTRY.match(content, at):
+            mode, name, identity = matched.groups()
+            if name.lower() not in (b"", b".", b"..", b".git") and b"/" not in name:
+                found.setdefault(name, GitTreeEntry(name, int(mode, 8) & 0o177777, identity.hex().encode()))
+            at, count = matched.end(), count + 1
+            if not count & 1023:
+                await self._repository.chunks.yield_to_loop()
+        return _trees.keep(key, found, len(content) + 200 * len(found))
+
+    async def entry(self, commit: Commit, path: bytes) -> GitTreeEntry:
+        """Returns the tree entry at a path of a commit, or its root for the empty path. Follows no
+        symlinks.
+        """
+        found = GitTreeEntry(b"", stat.S_IFDIR, commit.tree)
+        for name in filter(None, path.split(b"/")):
+            below = (await self.entries(found.id)).get(name) if found.is_directory else None
+            if below is None:
+                raise errors.NotFound(f"{commit.id.decode()} has no {path.decode(errors='replace')!r}")
+            found = below
+        return found
+
+    # --- logs ---
+
+    async def log(self, start: Commit, limit: int, *, skip: int = 0, path: bytes = b"") -> list[Commit]:
+        """Returns `start` and its ancestors in the order of `git log`; with `path`, only commits that change
+        it.
+        """
+        if path:
+            listed = await self._run("rev-list", f"-{limit}", f"--skip={skip}", start.id, path=path)
+            return [await self.commit(identity) for identity in listed.stdout.split()]
+        found: list[Commit] = []
+        seen, waiting = {start.id}, [(0, 0, start)]
+        for count in range(skip + limit):
+            if not waiting:
+                break
+            commit = heappop(waiting)[2]
+            if count >= skip:
+                found.append(commit)
+            for identity in commit.parents:
+                if identity not in seen:
+                    seen.add(identity)
+                    parent = await self.commit(identity)
+                    heappush(waiting, (-parent.committer.time_s, len(seen), parent))
+            if count & 15 == 15:
+                await self._repository.chunks.yield_to_loop()
+        return found
+
+    # --- by git ---
+
+    async def diff(
+        self, old: bytes | None, new: bytes, *, binary: bool = False, bytes_max: int = OUTPUT_BYTES_MAX
+    ) -> GitOutput:
+        """Returns the unified diff between two commits. If `old` is None, it is the first parent of `new`.
+
+        `binary` includes the changes of binary files, for `git apply`.
+        """
+        return await self._compare(old, new, "--binary" if binary else "--patch", bytes_max)
+
+    async def stat(self, old: bytes | None, new: bytes) -> GitOutput:
+        """Returns the output of `git diff --stat` for two commits, which are given as for `diff`."""
+        return await self._compare(old, new, "--stat", OUTPUT_BYTES_MAX)
+
+    async def _compare(self, old: bytes | None, new: bytes, form: str, bytes_max: int) -> GitOutput:
+        commit = await self.commit(new)
+        old = old or next(iter(commit.parents), None)
+        base = (await self.commit(old)).id if old and old != EMPTY_TREE else EMPTY_TREE
+        return await self._run("diff", "--find-renames", form, base, commit.id, bytes_max=bytes_max)
+
+    async def range_diff(self, old: tuple[bytes, bytes], new: tuple[bytes, bytes]) -> GitOutput:
+        """Returns `git range-diff` of two versions of a patch series, each given as (base, head)."""
+        ids = [(await self.commit(identity)).id for identity in (*old, *new)]
+        return await self._run("range-diff", b"..".join(ids[:2]), b"..".join(ids[2:]))
+
+    async def merge_base(self, one: Commit, other: Commit) -> bytes:
+        """Returns the id of the newest common ancestor, or b"" if there is none."""
+        return (await self._run("merge-base", one.id, other.id, codes=(0, 1))).stdout.strip()
+
+    async def blame_text(self, commit: Commit, path: bytes) -> GitOutput:
+        """Returns the plain output of `git blame` for a file."""
+        return await self._blame(commit, path)
+
+    async def blame(self, commit: Commit, path: bytes) -> list[BlameLine]:
+        """Returns each line of a file with the commit that last changed it. Raises TooLarge for a
+        huge file.
+        """
+        output = await self._blame(commit, path, "--porcelain")
+        if output.cut:
+            raise errors.TooLarge("the file is too large to blame here: clone the repository")
+        found, identity = [], b""
+        for count, line in enumerate(output.stdout.split(b"\n")):
+            if line.startswith(b"\t"):
+                found.append(BlameLine(identity, line[1:]))
+            elif OBJECT_ID.match(line):
+                identity = line[:40]
+            if count & 4095 == 4095:
+                await self._repository.chunks.yield_to_loop()
+        return found
+
+    async def _blame(self, commit: Commit, path: bytes, *options: str) -> GitOutput:
+        entry = await self.entry(commit, path)
+        if entry.is_directory or entry.is_submodule:
+            raise errors.IsADirectory("only a file can be blamed")
+        if await self.size(entry.id) > OUTPUT_BYTES_MAX:
+            raise errors.TooLarge("the file is too large to blame here: clone the repository")
+        return await self._run("blame", *options, commit.id, path=path)
+
+    async def _run(
+        self,
+        *arguments: str | bytes,
+        path: bytes = b"",
+        bytes_max: int = OUTPUT_BYTES_MAX,
+        codes: tuple[int, ...] = (0,),
+    ) -> GitOutput:
+        """Runs git and caches its output. The arguments name no refs, so the cached output never
+        goes stale.
+        """
+        if b"\0" in path or b".." in path.split(b"/"):
+            raise errors.NotFound(f"there is no {path.decode(errors='replace')!r}")
+        if path := path.strip(b"/"):
+            arguments = (*arguments, "--", path)
+        key = self._repository.id, arguments, bytes_max
+        output = _outputs.get(key)
+        if output is None:
+            plain = "--literal-pathspecs", "--no-replace-objects", "-c", "core.quotePath=false"
+            output = await self._git.run(self._repository, *plain, *arguments, bytes_max=bytes_max)
+            if output.code not in codes and not output.cut:
+                raise errors.Unavailable(f"git {arguments[0]!s} failed: {output.stderr.strip()[:200]!r}")
+            _outputs.keep(key, output, len(output.stdout))
+        return output
+
+
+def header(raw: bytes, name: bytes) -> bytes:
+    """Returns the first header `name` of a raw commit or tag, with its continuation lines, or b""."""
+    matched = re.search(rb"^%b (.*(?:\n .*)*)" % name, raw.partition(b"\n\n")[0], re.MULTILINE)
+    return matched[1].replace(b"\n ", b"\n") if matched else b""
+
+
+def _codec(head: bytes) -> str:
+    """Returns the codec for a commit's `encoding` header, by default UTF-8.
+
+    The codecs idna and punycode are not used, because they take quadratic time.
+    """
+    with suppress(LookupError, ValueError):
+        name = codecs.lookup(header(head, b"encoding")[:40].decode()).name
+        if name not in ("idna", "punycode"):
+            return name
+    return "utf-8"
+
+
+def parse_commit(identity: bytes, raw: bytes) -> Commit:
+    head, _, message = raw.partition(b"\n\n")
+    encoding = _codec(head)
+
+    def text(data: bytes) -> str:
+        try:
+            return data.decode(encoding).encode().decode()  # some codecs give lone surrogates
+        except (LookupError, ValueError):
+            return data.decode(errors="replace")
+
+    def person(line: bytes) -> GitPerson:
+        matched = _PERSON.match(line)
+        name, email, time_s, zone = matched.groups(b"") if matched else (line, b"", b"", b"")
+        return GitPerson(
+            text(name).strip(), text(email), min(int(time_s or 0), _TIME_S_MAX), zone.decode() or "+0000"
+        )
+
+    # As for git, only those count that follow the tree directly.
+    above = re.match(rb".*((?:\nparent [0-9a-f]{40})*)", head)
+    parents = tuple(above[1].split()[1::2]) if above else ()
+    author, committer = person(header(head, b"author")), person(header(head, b"committer"))
+    return Commit(identity, header(head, b"tree"), parents, author, committer, text(message), raw)
+
+
+def _unknown(revision: bytes) -> errors.NotFound:
+    return errors.NotFound(
+        f"{revision.decode(errors='replace')[:200]!r} names no branch, tag or single commit"
+    )

@@ -1,0 +1,61 @@
+"""Validates the names of refs and repositories."""
+
+import re
+from typing import Final
+
+from aspenfs import errors
+
+REPOSITORY_BYTES_MAX: Final = 200
+REF_BYTES_MAX: Final = (
+    800  # a key of the store has room for it, and the name of a lock file for its last part
+)
+PART_BYTES_MAX: Final = 250  # and ".lock"
+SUFFIX: Final = ".git"
+HEADS: Final = b"refs/heads/"
+TAGS: Final = b"refs/tags/"
+FOR: Final = b"refs/for/"  # a push there opens or updates a patch
+PATCHES: Final = b"refs/patches/"
+_PART: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.+-]*")
+_FORBIDDEN: Final = re.compile(rb"[\x00-\x20\x7f~^:?*\[\\]|\.\.|@\{|//")
+OBJECT_ID: Final = re.compile(rb"[0-9a-f]{40}")
+
+
+def check_ref(name: bytes) -> bytes:
+    """Returns `name` if it is HEAD or a valid ref below refs/ (git-check-ref-format(1)).
+
+    Raises InvalidArgument otherwise.
+    """
+    parts = name.split(b"/")
+    fine = (
+        (name == b"HEAD" or (parts[0] == b"refs" and len(parts) > 2))
+        and len(name) <= REF_BYTES_MAX
+        and not _FORBIDDEN.search(name)
+        and not name.endswith(b".")
+        and not any(
+            not part or part.startswith(b".") or part.endswith(b".lock") or len(part) > PART_BYTES_MAX
+            for part in parts
+        )
+    )
+    if not fine:
+        raise errors.InvalidArgument(f"not the name of a ref: {name!r}")
+    return name
+
+
+def printable_ref(name: bytes) -> str:
+    """Decodes the name or value of a ref for a message, escaping bytes that are not UTF-8."""
+    return name.decode(errors="backslashreplace")
+
+
+def check_repository(name: str) -> str:
+    """Returns a repository name such as `team/demo` without the ending .git. Raises InvalidArgument if
+    invalid.
+    """
+    name = name.removesuffix(SUFFIX).strip("/")
+    parts = name.split("/")
+    if len(name) > REPOSITORY_BYTES_MAX or not all(
+        _PART.fullmatch(part) and not part.endswith((SUFFIX, ".lock")) for part in parts
+    ):
+        raise errors.InvalidArgument(
+            f"not the name of a repository: {name!r}: letters, digits and . _ + - , with / between folders"
+        )
+    return name

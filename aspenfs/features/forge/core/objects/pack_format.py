@@ -1,0 +1,239 @@
+"""Git's pack format: looks objects up in a pack index, inflates them and resolves deltas
+(gitformat-pack(5)).
+"""
+
+import hashlib
+import zlib
+from collections.abc import Awaitable, Callable, Hashable
+from typing import Final, NamedTuple
+
+from dulwich.pack import apply_delta
+
+from aspenfs import errors
+from aspenfs.features.forge.core.objects.loose import OBJECT_BYTES_MAX
+from aspenfs.features.forge.core.objects.storage import StoredBytes
+from aspenfs.limits import KIB, MIB
+from aspenfs.lru import Lru
+
+COMMIT, TREE, BLOB, TAG, OFS_DELTA, REF_DELTA = 1, 2, 3, 4, 6, 7
+TYPE_NAMES: Final = {COMMIT: b"commit", TREE: b"tree", BLOB: b"blob", TAG: b"tag"}
+TYPES: Final = {name: number for number, name in TYPE_NAMES.items()}
+_INDEX_MAGIC: Final = b"\xfftOc\x00\x00\x00\x02"
+_NAMES_AT: Final = 8 + 1024
+_READ_BYTES: Final = 4 * KIB
+CHAIN_MAX: Final = 4_096  # deltas upon each other
+DELTAS: Final = (OFS_DELTA, REF_DELTA)
+YieldToLoop = Callable[[], Awaitable[None]]
+
+
+class GitObject(NamedTuple):
+    type: int
+    content: bytes
+
+
+# Bases of deltas, by the checksum of their pack and their offset. One bound for all repositories.
+_bases: Final = Lru[Hashable, GitObject].of_bytes(32 * MIB)
+
+
+def corrupt_pack_error(offset: int, cause: str) -> errors.Corrupt:
+    return errors.Corrupt("pack", offset, cause, "run `aspen forge fsck`")
+
+
+class PackIndex:
+    """A pack's index, version 2."""
+
+    def __init__(self, data: bytes) -> None:
+        if data[:8] != _INDEX_MAGIC:
+            raise errors.Corrupt("index of a pack", 0, "not an index of version 2", "push again")
+        self.data = data
+        self.pack_checksum = data[-40:-20]
+        self.total = int.from_bytes(data[_NAMES_AT - 4 : _NAMES_AT], "big")
+
+    def find(self, name: bytes) -> int | None:
+        """Returns the position of a 20-byte object id in the index, or None."""
+        data, first = self.data, name[0]
+        low = int.from_bytes(data[4 + first * 4 : 8 + first * 4], "big") if first else 0
+        high = int.from_bytes(data[8 + first * 4 : 12 + first * 4], "big")
+        while low < high:
+            middle = (low + high) // 2
+            at = _NAMES_AT + middle * 20
+            found = data[at : at + 20]
+            if found == name:
+                return middle
+            if found < name:
+                low = middle + 1
+            else:
+                high = middle
+        return None
+
+    def name(self, place: int) -> bytes:
+        return self.data[_NAMES_AT + place * 20 : _NAMES_AT + place * 20 + 20]
+
+    def starting(self, prefix: bytes, limit: int) -> list[bytes]:
+        """Returns up to `limit` object ids that begin with the hex digits `prefix`."""
+        wanted = prefix + b"0" * (40 - len(prefix))
+        low, high, start = 0, self.total, bytes.fromhex(wanted.decode())
+        while low < high:
+            middle = (low + high) // 2
+            low, high = (middle + 1, high) if self.name(middle) < start else (low, middle)
+        found: list[bytes] = []
+        while low < self.total and len(found) < limit and self.name(low).hex().encode().startswith(prefix):
+            found.append(self.name(low))
+            low += 1
+        return found
+
+    def offset(self, place: int) -> int:
+        """Returns the pack offset of the object at position `place` of the index."""
+        at = _NAMES_AT + self.total * 24 + place * 4
+        found = int.from_bytes(self.data[at : at + 4], "big")
+        if found < 1 << 31:
+            return found
+        at = _NAMES_AT + self.total * 28 + (found & 0x7FFFFFFF) * 8
+        return int.from_bytes(self.data[at : at + 8], "big")
+
+
+class PackEntry(NamedTuple):
+    """The header of an object in a pack. For a delta, `base` is the distance back to its base, or the base's
+    id.
+    """
+
+    type: int
+    size: int
+    base: int | bytes
+    length: int  # of this head
+
+
+def read_entry(data: bytes) -> PackEntry:
+    """Parses the header of a pack entry from its first bytes; 40 bytes are always enough."""
+    byte = data[0]
+    kind, size, shift, at = byte >> 4 & 7, byte & 15, 4, 1
+    while byte & 0x80:
+        byte = data[at]
+        size |= (byte & 0x7F) << shift
+        shift, at = shift + 7, at + 1
+    base: int | bytes = 0
+    if kind == OFS_DELTA:
+        byte = data[at]
+        distance, at = byte & 0x7F, at + 1
+        while byte & 0x80:
+            byte = data[at]
+            distance, at = (distance + 1 << 7) | byte & 0x7F, at + 1
+        base = distance
+    elif kind == REF_DELTA:
+        base, at = data[at : at + 20], at + 20
+    return PackEntry(kind, size, base, at)
+
+
+async def inflate(content: StoredBytes, offset: int, size: int) -> bytes:
+    """Inflates the zlib stream at `offset`. Raises Corrupt unless it yields exactly `size` bytes."""
+    _check_size(size, OBJECT_BYTES_MAX)
+    stream, pieces, left = zlib.decompressobj(), [], size
+    step = min(size + 64, 64 * _READ_BYTES)
+    try:
+        while not stream.eof:
+            data = await content.read(offset, step)
+            if not data:
+                break
+            offset += len(data)
+            piece = stream.decompress(data, left + 1)
+            left -= len(piece)
+            pieces.append(piece)
+            if left < 0 or stream.unconsumed_tail:
+                break
+    except zlib.error as error:
+        raise corrupt_pack_error(offset, str(error)) from None
+    if left:
+        raise corrupt_pack_error(offset, "an object has another size")
+    return b"".join(pieces)
+
+
+async def inflate_start(content: StoredBytes, offset: int, size: int) -> bytes:
+    """Inflates up to `size` bytes from the start of the zlib stream at `offset`. Raises Corrupt if
+    damaged.
+    """
+    stream, found = zlib.decompressobj(), b""
+    try:
+        while len(found) < size and not stream.eof and (data := await content.read(offset, 512)):
+            found += stream.decompress(data, size - len(found))
+            offset += len(data)
+    except zlib.error as error:
+        raise corrupt_pack_error(offset, str(error)) from None
+    return found
+
+
+def delta_sizes(delta: bytes) -> tuple[int, int, int]:
+    """Parses the first 20 bytes of a delta into (base size, result size, offset of the instructions)."""
+    sizes, size, shift = [], 0, 0
+    for at, byte in enumerate(delta[:20], 1):
+        size, shift = size | (byte & 0x7F) << shift, shift + 7
+        if not byte & 0x80:
+            sizes.append(size)
+            size = shift = 0
+            if len(sizes) == 2:
+                return sizes[0], sizes[1], at
+    raise corrupt_pack_error(0, "a delta has no header")
+
+
+def base_offset(index: PackIndex, offset: int, entry: PackEntry) -> int | None:
+    """Returns the pack offset of the base of the delta at `offset`, or None if it is not in this pack."""
+    if isinstance(entry.base, int):
+        return offset - entry.base
+    place = index.find(entry.base)
+    return None if place is None else index.offset(place)
+
+
+async def read_packed(
+    content: StoredBytes,
+    index: PackIndex,
+    offset: int,
+    yield_to_loop: YieldToLoop,
+    bytes_max: int = OBJECT_BYTES_MAX,
+) -> GitObject:
+    """Reads the object at a pack offset, resolving deltas.
+
+    Raises Corrupt for damage or a missing base, since stored packs are never thin. Raises TooLarge if the
+    object or one of its bases exceeds `bytes_max`.
+    """
+    chain: list[tuple[int, PackEntry]] = []
+    while (found := _bases.get((index.pack_checksum, offset))) is None:
+        entry = read_entry(await content.read(offset, 40))
+        _check_size(entry.size, bytes_max)
+        if entry.type not in DELTAS:
+            found = GitObject(entry.type, await inflate(content, offset + entry.length, entry.size))
+            _bases.keep((index.pack_checksum, offset), found, entry.size)
+            break
+        if len(chain) == CHAIN_MAX:
+            raise corrupt_pack_error(offset, "deltas without an end")
+        chain.append((offset, entry))
+        below = base_offset(index, offset, entry)
+        if below is None:
+            raise corrupt_pack_error(offset, "a delta has no base")
+        offset = below
+    work = 0
+    for offset, entry in reversed(chain):
+        delta = await inflate(content, offset + entry.length, entry.size)
+        _check_size(delta_sizes(delta)[1], bytes_max)
+        found = GitObject(found.type, b"".join(apply_delta(found.content, delta)))
+        _bases.keep((index.pack_checksum, offset), found, len(found.content))
+        work += len(found.content) + 4 * _READ_BYTES
+        if work > MIB:
+            work = 0
+            await yield_to_loop()
+    return found
+
+
+def _check_size(size: int, bytes_max: int) -> None:
+    if size > bytes_max:
+        raise errors.TooLarge(f"an object of {size} bytes")
+
+
+async def read_loose(content: StoredBytes) -> GitObject:
+    data = await content.read(0, content.stored.size)
+    head, _, plain = zlib.decompress(data).partition(b"\0")
+    return GitObject(TYPES[head.split(b" ")[0]], plain)
+
+
+def name_of(found: GitObject) -> bytes:
+    """Computes the 20-byte id of an object."""
+    head = b"%b %d\0" % (TYPE_NAMES[found.type], len(found.content))
+    return hashlib.sha1(head + found.content, usedforsecurity=False).digest()

@@ -1,0 +1,152 @@
+"""Verifies and indexes a small pack in-process, faster than git could be started (gitformat-pack(5)).
+
+This fast path never rejects a pack. Anything large, unusual or damaged is left to `git index-pack`, which
+reports the fault.
+"""
+
+import hashlib
+import struct
+import zlib
+from bisect import bisect_right
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from dulwich.errors import ApplyDeltaError
+from dulwich.pack import apply_delta
+
+from aspenfs.features.forge.core.objects.pack_format import (
+    OFS_DELTA,
+    REF_DELTA,
+    TYPE_NAMES,
+    GitObject,
+    PackEntry,
+    name_of,
+    read_entry,
+)
+from aspenfs.features.forge.core.rows import OBJECT_BYTES
+from aspenfs.limits import KIB
+
+# Together about two milliseconds of the loop.
+PACK_BYTES_MAX: Final = 64 * KIB
+OBJECTS_MAX: Final = 64
+INFLATED_BYTES_MAX: Final = 512 * KIB
+HEADER_BYTES: Final = 12
+ENTRY_HEAD_BYTES: Final = 40
+_MAGIC: Final = b"PACK\0\0\0\2"
+_DELTA_BYTES_MIN: Final = 4
+
+
+class UnpackedObject(NamedTuple):
+    name: bytes
+    offset: int
+    crc: int
+    found: GitObject
+
+
+class _RawEntry(NamedTuple):
+    offset: int
+    crc: int
+    entry: PackEntry
+    data: bytes
+
+
+def unpack(pack: bytes) -> list[UnpackedObject] | None:
+    """Returns all objects of a pack, sorted by id, or None unless the pack is small and valid."""
+    body, count = pack[:-OBJECT_BYTES], int.from_bytes(pack[len(_MAGIC) : HEADER_BYTES], "big")
+    if not body.startswith(_MAGIC) or count > OBJECTS_MAX or _sha1(body) != pack[-OBJECT_BYTES:]:
+        return None
+    try:
+        return sorted(_resolve(_inflate(body, count)))
+    except (ValueError, IndexError, zlib.error, ApplyDeltaError):
+        return None
+
+
+def index_of(objects: Sequence[UnpackedObject], checksum: bytes) -> bytes:
+    """Builds the version 2 index of a pack, as git would write it."""
+    firsts = [one.name[0] for one in objects]
+    numbers = [one.crc for one in objects] + [one.offset for one in objects]
+    body = (
+        b"\xfftOc\0\0\0\2"
+        + struct.pack(">256I", *(bisect_right(firsts, byte) for byte in range(256)))
+        + b"".join(one.name for one in objects)
+        + struct.pack(f">{len(numbers)}I", *numbers)
+        + checksum
+    )
+    return body + _sha1(body)
+
+
+def delta_result_size(delta: bytes) -> int:
+    """Returns the size of the object that a delta produces. Raises ValueError or IndexError if it is
+    malformed.
+    """
+    at = stated = 0
+    for _ in ("base", "result"):
+        stated = 0
+        for shift in range(0, 35, 7):
+            stated, at = stated | (delta[at] & 0x7F) << shift, at + 1
+            if not delta[at - 1] & 0x80:
+                break
+        else:
+            raise ValueError("a delta states a size beyond all bounds")
+    made = 0
+    while at < len(delta):
+        command, at = delta[at], at + 1
+        if command & 0x80:
+            at, size = at + (command & 0x0F).bit_count(), 0
+            for byte in range(3):
+                if command & 0x10 << byte:
+                    size, at = size | delta[at] << 8 * byte, at + 1
+            made += size or 0x10000
+        else:
+            made, at = made + command, at + command
+    if made != stated or at != len(delta) or at < _DELTA_BYTES_MIN:
+        raise ValueError("a delta does not make the size that it states")
+    return made
+
+
+def _inflate(body: bytes, count: int) -> list[_RawEntry]:
+    found, offset, room = [], HEADER_BYTES, INFLATED_BYTES_MAX
+    for _ in range(count):
+        entry, stream = read_entry(body[offset : offset + ENTRY_HEAD_BYTES]), zlib.decompressobj()
+        is_delta = entry.type in (OFS_DELTA, REF_DELTA)
+        room -= entry.size * (32 if is_delta else 1)  # deltas are read byte by byte
+        if room < 0 or entry.length > (OBJECT_BYTES + 3 if entry.type == REF_DELTA else 6):
+            raise ValueError("too large")
+        data = stream.decompress(body[offset + entry.length :], entry.size + 1)
+        if is_delta:
+            room -= delta_result_size(data)
+        if room < 0 or not stream.eof or len(data) != entry.size:
+            raise ValueError("too large, or not the stated size")
+        end = len(body) - len(stream.unused_data)
+        found.append(_RawEntry(offset, zlib.crc32(body[offset:end]), entry, data))
+        offset = end
+    if offset != len(body):
+        raise ValueError("bytes after the last object")
+    return found
+
+
+def _resolve(entries: list[_RawEntry]) -> list[UnpackedObject]:
+    deltas: dict[int | bytes, list[_RawEntry]] = {}  # by the offset or name of their base
+    ready = []
+    for raw in entries:
+        kind, base = raw.entry.type, raw.entry.base
+        if kind in TYPE_NAMES:
+            ready.append((raw, GitObject(kind, raw.data)))
+        elif kind in (OFS_DELTA, REF_DELTA):
+            deltas.setdefault(base if isinstance(base, bytes) else raw.offset - base, []).append(raw)
+    done = {}
+    while ready:
+        raw, found = ready.pop()
+        name = name_of(found)
+        done[name] = UnpackedObject(name, raw.offset, raw.crc, found)
+        ready += [
+            (delta, GitObject(found.type, b"".join(apply_delta(found.content, delta.data))))
+            for delta in deltas.pop(name, []) + deltas.pop(raw.offset, [])
+        ]
+    if len(done) != len(entries):
+        raise ValueError("a delta without a base, or an object twice")
+    return list(done.values())
+
+
+def _sha1(data: bytes) -> bytes:
+    return hashlib.sha1(data, usedforsecurity=False).digest()

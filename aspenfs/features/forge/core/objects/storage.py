@@ -1,0 +1,291 @@
+"""Stores packs and loose objects as chunks, reads them, and removes them.
+
+One transaction can reference at most `DIGESTS_MAX` chunks. The digests of a large pack are therefore
+committed in *part* rows first, and the row that makes the pack visible comes last. Parts without that row are
+left by a crash, and are removed a day later. The writer of part 0 owns all parts of that name: each of its
+later transactions compares part 0, and a removal starts with part 0.
+"""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.ports import ByteSource, ForgeChunks
+from aspenfs.features.forge.core.rows import (
+    DIGESTS_MAX,
+    StorageRecord,
+    part_key,
+    read_storage_record,
+    refcount_changes,
+)
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import (
+    EQUAL,
+    Compare,
+    Operation,
+    Record,
+    absent,
+    compare_mod_revision,
+    delete,
+    prefix_end,
+    put,
+)
+from aspenfs.limits import CHUNK_BYTES_MAX
+
+INLINE_BYTES_MAX: Final = 16 * 1024
+ATTEMPTS: Final = 16
+_PAGE_ROWS: Final = 200
+
+Guard = Callable[[], Awaitable[Compare]]
+
+
+class GitObjectStore:
+    """The stored packs (`kind` PACK) and loose objects (`kind` LOOSE) of one repository.
+
+    `spare` is a compare that the repository still exists.
+    """
+
+    def __init__(self, store: Store, chunks: ForgeChunks, repository: bytes, spare: Compare) -> None:
+        self._store, self._chunks, self._id, self._spare = store, chunks, repository, spare
+
+    def find(self, kind: bytes, name: bytes) -> StorageRecord | None:
+        record = self._store.get(kind + self._id + name)
+        return None if record is None else read_storage_record(record.value)
+
+    async def walk(self, start: bytes, end: bytes) -> AsyncIterator[tuple[bytes, Record]]:
+        """Yields the rows of a key range of any length, letting other tasks run between pages."""
+        while page := self._store.range(start, end, limit=_PAGE_ROWS):
+            for row in page:
+                yield row
+            start = page[-1][0] + b"\0"
+            await self._chunks.yield_to_loop()
+
+    async def in_use(self, kind: bytes) -> dict[bytes, StorageRecord]:
+        """Returns the packs or loose objects that are not retired, by name."""
+        start = kind + self._id
+        return {
+            key[len(start) :]: stored
+            async for key, record in self.walk(start, prefix_end(start))
+            if not (stored := read_storage_record(record.value)).retired_ns
+        }
+
+    # --- adding ---
+
+    async def add(
+        self,
+        kind: bytes,
+        name: bytes,
+        source: ByteSource,
+        index: bytes,
+        objects: int,
+        now_ns: int,
+        guard: Guard | None = None,
+    ) -> None:
+        """Stores a pack or loose object. Returns when a majority has it.
+
+        If it is stored already, its time is renewed and it is no longer retired. `guard` supplies an extra
+        compare for each attempt to publish the row. Raises Stale if another push is storing it, or if the
+        repository was deleted.
+        """
+        if kind == rows.LOOSE and (twin := self.find(rows.PACK, name)) is not None and not twin.index_size:
+            await self.remove(rows.PACK, name)  # see `retiring`
+        if await self._publish(kind, name, None, [], now_ns, guard):
+            return
+        stored = StorageRecord(source.size, len(index), objects, now_ns)
+        digests: list[bytes] = []
+        owned: list[Compare] = []
+        try:
+            if source.size + len(index) <= INLINE_BYTES_MAX:
+                stored = replace(stored, inline=source.read(0, source.size) + index)
+            else:
+                for piece in _pieces(source, index):
+                    if len(digests) == DIGESTS_MAX:
+                        owned = await self._add_part(name, stored.parts, digests, owned, now_ns)
+                        self._chunks.release(digests)
+                        digests, stored = [], replace(stored, parts=stored.parts + 1)
+                    digests.append(self._chunks.put(piece))
+                    await self._chunks.yield_to_loop()
+            await self._publish(kind, name, replace(stored, digests=tuple(digests)), owned, now_ns, guard)
+        finally:
+            self._chunks.release(digests)
+
+    async def _publish(
+        self,
+        kind: bytes,
+        name: bytes,
+        new: StorageRecord | None,
+        owned: list[Compare],
+        now_ns: int,
+        guard: Guard | None,
+    ) -> bool:
+        """Renews the existing row, or else writes `new`. Returns False if there is no row and `new`
+        is None.
+        """
+        key = kind + self._id + name
+        for _ in range(ATTEMPTS):
+            found, compares = self.find(kind, name), [self._spare, self._same(key)]
+            if found is not None:
+                row, named = replace(found, created_ns=max(found.created_ns, now_ns), retired_ns=0), {}
+            elif new is not None:
+                row, named, compares = new, refcount_changes(new.digests, 1), compares + owned
+            else:
+                return False
+            if guard is not None:
+                compares.append(await guard())
+            if (await self._chunks.txn(compares, [put(key, row.pack())], named)).succeeded:
+                return True
+        raise _overtaken(name)
+
+    async def _add_part(
+        self, name: bytes, number: int, digests: Sequence[bytes], owned: list[Compare], now_ns: int
+    ) -> list[Compare]:
+        """Writes one part row of chunk digests. Returns the ownership compares for the next transaction."""
+        key, compares = part_key(self._id, name, number), [self._spare, *self._unpublished(name), *owned]
+        await self._drop(key, *compares)  # of an interrupted attempt
+        row = put(key, now_ns.to_bytes(rows.TIME_BYTES, "big") + b"".join(digests))
+        result = await self._chunks.txn([*compares, absent(key)], [row], refcount_changes(digests, 1))
+        if not result.succeeded:
+            raise _overtaken(name)
+        return owned or [compare_mod_revision(key, EQUAL, result.revision)]
+
+    def _same(self, key: bytes) -> Compare:
+        record = self._store.get(key)
+        return compare_mod_revision(key, EQUAL, record.mod_revision if record else 0)
+
+    def _unpublished(self, name: bytes) -> list[Compare]:
+        return [absent(kind + self._id + name) for kind in (rows.PACK, rows.LOOSE)]
+
+    # --- removing ---
+
+    def retiring(
+        self, items: Mapping[bytes, StorageRecord], retired_ns: int
+    ) -> tuple[list[Compare], list[Operation]]:
+        """Returns compares and operations that retire packs and loose objects; `retired_ns` 0 reinstates
+        packs.
+
+        There is one compare for each item whose row is still as given; changed items are skipped. A loose
+        object that is stored in chunks becomes a retired pack without an index, which keeps the chunks for
+        its readers.
+        """
+        compares, operations = [], []
+        for name, stored in items.items():
+            kind = rows.PACK if stored.index_size else rows.LOOSE
+            if self.find(kind, name) != stored:
+                continue
+            compares.append(self._same(kind + self._id + name))
+            if kind == rows.LOOSE:
+                operations.append(delete(kind + self._id + name))
+            if kind == rows.PACK or stored.inline is None:
+                operations.append(
+                    put(rows.PACK + self._id + name, replace(stored, retired_ns=retired_ns).pack())
+                )
+        return compares, operations
+
+    async def _drop(self, key: bytes, *compares: Compare) -> None:
+        record = self._store.get(key)
+        if record is not None:
+            named = refcount_changes(list(rows.chunks_of(key, record)), -1)
+            await self._chunks.txn([self._same(key), *compares], [delete(key)], named)
+
+    async def remove(self, kind: bytes, name: bytes) -> None:
+        """Removes a pack or loose object: first its row, then its parts. Does nothing if the row changes
+        meanwhile.
+        """
+        first = self._same(part_key(self._id, name, 0))
+        await self._drop(kind + self._id + name)
+        await self._drop_parts(name, first)
+
+    async def _drop_parts(self, name: bytes, first: Compare) -> None:
+        start, zero = rows.PART + self._id + name, part_key(self._id, name, 0)
+        for key, _ in self._store.range(start, prefix_end(start), keys_only=True):
+            await self._drop(key, first if key == zero else absent(zero), *self._unpublished(name))
+
+    async def remove_retired(self, packs: Mapping[bytes, StorageRecord], before_ns: int | None) -> None:
+        """Removes those of `packs` that were retired before `before_ns`, or at any time if that is None."""
+        for name, stored in list(packs.items()):
+            is_over = stored.retired_ns and (before_ns is None or stored.retired_ns < before_ns)
+            if is_over and self.find(rows.PACK, name) == stored:
+                await self.remove(rows.PACK, name)
+                await self._chunks.yield_to_loop()
+
+    async def remove_parts_without_pack(self, before_ns: int) -> None:
+        """Removes the part rows that interrupted pushes wrote before `before_ns`."""
+        start = rows.PART + self._id
+        for key, record in self._store.range(start, prefix_end(start)):
+            name = key[len(start) : len(start) + rows.OBJECT_BYTES]
+            made_ns = int.from_bytes(record.value[: rows.TIME_BYTES], "big")
+            if made_ns < before_ns and not (self.find(rows.PACK, name) or self.find(rows.LOOSE, name)):
+                zero = part_key(self._id, name, 0)
+                await self._drop_parts(name, compare_mod_revision(zero, EQUAL, record.mod_revision))
+
+    # --- reading ---
+
+    def digests(self, name: bytes, stored: StorageRecord) -> tuple[bytes, ...]:
+        """Returns all chunk digests of a pack or loose object, in order. Raises Stale if its parts
+        are gone.
+        """
+        if not stored.parts:
+            return stored.digests
+        found: list[bytes] = []
+        start = rows.PART + self._id + name
+        parts = self._store.range(start, part_key(self._id, name, stored.parts))
+        if len(parts) != stored.parts:
+            raise errors.Stale(f"{name.hex()} is gone")
+        for _, record in parts:
+            found += rows.split_digests(record.value[rows.TIME_BYTES :])
+        return (*found, *stored.digests)
+
+    def content(self, name: bytes, stored: StorageRecord) -> "StoredBytes":
+        return StoredBytes(stored, self._chunks, lambda: self.digests(name, stored))
+
+
+class StoredBytes:
+    """Reads the stored bytes of a loose object, or of a pack followed by its index."""
+
+    def __init__(
+        self, stored: StorageRecord, chunks: ForgeChunks, digests: Callable[[], Sequence[bytes]]
+    ) -> None:
+        self.stored, self._chunks, self._load = stored, chunks, digests
+        self._digests: Sequence[bytes] | None = None
+
+    async def read(self, offset: int, size: int) -> bytes:
+        """Returns `size` bytes from `offset`, or fewer at the end."""
+        if self.stored.inline is not None:
+            return self.stored.inline[offset : offset + size]
+        if self._digests is None:
+            self._digests = self._load()
+        end = min(offset + size, self.stored.size + self.stored.index_size)
+        pieces = []
+        while offset < end:
+            number, start = divmod(offset, CHUNK_BYTES_MAX)
+            length = min(end - offset, CHUNK_BYTES_MAX - start)
+            pieces.append(await self._chunks.read(self._digests[number], start, length))
+            offset += length
+            if len(pieces) > 2:
+                await self._chunks.yield_to_loop()
+        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+    async def index(self) -> bytes:
+        return await self.read(self.stored.size, self.stored.index_size)
+
+
+def _overtaken(name: bytes) -> errors.Stale:
+    return errors.Stale(
+        f"{name.hex()} is being stored by another push, or the repository was deleted: try again"
+    )
+
+
+def _pieces(source: ByteSource, index: bytes) -> Iterator[bytes]:
+    """Cuts a pack, followed by its index, into chunk-sized pieces."""
+    offset, size = 0, source.size
+    while offset < size + len(index):
+        piece = source.read(offset, min(CHUNK_BYTES_MAX, size - offset)) if offset < size else b""
+        start = offset + len(piece) - size
+        if start >= 0:
+            piece += index[start : start + CHUNK_BYTES_MAX - len(piece)]
+        if not piece:
+            raise errors.Corrupt("pack", offset, "it shrank while it was stored", "push again")
+        yield piece
+        offset += len(piece)

@@ -1,0 +1,232 @@
+"""The settings of a repository: access rights, and the rules for its refs.
+
+Users are named as on the hosts: `alice`, `@developers` for a group, a uid, or `*` for everybody. root counts
+as a member of every list, but ref rules bind root too. The TOML form is in `policy_file.py`;
+`refs/update.py` enforces the rules.
+"""
+
+import fnmatch
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, fields, replace
+from functools import partial
+from typing import Any, Final
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.features.forge.core.names import REF_BYTES_MAX, printable_ref
+from aspenfs.features.forge.core.ports import ANONYMOUS, Principal
+from aspenfs.features.forge.core.validation import check_choice, check_line
+from aspenfs.limits import KIB
+
+RULES_MAX: Final = 100
+PEOPLE_MAX: Final = 200
+APPROVALS_MAX: Final = 20
+CHECKS_MAX: Final = 100  # that a rule requires, and that a commit has results of
+NAME_CHARS_MAX: Final = 100  # of a person or a check
+DESCRIPTION_CHARS_MAX: Final = 500
+KEEP_UNREACHABLE_S_MAX: Final = 100 * 365 * 24 * 3600
+SETTINGS_BYTES_MAX: Final = 64 * KIB  # the row is read for every request
+FSCK_LEVELS: Final = ("hashes", "objects", "strict")
+ROLES: Final = ("readers", "contributors", "writers", "reporters", "admins")
+
+
+def allows(people: Iterable[str], who: Principal) -> bool:
+    return not who.uid or not who.names.isdisjoint(people)
+
+
+@dataclass(frozen=True, slots=True)
+class RefRule:
+    """A protection rule for the refs that match the glob `refs`, in which `*` also matches a slash.
+
+    `who` lists the users who may change them (empty: all writers). A new tip needs a patch with `approvals`
+    approvals by `reviewers` (empty: writers), and a successful result for each of `checks`.
+    """
+
+    refs: str
+    who: tuple[str, ...] = ()
+    fast_forward: bool = False
+    approvals: int = 0
+    reviewers: tuple[str, ...] = ()
+    checks: tuple[str, ...] = ()
+
+    def matches(self, name: bytes) -> bool:
+        return fnmatch.fnmatchcase(name.decode(errors="surrogateescape"), self.refs)
+
+    @property
+    def keeps_history(self) -> bool:
+        """Whether the ref may only be fast-forwarded.
+
+        Approvals and checks imply this: they would be worthless if the ref could be reset or deleted.
+        """
+        return bool(self.fast_forward or self.approvals or self.checks)
+
+
+@dataclass(frozen=True, slots=True)
+class RepositorySettings:
+    name: str
+    description: str = ""
+    readers: tuple[str, ...] = ("*",)
+    contributors: tuple[str, ...] = ()
+    writers: tuple[str, ...] = ()
+    reporters: tuple[str, ...] = ()
+    admins: tuple[str, ...] = ()
+    rules: tuple[RefRule, ...] = ()
+    created_ns: int = 0
+    fsck: str = "hashes"  # how strictly new objects are checked
+    keep_unreachable_s: int = 14 * 24 * 3600
+    deleted: bool = False  # its objects are being removed
+    is_branch_chosen: bool = False  # a user has named the default branch, so no push replaces it
+    branch_adopted_ns: int = 0  # when a pushed branch became the default one
+
+    def may_administer(self, who: Principal) -> bool:
+        return allows(self.admins, who)
+
+    def may_write(self, who: Principal) -> bool:
+        return allows(self.writers, who) or self.may_administer(who)
+
+    def may_push(self, who: Principal) -> bool:
+        """Returns whether the user may store objects and push at least to refs/for/."""
+        return self.may_write(who) or allows(self.contributors, who)
+
+    def may_report(self, who: Principal) -> bool:
+        return allows(self.reporters, who) or self.may_administer(who)
+
+    def may_read(self, who: Principal) -> bool:
+        is_reader = allows(self.readers, who) or ANONYMOUS in self.readers
+        return is_reader or self.may_push(who) or self.may_report(who)
+
+    def may_comment(self, who: Principal) -> bool:
+        """Returns whether the user may open issues, comment and review."""
+        return self.may_read(who) and who.is_named
+
+    def check_exists(self) -> None:
+        if self.deleted:
+            raise errors.Stale(f"{self.name} was deleted")
+
+    def check_admin(self, who: Principal, action: str) -> None:
+        if not self.may_administer(who):
+            raise errors.NotPermitted(f"{self.name}: {who.name} may not {action}: that takes an admin")
+
+    def check_change(self, name: bytes, who: Principal, rules: Sequence[RefRule]) -> None:
+        """Raises NotPermitted unless the user may change the ref `name`, to which `rules` apply."""
+        if not self.may_write(who):
+            advice = ": push to refs/for/<branch>" if self.may_push(who) else ""
+            raise errors.NotPermitted(f"{self.name}: {who.name} may not write{advice}")
+        if name == b"HEAD" and self.rules:  # or a writer could lead clones to an unprotected branch
+            self.check_admin(who, "change the default branch")
+        if any(rule.who and not allows(rule.who, who) for rule in rules):
+            raise errors.NotPermitted(f"{self.name}: {who.name} may not change {printable_ref(name)}")
+
+
+def pack_settings(settings: RepositorySettings) -> bytes:
+    """Encodes the settings as a msgpack map, for their row."""
+    value: bytes = msgpack.packb(asdict(settings))
+    return value
+
+
+def read_settings(value: bytes) -> RepositorySettings:
+    """Decodes a settings row, ignoring fields that a newer release has added."""
+    known = _known(RepositorySettings, msgpack.unpackb(value, use_list=False))
+    known["rules"] = tuple(RefRule(**_known(RefRule, rule)) for rule in known.get("rules", ()))
+    return RepositorySettings(**known)
+
+
+def _known(kind: type[RepositorySettings | RefRule], given: Mapping[str, Any]) -> dict[str, Any]:
+    return {one.name: given[one.name] for one in fields(kind) if one.name in given}
+
+
+# --- values from users: each function raises InvalidArgument with the name of the field ---
+
+_Reader = Callable[[str, Any], Any]
+
+
+def change_settings(settings: RepositorySettings, wanted: Mapping[str, Any]) -> RepositorySettings:
+    found = replace(settings, **_read_fields("", wanted, _SETTINGS))
+    if len(pack_settings(found)) > SETTINGS_BYTES_MAX:
+        raise errors.InvalidArgument(f"the policy exceeds {SETTINGS_BYTES_MAX // KIB} KiB: name groups in it")
+    return found
+
+
+def read_rules(given: Any) -> tuple[RefRule, ...]:
+    if not isinstance(given, (list, tuple)) or len(given) > RULES_MAX:
+        raise errors.InvalidArgument(f"rules: must be a list of at most {RULES_MAX}, each below [[rules]]")
+    rules = []
+    for number, one in enumerate(given, 1):
+        if not isinstance(one, Mapping):
+            raise errors.InvalidArgument(f"rule {number}: must be a table, below [[rules]]")
+        rule = RefRule(**_read_fields(f"rule {number}: ", {**one, "refs": one.get("refs", "")}, _RULE))
+        if rule.reviewers and not rule.approvals:
+            raise errors.InvalidArgument(f"rule {number}: reviewers: has no effect without approvals")
+        rules.append(rule)
+    return tuple(rules)
+
+
+def read_people(where: str, given: Any) -> tuple[str, ...]:
+    return _list(_person, PEOPLE_MAX, where, given)
+
+
+def check_check_name(where: str, given: Any) -> str:
+    return check_line(where, given, NAME_CHARS_MAX)
+
+
+def _read_fields(where: str, given: Mapping[str, Any], readers: Mapping[str, _Reader]) -> dict[str, Any]:
+    for name in given:
+        if name not in readers:
+            raise errors.InvalidArgument(
+                f"{where}no field is called {name!r}; there are {', '.join(readers)}"
+            )
+    return {name: readers[name](where + name, value) for name, value in given.items()}
+
+
+def _list(read: _Reader, count_max: int, where: str, given: Any) -> tuple[str, ...]:
+    if not isinstance(given, (list, tuple)) or len(given) > count_max:
+        raise errors.InvalidArgument(f"{where}: must be a list of at most {count_max} names")
+    return tuple(read(where, one) for one in given)
+
+
+def _person(where: str, given: Any) -> str:
+    name = check_line(where, str(given) if type(given) is int else given, NAME_CHARS_MAX)
+    if not name.strip("@") or re.search("[ /,]", name):
+        raise errors.InvalidArgument(f"{where}: {name!r} is no user, @group or *")
+    return name
+
+
+def _pattern(where: str, given: Any) -> str:
+    """Validates a rule's ref pattern. One that can match no ref is refused: it would silently protect
+    nothing.
+    """
+    pattern = check_line(where, given, REF_BYTES_MAX, empty=True)
+    if not re.fullmatch(r"refs/(?!for/|patches/)(?=.*[/*])[^ ~^:\\]*(?<!/)", pattern):
+        raise errors.InvalidArgument(f"{where}: must be a pattern such as refs/heads/main or refs/tags/v*")
+    return pattern
+
+
+def _flag(where: str, given: Any) -> bool:
+    if not isinstance(given, bool):
+        raise errors.InvalidArgument(f"{where}: must be true or false")
+    return given
+
+
+def _number(maximum: int, where: str, given: Any) -> int:
+    if type(given) is not int or not 0 <= given <= maximum:
+        raise errors.InvalidArgument(f"{where}: must be a whole number from 0 to {maximum}")
+    return given
+
+
+_RULE: Final[Mapping[str, _Reader]] = {
+    "refs": _pattern,
+    "who": read_people,
+    "fast_forward": _flag,
+    "approvals": partial(_number, APPROVALS_MAX),
+    "reviewers": read_people,
+    "checks": partial(_list, check_check_name, CHECKS_MAX),
+}
+_SETTINGS: Final[Mapping[str, _Reader]] = {
+    **dict.fromkeys(ROLES, read_people),
+    "rules": lambda _, given: read_rules(given),
+    "description": partial(check_line, chars_max=DESCRIPTION_CHARS_MAX, empty=True),
+    "fsck": partial(check_choice, choices=FSCK_LEVELS),
+    "keep_unreachable_s": partial(_number, KEEP_UNREACHABLE_S_MAX),
+}

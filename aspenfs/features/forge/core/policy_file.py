@@ -1,0 +1,61 @@
+"""Renders and parses a repository's policy as TOML (docs/forge/policy.md). Comments are not preserved."""
+
+import json
+import tomllib
+from dataclasses import asdict
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core.policy import ROLES, SETTINGS_BYTES_MAX, RepositorySettings
+
+FILE_BYTES_MAX: Final = 4 * SETTINGS_BYTES_MAX
+FIELDS: Final = (*ROLES, "rules")
+_MEANINGS: Final = {
+    "readers": "clone, open issues, comment",
+    "contributors": "also push to refs/for/<branch>",
+    "writers": "also push, merge, label",
+    "reporters": "read, and report results of checks",
+    "admins": "everything, and change this policy",
+}
+_EXAMPLE: Final = """
+# [[rules]]
+# refs = "refs/heads/main"
+# fast_forward = true
+# approvals = 1
+# checks = ["tests"]"""
+
+
+def render(settings: RepositorySettings) -> str:
+    lines = ['# People are "user", "@group", or "*" for everybody.']
+    lines += [f"{role} = {_value(getattr(settings, role))}  # {_MEANINGS[role]}" for role in ROLES]
+    for rule in settings.rules:
+        lines += ["", "[[rules]]"]
+        lines += [f"{name} = {_value(value)}" for name, value in asdict(rule).items() if value]
+    return "\n".join(lines if settings.rules else [*lines, _EXAMPLE]) + "\n"
+
+
+def parse(text: str) -> dict[str, Any]:
+    """Parses a policy file into a dict with every policy field; `change_settings` validates the values.
+
+    Raises InvalidArgument if the file is malformed, and TooLarge if it is too long.
+    """
+    if len(text) > FILE_BYTES_MAX:
+        raise errors.TooLarge(f"policy: the limit is {FILE_BYTES_MAX} bytes")
+    try:
+        given = tomllib.loads(text.removeprefix("\ufeff"))
+    except ValueError as error:
+        raise errors.InvalidArgument(f"policy: {error}") from None
+    except RecursionError:
+        raise errors.InvalidArgument("policy: lists are nested too deeply") from None
+    if unknown := given.keys() - FIELDS:
+        raise errors.InvalidArgument(f"no field is called {min(unknown)!r}; there are {', '.join(FIELDS)}")
+    # So an empty file, or one with rules alone, neither opens the repository nor locks its admins out.
+    for name in ("readers", "writers", "admins"):
+        if name not in given:
+            raise errors.InvalidArgument(f"{name}: is missing above the first rule; `{name} = []` is nobody")
+    return dict.fromkeys(FIELDS, ()) | given
+
+
+def _value(value: object) -> str:
+    """Formats a TOML value as JSON, which is the same for lists, numbers, booleans and printable strings."""
+    return json.dumps(value, ensure_ascii=False)

@@ -1,0 +1,79 @@
+"""Interfaces and value types at the forge's boundary: chunk storage, byte sources, ref changes and users."""
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+from aspenfs.kv.types import Compare, Operation, TxnResult
+
+
+class ForgeChunks(Protocol):
+    """The chunk store, with transactions that update the reference counts of chunks."""
+
+    def put(self, data: bytes) -> bytes:
+        """Stores a chunk of up to 1 MiB, pins it until `release`, and returns its digest. Raises NoSpace."""
+
+    def release(self, digests: Sequence[bytes]) -> None:
+        """Unpins chunks. Each `put` needs exactly one release."""
+
+    async def read(self, digest: bytes, offset: int, size: int) -> bytes:
+        """Reads part of a chunk, from another node if necessary. Raises Unavailable if no node can
+        supply it.
+        """
+
+    async def txn(
+        self, compares: Sequence[Compare], then: Sequence[Operation], named: Mapping[bytes, int]
+    ) -> TxnResult:
+        """Runs a transaction like `Store.txn`, which also adds the deltas in `named` to the chunks' reference
+        counts.
+        """
+
+    async def yield_to_loop(self) -> None:
+        """Lets other tasks run. Call it between the steps of long work."""
+
+
+class ByteSource(Protocol):
+    """Random access to the bytes of an incoming pack or loose object."""
+
+    @property
+    def size(self) -> int: ...
+
+    def read(self, offset: int, size: int) -> bytes: ...
+
+
+class RefChange(NamedTuple):
+    """A change of one ref. `old` and `new` are an id or `ref: NAME`, or None if the ref does not exist."""
+
+    name: bytes
+    old: bytes | None
+    new: bytes | None
+
+
+class Principal(NamedTuple):
+    """A user as policies see them. `names` has `*`, the user's name and uid, and each group as `@group`."""
+
+    uid: int
+    names: frozenset[str]
+    host: str = ""
+    token: str = ""  # the accessor of the token of a client by HTTP, whose `uid` is NO_UID
+
+    @property
+    def name(self) -> str:
+        """The name that is recorded as the author. If `is_named`, a policy can refer to the user by it."""
+        return self._own_name() or (f"token {self.token}" if self.token else ANONYMOUS)
+
+    @property
+    def is_named(self) -> bool:
+        """Whether this is an identifiable user.
+
+        False for anonymous clients and for tokens without an owner, of which one person can have many.
+        """
+        return bool(self._own_name())
+
+    def _own_name(self) -> str:
+        own = (name for name in self.names if name not in ("*", ANONYMOUS) and not name.startswith("@"))
+        return min(own, key=lambda name: (name.isdigit(), name), default="")
+
+
+ANONYMOUS = "anonymous"  # as a reader: everybody, also without a token
+NO_UID = -1
+ROOT_USER = Principal(0, frozenset(("*", "root", "0")))

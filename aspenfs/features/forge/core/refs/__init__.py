@@ -1,0 +1,3 @@
+"""Git refs: atomic updates, ancestry checks, the default branch, the reflog, tags and the packed-refs
+file.
+"""

@@ -1,0 +1,52 @@
+"""Picks the default branch of a repository if no user has chosen one: it is the first branch that is pushed.
+
+A push may deliver its branches one by one, in any order. So for a short time after the first one, `main` or
+`master` still replaces it. The transaction that changes HEAD is in `update.py`.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from aspenfs.features.forge.core.branch_protection import rules_of
+from aspenfs.features.forge.core.names import HEADS
+from aspenfs.features.forge.core.policy import RepositorySettings
+from aspenfs.features.forge.core.ports import Principal, RefChange
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.repository import Repository
+
+DEFAULT_BRANCH: Final = "main"
+PROVISIONAL_NS: Final = 3600 * 1_000_000_000  # a first push of thousands of branches by path ends in time
+_USUAL: Final = (HEADS + DEFAULT_BRANCH.encode(), HEADS + b"master")  # the preferred one first
+
+
+def adopt(
+    repository: Repository, changes: Sequence[RefChange], who: Principal, now_ns: int
+) -> tuple[RefChange, RepositorySettings] | None:
+    """Returns the change of HEAD and the new settings if `changes` move the default branch, else None."""
+    settings, head = repository.settings, repository.refs.get(b"HEAD") or b""
+    current = head.removeprefix(SYMBOLIC)
+    is_first = current == _USUAL[0] and not any(repository.refs.below(HEADS))
+    is_provisional = current not in _USUAL and settings.branch_adopted_ns > max(0, now_ns - PROVISIONAL_NS)
+    if settings.is_branch_chosen or not (is_first or is_provisional):
+        return None
+    created = [
+        name
+        for name, old, new in changes
+        if name.startswith(HEADS) and old is None and new is not None and not new.startswith(SYMBOLIC)
+    ]
+    if settings.rules and not settings.may_administer(who):  # a writer leads no clone past the rules
+        created = [name for name in created if name == _USUAL[0] or rules_of(repository, settings, name)]
+    candidates = [name for name in _USUAL if name in created] + (created if is_first else [])
+    if not candidates or candidates[0] == current:
+        return None
+    return RefChange(b"HEAD", head, SYMBOLIC + candidates[0]), replace(settings, branch_adopted_ns=now_ns)
+
+
+def choose(repository: Repository) -> RepositorySettings | None:
+    """Returns settings that record a user's own choice of HEAD, or None if `adopt` could not override it
+    anyway.
+    """
+    settings = repository.settings
+    is_open = settings.branch_adopted_ns or not any(repository.refs.below(HEADS))
+    return replace(settings, is_branch_chosen=True) if is_open and not settings.is_branch_chosen else None

@@ -1,0 +1,60 @@
+"""Renders and parses the file packed-refs (gitrepository-layout(5), refs/packed-backend.c in git)."""
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core.names import check_ref
+
+# Without `peeled`: git looks at tags itself. `sorted` lets it search in place.
+HEADER: Final = b"# pack-refs with: sorted \n"
+_PEELED_HEADER: Final = b"# pack-refs with: peeled fully-peeled sorted \n"
+SYMBOLIC: Final = b"ref: "
+_LINE: Final = re.compile(rb"([0-9a-f]{40}) ([^\n]+)")
+_PEELED: Final = re.compile(rb"\^[0-9a-f]{40}")
+_CONTENT: Final = re.compile(rb"([0-9a-f]{40}|ref: ?(?P<target>[^\n]+))\n?")
+
+
+def render(refs: Iterable[tuple[bytes, bytes]], peeled: Mapping[bytes, bytes] | None = None) -> bytes:
+    """Returns the content of packed-refs for sorted (name, value) pairs. Symbolic refs are left out.
+
+    `peeled` maps the id of every annotated tag to the id of its target; it is None if the targets are
+    unknown.
+    """
+    lines = {tag: b"^%b\n" % target for tag, target in (peeled or {}).items()}
+    return (HEADER if peeled is None else _PEELED_HEADER) + b"".join(
+        [
+            b"%b %b\n%b" % (value, name, lines.get(value, b""))
+            for name, value in refs
+            if not value.startswith(SYMBOLIC) and name != b"HEAD"
+        ]
+    )
+
+
+def parse(content: bytes) -> dict[bytes, bytes]:
+    """Parses packed-refs into ids by ref name. Raises InvalidArgument for anything that git would
+    not write.
+    """
+    found: dict[bytes, bytes] = {}
+    lines = content.split(b"\n")
+    if lines.pop():
+        raise errors.InvalidArgument("packed-refs ends within a line")
+    for number, line in enumerate(lines, 1):
+        matched = _LINE.fullmatch(line)
+        if matched is not None:
+            found[check_ref(matched[2])] = matched[1]
+        elif not (line.startswith(b"#") and number == 1) and not _PEELED.fullmatch(line):
+            raise errors.InvalidArgument(f"packed-refs, line {number}: {line[:80]!r}")
+    return found
+
+
+def read_ref(content: bytes) -> bytes:
+    """Parses a loose ref file into an object id, or `ref: ` and a ref name. Raises InvalidArgument if
+    malformed.
+    """
+    matched = _CONTENT.fullmatch(content)
+    if matched is None:
+        raise errors.InvalidArgument(f"not the content of a ref: {content[:80]!r}")
+    target = matched["target"]
+    return matched[1] if target is None else SYMBOLIC + check_ref(target.strip())

@@ -1,0 +1,121 @@
+"""Peels annotated tags and reads their dates, for the peeled lines of packed-refs and for sorting tags.
+
+Objects never change, so each result is cached for as long as a ref points to the object.
+"""
+
+import re
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from aspenfs import errors
+from aspenfs.features.forge.core.names import HEADS, PATCHES, TAGS
+from aspenfs.features.forge.core.objects.lookup import locate
+from aspenfs.features.forge.core.objects.pack_format import COMMIT, TAG
+from aspenfs.features.forge.core.refs import packed
+from aspenfs.features.forge.core.repository import Repository
+
+_HEAD_BYTES: Final = 8192  # of a tag or commit: its date comes before any long field
+_NESTING_MAX: Final = 64  # tags of tags
+_OBJECT: Final = re.compile(rb"object ([0-9a-fA-F]{40})\n")
+_DATE: Final = re.compile(rb"^(?:tagger|committer) .*> (\d{1,20}) ", re.MULTILINE)
+
+
+class PeeledTarget(NamedTuple):
+    """What a tag points to. `peeled` is the first object that is no tag; `time_s` is git's `creatordate`, or
+    0.
+    """
+
+    peeled: bytes
+    time_s: int
+
+
+class PackedRefs(NamedTuple):
+    """All refs as of one `Refs.version`, and the file packed-refs that lists them."""
+
+    version: int
+    refs: Sequence[tuple[bytes, bytes]]
+    content: bytes
+
+
+class _Cache:
+    def __init__(self) -> None:
+        self.targets: dict[bytes, PeeledTarget] = {}
+        self.packed = PackedRefs(-1, (), b"")
+        self.newest: tuple[int, Sequence[bytes]] = -1, ()
+
+
+_caches: Final = WeakKeyDictionary[Repository, _Cache]()
+
+
+async def packed_refs(repository: Repository) -> PackedRefs:
+    """Returns the refs as of the start of the call, with packed-refs. Git libraries rely on its
+    peeled lines.
+    """
+    cache, version = _cache_of(repository), repository.refs.version
+    if cache.packed.version == version:
+        return cache.packed
+    refs = list(repository.refs.known.items())
+    targets, is_complete = await _read_targets(repository, refs)
+    peeled = {identity: target.peeled for identity, target in targets.items() if target.peeled != identity}
+    cache.packed = PackedRefs(version, refs, packed.render(refs, peeled if is_complete else None))
+    return cache.packed
+
+
+async def newest_tags(repository: Repository) -> Sequence[bytes]:
+    """Returns the refs of all tags, the newest first; of equal dates, the highest version first."""
+    cache, version = _cache_of(repository), repository.refs.version
+    if cache.newest[0] != version:
+        refs = dict(repository.refs.known)
+        targets, _ = await _read_targets(repository, list(refs.items()))
+
+        def order(name: bytes) -> tuple[int, bytes]:
+            target = targets.get(refs[name])
+            return target.time_s if target else 0, re.sub(rb"\d+", lambda digits: digits[0].zfill(20), name)
+
+        names = [name for name in refs if name.startswith(TAGS)]
+        cache.newest = version, sorted(names, key=order, reverse=True)
+    return cache.newest[1]
+
+
+def _cache_of(repository: Repository) -> _Cache:
+    return _caches.get(repository) or _caches.setdefault(repository, _Cache())
+
+
+async def _read_targets(
+    repository: Repository, refs: Sequence[tuple[bytes, bytes]]
+) -> tuple[dict[bytes, PeeledTarget], bool]:
+    """Returns the peeled targets of `refs` by object id, and whether all could be read.
+
+    Branches and patch refs are skipped, because they always point to commits.
+    """
+    cache, found = _cache_of(repository), dict[bytes, PeeledTarget]()
+    for name, value in refs:
+        if not name.startswith((HEADS, PATCHES, b"HEAD")) and not value.startswith(packed.SYMBOLIC):
+            if (target := cache.targets.get(value)) is None:
+                try:
+                    target = cache.targets[value] = await _read_target(repository, value)
+                except errors.AspenError:  # a damaged or unavailable object must not hide the refs
+                    return dict(cache.targets), False
+                await repository.chunks.yield_to_loop()
+            found[value] = target
+    cache.targets = dict(found)
+    return found, True
+
+
+async def _read_target(repository: Repository, identity: bytes) -> PeeledTarget:
+    time_s = 0
+    for _ in range(_NESTING_MAX):
+        located = await locate(repository, bytes.fromhex(identity.decode()))
+        kind = await located.type()
+        if kind != TAG and (time_s or kind != COMMIT):
+            return PeeledTarget(identity, time_s)
+        head = (await (await located.open()).read(0, _HEAD_BYTES)).partition(b"\n\n")[0]
+        if not time_s and (date := _DATE.search(head)):
+            time_s = int(date[1])
+        if kind != TAG:
+            return PeeledTarget(identity, time_s)
+        if (tagged := _OBJECT.match(head)) is None:
+            break
+        identity = tagged[1].lower()
+    raise errors.InvalidArgument(f"the tag {identity.decode()} leads to no object")

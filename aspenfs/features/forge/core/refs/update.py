@@ -1,0 +1,336 @@
+"""Updates refs by compare-and-swap in the log. Every ref update goes through this module.
+
+The same transaction compares everything that the update relies on: the old value of each ref, that the new
+object is stored, that no ref name is a directory prefix of another, and the settings, reviews and check
+results that allowed the update.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.branch_protection import (
+    checks_key,
+    read_checks,
+    rules_of,
+    symbolic_ref_chain,
+    unmet_requirements,
+)
+from aspenfs.features.forge.core.names import FOR, HEADS, OBJECT_ID, PATCHES, TAGS, check_ref, printable_ref
+from aspenfs.features.forge.core.policy import RefRule, pack_settings
+from aspenfs.features.forge.core.ports import Principal, RefChange
+from aspenfs.features.forge.core.refs import default_branch, reflog
+from aspenfs.features.forge.core.refs.ancestry import check_commit, commits_between, is_ancestor
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker.issue_store import IssueStore, head_mark
+from aspenfs.features.forge.core.tracker.items import MERGED, OPEN, ItemEvent, PatchPushResult, TrackerItem
+from aspenfs.features.forge.core.tracker.patch_push import (
+    SEARCHED_COMMITS_MAX,
+    PatchPush,
+    PendingChangeLookup,
+)
+from aspenfs.features.forge.core.txn_builder import TxnBuilder, attempts, unchanged
+from aspenfs.kv.types import EQUAL, Compare, absent, compare_value, delete, prefix_end, put, range_empty
+from aspenfs.limits import TXN_OPS_MAX
+
+__all__ = ["CHANGES_MAX", "RefChange", "RefUpdateResult", "change_refs", "check_refs"]
+
+CHANGES_MAX: Final = 100  # refs that change as one: each is an operation of the transaction
+SYMBOLIC_REFS_MAX: Final = 200  # each change under a policy with rules follows all of them
+
+
+class RefUpdateResult(NamedTuple):
+    """The result of a ref update: the store's revision, and the patches that it opened, updated or merged."""
+
+    revision: int
+    patches: tuple[PatchPushResult, ...] = ()
+
+
+async def change_refs(
+    repository: Repository,
+    changes: Sequence[RefChange],
+    who: Principal,
+    now_ns: int,
+    options: Sequence[str] = (),
+    *,
+    merging: TrackerItem | None = None,
+) -> RefUpdateResult:
+    """Updates all of the given refs or none. Returns once the store has accepted the transaction
+    (`Store.txn`).
+
+    `options` are git's push options, used for refs/for/. Only `Tracker.merge` passes `merging`: the patch
+    from whose head it made the new commit.
+
+    Raises Stale if a ref's value is not `old`, NotPermitted if the policy forbids the update, InvalidArgument
+    for an invalid name or a missing object, AlreadyExists if a name conflicts with another ref, and
+    TxnTooLarge if the update does not fit one transaction.
+    """
+    after = _values_after(changes)
+    proposals = {
+        one.name: PatchPush(repository, one, who, options) for one in changes if one.name.startswith(FOR)
+    }
+    for _ in attempts("a ref"):
+        attempt = _Attempt(repository, who, now_ns, after)
+        plan = await attempt.plan(changes, proposals, merging)
+        result = await repository.chunks.txn(plan.compares, plan.operations, {})
+        if result.succeeded:
+            break
+    # The refs have changed, whatever happens now. A patch that stays open is settled by merging it.
+    with suppress(errors.AspenError):
+        for change in attempt.with_patches:
+            attempt.patches += await _mark_contained_patches_merged(repository, change, who, now_ns)
+    return RefUpdateResult(result.revision, tuple(attempt.patches))
+
+
+async def check_refs(
+    repository: Repository,
+    changes: Sequence[RefChange],
+    who: Principal,
+    now_ns: int,
+    pending: PendingChangeLookup,
+) -> None:
+    """Dry run of `change_refs`: raises what it would raise if the `pending` changes were made first."""
+    attempt = _Attempt(repository, who, now_ns, _values_after(changes))
+    proposals = {
+        one.name: PatchPush(repository, one, who, (), trial=pending)
+        for one in changes
+        if one.name.startswith(FOR)
+    }
+    await attempt.plan(changes, proposals, None)
+
+
+def _values_after(changes: Sequence[RefChange]) -> dict[bytes, bytes | None]:
+    if len(changes) > CHANGES_MAX:
+        raise errors.TxnTooLarge(f"{len(changes)} refs cannot change as one; the limit is {CHANGES_MAX}")
+    after = {check_ref(change.name): change.new for change in changes}
+    if len(after) < len(changes):
+        raise errors.InvalidArgument("a ref is named twice in one change")
+    return after
+
+
+class _Attempt:
+    """One attempt at a ref update: builds its transaction from this node's current state."""
+
+    def __init__(
+        self, repository: Repository, who: Principal, now_ns: int, after: Mapping[bytes, bytes | None]
+    ) -> None:
+        self._repository, self._who, self._now_ns, self._after = repository, who, now_ns, after
+        self._settings, self._plan = repository.settings, TxnBuilder([repository.same_settings()])
+        self._settings.check_exists()
+        self._ledger = IssueStore(repository)
+        self._all_refs_same = unchanged(repository.store, rows.CHANGES + repository.id)
+        self._refs_same: list[Compare] = []
+        self._written: list[RefChange] = []
+        self.patches: list[PatchPushResult] = []
+        self.with_patches: list[RefChange] = []  # of branches that have open patches
+
+    async def plan(
+        self, changes: Sequence[RefChange], proposals: Mapping[bytes, PatchPush], merging: TrackerItem | None
+    ) -> TxnBuilder:
+        for count, change in enumerate(changes, 1):
+            if not count % 16:
+                await self._repository.chunks.yield_to_loop()
+            if change.name in proposals:
+                await self._propose(change, proposals[change.name])
+            else:
+                await self._change(change, merging)
+        self._settle_default_branch()
+        return self._finish()
+
+    async def _propose(self, change: RefChange, proposal: PatchPush) -> None:
+        if not self._settings.may_push(self._who):
+            raise self._refusal(change, f"{self._who.name} is neither a writer nor a contributor")
+        if not self._who.is_named:
+            raise self._refusal(change, "a patch needs an author: use a token of `aspen forge token`")
+        await self._check_value(change)
+        changes, pushed = await proposal.plan(self._plan, self._now_ns)
+        self._written += changes  # they change only with the patch's row, which is compared
+        self.patches.append(pushed)
+
+    async def _change(self, change: RefChange, merging: TrackerItem | None) -> None:
+        repository, settings, (name, old, new) = self._repository, self._settings, change
+        rules = rules_of(repository, settings, name)
+        settings.check_change(name, self._who, rules)
+        if name.startswith(PATCHES):
+            self._check_patch_ref(change)
+        found = repository.refs.get(name)
+        if found != old:
+            values = [printable_ref(value or b"absent") for value in (found, old)]
+            raise errors.Stale(f"{settings.name}: {printable_ref(name)} is {values[0]}, not {values[1]}")
+        key = rows.REF + repository.id + name
+        self._refs_same.append(absent(key) if old is None else compare_value(key, EQUAL, old))
+        if old == new and merging is None:
+            return
+        await self._check_value(change)
+        if old is None:
+            self._refs_same += _name_conflict_compares(repository, name, self._after)
+        if rules:
+            await self._check_history(change, rules)
+        if new is not None and not new.startswith(SYMBOLIC):
+            self._admit(change, new.decode(), rules, merging)
+        if old != new:
+            self._written.append(change)
+
+    def _check_patch_ref(self, change: RefChange) -> None:
+        """Allows only one direct change below refs/patches/: an admin deletes a ref of a patch that is not
+        open.
+
+        Without that, a secret or a broken history that anybody pushed would stay for ever.
+        """
+        if change.new is not None or change.name not in self._repository.refs.known:
+            raise self._refusal(change, "it belongs to a patch: push to refs/for/<branch>")
+        patch = self._ledger.item(int(change.name.split(b"/")[2]))
+        if patch.state == OPEN or not self._settings.may_administer(self._who):
+            raise self._refusal(change, "it belongs to a patch: an admin can delete it once that is closed")
+        self._plan.compares.append(self._ledger.same(patch))
+
+    async def _check_value(self, change: RefChange) -> None:
+        repository, (name, _, new) = self._repository, change
+        if new is None:
+            if name == b"HEAD":
+                raise self._refusal(change, "it cannot be deleted")
+        elif new.startswith(SYMBOLIC):
+            if check_ref(new.removeprefix(SYMBOLIC)) == name == b"HEAD":
+                raise errors.InvalidArgument("HEAD must point below refs/")
+            if name != b"HEAD" and len(repository.refs.symbolic - {name}) >= SYMBOLIC_REFS_MAX:
+                raise errors.TooLarge(
+                    f"{self._settings.name} has {SYMBOLIC_REFS_MAX} symbolic refs: delete one"
+                )
+        else:
+            held = await repository.hold(bytes.fromhex(new.decode())) if OBJECT_ID.fullmatch(new) else None
+            if held is None:
+                where = f"{self._settings.name}: {printable_ref(name)}"
+                raise errors.InvalidArgument(f"{where}: there is no object {printable_ref(new)}")
+            self._plan.compares.append(held)
+            if name.startswith((HEADS, b"HEAD")):
+                await check_commit(repository, new)
+
+    async def _check_history(self, change: RefChange, rules: Sequence[RefRule]) -> None:
+        """Raises NotPermitted if a protected ref would lose commits or become symbolic."""
+        repository, (name, old, new) = self._repository, change
+        if new is not None and new.startswith(SYMBOLIC):
+            raise self._refusal(change, "a protected ref cannot become symbolic")
+        if old is None or not any(rule.keeps_history for rule in rules):
+            return
+        if new is None:
+            raise self._refusal(change, "it may only be fast-forwarded, not deleted")
+        if name.startswith(TAGS):
+            raise self._refusal(change, "a protected tag cannot move")
+        if old.startswith(SYMBOLIC):
+            self._plan.compares.append(self._all_refs_same)
+            old = repository.refs.get(symbolic_ref_chain(repository, name)[-1]) or old
+        if not old.startswith(SYMBOLIC) and not await is_ancestor(repository, old, new):
+            raise self._refusal(change, "it may only be fast-forwarded")
+
+    def _admit(
+        self, change: RefChange, commit: str, rules: Sequence[RefRule], merging: TrackerItem | None
+    ) -> None:
+        """Checks the required approvals and check results, and marks the commit's patch as merged, if it has
+        one.
+        """
+        ledger, settings = self._ledger, self._settings
+        patches: list[TrackerItem] = []
+        if change.name.startswith(HEADS) and ledger.marked(change.name, limit=1):
+            self.with_patches.append(change)
+            patches = [ledger.item(number) for number in ledger.marked(change.name, head_mark(commit))]
+        if merging is not None:
+            patches = [ledger.item(merging.number)]
+            if (patches[0].state, patches[0].head) != (OPEN, merging.head):
+                raise errors.Stale(f"patch {merging.number} has changed meanwhile")
+        # No patch can be opened for a branch that does not exist: an admin makes the beginning.
+        exempt = change.old == change.new or (change.old is None and settings.may_administer(self._who))
+        if not exempt and any(rule.approvals or rule.checks for rule in rules):
+            if change.old is None and any(rule.approvals for rule in rules):
+                raise self._refusal(change, "it requires approvals, so only an admin may create it")
+            checked = merging.head if merging else commit
+            checks = read_checks(self._repository, checked)
+            self._plan.compares.append(unchanged(ledger.store, checks_key(self._repository, checked)))
+            patches.sort(key=lambda patch: len(unmet_requirements(settings, rules, patch, checks)))
+            if reasons := unmet_requirements(settings, rules, patches[0] if patches else None, checks):
+                raise self._refusal(change, "; ".join(reasons))
+        if patches:
+            self.patches.append(_plan_merged(ledger, self._plan, patches[0], commit, self._who, self._now_ns))
+
+    def _settle_default_branch(self) -> None:
+        repository, settings = self._repository, None
+        if b"HEAD" in self._after:
+            settings = default_branch.choose(repository)
+        elif adopted := default_branch.adopt(repository, self._written, self._who, self._now_ns):
+            head, settings = adopted
+            self._written.append(head)
+            self._plan.compares.append(self._all_refs_same)
+        if settings is not None:
+            self._plan.operations.append(put(rows.SETTINGS + repository.id, pack_settings(settings)))
+
+    def _finish(self) -> TxnBuilder:
+        start, operations = rows.REF + self._repository.id, self._plan.operations
+        if len({pushed.number for pushed in self.patches}) < len(self.patches):
+            raise errors.InvalidArgument("two refs of one change mean the same patch: push them one by one")
+        for name, _, new in self._written:
+            operations.append(delete(start + name) if new is None else put(start + name, new))
+        if self._written:
+            operations += reflog.record(self._repository, self._written, self._who, self._now_ns)
+        compares = list(dict.fromkeys(self._plan.compares))
+        # One compare for all refs always fits, but fails when any other ref changes meanwhile.
+        fits = len(compares) + len(self._refs_same) <= TXN_OPS_MAX
+        compares += self._refs_same if fits else [self._all_refs_same]
+        if max(len(compares), len(operations)) > TXN_OPS_MAX:
+            raise errors.TxnTooLarge("too many refs with patches or checks to change as one: push fewer")
+        return TxnBuilder(compares, operations)
+
+    def _refusal(self, change: RefChange, reason: str) -> errors.NotPermitted:
+        return errors.NotPermitted(f"{self._settings.name}: {printable_ref(change.name)}: {reason}")
+
+
+def _plan_merged(
+    ledger: IssueStore, plan: TxnBuilder, patch: TrackerItem, commit: str, who: Principal, now_ns: int
+) -> PatchPushResult:
+    event = ItemEvent("merged", who.name, now_ns, {"commit": commit})
+    ledger.write(plan, patch, patch._replace(state=MERGED, merged_as=commit), [event])
+    return PatchPushResult(patch.ref, patch.number, len(patch.revisions), "merged")
+
+
+async def _mark_contained_patches_merged(
+    repository: Repository, change: RefChange, who: Principal, now_ns: int
+) -> list[PatchPushResult]:
+    """Marks open patches as merged if the update has brought their heads into the branch, below its
+    new tip.
+    """
+    ledger, settled, (name, old, new) = IssueStore(repository), [], change
+    if old is None or new is None or old.startswith(SYMBOLIC):
+        return []
+    for commit in await commits_between(repository, old, new, SEARCHED_COMMITS_MAX):
+        for _ in attempts("a patch"):
+            numbers = ledger.marked(name, head_mark(commit.decode()), limit=1)
+            if not numbers:
+                break
+            repository.settings.check_exists()
+            plan = TxnBuilder([repository.same_settings()])
+            pushed = _plan_merged(ledger, plan, ledger.item(numbers[0]), new.decode(), who, now_ns)
+            if (await repository.store.txn(plan.compares, plan.operations)).succeeded:
+                settled.append(pushed)
+    return settled
+
+
+def _name_conflict_compares(
+    repository: Repository, name: bytes, after: Mapping[bytes, bytes | None]
+) -> list[Compare]:
+    """Returns the compares that keep refs/heads/a and refs/heads/a/b from coexisting, as git requires.
+
+    Raises AlreadyExists if `name` conflicts with such a ref already.
+    """
+    refs, start = repository.refs, rows.REF + repository.id
+    parts = name.split(b"/")
+    above = [b"/".join(parts[:count]) for count in range(3, len(parts))]
+    below = [ref for ref in refs.below(name + b"/") if after.get(ref, b"") is not None]
+    in_way = [ref for ref in above if (after[ref] if ref in after else refs.get(ref)) is not None] + below
+    in_way += [ref for ref, new in after.items() if new is not None and ref.startswith(name + b"/")]
+    if in_way:
+        raise errors.AlreadyExists(f"{printable_ref(in_way[0])} is in the way of {printable_ref(name)}")
+    compares = [absent(start + ref) for ref in above if ref not in after]
+    if not any(ref.startswith(name + b"/") for ref in after):
+        compares.append(range_empty(start + name + b"/", prefix_end(start + name + b"/")))
+    return compares

@@ -1,0 +1,74 @@
+"""Validates the addresses and parses the ref lists of remote repositories, for imports and mirrors."""
+
+import re
+from collections import Counter
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+
+NAMESPACES: Final = (b"refs/heads/", b"refs/tags/", b"refs/notes/")
+REFSPECS: Final = tuple(f"+{one.decode()}*:{one.decode()}*" for one in NAMESPACES)
+PROTOCOLS: Final = ("file", "git", "http", "https", "ssh", "aspen")
+ADDRESS_CHARS_MAX: Final = 2_000
+SHALLOW: Final = "the source is a shallow clone: run `git fetch --unshallow` in it first"
+_CREDENTIALS: Final = re.compile(r"(?<=://)\S*@|\?\S+")
+_SSH: Final = re.compile(r"(ssh://)?(\w[\w.-]*@)?(\w[\w.-]*|\[[0-9a-fA-F:.]+\])(?(1)(:\d+)?/|:(?!:|//))[^@]+")
+
+
+class RemoteRefs(NamedTuple):
+    refs: dict[bytes, bytes]  # of `NAMESPACES`, with ids in hex
+    head: bytes | None  # the default branch's ref
+
+
+def read_listing(output: bytes) -> RemoteRefs:
+    """Parses the output of `git ls-remote --symref`. Raises NotSupported if the repository uses SHA-256."""
+    refs, head = {}, None
+    for line in output.splitlines():
+        value, _, name = line.partition(b"\t")
+        if value.startswith(b"ref: "):
+            if name == b"HEAD" and value.startswith(b"ref: refs/heads/"):
+                head = value.removeprefix(b"ref: ")
+        elif len(value) == 64:
+            raise errors.NotSupported(
+                "that repository uses SHA-256, and the forge only SHA-1: "
+                "convert it with `git fast-export` and `git fast-import`, or keep it in files/"
+            )
+        elif name.startswith(NAMESPACES) and not name.endswith(b"^{}"):
+            refs[name] = value
+    return RemoteRefs(refs, head)
+
+
+def count_other_refs(output: bytes) -> Counter[bytes]:
+    """Counts the refs of `git ls-remote` that are outside `NAMESPACES`, by patterns such as refs/pull/*."""
+    lines = (line.partition(b"\t") for line in output.splitlines() if not line.startswith(b"ref: "))
+    return Counter(
+        re.sub(rb"^(refs/[^/]+/).*", rb"\1*", name)
+        for _, _, name in lines
+        if name.startswith(b"refs/") and not name.startswith(NAMESPACES) and not name.endswith(b"^{}")
+    )
+
+
+def without_credentials(text: str) -> str:
+    """Removes user, password and query from each URL in `text`, because any of them can be a token."""
+    return _CREDENTIALS.sub("", text)
+
+
+def check_address(address: object) -> str:
+    """Returns a remote's address if it is safe to store, display and pass to git.
+
+    Raises InvalidArgument otherwise; the message omits the address, which may contain credentials.
+    """
+    if not isinstance(address, str) or len(address) > ADDRESS_CHARS_MAX or not address.isprintable():
+        raise errors.InvalidArgument(f"an address has up to {ADDRESS_CHARS_MAX} printable characters")
+    if address.startswith("/") or _SSH.fullmatch(address):
+        return address
+    if "@" in address or "?" in address:
+        raise errors.InvalidArgument(
+            "a mirror's address is stored and shown, so it cannot hold credentials: "
+            "give the daemon's user an SSH key or a git credential helper"
+        )
+    if not address.startswith(("git://", "http://", "https://", "aspen://")):
+        raise errors.InvalidArgument(
+            "an address is a path, host:path, or a URL of https, http, ssh, git or aspen"
+        )
+    return address

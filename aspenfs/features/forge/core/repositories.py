@@ -1,0 +1,277 @@
+"""Finds, creates, renames and deletes repositories, and changes their settings."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from aspenfs import errors
+from aspenfs.features.forge.core import policy_file, rows
+from aspenfs.features.forge.core.names import HEADS, check_ref, check_repository
+from aspenfs.features.forge.core.policy import (
+    RepositorySettings,
+    change_settings,
+    pack_settings,
+    read_settings,
+)
+from aspenfs.features.forge.core.ports import ForgeChunks, Principal
+from aspenfs.features.forge.core.refs.default_branch import DEFAULT_BRANCH
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.refs.update import RefChange, change_refs
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker.tracker import Merger, Tracker
+from aspenfs.features.forge.core.txn_builder import attempts
+from aspenfs.features.forge.core.validation import check_line
+from aspenfs.kv import levels
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import (
+    Compare,
+    Event,
+    absent,
+    delete,
+    delete_range,
+    prefix_end,
+    put,
+    range_empty,
+)
+from aspenfs.seams import Clock, Entropy
+
+# Release 0.1.0 finds no row that names the chunks of packs, so its `aspen check --repair` would free them.
+LEVEL: Final = levels.FIRST + 1
+SWEPT_ROWS: Final = 200  # by one transaction
+
+
+class Forge:
+    """The set of all repositories, with a cache of those that are open on this node.
+
+    The owner calls `apply` for each change of the keyspace, and `forget` after the whole state was replaced.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        chunks: ForgeChunks,
+        clock: Clock,
+        entropy: Entropy,
+        host: Callable[[], str],
+        merger: Merger | None = None,
+    ) -> None:
+        self._merger = merger
+        self.store, self.chunks, self.clock, self._entropy, self.host = store, chunks, clock, entropy, host
+        self._open: dict[bytes, Repository] = {}
+
+    def apply(self, revision: int, events: Sequence[Event], origin: object = None) -> None:
+        """Passes changes of the store on to the open repositories. It is registered as an observer of the
+        store.
+        """
+        for event in events:
+            key = event.key
+            if key.startswith(rows.KEYSPACE):
+                found = self._open.get(key[3 : 3 + rows.ID_BYTES]) if key[:3] != rows.NAME else None
+                if found is not None:
+                    if key[:3] == rows.SETTINGS and event.record is None:
+                        del self._open[found.id]
+                    else:
+                        found.apply(event, revision)
+
+    def forget(self) -> None:
+        """Drops the cached repositories, and reloads those that a task such as a push or a mirror still
+        holds.
+        """
+        held = WeakValueDictionary(self._open)
+        self._open.clear()
+        for identity, repository in held.items():
+            if self.store.get(rows.SETTINGS + identity) is not None:
+                self._open[identity] = repository
+                _reload(repository)
+
+    # --- finding ---
+
+    def by_id(self, identity: bytes) -> Repository:
+        """Returns the repository with this id. Raises Stale if it was deleted."""
+        found = self._open.get(identity)
+        if found is None:
+            if self.store.get(rows.SETTINGS + identity) is None:
+                raise errors.Stale("the repository was deleted")
+            found = self._open[identity] = Repository(self.store, self.chunks, identity)
+        return found
+
+    def find(self, name: str) -> Repository:
+        """Returns the repository with this name, which may end in .git. Raises NotFound if there is none."""
+        record = self.store.get(rows.NAME + name.removesuffix(".git").encode(errors="replace"))
+        if record is None:
+            raise errors.NotFound(f"there is no repository {name}")
+        return self.by_id(record.value)
+
+    def names(self, folder: str = "") -> list[str]:
+        """Returns the sorted names of all repositories below a folder."""
+        start = rows.NAME + (f"{folder}/".encode() if folder else b"")
+        found = self.store.range(start, prefix_end(start), keys_only=True)
+        return [key[len(rows.NAME) :].decode() for key, _ in found]
+
+    def tracker(self, repository: Repository) -> Tracker:
+        """Returns the tracker for a repository's issues, patches and checks. A tracker has no state of its
+        own.
+        """
+        return Tracker(repository, self.clock, self._entropy, self._merger)
+
+    # --- changing ---
+
+    async def create(self, name: str, who: Principal, **settings: Any) -> Repository:
+        """Creates an empty repository. `settings` are as in `change`; `branch` names the default branch.
+
+        Raises AlreadyExists if the name is taken, and UpgradeNeeded if a member's release is too old for the
+        forge.
+        """
+        name = check_repository(name)
+        is_chosen, head = "branch" in settings, _head(settings.pop("branch", DEFAULT_BRANCH))
+        first = RepositorySettings(
+            name, writers=(who.name,), admins=(who.name,), created_ns=self.clock.time_ns()
+        )
+        wanted = change_settings(replace(first, is_branch_chosen=is_chosen), settings)
+        await self.store.require_level(LEVEL)
+        identity = self._entropy.random_bytes(rows.ID_BYTES)
+        result = await self.store.txn(
+            [absent(rows.SETTINGS + identity), absent(rows.NAME + name.encode()), *self._apart(name)],
+            [
+                put(rows.NAME + name.encode(), identity),
+                put(rows.SETTINGS + identity, pack_settings(wanted)),
+                put(rows.REF + identity + b"HEAD", head),
+            ],
+        )
+        if not result.succeeded:
+            self._explain(name)
+        return self.by_id(identity)
+
+    def _apart(self, name: str) -> list[Compare]:
+        """Returns the compares that keep a name such as `team` from being both a repository and a folder."""
+        parts = name.split("/")
+        start = rows.NAME + f"{name}/".encode()
+        above = [absent(rows.NAME + "/".join(parts[:count]).encode()) for count in range(1, len(parts))]
+        return [*above, range_empty(start, prefix_end(start))]
+
+    def _explain(self, name: str) -> None:
+        if self.store.get(rows.NAME + name.encode()) is not None:
+            raise errors.AlreadyExists(f"there is a repository {name} already")
+        if self.names(name):
+            raise errors.AlreadyExists(f"{name} is a folder: {self.names(name)[0]} lies in it")
+        raise errors.AlreadyExists(f"a part of {name} is a repository, and no folder")
+
+    async def change(self, name: str, who: Principal, **settings: Any) -> RepositorySettings:
+        """Changes the default `branch` and the settings that `change_settings` accepts. Only admins may do
+        so.
+        """
+        repository = self.find(name)
+        head = _head(settings.pop("branch")) if "branch" in settings else None
+        repository.settings.check_admin(who, "change it")
+        change_settings(repository.settings, settings)  # a wrong value must not leave half a change
+        if head is not None:
+            change = RefChange(b"HEAD", repository.refs.get(b"HEAD"), head)
+            await change_refs(repository, [change], who, self.clock.time_ns())
+        return await self._set(repository, who, settings)
+
+    async def set_policy(
+        self, name: str, who: Principal, text: str, expected: str | None = None
+    ) -> RepositorySettings:
+        """Replaces the policy with the one in the TOML `text`, and waits for the commit.
+
+        Raises Stale if `expected` is given and differs from `policy_file.render` of the current policy.
+        """
+        await self.store.barrier()
+        repository = self.find(name)
+        repository.settings.check_admin(who, "change its policy")
+        settings = await self._set(repository, who, policy_file.parse(text), expected)
+        await self.store.committed(self.store.revision)
+        return settings
+
+    async def _set(
+        self, repository: Repository, who: Principal, wanted: dict[str, Any], expected: str | None = None
+    ) -> RepositorySettings:
+        for _ in attempts("the repository"):
+            same, former = _settings_for_admin(repository, who, "change it")
+            if expected is not None and expected != policy_file.render(former):
+                raise errors.Stale(f"the policy of {former.name} has changed: read it again")
+            settings = change_settings(former, wanted)
+            row = put(rows.SETTINGS + repository.id, pack_settings(settings))
+            if settings == former or (await self.store.txn([same], [row])).succeeded:
+                break
+        return settings
+
+    async def rename(self, name: str, new_name: str, who: Principal) -> None:
+        """Renames a repository; its open files stay valid. Raises AlreadyExists if the new name is taken."""
+        new_name = check_repository(new_name)
+        repository = self.find(name)
+        for _ in attempts(name):
+            same, former = _settings_for_admin(repository, who, "rename it")
+            old_key, new_key = rows.NAME + former.name.encode(), rows.NAME + new_name.encode()
+            moved = pack_settings(replace(former, name=new_name))
+            result = await self.store.txn(
+                [same, absent(new_key), *self._apart(new_name)],
+                [delete(old_key), put(new_key, repository.id), put(rows.SETTINGS + repository.id, moved)],
+            )
+            if result.succeeded:
+                return
+            if repository.same_settings() == same:
+                self._explain(new_name)
+
+    async def delete(self, name: str, who: Principal) -> None:
+        """Deletes a repository. One transaction hides it from everybody; its rows are then removed
+        in steps.
+        """
+        repository = self.find(name)
+        for _ in attempts(name):
+            same, former = _settings_for_admin(repository, who, "delete it")
+            gone = put(rows.SETTINGS + repository.id, pack_settings(replace(former, deleted=True)))
+            if (await self.store.txn([same], [delete(rows.NAME + former.name.encode()), gone])).succeeded:
+                break
+        await self.sweep(repository)
+
+    async def sweep(self, repository: Repository) -> None:
+        """Removes all rows of a deleted repository. It can be run again after an interruption at
+        any point.
+        """
+        identity = repository.id
+        for kind in (rows.PACK, rows.LOOSE):
+            start = kind + identity
+            for key, _ in self.store.range(start, prefix_end(start), keys_only=True):
+                await repository.git_objects.remove(kind, key[len(start) :])
+        await repository.git_objects.remove_parts_without_pack(2**63)
+        for kind in rows.PLAIN:
+            start = kind + identity
+            while found := self.store.range(start, prefix_end(start), limit=SWEPT_ROWS, keys_only=True):
+                await self.store.txn([], [delete_range(start, found[-1][0] + b"\0")])
+                await self.chunks.yield_to_loop()
+        last = (rows.CHANGES, rows.COUNTS, rows.COLLECTION, rows.MIRROR, rows.SETTINGS)
+        await self.store.txn([], [delete(kind + identity) for kind in last])
+
+    async def sweep_deleted(self) -> None:
+        """Finishes the deletions that were interrupted when a node stopped."""
+        for key, record in self.store.range(rows.SETTINGS, prefix_end(rows.SETTINGS)):
+            if read_settings(record.value).deleted and self.store.get(key) is not None:
+                await self.sweep(self.by_id(key[len(rows.SETTINGS) :]))
+
+
+def _reload(repository: Repository) -> None:
+    store = repository.store
+    for kind, names in ((rows.REF, repository.refs.known), (rows.PACK, repository.packs)):
+        start = kind + repository.id
+        found = dict.fromkeys(start + name for name in names) | dict(store.range(start, prefix_end(start)))
+        for key, record in found.items():
+            repository.apply(Event(key, record, None), store.revision)
+    repository.objects_version = store.revision
+
+
+def _settings_for_admin(
+    repository: Repository, who: Principal, action: str
+) -> tuple[Compare, RepositorySettings]:
+    """Returns a compare that the settings are unchanged, and the settings. Raises NotPermitted for
+    non-admins.
+    """
+    settings = repository.settings
+    settings.check_exists()
+    settings.check_admin(who, action)
+    return repository.same_settings(), settings
+
+
+def _head(branch: Any) -> bytes:
+    return SYMBOLIC + check_ref(HEADS + check_line("branch", branch).encode())

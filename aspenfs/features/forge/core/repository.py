@@ -1,0 +1,305 @@
+"""One open repository: its refs and its list of packs, cached in memory and updated from the
+store's changes.
+"""
+
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from dataclasses import replace
+from typing import Final
+
+from sortedcontainers import SortedDict
+
+from aspenfs import errors
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.objects import gc_state
+from aspenfs.features.forge.core.objects.pack_format import GitObject, PackIndex, read_loose, read_packed
+from aspenfs.features.forge.core.objects.storage import ATTEMPTS, GitObjectStore, Guard, StoredBytes
+from aspenfs.features.forge.core.policy import RepositorySettings, read_settings
+from aspenfs.features.forge.core.ports import ByteSource, ForgeChunks
+from aspenfs.features.forge.core.refs import packed
+from aspenfs.features.forge.core.rows import LOOSE, OBJECT_BYTES, PACK, StorageRecord
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import EQUAL, Compare, Event, compare_mod_revision, exists, prefix_end
+from aspenfs.limits import MIB
+
+INDEX_BYTES_MAX: Final = 64 * MIB  # of one repository's indexes in memory, besides the largest one
+
+LinkFinder = Callable[
+    [], Awaitable[Collection[bytes]]
+]  # returns the ids outside an incoming pack or object that it refers to
+
+
+def pack_name(index: bytes) -> bytes:
+    """Returns the name of a pack, which is its checksum, from the trailer of its index."""
+    return index[-2 * OBJECT_BYTES : -OBJECT_BYTES]
+
+
+class Refs:
+    """An in-memory copy of a repository's refs on this node. Each value is an object id or `ref: NAME`."""
+
+    def __init__(self, store: Store, repository: bytes) -> None:
+        self._prefix = rows.REF + repository
+        self.known: SortedDict[bytes, bytes] = SortedDict(
+            (key[len(self._prefix) :], record.value)
+            for key, record in store.range(self._prefix, prefix_end(self._prefix))
+        )
+        self.symbolic = {name for name, value in self.known.items() if value.startswith(packed.SYMBOLIC)}
+        self.version = store.revision
+        self._packed: bytes | None = None
+
+    def apply(self, event: Event, revision: int) -> None:
+        name = event.key[len(self._prefix) :]
+        self.symbolic.discard(name)
+        if event.record is None:
+            self.known.pop(name, None)
+        else:
+            self.known[name] = event.record.value
+            if event.record.value.startswith(packed.SYMBOLIC):
+                self.symbolic.add(name)
+        self.version, self._packed = revision, None
+
+    def get(self, name: bytes) -> bytes | None:
+        found: bytes | None = self.known.get(name)
+        return found
+
+    def below(self, prefix: bytes) -> Iterator[bytes]:
+        """Returns the ref names that begin with `prefix`, in order."""
+        found: Iterator[bytes] = self.known.irange(prefix, prefix_end(prefix), inclusive=(True, False))
+        return found
+
+    @property
+    def packed(self) -> bytes:
+        """The content of packed-refs without peeled lines. It is the same bytes object until a ref
+        changes.
+        """
+        if self._packed is None:
+            self._packed = packed.render(self.known.items())
+        return self._packed
+
+
+class Repository:
+    """One repository's refs, settings and objects. Its methods take object ids as 20 bytes, not in hex."""
+
+    def __init__(self, store: Store, chunks: ForgeChunks, identity: bytes) -> None:
+        self.store, self.chunks, self.id = store, chunks, identity
+        self.refs = Refs(store, identity)
+        self.git_objects = GitObjectStore(store, chunks, identity, exists(rows.SETTINGS + identity))
+        self.collection = gc_state.GcCoordinator(store, identity)
+        self.packs: dict[bytes, StorageRecord] = {}
+        start = PACK + identity
+        for key, record in store.range(start, prefix_end(start)):
+            self.packs[key[len(start) :]] = rows.read_storage_record(record.value)
+        self.objects_version = store.revision  # packs or loose objects have come or gone
+        self._settings: tuple[int, RepositorySettings] | None = None
+        self._indexes: OrderedDict[bytes, PackIndex] = OrderedDict()
+
+    @property
+    def settings(self) -> RepositorySettings:
+        """The current settings. Raises Stale if the repository was deleted."""
+        record = self.store.get(rows.SETTINGS + self.id)
+        if record is None:
+            raise errors.Stale("the repository was deleted")
+        if self._settings is None or self._settings[0] != record.mod_revision:
+            self._settings = record.mod_revision, read_settings(record.value)
+        return self._settings[1]
+
+    def same_settings(self) -> Compare:
+        """Returns a compare that holds while the settings stay as they are now."""
+        record = self.store.get(rows.SETTINGS + self.id)
+        return compare_mod_revision(rows.SETTINGS + self.id, EQUAL, record.mod_revision if record else 0)
+
+    def apply(self, event: Event, revision: int) -> None:
+        """Updates the cached refs and packs after a change of one of the repository's rows."""
+        kind = event.key[: len(rows.REF)]
+        if kind in (PACK, LOOSE):
+            self.objects_version = revision
+        if kind == rows.REF:
+            self.refs.apply(event, revision)
+        elif kind == PACK:
+            name = event.key[len(PACK) + rows.ID_BYTES :]
+            if event.record is None:
+                self.packs.pop(name, None)
+            else:
+                self.packs[name] = rows.read_storage_record(event.record.value)
+            if event.record is None or self.packs[name].retired_ns:
+                self._indexes.pop(name, None)
+
+    # --- objects ---
+
+    async def index(self, name: bytes, stored: StorageRecord) -> PackIndex:
+        found = self._indexes.get(name)
+        if found is None:
+            found = PackIndex(await self.git_objects.content(name, stored).index())
+            self._remember(name, found)
+        elif len(self._indexes) > 1:
+            self._indexes.move_to_end(name)
+        return found
+
+    def _remember(self, name: bytes, index: PackIndex) -> None:
+        self._indexes[name] = index
+        sizes = [len(one.data) for one in self._indexes.values()]
+        while sum(sizes) - max(sizes) > INDEX_BYTES_MAX:
+            self._indexes.popitem(last=False)
+            del sizes[0]
+
+    async def find(self, name: bytes, without: Collection[bytes] = ()) -> bytes | None:
+        """Returns the row key of the pack or loose object with the id `name`, or None. Skips the packs in
+        `without`.
+        """
+        key = LOOSE + self.id + name
+        if self.store.get(key) is not None:
+            return key
+        for pack, stored in reversed(list(self.packs.items())):
+            if not stored.retired_ns and pack not in without and await self._has(pack, stored, name):
+                # The pack may have been removed while an index was read.
+                return PACK + self.id + pack if pack in self.packs else await self.find(name, without)
+        return None
+
+    async def _has(self, pack: bytes, stored: StorageRecord, name: bytes) -> bool:
+        return (await self.index(pack, stored)).find(name) is not None
+
+    async def read(self, name: bytes) -> GitObject:
+        """Reads a whole object. Raises NotFound if the repository does not have it."""
+        key = await self.find(name)
+        if key is None:
+            raise errors.NotFound(f"object {name.hex()}")
+        if key.startswith(LOOSE):
+            return await read_loose(self.content(LOOSE, name))
+        pack = key[-OBJECT_BYTES:]
+        stored = self.packs[pack]
+        index = await self.index(pack, stored)
+        place = index.find(name)
+        assert place is not None
+        return await read_packed(
+            self.git_objects.content(pack, stored), index, index.offset(place), self.chunks.yield_to_loop
+        )
+
+    def loose(self, first: bytes, limit: int = 0) -> list[bytes]:
+        """Returns the ids of the loose objects that begin with the bytes `first`."""
+        start = LOOSE + self.id + first
+        found = self.store.range(start, prefix_end(start), limit=limit, keys_only=True)
+        return [key[len(LOOSE) + rows.ID_BYTES :] for key, _ in found]
+
+    def content(self, kind: bytes, name: bytes) -> StoredBytes:
+        """Returns a reader for the stored bytes of a pack or loose object. Raises NotFound if it is gone."""
+        stored = self.git_objects.find(kind, name)
+        if stored is None:
+            raise errors.NotFound(f"{name.hex()} is gone")
+        return self.git_objects.content(name, stored)
+
+    # --- relying on objects while they are collected (docs/design/forge-collection.md) ---
+
+    async def hold(self, name: bytes) -> Compare | None:
+        """Returns a compare that the object is still stored, for a ref update; None if it is missing."""
+        same, missing = await self.rely_on([name])
+        return None if missing else same
+
+    async def rely_on(self, names: Collection[bytes]) -> tuple[Compare, list[bytes]]:
+        """Returns a compare that protects these objects and all they refer to from gc, and the ids that are
+        missing.
+
+        If the running gc, or the last one that dropped objects, is the reason why one is missing, that gc is
+        undone.
+        """
+        for _ in range(ATTEMPTS):
+            state, same = self.collection.read()
+            keys, missing = set(), []
+            for count, name in enumerate(names, 1):
+                if (key := await self.find(name, state.leaving)) is None:
+                    missing.append(name)
+                else:
+                    keys.add(key)
+                if not count & 31:
+                    await self.chunks.yield_to_loop()
+            if missing and await self._undo_collection(state, same, missing):
+                continue
+            if all(map(self._is_in_use, keys)) and self.collection.read()[1] == same:
+                return same, missing
+        raise errors.Stale("the repository's packs keep changing: try again")
+
+    def _is_in_use(self, key: bytes) -> bool:
+        record = self.store.get(key)
+        return record is not None and not rows.read_storage_record(record.value).retired_ns
+
+    async def _undo_collection(self, state: gc_state.GcState, same: Compare, missing: list[bytes]) -> bool:
+        """Tries to undo a gc if that would restore one of the missing objects. Returns whether it tried."""
+        for group, left in ((state.leaving, state.left), (state.left, ())):
+            packs = {
+                name: stored for name in group if (stored := self.git_objects.find(PACK, name)) is not None
+            }
+            if len(packs) < len(group):
+                continue  # an object must not come back without those that it leads to
+            compares, operations = self.git_objects.retiring(packs, 0)
+            for pack, stored in packs.items():
+                index = await self.index(pack, stored)
+                if any(index.find(name) is not None for name in missing):
+                    await self.collection.write(
+                        replace(state, leaving=(), left=left), [same, *compares], operations
+                    )
+                    return True
+                await self.chunks.yield_to_loop()
+        return False
+
+    def _guard(self, links: LinkFinder | None, now_ns: int) -> Guard:
+        """Returns a guard which verifies that the objects that an incoming pack or object refers to still
+        exist.
+
+        Git has checked connectivity, but a gc may have dropped objects since.
+        """
+
+        async def guard() -> Compare:
+            state, same = self.collection.read()
+            if links is not None and state.is_pruning(now_ns):
+                same, missing = await self.rely_on(await links())
+                if missing:
+                    raise errors.Stale(f"object {missing[0].hex()} is missing, perhaps collected: push again")
+            return same
+
+        return guard
+
+    # --- adding objects ---
+
+    async def add_pack(
+        self, name: bytes, source: ByteSource, index: bytes, now_ns: int, links: LinkFinder | None = None
+    ) -> None:
+        """Stores a verified pack with its index. Returns when a majority has it.
+
+        Without `links` the pack must refer to no objects outside it. Raises Stale if such an object is
+        missing, another push is storing the same pack, or the repository was deleted.
+        """
+        if name != pack_name(index):
+            cause = f"its checksum is {pack_name(index).hex()}"
+            raise errors.Corrupt(f"pack {name.hex()}", 0, cause, "nothing was stored; give it that name")
+        parsed = PackIndex(index)
+        if parsed.total and not await self._is_repack(parsed):
+            await self.git_objects.add(
+                PACK, name, source, index, parsed.total, now_ns, self._guard(links, now_ns)
+            )
+            self._remember(name, parsed)
+
+    async def _is_repack(self, index: PackIndex) -> bool:
+        """Returns whether a client's `git gc` made this pack: all its objects are stored, and a ref names
+        one.
+
+        Unreachable objects that are pushed again are stored again, so that gc treats them as new.
+        """
+        for place in range(index.total):
+            if await self.find(index.name(place)) is None:
+                return False
+            if place & 63 == 63:
+                await self.chunks.yield_to_loop()
+        for count, value in enumerate(set(self.refs.known.values()), 1):
+            if (
+                not value.startswith(packed.SYMBOLIC)
+                and index.find(bytes.fromhex(value.decode())) is not None
+            ):
+                return True
+            if not count & 255:
+                await self.chunks.yield_to_loop()
+        return False
+
+    async def add_loose(
+        self, name: bytes, source: ByteSource, now_ns: int, links: LinkFinder | None = None
+    ) -> None:
+        """Stores a verified loose object, with the same guarantees and errors as `add_pack`."""
+        await self.git_objects.add(LOOSE, name, source, b"", 1, now_ns, self._guard(links, now_ns))

@@ -1,0 +1,302 @@
+"""Reads the rows of a repository's issues and patches, and builds the operations that write them.
+
+Reads show this node's state: the caller waits for a barrier and checks read access. Write permissions are
+checked in `tracker.py`. The layout is in docs/design/forge-tracker.md.
+"""
+
+import struct
+from collections.abc import Sequence
+from hashlib import sha256
+from typing import Any, Final
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker.items import (
+    KINDS,
+    OPEN,
+    PATCH,
+    STATES,
+    ItemComment,
+    ItemEvent,
+    PatchRevision,
+    Review,
+    TrackerItem,
+)
+from aspenfs.features.forge.core.txn_builder import TxnBuilder
+from aspenfs.features.forge.core.validation import check_choice
+from aspenfs.kv import types as kv
+from aspenfs.kv.types import Compare, prefix_end
+from aspenfs.limits import MIB
+
+NUMBER_MAX: Final = 2**32 - 1
+PAGE_ITEMS_MAX: Final = 1_000
+COMMENTS_MAX: Final = 1_000  # of one item
+COMMENTS_BYTES_MAX: Final = 4 * MIB  # of one item: all are read at once
+EVENTS_KEPT: Final = 1_000  # of one item
+COMMENT_ID_BYTES: Final = 8
+ACTIVITY: Final = struct.Struct("<qqq")  # updated_ns, comments, their bytes; then the id of each comment
+_STEP: Final = 100  # items that a listing reads between two yields to the loop
+
+
+def unpack(value: bytes) -> Any:
+    return msgpack.unpackb(value, use_list=False)
+
+
+def read_item(value: bytes) -> TrackerItem:
+    item = TrackerItem(*unpack(value[8:]))
+    if item.kind != PATCH:
+        return item
+    return item._replace(
+        revisions=tuple(PatchRevision(*one) for one in item.revisions),
+        reviews=tuple(Review(*one) for one in item.reviews),
+    )
+
+
+def comment_ids(activity: bytes) -> list[bytes]:
+    starts = range(ACTIVITY.size, len(activity), COMMENT_ID_BYTES)
+    return [activity[at : at + COMMENT_ID_BYTES] for at in starts]
+
+
+def listing_of(kind: str, state: str) -> int:
+    """Returns the number, from 1, for a kind and state: the byte in index keys and the slot in the counts
+    row.
+    """
+    return 1 + KINDS.index(kind) * len(STATES) + STATES.index(state)
+
+
+def head_mark(commit: str) -> str:
+    return f"head {commit}"
+
+
+def index_keys(identity: bytes, item: TrackerItem) -> set[bytes]:
+    """Returns the index keys by which listings and pushes find an issue or patch."""
+    starts = [rows.LISTED + identity + bytes([listing_of(item.kind, item.state)])]
+    if item.kind == PATCH and item.state == OPEN:
+        starts += [_mark_prefix(identity, item.ref, mark) for mark in (head_mark(item.head), *item.marks)]
+    return {start + item.number.to_bytes(4) for start in starts}
+
+
+def _mark_prefix(identity: bytes, ref: bytes, mark: str) -> bytes:
+    start = rows.MARK + identity + sha256(ref).digest()[:20]
+    return start + sha256(mark.encode()).digest()[:20] if mark else start
+
+
+class IssueStore:
+    def __init__(self, repository: Repository) -> None:
+        self.repository, self.store = repository, repository.store
+
+    def key(self, kind: bytes, number: int) -> bytes:
+        return kind + self.repository.id + number.to_bytes(4)
+
+    def _value(self, kind: bytes, number: int, noun: str = "issue or patch") -> bytes:
+        record = self.store.get(self.key(kind, number)) if 0 < number < NUMBER_MAX else None
+        if record is None:
+            raise errors.NotFound(f"{self.repository.settings.name} has no {noun} {number}")
+        return record.value
+
+    # --- one item; each raises NotFound ---
+
+    def item(self, number: int, kind: str | None = None) -> TrackerItem:
+        item = read_item(self._value(rows.ITEM, number, kind or "issue or patch"))
+        if kind not in (None, item.kind):
+            name = self.repository.settings.name
+            raise errors.NotFound(f"{name} has no {kind} {number}: see {item.kind} {number}")
+        updated_ns, comment_count, _ = ACTIVITY.unpack_from(self._value(rows.ACTIVITY, number))
+        return item._replace(comment_count=comment_count, updated_ns=updated_ns)
+
+    def body(self, number: int) -> str:
+        return self._value(rows.BODY, number).decode()
+
+    def comments(self, number: int) -> list[ItemComment]:
+        return [comment for _, comment in self._comments(number)]
+
+    def comment(self, number: int, comment_number: int) -> ItemComment:
+        return self._comment(self.comment_key(number, comment_number), comment_number)[1]
+
+    def events(self, number: int) -> list[ItemEvent]:
+        return [event for _, event in self._events(number)]
+
+    def timeline(self, number: int) -> list[ItemComment | ItemEvent]:
+        """Returns an item's comments and events together, in log order."""
+        both: list[tuple[int, ItemComment | ItemEvent]] = [*self._events(number), *self._comments(number)]
+        return [entry for _, entry in sorted(both, key=lambda pair: pair[0])]
+
+    def comment_keys(self, number: int) -> list[bytes]:
+        ids, start = comment_ids(self._value(rows.ACTIVITY, number)), self.key(rows.COMMENT, number)
+        return [start + one for one in ids]
+
+    def comment_key(self, number: int, comment_number: int) -> bytes:
+        keys = self.comment_keys(number)
+        if not 0 < comment_number <= len(keys):
+            raise errors.NotFound(f"{self.item(number).kind} {number} has no comment {comment_number}")
+        return keys[comment_number - 1]
+
+    def _comment(self, key: bytes, comment_number: int) -> tuple[int, ItemComment]:
+        record = self.store.get(key)
+        if record is None:
+            raise errors.Stale("the repository was deleted")
+        return record.create_revision, ItemComment(comment_number, *unpack(record.value))
+
+    def _comments(self, number: int) -> list[tuple[int, ItemComment]]:
+        return [self._comment(key, place) for place, key in enumerate(self.comment_keys(number), 1)]
+
+    def _events(self, number: int) -> list[tuple[int, ItemEvent]]:
+        self._value(rows.ITEM, number)
+        start = self.key(rows.EVENT, number)
+        found = self.store.range(start, prefix_end(start))
+        return [(record.create_revision, ItemEvent(*unpack(record.value))) for _, record in found]
+
+    # --- many ---
+
+    def counts(self, kind: str) -> dict[str, int]:
+        """Returns the number of issues or patches in each state."""
+        record = self.store.get(rows.COUNTS + self.repository.id)
+        return {state: rows.counter(record, listing_of(kind, state)) for state in STATES}
+
+    def numbers(self, kind: str, state: str | None = None, *, before: int = 0, limit: int = 50) -> list[int]:
+        """Returns the highest item numbers below `before`, descending. `before` 0 and `state` None
+        mean any.
+        """
+        found: list[int] = []
+        last = (before if 0 < before < NUMBER_MAX else NUMBER_MAX).to_bytes(4)
+        for one in STATES if state is None else [check_choice("state", state, STATES)]:
+            start = rows.LISTED + self.repository.id + bytes([listing_of(kind, one)])
+            listed = self.store.range(start, start + last, limit=limit, keys_only=True, reverse=True)
+            found += [int.from_bytes(key[-4:]) for key, _ in listed]
+        return sorted(found, reverse=True)[:limit]
+
+    async def items(
+        self,
+        kind: str,
+        state: str | None = None,
+        *,
+        label: str = "",
+        assignee: str = "",
+        author: str = "",
+        search: str = "",
+        before: int = 0,
+        limit: int = 50,
+    ) -> list[TrackerItem]:
+        """Returns a page of matching items, newest first. `search` matches words of the title.
+
+        For the next page, pass the last item's number as `before`.
+        """
+        found: list[TrackerItem] = []
+        words, limit = search.casefold().split(), max(1, min(limit, PAGE_ITEMS_MAX))
+        while numbers := self.numbers(kind, state, before=before, limit=_STEP):
+            for item in map(self.item, numbers):
+                if (
+                    label in ("", *item.labels)
+                    and assignee in ("", *item.assignees)
+                    and author in ("", item.author)
+                    and all(word in item.title.casefold() for word in words)
+                ):
+                    found.append(item)
+                    if len(found) == limit:
+                        return found
+            before = numbers[-1]
+            await self.repository.chunks.yield_to_loop()
+        return found
+
+    def marked(self, ref: bytes, mark: str = "", limit: int = _STEP) -> list[int]:
+        """Returns the numbers of a branch's open patches that have the lookup key `mark`, or of all if it is
+        empty.
+        """
+        start = _mark_prefix(self.repository.id, ref, mark)
+        found = self.store.range(start, prefix_end(start), limit=limit, keys_only=True)
+        return [int.from_bytes(key[-4:]) for key, _ in found]
+
+    def none_marked(self, ref: bytes, mark: str) -> Compare:
+        start = _mark_prefix(self.repository.id, ref, mark)
+        return kv.range_empty(start, prefix_end(start))
+
+    # --- writing ---
+
+    async def take_number(self) -> int:
+        """Allocates the next item number. It stays unused if the item is never written.
+
+        The transaction increments the counter in place, so concurrent callers never conflict.
+        """
+        key = rows.COUNTS + self.repository.id
+        result = await self.store.txn(
+            [kv.exists(rows.SETTINGS + self.repository.id)], [kv.merge(key, kv.add(0, 1)), kv.get(key)]
+        )
+        if not result.succeeded:
+            raise errors.Stale("the repository was deleted")
+        return rows.counter(result.responses[1])
+
+    def write(
+        self,
+        plan: TxnBuilder,
+        former: TrackerItem | None,
+        item: TrackerItem,
+        events: Sequence[ItemEvent],
+        body: str | None = None,
+    ) -> None:
+        """Adds the operations that replace `former` with `item` to `plan`, and a compare that `former` is
+        current.
+        """
+        identity, number, operations = self.repository.id, item.number, plan.operations
+        count, event_key = item.event_count, self.key(rows.EVENT, number)
+        key = self.key(rows.ITEM, number)
+        plan.compares.append(kv.absent(key) if former is None else self.same(former))
+        for event in events:
+            count += 1
+            operations.append(kv.put(event_key + count.to_bytes(4), msgpack.packb(event)))
+            if count > EVENTS_KEPT:
+                operations.append(kv.delete(event_key + (count - EVENTS_KEPT).to_bytes(4)))
+        operations.append(kv.put(key, _pack_item(item._replace(event_count=count))))
+        activity, now_ns = self.key(rows.ACTIVITY, number), events[-1].created_ns
+        operations.append(
+            kv.merge(activity, kv.max_(0, now_ns))
+            if former
+            else kv.put(activity, ACTIVITY.pack(now_ns, 0, 0))
+        )
+        if body is not None:
+            operations.append(kv.put(self.key(rows.BODY, number), body.encode()))
+        old, new = index_keys(identity, former) if former else set(), index_keys(identity, item)
+        operations += [kv.delete(one) for one in sorted(old - new)]
+        operations += [kv.put(one, b"") for one in sorted(new - old)]
+        if former is None or former.state != item.state:
+            moved = [(item, 1), *([(former, -1)] if former else [])]
+            edits = [kv.add(8 * listing_of(one.kind, one.state), by) for one, by in moved]
+            operations.append(kv.merge(rows.COUNTS + identity, *edits))
+
+    def same(self, item: TrackerItem) -> Compare:
+        """Returns a compare that the item is unchanged since it was read.
+
+        It compares the event count at the start of the row, which every change increments.
+        """
+        return kv.compare_field(self.key(rows.ITEM, item.number), 0, kv.EQUAL, item.event_count)
+
+    def write_comment(self, plan: TxnBuilder, number: int, key: bytes, comment: ItemComment) -> None:
+        """Adds the operations that create or replace a comment to `plan`. Log order numbers new comments.
+
+        Raises TooLarge if the item has reached its limit of comments.
+        """
+        former, value = self.store.get(key), msgpack.packb(comment[1:])
+        more, more_bytes = (0, len(value) - len(former.value)) if former else (1, len(value))
+        _, count, size = ACTIVITY.unpack_from(self._value(rows.ACTIVITY, number))
+        if count + more > COMMENTS_MAX or size + more_bytes > COMMENTS_BYTES_MAX:
+            raise errors.TooLarge(
+                f"number {number} has reached {COMMENTS_MAX} comments or {COMMENTS_BYTES_MAX // MIB} MiB of "
+                "them: continue in a new issue"
+            )
+        activity = self.key(rows.ACTIVITY, number)
+        plan.compares += [
+            kv.compare_field(activity, 8, kv.LESS, COMMENTS_MAX - more + 1),
+            kv.compare_field(activity, 16, kv.LESS, COMMENTS_BYTES_MAX - more_bytes + 1),
+        ]
+        edits = [kv.max_(0, comment.created_ns), kv.add(8, more), kv.add(16, more_bytes)]
+        if former is None:
+            edits.append(kv.append(key[-COMMENT_ID_BYTES:]))
+        plan.operations += [kv.put(key, value), kv.merge(activity, *edits)]
+
+
+def _pack_item(item: TrackerItem) -> bytes:
+    """Encodes an item's row. The last two fields are left out, because the activity row stores them."""
+    packed: bytes = msgpack.packb(item[:-2])
+    return item.event_count.to_bytes(8, "little") + packed

@@ -1,0 +1,133 @@
+"""Data types of the tracker: issues and patches with their comments, events, revisions and reviews.
+
+An *item* is an issue or a patch; both take their numbers from one sequence per repository. Users are recorded
+as `Principal.name`, commits as 40 hex digits. Storage is in `issue_store.py`, permissions are in
+`tracker.py`.
+"""
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from aspenfs.features.forge.core.names import HEADS, PATCHES
+from aspenfs.features.forge.core.ports import Principal
+
+ISSUE: Final = "issue"
+PATCH: Final = "patch"
+KINDS: Final = (ISSUE, PATCH)
+
+OPEN: Final = "open"
+CLOSED: Final = "closed"
+MERGED: Final = "merged"
+STATES: Final = (OPEN, CLOSED, MERGED)
+
+APPROVE: Final = "approve"
+REQUEST_CHANGES: Final = "request-changes"
+WITHDRAW: Final = "withdraw"  # removes the reviewer's verdict
+VERDICTS: Final = (APPROVE, REQUEST_CHANGES, WITHDRAW)
+
+MERGE: Final = "merge"  # a fast-forward if possible, else a merge commit
+FAST_FORWARD: Final = "fast-forward"
+SQUASH: Final = "squash"
+METHODS: Final = (MERGE, FAST_FORWARD, SQUASH)
+
+
+class PatchRevision(NamedTuple):
+    """One pushed version of a patch. `base` is the branch's tip at that time; the diff is `base...commit`."""
+
+    number: int
+    commit: str
+    base: str
+    author: str
+    created_ns: int
+
+
+class Review(NamedTuple):
+    """A reviewer's latest verdict on a patch. It counts only while `commit` is the head of the patch.
+
+    `uid` and `names` are stored so that the policy at the time of the merge can decide whether it counts.
+    """
+
+    author: str
+    verdict: str
+    commit: str
+    created_ns: int
+    uid: int
+    names: tuple[str, ...]
+
+    @property
+    def who(self) -> Principal:
+        return Principal(self.uid, frozenset(self.names))
+
+
+class TrackerItem(NamedTuple):
+    """An issue or a patch, without its body. Only patches use the fields from `branch` to `marks`."""
+
+    number: int
+    kind: str
+    title: str
+    author: str
+    created_ns: int
+    state: str = OPEN
+    labels: tuple[str, ...] = ()
+    assignees: tuple[str, ...] = ()
+    event_count: int = 0
+    branch: str = ""  # without refs/heads/
+    topic: str = ""
+    revisions: tuple[PatchRevision, ...] = ()
+    reviews: tuple[Review, ...] = ()
+    merged_as: str = ""  # the tip of the branch after the merge
+    marks: tuple[str, ...] = ()  # keys by which a later push finds the patch (`patch_push.py`)
+    comment_count: int = 0
+    updated_ns: int = 0
+
+    @property
+    def head(self) -> str:
+        return self.revisions[-1].commit if self.revisions else ""
+
+    @property
+    def ref(self) -> bytes:
+        """The full ref name of the patch's target branch."""
+        return HEADS + self.branch.encode()
+
+    @property
+    def own_refs(self) -> dict[bytes, bytes]:
+        """The refs below refs/patches/ that keep the patch's commits reachable, with their values."""
+        ends = {end: one.commit for one in self.revisions for end in (b"%d" % one.number, b"head")}
+        return {b"%b%d/%b" % (PATCHES, self.number, end): commit.encode() for end, commit in ends.items()}
+
+
+class ItemComment(NamedTuple):
+    """A comment on an issue or patch, numbered from 1 in log order. Only reviews set `verdict` and
+    `commit`.
+    """
+
+    number: int
+    author: str
+    text: str
+    created_ns: int
+    edited_ns: int = 0
+    verdict: str = ""
+    commit: str = ""
+
+
+class ItemEvent(NamedTuple):
+    """One recorded change of an issue or patch. These are the actions, with the keys of their `details`:
+
+    opened, closed, reopened, edited (the body); retitled: old, new; labeled, assigned: added, removed (names,
+    separated by ", "); revised: revision, commit; reviewed: verdict, commit; merged: commit;
+    comment-edited: comment.
+    """
+
+    action: str
+    author: str
+    created_ns: int
+    details: Mapping[str, str]
+
+
+class PatchPushResult(NamedTuple):
+    """The effect of a push to `ref` on a patch. `action` is opened, updated, unchanged or merged."""
+
+    ref: bytes
+    number: int
+    revision: int
+    action: str

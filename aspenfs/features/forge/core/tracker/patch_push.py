@@ -1,0 +1,218 @@
+"""Handles a push to refs/for/<branch>: finds or opens the patch, and adds a revision to it.
+
+No ref below refs/for/ is ever stored. `features/forge/core/refs/update.py` commits the operations built here,
+together with the patch's own refs.
+"""
+
+import re
+from collections.abc import Callable, Sequence
+from hashlib import sha256
+from typing import Final
+from urllib.parse import unquote_plus
+
+from aspenfs import errors
+from aspenfs.features.forge.core.branch_protection import symbolic_ref_chain
+from aspenfs.features.forge.core.history import parse_commit
+from aspenfs.features.forge.core.names import FOR, HEADS, PATCHES
+from aspenfs.features.forge.core.ports import Principal, RefChange
+from aspenfs.features.forge.core.refs.ancestry import commits_between, is_ancestor, read_commit
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker.issue_store import NUMBER_MAX, IssueStore, head_mark
+from aspenfs.features.forge.core.tracker.items import (
+    OPEN,
+    PATCH,
+    ItemEvent,
+    PatchPushResult,
+    PatchRevision,
+    TrackerItem,
+)
+from aspenfs.features.forge.core.txn_builder import TxnBuilder
+from aspenfs.features.forge.core.validation import (
+    CONTROLS,
+    TEXT_BYTES_MAX,
+    TITLE_CHARS_MAX,
+    check_choice,
+    check_line,
+    check_text,
+)
+
+REVISIONS_MAX: Final = 200
+SEARCHED_COMMITS_MAX: Final = 1_000  # of a push, for the heads of open patches
+OPTIONS: Final = ("patch", "topic", "title", "description")
+_CHANGE_ID: Final = re.compile(r"^Change-Id: *(\S{1,100}) *$", re.MULTILINE | re.IGNORECASE)
+_AUTHOR: Final = re.compile(rb"^author .*", re.MULTILINE)
+
+# Finds the change of a ref that the same push will make first.
+PendingChangeLookup = Callable[[bytes], RefChange | None]
+
+
+def is_patch_option(option: str) -> bool:
+    """Returns whether a push option applies to patches. `git push -o` may also carry options for other
+    servers.
+    """
+    return option.partition("=")[0] in OPTIONS
+
+
+class PatchPush:
+    """A push of one ref below refs/for/. It is reused across retries, so it allocates at most one patch
+    number.
+    """
+
+    def __init__(
+        self,
+        repository: Repository,
+        change: RefChange,
+        who: Principal,
+        options: Sequence[str],
+        *,
+        trial: PendingChangeLookup | None = None,
+    ) -> None:
+        """Parses the target branch and the push options.
+
+        `trial` makes this a dry run, which allocates no number and assumes that the pending changes were
+        made. Raises InvalidArgument for a deletion or symbolic ref, an unknown branch, or an invalid option.
+        """
+        if change.new is None or change.new.startswith(SYMBOLIC):
+            raise errors.InvalidArgument("refs/for/ takes commits only; `aspen patch close` ends a patch")
+        self._repository, self._ledger, self._who = repository, IssueStore(repository), who
+        self._name, self._commit, self._number = change.name, change.new, NUMBER_MAX if trial else 0
+        self._trial = trial
+        path = check_text("refs/for/", change.name.removeprefix(FOR).decode(errors="surrogateescape"))
+        self._ref, rest = _branch(repository, path)
+        self._branch = check_text("branch", self._ref.removeprefix(HEADS).decode(errors="surrogateescape"))
+        topic, _, suffix = rest.removeprefix("/").partition("%")
+        self._options = {"topic": topic}
+        for option in [
+            *map(unquote_plus, filter(None, suffix.split(","))),
+            *filter(is_patch_option, options),
+        ]:
+            name, _, value = option.partition("=")
+            check = check_text if check_choice("push option", name, OPTIONS) == "description" else check_line
+            self._options[name] = check(name, value)
+
+    async def plan(self, plan: TxnBuilder, now_ns: int) -> tuple[list[RefChange], PatchPushResult]:
+        """Adds the patch's rows to `plan`. Returns the changes of its refs, and the result for the pusher."""
+        repository, author, commit = self._repository, self._who.name, self._commit.decode()
+        base = repository.refs.get(self._ref)
+        if self._trial and (pending := self._trial(self._ref)) and pending.old == base:
+            base = pending.new or base
+        if base is None or base.startswith(SYMBOLIC):
+            raise errors.Stale(f"the branch {self._branch} was deleted")
+        content = await read_commit(repository, self._commit)
+        if await is_ancestor(repository, self._commit, base):
+            raise errors.InvalidArgument(f"no new commits: {self._branch} contains {commit[:12]} already")
+        subject, description = _message(parse_commit(self._commit, content).message)
+        marks = self._marks(content, subject, description)
+        former = await self._find(plan, base, marks)
+        title, body = self._options.get("title"), self._options.get("description")
+        if former is None:
+            self._number = self._number or await self._ledger.take_number()
+            item = TrackerItem(
+                self._number,
+                PATCH,
+                title or subject or commit[:12],
+                author,
+                now_ns,
+                branch=self._branch,
+                topic=self._options["topic"],
+            )
+            events, body = [ItemEvent("opened", author, now_ns, {})], description if body is None else body
+        else:
+            item, events = former._replace(title=title or former.title), []
+            if item.title != former.title:
+                events.append(ItemEvent("retitled", author, now_ns, {"old": former.title, "new": item.title}))
+            if body not in (None, self._ledger.body(item.number)):
+                events.append(ItemEvent("edited", author, now_ns, {}))
+        changes = []
+        if item.head != commit:
+            revision = PatchRevision(len(item.revisions) + 1, commit, base.decode(), author, now_ns)
+            changes = _refs(item, revision)
+            kept = {mark.partition(" ")[0]: mark for mark in (*item.marks, *marks.values())}
+            item = item._replace(revisions=(*item.revisions, revision), marks=tuple(kept.values()))
+            if former is not None:
+                details = {"revision": str(revision.number), "commit": commit}
+                events.append(ItemEvent("revised", author, now_ns, details))
+        if events:
+            if item.author != author and not repository.settings.may_write(self._who):
+                raise errors.NotPermitted(f"only {item.author} and writers may update patch {item.number}")
+            self._ledger.write(plan, former, item, events, body)
+        action = "opened" if former is None else "updated" if events else "unchanged"
+        return changes, PatchPushResult(self._name, item.number, len(item.revisions), action)
+
+    def _marks(self, content: bytes, subject: str, description: str) -> dict[str, str]:
+        """Returns the lookup keys that tie this push to a patch, strongest first: topic, Change-Id, amended
+        commit.
+        """
+        found, author = {}, self._who.name
+        if self._options["topic"]:
+            found["topic"] = f"{author} {self._options['topic']}"
+        if ids := _CHANGE_ID.findall(description.rstrip().rpartition("\n\n")[2]):
+            found["change"] = ids[-1]
+        # `commit --amend` and `rebase` keep the author's line with its date.
+        written = b"".join(_AUTHOR.findall(content)[:1]) + subject.encode()
+        found["amended"] = f"{author} {sha256(written).hexdigest()[:32]}"
+        return {kind: f"{kind} {value}" for kind, value in found.items()}
+
+    async def _find(self, plan: TxnBuilder, base: bytes, marks: dict[str, str]) -> TrackerItem | None:
+        """Returns the open patch that this push updates, or None.
+
+        Adds compares to `plan` that fail if a patch with one of the same lookup keys is opened before the
+        commit.
+        """
+        ledger, wanted = self._ledger, self._options.get("patch")
+        if wanted is not None:
+            return None if wanted == "new" else self._named(wanted)
+        explicit = [marks[kind] for kind in ("topic", "change") if kind in marks]
+        for mark in [*explicit, head_mark(self._commit.decode()), *([] if explicit else [marks["amended"]])]:
+            if numbers := ledger.marked(self._ref, mark):
+                return ledger.item(numbers[-1])
+            plan.compares.append(ledger.none_marked(self._ref, mark))
+        if not explicit and ledger.marked(self._ref, limit=1):
+            for commit in await commits_between(self._repository, base, self._commit, SEARCHED_COMMITS_MAX):
+                for item in map(ledger.item, ledger.marked(self._ref, head_mark(commit.decode()))):
+                    if item.author == self._who.name:
+                        return item
+        return None
+
+    def _named(self, number: str) -> TrackerItem:
+        if not re.fullmatch(r"[0-9]{1,10}", number):
+            raise errors.InvalidArgument(f"patch={number}: expected the number of a patch, or `new`")
+        try:
+            item = self._ledger.item(int(number), PATCH)
+        except errors.NotFound as error:  # git takes ENOENT for a missing directory, and tries again
+            raise errors.InvalidArgument(str(error)) from None
+        if item.state != OPEN:
+            raise errors.InvalidArgument(f"patch {number} is {item.state}: only open patches take revisions")
+        if item.ref != self._ref:
+            raise errors.InvalidArgument(
+                f"patch {number} is for {item.branch}: push to refs/for/{item.branch}"
+            )
+        return item
+
+
+def _refs(patch: TrackerItem, revision: PatchRevision) -> list[RefChange]:
+    if revision.number > REVISIONS_MAX:
+        raise errors.TooLarge(f"patch {patch.number} has {REVISIONS_MAX} revisions: close it and push again")
+    start, commit = PATCHES + b"%d/" % patch.number, revision.commit.encode()
+    return [
+        RefChange(start + b"head", patch.head.encode() or None, commit),
+        RefChange(start + b"%d" % revision.number, None, commit),
+    ]
+
+
+def _branch(repository: Repository, path: str) -> tuple[bytes, str]:
+    """Splits `path` into the ref of the branch that it starts with, and the rest."""
+    for end in reversed([matched.start() for matched in re.finditer(r"[/%]|$", path)]):
+        ref = symbolic_ref_chain(repository, HEADS + path[:end].encode())[-1]
+        if ref.startswith(HEADS) and repository.refs.get(ref) is not None:
+            return ref, path[end:]
+    raise errors.InvalidArgument(f"refs/for/{path}: {repository.settings.name} has no such branch")
+
+
+def _message(text: str) -> tuple[str, str]:
+    """Splits a commit message into a title and a body, each truncated to the tracker's limit."""
+    text = text.encode(errors="replace")[: TEXT_BYTES_MAX - 1].decode(errors="ignore").replace("\0", "")
+    subject, _, body = check_text("message", text).strip().partition("\n")
+    body = body.strip("\n")
+    return CONTROLS.sub(" ", subject)[:TITLE_CHARS_MAX].strip(), body and body + "\n"

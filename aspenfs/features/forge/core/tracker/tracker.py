@@ -1,0 +1,447 @@
+"""The operations on a repository's issues and patches, with their permission checks. Files, web pages and
+commands all use them.
+
+Each method that changes something waits for a barrier, checks the policy, and returns once the change is
+committed. All may raise NotFound, NotPermitted, and InvalidArgument with the name of the field. The read
+methods come from `IssueStore`. Patches are opened by pushes (`patch_push.py`).
+"""
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, Protocol
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.branch_protection import (
+    CHECK_STATES,
+    CheckResult,
+    checks_key,
+    counting,
+    read_checks,
+    rules_of,
+    unmet_requirements,
+)
+from aspenfs.features.forge.core.policy import CHECKS_MAX, check_check_name
+from aspenfs.features.forge.core.ports import Principal, RefChange
+from aspenfs.features.forge.core.refs.ancestry import check_commit, is_ancestor
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.refs.update import change_refs
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker import items
+from aspenfs.features.forge.core.tracker.issue_store import COMMENT_ID_BYTES, IssueStore
+from aspenfs.features.forge.core.tracker.items import (
+    CLOSED,
+    ISSUE,
+    MERGED,
+    OPEN,
+    PATCH,
+    ItemComment,
+    ItemEvent,
+    Review,
+    TrackerItem,
+)
+from aspenfs.features.forge.core.txn_builder import TxnBuilder, attempts, unchanged
+from aspenfs.features.forge.core.validation import check_choice, check_label, check_line, check_text
+from aspenfs.kv.types import put
+from aspenfs.seams import Clock, Entropy
+
+LABELS_MAX: Final = 50  # of one item; as many assignees
+REVIEWS_MAX: Final = 100
+URL_CHARS_MAX: Final = 1_000
+MERGE_ATTEMPTS_MAX: Final = 20  # each runs git and stores a pack
+
+
+class Merger(Protocol):
+    async def check_whole(self, repository: Repository, tip: str, head: str) -> None:
+        """Raises InvalidArgument if an object of `tip..head` is missing. A host without git skips
+        the check.
+        """
+
+    async def merge(
+        self, repository: Repository, tip: str, head: str, message: str, who: Principal, *, squash: bool
+    ) -> str:
+        """Stores a commit on top of `tip` with the changes of `head`, and returns its id.
+
+        Raises InvalidArgument with the names of conflicting files, and NotSupported if the host has no git.
+        """
+
+
+class Tracker(IssueStore):
+    def __init__(self, repository: Repository, clock: Clock, entropy: Entropy, merger: Merger | None) -> None:
+        super().__init__(repository)
+        self._clock, self._entropy, self._merger = clock, entropy, merger
+
+    def may_edit(self, entry: TrackerItem | ItemComment, who: Principal) -> bool:
+        """Returns whether the user may edit an item or comment.
+
+        Authors may edit their own. Writers may edit every item, and admins also every comment.
+        """
+        settings = self.repository.settings
+        above = settings.may_write if isinstance(entry, TrackerItem) else settings.may_administer
+        return settings.may_comment(who) and (entry.author == who.name or above(who))
+
+    async def _commit(
+        self, who: Principal, build: Callable[[TxnBuilder], None], *, named: bool = True
+    ) -> None:
+        """Commits the transaction that `build` makes from the current state, rebuilding it after each
+        conflict.
+        """
+        await self.store.barrier()
+        for _ in attempts("it"):
+            self._check_reader(who, named=named)
+            plan = TxnBuilder([self.repository.same_settings()])
+            build(plan)
+            if not plan.operations or (await self.store.txn(plan.compares, plan.operations)).succeeded:
+                break
+        await self.store.committed(self.store.revision)
+
+    def _check_reader(self, who: Principal, *, named: bool = True) -> None:
+        self.repository.settings.check_exists()
+        self._require(self.repository.settings.may_read(who), who, "is not a reader")
+        self._require(who.is_named or not named, who, "has no name: use a token of `aspen forge token`")
+
+    def _require(self, allowed: bool, who: Principal, otherwise: str) -> None:
+        if not allowed:
+            raise errors.NotPermitted(f"{self.repository.settings.name}: {who.name} {otherwise}")
+
+    def _event(self, action: str, who: Principal, **details: str) -> ItemEvent:
+        return ItemEvent(action, who.name, self._clock.time_ns(), details)
+
+    # --- issues and patches ---
+
+    async def open_issue(
+        self,
+        who: Principal,
+        title: str,
+        body: str = "",
+        labels: Sequence[str] = (),
+        assignees: Sequence[str] = (),
+    ) -> TrackerItem:
+        body, event = check_text("body", body), self._event("opened", who)
+        item = TrackerItem(
+            0,
+            ISSUE,
+            check_line("title", title),
+            who.name,
+            event.created_ns,
+            OPEN,
+            _names("label", (), labels, ()),
+            _names("assignee", (), assignees, ()),
+        )
+        await self.store.barrier()
+        self._check_reader(who)
+        if labels or assignees:
+            self._check_triage(who)
+        item = item._replace(number=await self.take_number())
+        await self._commit(who, lambda plan: self.write(plan, None, item, [event], body))
+        return self.item(item.number)
+
+    async def edit(
+        self,
+        number: int,
+        who: Principal,
+        *,
+        title: str | None = None,
+        body: str | None = None,
+        state: str | None = None,
+        expected: Mapping[str, str] | None = None,
+    ) -> TrackerItem:
+        """Sets the given fields of an issue or patch. Raises Stale if a field no longer has its `expected`
+        value.
+        """
+        title = None if title is None else check_line("title", title)
+        body = None if body is None else check_text("body", body)
+        state = None if state is None else check_choice("state", state, (OPEN, CLOSED))
+
+        def build(plan: TxnBuilder) -> None:
+            former, events = self.item(number), []
+            self._require(self.may_edit(former, who), who, "is neither its author nor a writer")
+            now = {"title": former.title, "body": self.body(number), "state": former.state}
+            for field, value in (expected or {}).items():
+                if now[check_choice("expected", field, list(now))] != check_text(field, value):
+                    raise errors.Stale(f"the {field} of {former.kind} {number} has changed: read it again")
+            item = former._replace(title=title or former.title, state=state or former.state)
+            if item.title != former.title:
+                events.append(self._event("retitled", who, old=former.title, new=item.title))
+            if body not in (None, now["body"]):
+                events.append(self._event("edited", who))
+            if item.state != former.state:
+                if former.state == MERGED:
+                    raise errors.InvalidArgument(f"patch {number} is merged, and stays so")
+                if item.kind == PATCH and state == OPEN:
+                    self._require_refs(plan, item)
+                events.append(self._event("closed" if state == CLOSED else "reopened", who))
+            if events:
+                self.write(plan, former, item, events, body)
+
+        await self._commit(who, build)
+        return self.item(number)
+
+    def _require_refs(self, plan: TxnBuilder, patch: TrackerItem) -> None:
+        if not all(map(self.repository.refs.get, patch.own_refs)):
+            raise errors.InvalidArgument(f"the refs of patch {patch.number} were deleted: push a new patch")
+        plan.compares.append(unchanged(self.store, rows.CHANGES + self.repository.id))
+
+    async def label(
+        self, number: int, who: Principal, add: Sequence[str] = (), remove: Sequence[str] = ()
+    ) -> TrackerItem:
+        return await self._triage(
+            number,
+            who,
+            "labeled",
+            lambda item: item._replace(labels=_names("label", item.labels, add, remove)),
+        )
+
+    async def assign(
+        self, number: int, who: Principal, add: Sequence[str] = (), remove: Sequence[str] = ()
+    ) -> TrackerItem:
+        def changed(item: TrackerItem) -> TrackerItem:
+            return item._replace(assignees=_names("assignee", item.assignees, add, remove))
+
+        return await self._triage(number, who, "assigned", changed)
+
+    async def _triage(
+        self, number: int, who: Principal, action: str, changed: Callable[[TrackerItem], TrackerItem]
+    ) -> TrackerItem:
+        def build(plan: TxnBuilder) -> None:
+            self._check_triage(who)
+            former = self.item(number)
+            item = changed(former)
+            old, new = ({*(one.labels if action == "labeled" else one.assignees)} for one in (former, item))
+            if old != new:
+                added, removed = ", ".join(sorted(new - old)), ", ".join(sorted(old - new))
+                self.write(plan, former, item, [self._event(action, who, added=added, removed=removed)])
+
+        await self._commit(who, build)
+        return self.item(number)
+
+    def _check_triage(self, who: Principal) -> None:
+        self._require(
+            self.repository.settings.may_write(who), who, "is no writer, and cannot label or assign"
+        )
+
+    # --- comments ---
+
+    async def add_comment(self, number: int, who: Principal, text: str) -> ItemComment:
+        comment = ItemComment(0, who.name, check_text("comment", text), self._clock.time_ns())
+        if not comment.text.strip():
+            raise errors.InvalidArgument("comment: must not be empty")
+        identity = self._entropy.random_bytes(COMMENT_ID_BYTES)
+
+        def key() -> bytes:
+            return self.key(rows.COMMENT, self.item(number).number) + identity
+
+        await self._commit(who, lambda plan: self.write_comment(plan, number, key(), comment))
+        return comment._replace(number=self.comment_keys(number).index(key()) + 1)
+
+    async def edit_comment(
+        self, number: int, comment_number: int, who: Principal, text: str, expected: str | None = None
+    ) -> ItemComment:
+        """Replaces a comment's text, possibly with an empty one. The old text is not kept.
+
+        Raises Stale if `expected` is given and is not the current text.
+        """
+        text = check_text("comment", text)
+
+        def build(plan: TxnBuilder) -> None:
+            item, former = self.item(number), self.comment(number, comment_number)
+            self._require(self.may_edit(former, who), who, "is neither the comment's author nor an admin")
+            if expected not in (None, former.text):
+                raise errors.Stale(f"comment {comment_number} has changed: read it again")
+            if text != former.text:
+                event = self._event("comment-edited", who, comment=str(comment_number))
+                self.write(plan, item, item, [event])
+                edited = former._replace(text=text, edited_ns=event.created_ns)
+                self.write_comment(plan, number, self.comment_key(number, comment_number), edited)
+
+        await self._commit(who, build)
+        return self.comment(number, comment_number)
+
+    # --- reviews and checks ---
+
+    async def review(
+        self, number: int, who: Principal, verdict: str, commit: str | None = None, text: str = ""
+    ) -> TrackerItem:
+        """Sets the user's verdict on a patch. Raises Stale if the reviewed `commit` is no longer its head."""
+        verdict, text = check_choice("verdict", verdict, items.VERDICTS), check_text("comment", text)
+
+        def build(plan: TxnBuilder) -> None:
+            nonlocal commit
+            former = self._open_patch(number, None if verdict == items.WITHDRAW else commit)
+            commit = former.head  # a later attempt must not approve a later revision
+            event = self._event("reviewed", who, verdict=verdict, commit=commit)
+            reviews = [one for one in former.reviews if one.author != who.name]
+            if verdict != items.WITHDRAW:
+                if len(reviews) >= REVIEWS_MAX:
+                    reviews = [one for one in reviews if one.commit == commit]
+                if len(reviews) >= REVIEWS_MAX:
+                    raise errors.TooLarge(f"patch {number} has {REVIEWS_MAX} reviews: write a comment")
+                names = tuple(sorted(who.names))
+                reviews.append(Review(who.name, verdict, commit, event.created_ns, who.uid, names))
+            if tuple(reviews) != former.reviews or text.strip():
+                self.write(plan, former, former._replace(reviews=tuple(reviews)), [event])
+            if text.strip():
+                key = self.key(rows.COMMENT, number) + self._entropy.random_bytes(COMMENT_ID_BYTES)
+                comment = ItemComment(0, who.name, text, event.created_ns, 0, verdict, commit)
+                self.write_comment(plan, number, key, comment)
+
+        await self._commit(who, build)
+        return self.item(number)
+
+    def counting(self, patch: TrackerItem) -> list[Review]:
+        """Returns the reviews that count for an approval rule of the branch; without such a rule, those by
+        writers.
+        """
+        settings = self.repository.settings
+        groups = [rule.reviewers for rule in rules_of(self.repository, settings, patch.ref) if rule.approvals]
+        found = {review for group in groups or [()] for review in counting(settings, patch, group)}
+        return [review for review in patch.reviews if review in found]
+
+    def checks(self, commit: str) -> list[CheckResult]:
+        """Returns the check results of a commit, sorted by name."""
+        return read_checks(self.repository, _commit_id(commit))
+
+    async def report(
+        self, commit: str, who: Principal, name: str, state: str, url: str = "", description: str = ""
+    ) -> CheckResult:
+        """Replaces the result of the check `name` for a commit."""
+        check = CheckResult(
+            check_check_name("name", name),
+            check_choice("state", state, CHECK_STATES),
+            check_line("url", url, URL_CHARS_MAX, empty=True),
+            check_line("description", description, empty=True),
+            who.name,
+            self._clock.time_ns(),
+        )
+        if check.url and not re.fullmatch(r"https?://\S+", check.url):
+            raise errors.InvalidArgument("url: must begin with http:// or https://, and have no spaces")
+        await self.store.barrier()
+        self._check_reader(who, named=False)
+        await check_commit(self.repository, _commit_id(commit).encode())
+
+        def build(plan: TxnBuilder) -> None:
+            self._require(
+                self.repository.settings.may_report(who), who, "is not among the policy's reporters"
+            )
+            others = [one for one in self.checks(commit) if one.name != check.name]
+            if len(others) >= CHECKS_MAX:
+                raise errors.TooLarge(f"{commit[:12]} has results of {CHECKS_MAX} checks, which is the limit")
+            key = checks_key(self.repository, commit)
+            plan.compares.append(unchanged(self.store, key))
+            plan.operations.append(put(key, msgpack.packb(sorted([*others, check]))))
+
+        await self._commit(who, build, named=False)
+        return check
+
+    # --- merging ---
+
+    def obstacles(self, patch: TrackerItem) -> list[str]:
+        """Returns the reasons why the patch cannot be merged now. Only `merge` detects conflicts."""
+        if patch.state != OPEN:
+            return [f"it is {patch.state}"]
+        if self._tip(patch) is None:
+            return [f"the branch {patch.branch} does not exist"]
+        settings = self.repository.settings
+        rules = rules_of(self.repository, settings, patch.ref)
+        return unmet_requirements(settings, rules, patch, self.checks(patch.head))
+
+    def may_merge(self, patch: TrackerItem, who: Principal) -> bool:
+        """Returns whether the user may change the patch's target branch, regardless of approvals
+        and checks.
+        """
+        try:
+            self._check_merger(patch, who)
+        except errors.NotPermitted:
+            return False
+        return True
+
+    async def merge(
+        self,
+        number: int,
+        who: Principal,
+        *,
+        head: str | None = None,
+        method: str = items.MERGE,
+        message: str = "",
+    ) -> TrackerItem:
+        """Moves the branch and marks the patch as merged, in one transaction.
+
+        Raises Stale if `head` is no longer the patch's head, and InvalidArgument if the patch conflicts with
+        the branch.
+        """
+        method, message = check_choice("method", method, items.METHODS), check_text("message", message)
+        await self.store.barrier()
+        self._check_reader(who)
+        for _ in range(MERGE_ATTEMPTS_MAX):
+            patch = self._open_patch(number, head)
+            head, tip = patch.head, self._tip(patch)
+            self._check_merger(patch, who)
+            if tip is None:
+                raise errors.InvalidArgument(f"patch {number}: the branch {patch.branch} does not exist")
+            change = RefChange(patch.ref, tip, await self._merged_tip(patch, tip, who, method, message))
+            try:
+                await change_refs(self.repository, [change], who, self._clock.time_ns(), merging=patch)
+            except errors.Stale:
+                self._check_reader(who)
+                continue
+            await self.store.committed(self.store.revision)
+            return self.item(number)
+        raise errors.Conflict(f"the branch moved {MERGE_ATTEMPTS_MAX} times during the merge: try again")
+
+    async def _merged_tip(
+        self, patch: TrackerItem, tip: bytes, who: Principal, method: str, message: str
+    ) -> bytes:
+        repository, head, squash = self.repository, patch.head.encode(), method == items.SQUASH
+        if await is_ancestor(repository, head, tip):
+            return tip
+        if reasons := self.obstacles(patch):  # spares the work; `change_refs` decides
+            raise errors.NotPermitted(f"patch {patch.number} cannot be merged: {'; '.join(reasons)}")
+        if self._merger is not None:  # by path only the contributor's own git has checked that
+            await self._merger.check_whole(repository, tip.decode(), patch.head)
+        if not squash and await is_ancestor(repository, tip, head):
+            return head
+        if method == items.FAST_FORWARD:
+            raise errors.InvalidArgument(f"{patch.branch} has moved on: rebase the patch and push it again")
+        if self._merger is None:
+            raise errors.NotSupported("this host can only fast-forward: rebase the patch and push it again")
+        subject = (
+            f"{patch.title} (#{patch.number})" if squash else f"Merge patch {patch.number}: {patch.title}"
+        )
+        message = (message.strip() or f"{subject}\n\n{self.body(patch.number)}".strip()) + "\n"
+        made = await self._merger.merge(repository, tip.decode(), patch.head, message, who, squash=squash)
+        return made.encode()
+
+    def _check_merger(self, patch: TrackerItem, who: Principal) -> None:
+        settings = self.repository.settings
+        settings.check_change(patch.ref, who, rules_of(self.repository, settings, patch.ref))
+
+    def _tip(self, patch: TrackerItem) -> bytes | None:
+        tip = self.repository.refs.get(patch.ref)
+        return None if tip is None or tip.startswith(SYMBOLIC) else tip
+
+    def _open_patch(self, number: int, head: str | None) -> TrackerItem:
+        patch = self.item(number, PATCH)
+        if patch.state != OPEN:
+            raise errors.InvalidArgument(f"patch {number} is {patch.state}")
+        if head is not None and not patch.head.startswith(_commit_id(head, digits_min=7)):
+            raise errors.Stale(
+                f"the head of patch {number} is {patch.head[:12]}, not {head[:12]}: read it again"
+            )
+        return patch
+
+
+def _commit_id(given: str, digits_min: int = 40) -> str:
+    if not re.fullmatch(f"[0-9a-fA-F]{{{digits_min},40}}", given):
+        raise errors.InvalidArgument(
+            f"commit: {given!r:.60} is not an id of at least {digits_min} hex digits"
+        )
+    return given.lower()
+
+
+def _names(field: str, former: Sequence[str], add: Sequence[str], remove: Sequence[str]) -> tuple[str, ...]:
+    names = {*former, *(check_label(field, name) for name in add)} - {*remove}
+    if len(names) > LABELS_MAX:
+        raise errors.TooLarge(f"{len(names)} {field}s; the limit is {LABELS_MAX}")
+    return tuple(sorted(names))

@@ -1,0 +1,33 @@
+"""Helpers for optimistic transactions: a builder for compares and operations, and a bounded retry loop."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import EQUAL, Compare, Operation, compare_mod_revision
+
+# An attempt fails only because another transaction succeeded, so this many must overtake one caller.
+ATTEMPTS_MAX: Final = 500
+
+
+@dataclass(slots=True)
+class TxnBuilder:
+    compares: list[Compare] = field(default_factory=list)
+    operations: list[Operation] = field(default_factory=list)
+
+
+def attempts(subject: str) -> Iterator[int]:
+    """Yields attempt numbers for a retry loop. Raises Conflict if the loop uses up all attempts."""
+    yield from range(ATTEMPTS_MAX)
+    raise errors.Conflict(f"{subject} was changed by others {ATTEMPTS_MAX} times in a row: try again")
+
+
+def unchanged(store: Store, key: bytes) -> Compare:
+    """Returns a compare that a row keeps its current revision, or stays absent.
+
+    The caller must not await between reading the row and this call.
+    """
+    record = store.get(key)
+    return compare_mod_revision(key, EQUAL, record.mod_revision if record else 0)

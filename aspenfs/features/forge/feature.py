@@ -1,0 +1,132 @@
+"""Declares the forge feature: git repositories below forge/ that all hosts share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from aspenfs.features.forge.core.rows import KEYSPACE, chunks_of
+from aspenfs.features.record import TreeRecord
+
+if TYPE_CHECKING:
+    from starlette.routing import BaseRoute
+
+    from aspenfs.control.command import Command
+    from aspenfs.events.core.decoder import EventDecoder
+    from aspenfs.features.files.core.check import Problem, Scannable
+    from aspenfs.features.forge.service.context import ForgeService
+    from aspenfs.features.forge.tree.tree import ForgeTree
+    from aspenfs.features.resources import Resources
+
+TIDY_S: Final = 60  # between two looks for what killed pushes have left
+
+
+def _make(resources: Resources) -> ForgeTree:
+    from pathlib import Path
+
+    from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+    from aspenfs.features.forge.core.repositories import Forge
+    from aspenfs.features.forge.service.host import GitHost
+    from aspenfs.features.forge.service.merge import GitMerger
+    from aspenfs.features.forge.tree.principals import PrincipalResolver
+    from aspenfs.features.forge.tree.tree import ForgeTree
+    from aspenfs.host.system import SystemEntropy
+
+    assert resources.state_directory, "it has a directory of its own there, which is emptied"
+    store = resources.store
+
+    def host_name() -> str:
+        return resources.node_names().get(store.node_id, "")
+
+    host = GitHost(Path(resources.state_directory) / "forge")
+    chunks, merger = RefcountedChunks(resources.volume), GitMerger(host, resources.clock)
+    forge = Forge(store, chunks, resources.clock, SystemEntropy(), host_name, merger)
+    store.observe(forge.apply, (KEYSPACE,))
+    people = PrincipalResolver(resources.clock.monotonic_ns, host_name)
+    return ForgeTree(forge, host, people, resources.usage, resources.mount)
+
+
+def _service(resources: Resources, tree: ForgeTree) -> ForgeService:
+    from aspenfs.features.forge.service.context import ForgeService
+    from aspenfs.features.forge.service.host import GitHost
+    from aspenfs.features.secrets.tree.tree import SecretsTree
+
+    secrets = resources.trees["secrets"]
+    assert isinstance(secrets, SecretsTree)
+    assert isinstance(tree.host, GitHost)
+    return ForgeService(tree.forge, tree.host, tree.people, secrets.core, resources)
+
+
+def _control(resources: Resources, tree: ForgeTree) -> Mapping[str, Command]:
+    from aspenfs.features.forge.service.rpc import forge_commands
+    from aspenfs.features.forge.service.tracker_rpc import tracker_commands
+
+    service = _service(resources, tree)
+    return {**forge_commands(service), **tracker_commands(service)}
+
+
+def _routes(resources: Resources, tree: ForgeTree) -> Sequence[BaseRoute]:
+    from aspenfs.features.forge.web import pages, smart
+
+    service = _service(resources, tree)
+    return [*smart.routes(service), *pages.routes(service)]
+
+
+async def _run(resources: Resources, tree: ForgeTree) -> None:
+    import trio
+
+    from aspenfs.features.forge.service import maintenance
+
+    service = _service(resources, tree)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(service.host.run)
+        nursery.start_soon(maintenance.run, service)
+        while True:
+            await trio.sleep(TIDY_S)
+            tree.drop_abandoned()
+
+
+def _check(state: Scannable) -> list[Problem]:
+    from aspenfs.features.files.core.check import Problem
+    from aspenfs.features.forge.core.consistency_check import ForgeRowCheck
+
+    return [Problem(where, *fault) for where, fault in ForgeRowCheck(state.scan, state.get).faults()]
+
+
+def _figures(tree: ForgeTree) -> Mapping[str, int]:
+    from aspenfs.features.forge.core.consistency_check import figures
+
+    return figures(tree.forge.store)
+
+
+def _events(resources: Resources, tree: ForgeTree) -> EventDecoder:
+    from aspenfs.features.forge.service.events import decoder
+
+    return decoder(resources.store)
+
+
+TREE: Final = TreeRecord(
+    name="forge",
+    make=_make,
+    events=_events,
+    chunks={KEYSPACE: chunks_of},
+    commands={
+        "forge": ("aspenfs.features.forge.cli.forge", "forge", "Git repositories: create, list, import."),
+        "issue": (
+            "aspenfs.features.forge.cli.issue",
+            "issue",
+            "Issues of a repository: create, list, comment.",
+        ),
+        "patch": ("aspenfs.features.forge.cli.patch", "patch", "Proposed commits: list, diff, merge."),
+        "review": (
+            "aspenfs.features.forge.cli.patch",
+            "review",
+            "Verdicts on patches: approve, request changes.",
+        ),
+    },
+    control=_control,
+    routes=_routes,
+    run=_run,
+    check=_check,
+    figures=_figures,
+)

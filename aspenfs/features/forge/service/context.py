@@ -1,0 +1,18 @@
+"""The dependencies that the forge's control methods, HTTP routes and background tasks share."""
+
+from dataclasses import dataclass
+
+from aspenfs.features.forge.core.repositories import Forge
+from aspenfs.features.forge.service.host import GitHost
+from aspenfs.features.forge.tree.principals import PrincipalResolver
+from aspenfs.features.resources import Resources
+from aspenfs.features.secrets.core.router import SecretsCore
+
+
+@dataclass(frozen=True, slots=True)
+class ForgeService:
+    forge: Forge
+    host: GitHost
+    people: PrincipalResolver
+    secrets: SecretsCore  # checks tokens and their policies
+    resources: Resources

@@ -1,0 +1,171 @@
+"""Runs git as a subprocess of the daemon, with limits on time, memory, output and the number of processes."""
+
+import os
+import resource
+import signal
+import subprocess
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import IO, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.forge.core.git_runner import GitOutput
+from aspenfs.limits import GIB, KIB, MIB
+
+MEMORY_BYTES_MAX: Final = 4 * GIB  # of a process's heap: the largest object, its base and its delta
+STDERR_BYTES_MAX: Final = 64 * KIB  # the last ones are kept
+LONG_S: Final = 6 * 3600  # for work on all objects of a repository
+WAITING_MAX: Final = 64  # for a turn
+WAITING_S: Final = 60
+_READ_BYTES: Final = 256 * KIB
+
+Sink = Callable[[bytes], Awaitable[None]]
+
+
+class ConcurrencyLimit:
+    """Lets at most `total` callers work at once. `work` describes their work in the error message."""
+
+    def __init__(self, total: int, work: str) -> None:
+        self._free, self._work = trio.Semaphore(total), work
+
+    @asynccontextmanager
+    async def take(self) -> AsyncIterator[None]:
+        """Holds a slot during the block. Raises Overloaded if too many callers wait, or if the wait times
+        out.
+        """
+        is_crowded = self._free.statistics().tasks_waiting >= WAITING_MAX
+        with trio.move_on_after(0 if is_crowded else WAITING_S) as patience:
+            await self._free.acquire()
+        if patience.cancelled_caught:
+            raise errors.Overloaded(f"this host runs too many {self._work}: try again, or use another host")
+        try:
+            yield
+        finally:
+            self._free.release()
+
+
+class _Enough(Exception):
+    """Raised to stop git when its output exceeds the caller's limit."""
+
+
+def plain_environment(directory: Path) -> dict[str, str]:
+    """Returns an environment in which git ignores the host's configuration and any repository above
+    `directory`.
+    """
+    return {
+        "PATH": os.environ.get("PATH", os.defpath),
+        "GIT_CONFIG_NOSYSTEM": "1",
+        "GIT_CONFIG_GLOBAL": os.devnull,
+        "GIT_CEILING_DIRECTORIES": str(directory.parent),
+        "GIT_NO_REPLACE_OBJECTS": "1",  # a pushed refs/replace/ must not change what is verified or reviewed
+    }
+
+
+async def stream_git(
+    path: Path,
+    arguments: Sequence[str | bytes],
+    sink: Sink,
+    *,
+    stdin: bytes | IO[bytes] = b"",
+    environment: Mapping[str, str] | None = None,
+    timeout_s: int = LONG_S,
+) -> tuple[int, str]:
+    """Runs git in `path` and passes its output to `sink`. Returns the exit code and stderr.
+
+    Git and its children are killed if `sink` raises or the caller is cancelled. Raises NotSupported if the
+    host has no git, and Busy after `timeout_s`.
+    """
+    process = await _start(path, arguments, stdin, environment or {})
+    assert process.stdout is not None
+    stderr = bytearray()
+    try:
+        with suppress(ProcessLookupError, PermissionError):  # it has ended; it has a lower limit
+            resource.prlimit(process.pid, resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+        with trio.move_on_after(timeout_s):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_keep_stderr, process, stderr)
+                if isinstance(stdin, bytes):
+                    nursery.start_soon(_feed, process, stdin)
+                while data := await process.stdout.receive_some(_READ_BYTES):
+                    await sink(bytes(data))
+            return await process.wait(), stderr.decode(errors="replace")
+    except ExceptionGroup as group:
+        raise group.exceptions[0] from None  # that of `sink`
+    finally:
+        await _end(process)
+    raise errors.Busy(f"git was ended after {timeout_s} s: do this in a clone")
+
+
+async def capture_git(
+    path: Path,
+    *arguments: str | bytes,
+    stdin: bytes | IO[bytes] = b"",
+    environment: Mapping[str, str] | None = None,
+    bytes_max: int = 16 * MIB,
+    timeout_s: int = LONG_S,
+) -> GitOutput:
+    """Runs git like `stream_git`, and returns its output.
+
+    Beyond `bytes_max`, git is killed, and the result has `cut` set and the code 0.
+    """
+    kept = bytearray()
+
+    async def keep(data: bytes) -> None:
+        kept.extend(data)
+        if len(kept) > bytes_max:
+            del kept[bytes_max:]
+            raise _Enough
+
+    try:
+        code, stderr = await stream_git(
+            path, arguments, keep, stdin=stdin, environment=environment, timeout_s=timeout_s
+        )
+    except _Enough:
+        return GitOutput(0, bytes(kept), "", cut=True)
+    return GitOutput(code, bytes(kept), stderr)
+
+
+async def _start(
+    path: Path, arguments: Sequence[str | bytes], stdin: bytes | IO[bytes], environment: Mapping[str, str]
+) -> trio.Process:
+    try:
+        return await trio.lowlevel.open_process(
+            ["git", *arguments],
+            cwd=path,
+            env={**plain_environment(path), **environment},
+            process_group=0,
+            stdin=subprocess.PIPE if isinstance(stdin, bytes) else stdin,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
+    except FileNotFoundError:
+        raise errors.NotSupported("this host has no git: install it, or ask another host") from None
+    except OSError as error:
+        raise errors.Overloaded(f"this host cannot start git: {error.strerror}") from None
+
+
+async def _feed(process: trio.Process, data: bytes) -> None:
+    assert process.stdin is not None
+    with suppress(trio.BrokenResourceError):  # git has ended, and its exit code says why
+        async with process.stdin:
+            await process.stdin.send_all(data)
+
+
+async def _keep_stderr(process: trio.Process, kept: bytearray) -> None:
+    assert process.stderr is not None
+    async for data in process.stderr:
+        kept.extend(data)
+        del kept[:-STDERR_BYTES_MAX]
+
+
+async def _end(process: trio.Process) -> None:
+    with trio.CancelScope(shield=True):
+        if process.returncode is None:  # not reaped, so the number of its group is still its own
+            os.killpg(process.pid, signal.SIGKILL)
+            await process.wait()
+        for pipe in (process.stdin, process.stdout, process.stderr):
+            if pipe is not None:
+                await pipe.aclose()

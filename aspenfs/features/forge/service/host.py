@@ -1,0 +1,160 @@
+"""Verifies and stores incoming packs and loose objects. Implements `ForgeHost` of
+`features/forge/tree/bare/local_files.py`.
+"""
+
+import logging
+import os
+import shutil
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.forge.core.objects import loose
+from aspenfs.features.forge.core.repository import Repository, pack_name
+from aspenfs.features.forge.service.fsck import check_objects
+from aspenfs.features.forge.service.pack_verification import (
+    DescriptorSource,
+    DiskSource,
+    index_pack,
+    index_small_pack,
+    links_of_loose,
+    links_of_pack,
+)
+from aspenfs.features.forge.service.repository_cache import RepositoryCache
+from aspenfs.features.forge.service.spool import FileSpool
+
+log = logging.getLogger(__name__)
+
+AT_ONCE_BYTES: Final = 1024  # a loose object of that size inflates to 1 MiB at most, and needs no thread
+
+
+class GitHost:
+    """The forge's resources on this host: a working directory, temporary files and git processes.
+
+    The constructor empties `directory`, whose content belonged to the writers of an earlier mount.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir(mode=0o700, exist_ok=True)  # the git of a killed daemon may still write there
+        self.git = RepositoryCache(directory)
+        self.packing = trio.Lock()  # gc and fsck: each needs room for a copy of a repository
+        self.mirroring: WeakValueDictionary[bytes, trio.Lock] = WeakValueDictionary()  # by repository
+        self._nursery: trio.Nursery | None = None
+        self._limit = trio.CapacityLimiter(2)  # processes that index packs
+
+    def spool(self) -> FileSpool:
+        return FileSpool(self.directory)
+
+    def is_alive(self, pid: int) -> bool:
+        """Returns whether a process exists. Pid 0 is a process of another PID namespace, and counts
+        as alive.
+        """
+        return not pid or os.path.exists(f"/proc/{pid}")
+
+    def begin_index(self, pack: Any) -> Callable[[], Awaitable[bytes]]:
+        index = index_small_pack(pack)
+        if index is not None:
+            return partial(_ready, index)
+        job = _IndexJob(DiskSource(os.dup(pack.descriptor())))
+        work = partial(job.run, self.directory, self._limit)
+        if self._nursery is None:
+            return partial(job.now, work)
+        self._nursery.start_soon(work)
+        return job.wait
+
+    async def store_pack(
+        self, repository: Repository, name: bytes, pack: Any, index: bytes, now_ns: int
+    ) -> None:
+        """Stores a pack with its index from `begin_index`. Raises Corrupt if it fails the repository's fsck
+        level.
+        """
+        await self._check(repository, name, pack, index)
+        await repository.add_pack(name, pack, index, now_ns, partial(self._links, pack))
+
+    async def take_pack(self, repository: Repository, path: Path, copied_ns: int) -> None:
+        """Verifies and stores a pack file, which must not be thin. Returns when a majority has it.
+
+        The caller keeps the file. `copied_ns` is the time of the repository copy that the pack builds on,
+        because gc may have dropped objects since. Raises Corrupt, NoSpace or Stale.
+        """
+        try:
+            with DiskSource(path) as pack:
+                index = await self.begin_index(pack)()
+                await self.store_pack(repository, pack_name(index), pack, index, copied_ns)
+        except errors.Corrupt as error:
+            log.info("pack refused repository=%s: %s", repository.settings.name, error)
+            raise
+
+    async def take_loose(self, repository: Repository, name: bytes, file: Any, now_ns: int) -> None:
+        """Verifies and stores a loose object. Raises Corrupt if it is invalid."""
+        if file.size > AT_ONCE_BYTES:
+            await trio.to_thread.run_sync(loose.verify, file, name.hex().encode())
+        else:
+            loose.verify(file, name.hex().encode())
+        await self._check(repository, name, file, b"")
+        await repository.add_loose(name, file, now_ns, partial(links_of_loose, file))
+
+    async def _links(self, pack: DescriptorSource) -> Collection[bytes]:
+        async with self._limit:
+            return await links_of_pack(pack, self.directory)
+
+    async def _check(self, repository: Repository, name: bytes, file: Any, index: bytes) -> None:
+        if repository.settings.fsck != "hashes":
+            async with self._limit:
+                await check_objects(repository, name, file, index, self.directory)
+
+    async def run(self) -> None:
+        """Runs background pack verifications and tidies the pack cache, until cancelled."""
+        async with trio.open_nursery() as self._nursery:
+            try:
+                await self.git.keep_tidy()
+            finally:
+                self._nursery = None
+
+
+async def _ready(index: bytes) -> bytes:
+    return index
+
+
+class _IndexJob:
+    """The verification of one pack. It keeps its result or error, because possibly no task ever
+    waits for it.
+    """
+
+    def __init__(self, pack: DiskSource) -> None:
+        self._pack = pack
+        self._done = trio.Event()
+        self._index = b""
+        self._error: errors.AspenError | None = errors.Corrupt("pack", 0, "interrupted", "push again")
+
+    async def run(self, directory: Path, limit: trio.CapacityLimiter) -> None:
+        try:
+            with self._pack:
+                async with limit:
+                    self._index = await index_pack(self._pack, directory)
+            self._error = None
+        except errors.AspenError as error:
+            self._error = error
+        except Exception as error:
+            log.exception("a pack cannot be verified")
+            self._error = errors.Corrupt("pack", 0, repr(error), "see the log of the daemon")
+        finally:
+            self._done.set()
+
+    async def wait(self) -> bytes:
+        await self._done.wait()
+        if self._error is not None:
+            raise self._error
+        return self._index
+
+    async def now(self, work: Callable[[], Awaitable[None]]) -> bytes:
+        if not self._done.is_set():
+            await work()
+        return await self.wait()

@@ -1,0 +1,94 @@
+"""The forge's background tasks: one node repacks and collects garbage for all, and each runs its
+own mirrors.
+"""
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.forge.core.objects.gc_state import SECOND_NS
+from aspenfs.features.forge.core.repositories import Forge
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.service import mirrors
+from aspenfs.features.forge.service.context import ForgeService
+from aspenfs.features.forge.service.garbage_collection import collect, is_collection_due, remove_leftovers
+from aspenfs.features.forge.service.host import GitHost
+from aspenfs.features.forge.service.repack import is_merge_due, merge
+
+log = logging.getLogger(__name__)
+
+INTERVAL_S: Final = 60  # between two turns
+RETRY_NS: Final = 3600 * SECOND_NS  # after the start of a run that has failed, or still runs on another host
+
+
+async def run(service: ForgeService) -> None:
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_run_mirrors, service)
+        while True:
+            await trio.sleep(INTERVAL_S)
+            if service.resources.volume.replicas.removes_rows:
+                with _logged("repositories"):
+                    await maintain_repositories(service.forge, service.host)
+
+
+async def maintain_repositories(forge: Forge, host: GitHost) -> None:
+    """Runs the cleanup, repacking and gc that are due in each repository. One failure does not stop
+    the rest.
+    """
+    with _logged("deleted repositories"):
+        await forge.sweep_deleted()
+    for name in forge.names():
+        await trio.lowlevel.checkpoint()
+        with _logged(name):
+            async with host.packing:
+                await _maintain(forge, host, forge.find(name))
+
+
+async def _maintain(forge: Forge, host: GitHost, repository: Repository) -> None:
+    now_ns = forge.clock.time_ns()
+    await remove_leftovers(repository, now_ns)
+    if abs(now_ns - repository.collection.read()[0].began_ns) < RETRY_NS:
+        return
+    if is_collection_due(repository, now_ns):
+        await collect(repository, host.directory, forge.clock)
+    elif is_merge_due(repository):
+        turn = await repository.collection.begin(now_ns)
+        await merge(repository, turn, host.directory, forge.clock)
+        await turn.end()
+
+
+async def _run_mirrors(service: ForgeService) -> None:
+    """Updates this node's mirrors when they are due, each in its own task, so a hanging remote delays no
+    other.
+    """
+    forge, running = service.forge, set[bytes]()
+
+    async def update(identity: bytes) -> None:
+        with _logged("a mirror"):
+            await mirrors.update(forge, service.host, forge.by_id(identity))
+        running.remove(identity)
+
+    async with trio.open_nursery() as nursery:
+        while True:
+            await trio.sleep(mirrors.EVERY_S_MIN)
+            with _logged("mirrors"):
+                for identity in mirrors.due_mirrors(forge):
+                    if identity not in running and len(running) < mirrors.AT_ONCE_MAX:
+                        running.add(identity)
+                        nursery.start_soon(update, identity)
+
+
+@contextmanager
+def _logged(what: str) -> Iterator[None]:
+    try:
+        yield
+    except (errors.Conflict, errors.Stale, errors.NotFound, errors.ClusterError) as error:
+        log.info("upkeep of %s put off: %s", what, error)
+    except errors.AspenError as error:
+        log.warning("upkeep of %s failed: %s", what, error)
+    except Exception:
+        log.exception("upkeep of %s failed", what)

@@ -1,0 +1,225 @@
+"""Mirrors: periodically fetches a repository from a remote, or pushes it to one.
+
+A mirror runs only on the node where it was set up, as the daemon's user and with that user's git
+configuration and SSH keys. On another host a path or address may mean something else, and the person who set
+the mirror up may have no rights. No credentials are stored.
+"""
+
+import logging
+import os
+from dataclasses import asdict, dataclass, fields, replace
+from pathlib import Path
+from typing import Final
+
+import msgpack
+import trio
+
+from aspenfs import errors
+from aspenfs.features.forge.core import remotes, rows
+from aspenfs.features.forge.core.objects.gc_state import SECOND_NS
+from aspenfs.features.forge.core.ports import ROOT_USER
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.refs.update import RefChange, change_refs
+from aspenfs.features.forge.core.repositories import Forge
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.rows import MIRROR
+from aspenfs.features.forge.service.git_process import LONG_S, capture_git
+from aspenfs.features.forge.service.host import GitHost
+from aspenfs.features.forge.service.pack_cache import while_room_lasts
+from aspenfs.features.forge.service.scratch import scratch_in
+from aspenfs.kv.types import EQUAL, compare_mod_revision, delete, exists, prefix_end, put
+from aspenfs.limits import MIB
+
+log = logging.getLogger(__name__)
+
+EVERY_S_MIN: Final = 10
+AT_ONCE_MAX: Final = 4  # in the background, on one host
+LIST_S: Final = 120
+LISTING_BYTES_MAX: Final = 64 * MIB
+ERROR_CHARS_MAX: Final = 500
+_BATCH: Final = 20  # refs in one transaction
+_OPTIONS: Final = (
+    "fetch.unpackLimit=1", "gc.auto=0", "maintenance.auto=false", "core.hooksPath=/dev/null",
+    "http.lowSpeedLimit=1", "http.lowSpeedTime=300",
+)  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Mirror:
+    address: str
+    node: int
+    every_s: int = 3600  # 0: only on request
+    push: bool = False
+    prune: bool = True
+    tried_ns: int = 0
+    succeeded_ns: int = 0
+    changed: int = 0  # refs, by the last success
+    error: str = ""  # of the last try
+
+
+def find(repository: Repository) -> Mirror | None:
+    record = repository.store.get(MIRROR + repository.id)
+    return None if record is None else _read(record.value)
+
+
+def due_mirrors(forge: Forge) -> list[bytes]:
+    """Returns the ids of the repositories whose mirror this node has to update now, the longest waiting
+    first.
+    """
+    now_ns, found = forge.clock.time_ns(), []
+    for key, record in forge.store.range(MIRROR, prefix_end(MIRROR)):
+        mirror = _read(record.value)
+        if mirror.node == forge.store.node_id and 0 < mirror.every_s * SECOND_NS <= abs(
+            now_ns - mirror.tried_ns
+        ):
+            found.append((mirror.tried_ns, key.removeprefix(MIRROR)))
+    return [identity for _, identity in sorted(found)]
+
+
+async def save(repository: Repository, mirror: Mirror | None) -> None:
+    """Writes a repository's mirror row, or deletes it for None. Raises Stale if the repository was
+    deleted.
+    """
+    key = MIRROR + repository.id
+    row = delete(key) if mirror is None else put(key, msgpack.packb(asdict(mirror)))
+    if not (await repository.store.txn([exists(rows.SETTINGS + repository.id)], [row])).succeeded:
+        raise errors.Stale("the repository was deleted")
+
+
+async def update(forge: Forge, host: GitHost, repository: Repository) -> None:
+    """Runs a mirror of this node once, and records the result in its row."""
+    key = MIRROR + repository.id
+    async with host.mirroring.setdefault(repository.id, trio.Lock()):
+        await forge.store.barrier()
+        record = forge.store.get(key)
+        if record is None or (mirror := _read(record.value)).node != forge.store.node_id:
+            return
+        try:
+            changed = await _Update(forge, host, repository, mirror).run()
+            mirror = replace(mirror, succeeded_ns=forge.clock.time_ns(), changed=changed, error="")
+        except errors.AspenError as error:
+            cause = " ".join(remotes.without_credentials(str(error)).split())[:ERROR_CHARS_MAX]
+            cause = "".join(char if char.isprintable() else "?" for char in cause)  # a remote wrote it
+            if cause != mirror.error:
+                log.warning("mirror failed repository=%s: %s", repository.settings.name, cause)
+            mirror = replace(mirror, error=cause)
+        result = msgpack.packb(asdict(replace(mirror, tried_ns=forge.clock.time_ns())))
+        await forge.store.txn([compare_mod_revision(key, EQUAL, record.mod_revision)], [put(key, result)])
+
+
+class _Update:
+    def __init__(self, forge: Forge, host: GitHost, repository: Repository, mirror: Mirror) -> None:
+        self._forge, self._host, self._repository, self._mirror = forge, host, repository, mirror
+        self._transfer = ("--quiet", "--prune" if mirror.prune else "--no-prune", "--", mirror.address)
+
+    async def run(self) -> int:
+        """Fetches or pushes once, and returns the number of refs that changed."""
+        repository, mirror = self._repository, self._mirror
+        async with scratch_in(self._host.directory) as empty:
+            theirs = await _list(empty.path, mirror.address)
+        ours = {
+            name: value
+            for name, value in repository.refs.known.items()
+            if name.startswith(remotes.NAMESPACES)
+        }
+        if mirror.push:
+            changes = self._differences(theirs.refs, ours)
+            if changes:
+                async with self._host.git.of(repository) as path:
+                    await _git(path, "push", *self._transfer, *remotes.REFSPECS)
+            return len(changes)
+        changes = self._differences(ours, await self._fetch()) if self._differences(ours, theirs.refs) else []
+        refusals, former_head = [], repository.refs.get(b"HEAD")
+        for start in range(0, len(changes), _BATCH):
+            refusals += await self._change(changes[start : start + _BATCH])
+        head = repository.refs.get(b"HEAD")  # only now: the first branch may have moved it
+        if theirs.head is not None and head != SYMBOLIC + theirs.head:
+            refusals += await self._change([RefChange(b"HEAD", head, SYMBOLIC + theirs.head)])
+        count = len(changes) + (theirs.head is not None and former_head != SYMBOLIC + theirs.head)
+        if refusals:
+            raise errors.NotPermitted(f"{len(refusals)} of {count} refs did not change: {refusals[0]}")
+        return count
+
+    def _differences(self, target: dict[bytes, bytes], source: dict[bytes, bytes]) -> list[RefChange]:
+        """Returns the ref changes that make `target` equal to `source`.
+
+        Deletions come first, because deleting a branch `a` makes room for `a/b`.
+        """
+        gone = [name for name in target if name not in source] if self._mirror.prune else []
+        if gone and not source:
+            raise errors.NotPermitted("the source has no refs at all, so nothing was pruned")
+        other = [name for name, value in source.items() if target.get(name) != value]
+        return [RefChange(name, target.get(name), source.get(name)) for name in gone + other]
+
+    async def _fetch(self) -> dict[bytes, bytes]:
+        """Fetches and stores the remote's new objects. Returns the refs that the repository should have."""
+        copied_ns = self._forge.clock.time_ns()
+        async with self._host.git.of(self._repository) as path:
+            known = set((path / "objects/pack").glob("*.pack"))
+            fetch = ("fetch", "--no-tags", "--update-shallow", *self._transfer, *remotes.REFSPECS)
+            await while_room_lasts(path, lambda: _git(path, *fetch))
+            if (path / "shallow").exists():
+                raise errors.NotSupported(remotes.SHALLOW)
+            for pack in set((path / "objects/pack").glob("*.pack")) - known:
+                await self._host.take_pack(self._repository, pack, copied_ns)
+            return (await _list(path, ".")).refs
+
+    async def _change(self, changes: list[RefChange]) -> list[str]:
+        """Applies ref changes, and returns the reason for each refused one. One refusal does not block the
+        rest.
+        """
+        await trio.lowlevel.checkpoint()
+        if find(self._repository) != self._mirror:
+            raise errors.Stale("the mirror was changed or stopped meanwhile")
+        who = ROOT_USER._replace(host=self._forge.host())
+        try:
+            await change_refs(self._repository, changes, who, self._forge.clock.time_ns())
+        except (errors.ClusterError, errors.StorageError):
+            raise
+        except errors.AspenError as error:
+            if len(changes) == 1:
+                return [str(error)]
+            return [reason for change in changes for reason in await self._change([change])]
+        return []
+
+
+def _read(value: bytes) -> Mirror:
+    given = msgpack.unpackb(value)
+    return Mirror(**{one.name: given[one.name] for one in fields(Mirror) if one.name in given})
+
+
+async def _list(path: Path, address: str) -> remotes.RemoteRefs:
+    output = await _git(path, "ls-remote", "--symref", "--", address, timeout_s=LIST_S)
+    return await trio.to_thread.run_sync(remotes.read_listing, output)
+
+
+async def _git(path: Path, *arguments: str, timeout_s: int = LONG_S) -> bytes:
+    """Runs git with the configuration of the daemon's user, and returns stdout. Raises Unavailable on
+    failure.
+    """
+    home = os.path.expanduser("~")  # noqa: ASYNC240 – reads the environment
+    environment = {
+        "HOME": home,
+        "GIT_DIR": str(path),
+        "GIT_CONFIG_GLOBAL": os.path.join(home, ".gitconfig"),
+        "GIT_CONFIG_NOSYSTEM": "0",
+        "GIT_ALLOW_PROTOCOL": ":".join(remotes.PROTOCOLS),
+        "GIT_TERMINAL_PROMPT": "0",
+    }
+    options = [word for option in _OPTIONS for word in ("-c", option)]
+    try:
+        done = await capture_git(
+            path,
+            *options,
+            *arguments,
+            environment=environment,
+            bytes_max=LISTING_BYTES_MAX,
+            timeout_s=timeout_s,
+        )
+    except errors.Busy:
+        raise errors.Unavailable(f"git {arguments[0]} did not end within {timeout_s} s") from None
+    if done.cut:
+        raise errors.TooLarge(f"the list of refs is longer than {LISTING_BYTES_MAX} bytes")
+    if done.code:
+        raise errors.Unavailable(f"git {arguments[0]} failed: {done.stderr}")
+    return done.stdout

@@ -1,0 +1,184 @@
+"""The control methods behind `aspen forge`: create, list, change, rename, delete, gc, fsck and mirror."""
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, replace
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.control.command import Call, Command
+from aspenfs.features.forge.core import remotes
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.service import mirrors
+from aspenfs.features.forge.service.context import ForgeService
+from aspenfs.features.forge.service.garbage_collection import collect
+from aspenfs.features.forge.service.repository_cache import run_git
+from aspenfs.features.secrets.core.fields import duration_s
+
+FSCK_CHARS_MAX: Final = 100_000
+_LISTED_IN_A_TURN: Final = 64  # repositories; some milliseconds of the loop
+
+
+def forge_commands(service: ForgeService) -> Mapping[str, Command]:
+    forge, who, copies = service.forge, service.people.who, service.host.git
+
+    async def found(call: Call) -> Repository:
+        await forge.store.barrier()
+        repository = forge.find(call.params["name"])
+        if not repository.settings.may_read(who(call.uid)):
+            raise errors.AccessDenied(f"{call.params['name']}: not a reader")
+        return repository
+
+    async def create(call: Call) -> Mapping[str, Any]:
+        repository = await forge.create(call.params["name"], who(call.uid), **_settings(call))
+        await forge.store.committed(forge.store.revision)
+        return describe_repository(service, repository)
+
+    async def list_(call: Call) -> list[Mapping[str, Any]]:
+        await forge.store.barrier()
+        user = who(call.uid)
+        listed = []
+        for number, name in enumerate(list(forge.names(call.params.get("folder", ""))), 1):
+            with suppress(errors.NotFound):  # deleted or renamed since the listing began
+                if (repository := forge.find(name)).settings.may_read(user):
+                    listed.append(describe_repository(service, repository))
+            if number % _LISTED_IN_A_TURN == 0:
+                await trio.lowlevel.checkpoint()
+        return listed
+
+    async def show(call: Call) -> Mapping[str, Any]:
+        return describe_repository(service, await found(call))
+
+    async def change(call: Call) -> Mapping[str, Any]:
+        repository = await found(call)
+        await forge.change(call.params["name"], who(call.uid), **_settings(call))
+        await forge.store.committed(forge.store.revision)
+        return describe_repository(service, repository)
+
+    async def rename(call: Call) -> None:
+        await found(call)
+        await forge.rename(call.params["name"], call.params["new_name"], who(call.uid))
+        await forge.store.committed(forge.store.revision)
+
+    async def delete(call: Call) -> None:
+        await found(call)
+        await forge.delete(call.params["name"], who(call.uid))
+        await forge.store.committed(forge.store.revision)
+
+    async def gc(call: Call) -> Mapping[str, Any]:
+        repository = await found(call)
+        if not repository.settings.may_administer(who(call.uid)):
+            raise errors.NotPermitted(f"{call.params['name']}: not an admin")
+        keep_s = duration_s(call.params, "keep_s", repository.settings.keep_unreachable_s)
+        async with service.host.packing:
+            dropped = await collect(
+                repository, copies.directory, forge.clock, keep_s, force=bool(call.params.get("force"))
+            )
+        await forge.store.committed(forge.store.revision)
+        return {**describe_repository(service, repository), "dropped": dropped}
+
+    async def mirror(call: Call) -> Mapping[str, Any]:
+        repository = await _set_mirror(service, call)
+        await mirrors.update(forge, service.host, repository)
+        await forge.store.committed(forge.store.revision)
+        return describe_repository(service, repository)
+
+    async def fsck(call: Call) -> Mapping[str, Any]:
+        repository = await found(call)
+        strict = ["--strict"] * (repository.settings.fsck == "strict")
+        async with service.host.packing, copies.of(repository, cached=False) as path:
+            code, said = await run_git(path, "fsck", "--full", "--no-dangling", "--no-progress", *strict)
+        return {"clean": not code, "said": said[:FSCK_CHARS_MAX]}
+
+    handlers = {
+        "gc": gc,
+        "fsck": fsck,
+        "mirror": mirror,
+        "create": create,
+        "list": list_,
+        "show": show,
+        "set": change,
+        "rename": rename,
+        "delete": delete,
+    }
+    return {f"forge.{name}": Command(handler) for name, handler in handlers.items()}
+
+
+async def _set_mirror(service: ForgeService, call: Call) -> Repository:
+    """Sets up, changes or stops a mirror, and returns its repository. A new fetching mirror may
+    create that.
+    """
+    forge, params, name, user = service.forge, call.params, call.params["name"], service.people.who(call.uid)
+    if call.uid not in (0, os.geteuid()):
+        raise errors.AccessDenied("a mirror runs with the rights of the daemon's user")
+    await forge.store.barrier()
+    settings: dict[str, Any] = {key: bool(params[key]) for key in ("prune", "push") if key in params}
+    if "every_s" in params:
+        settings["every_s"] = duration_s(params, "every_s")
+        if 0 < settings["every_s"] < mirrors.EVERY_S_MIN:
+            raise errors.InvalidArgument(f"the shortest interval is {mirrors.EVERY_S_MIN}s")
+    address = remotes.check_address(params["address"]) if "address" in params else ""
+    if f"{address}/".startswith(f"{service.resources.status()['mountpoint']}/"):
+        raise errors.InvalidArgument(
+            "the daemon cannot use a path on its own mount: use `aspen forge import`"
+        )
+    try:
+        repository = forge.find(name)
+    except errors.NotFound:
+        if not address or params.get("push"):
+            raise
+        repository = await forge.create(name, user)
+    if not repository.settings.may_administer(user):
+        raise errors.NotPermitted(f"{name}: not an admin")
+    mirror = mirrors.find(repository)
+    if address:
+        kept = {"every_s": mirror.every_s, "prune": mirror.prune} if mirror else {}
+        mirror, settings = mirrors.Mirror(address, forge.store.node_id), kept | settings
+    if mirror is None:
+        raise errors.InvalidArgument(f"{name} is no mirror: a path or URL makes it one")
+    if params.get("stop"):
+        await mirrors.save(repository, None)
+    elif mirror.node != forge.store.node_id:
+        raise errors.InvalidArgument(
+            f"the mirror runs on {_host(service, mirror)}: update it there; with an address it moves here"
+        )
+    else:
+        await mirrors.save(repository, replace(mirror, **settings))
+    return repository
+
+
+def _host(service: ForgeService, mirror: mirrors.Mirror) -> str:
+    unnamed = "this host" if mirror.node == service.forge.store.node_id else "a node that has left"
+    return service.resources.node_names().get(mirror.node) or unnamed
+
+
+def _settings(call: Call) -> dict[str, Any]:
+    return {name: value for name, value in call.params.items() if name != "name" and value is not None}
+
+
+def describe_repository(service: ForgeService, repository: Repository) -> Mapping[str, Any]:
+    """Returns a repository's settings, counts of refs, sizes and mirror status, for `aspen forge show` and
+    `list`.
+    """
+    settings, refs = asdict(repository.settings), repository.refs
+    del settings["is_branch_chosen"], settings["branch_adopted_ns"]
+    head = refs.get(b"HEAD") or b""
+    packs = [pack for pack in repository.packs.values() if not pack.retired_ns]
+    mirror = mirrors.find(repository)
+    return {
+        **{name: value for name, value in settings.items() if name != "deleted"},
+        "branch": head.removeprefix(SYMBOLIC + b"refs/heads/").decode(errors="replace"),
+        "branches": sum(1 for _ in refs.below(b"refs/heads/")),
+        "tags": sum(1 for _ in refs.below(b"refs/tags/")),
+        "packs": len(packs),
+        "bytes": sum(pack.size + pack.index_size for pack in packs),
+        "retired_bytes": sum(
+            one.size + one.index_size for one in repository.packs.values() if one.retired_ns
+        ),
+        "collected_ns": repository.collection.read()[0].collected_ns,
+        "mirror": mirror and {**asdict(mirror), "host": _host(service, mirror)},
+    }

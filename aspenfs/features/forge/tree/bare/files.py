@@ -1,0 +1,381 @@
+"""The nodes of forge/demo.git/, which presents a repository in git's on-disk layout. Writes are in
+`receive.py`.
+
+    HEAD, packed-refs, refs/    the current refs; all are in packed-refs, and each can be read below refs/,
+                                which lists only symbolic refs
+    objects/                    packs and loose objects
+    config, description, …      generated from the settings
+    locks, temporary files      local to this host (`local_files.py`)
+
+All users share the inodes, so each open and each change checks the policy, regardless of the modes.
+"""
+
+import os
+from collections.abc import Hashable, Sequence
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core import rows
+from aspenfs.features.forge.core.objects.storage import StoredBytes
+from aspenfs.features.forge.core.refs.tags import packed_refs
+from aspenfs.features.forge.tree.bare.layout import (
+    CONFIG,
+    FAN_OUT,
+    LASTING_DIRECTORIES,
+    LOOSE_FILE,
+    NEVER,
+    PACK_FILE,
+    TOP,
+    VERDICT,
+)
+from aspenfs.features.forge.tree.bare.local_files import LocalDirectory, LocalFile, OpenLocalFile
+from aspenfs.features.forge.tree.bare.receive import GitWriteHandler
+from aspenfs.features.forge.tree.bare.update_hook import OpenUpdateHookFile
+from aspenfs.features.forge.tree.mounted_repository import MountedRepository, UserIds
+from aspenfs.features.forge.tree.nodes import (
+    LASTING,
+    ForgeCacheTimeouts,
+    ForgeNode,
+    OpenBytesFile,
+    OpenRangeFile,
+    directory_attr,
+    file_attr,
+)
+from aspenfs.vfs.tree import Attr, Caller, NeverThere, OpenFile, SetAttr
+
+_RENAME_NOREPLACE: Final = 1
+_BY_GIT_ALONE: Final = "what is stored changes by git alone"
+
+
+class BareNode(ForgeNode):
+    """The base class of all files and directories in a bare repository."""
+
+    area: MountedRepository
+
+    async def enter(self, caller: Caller | None = None) -> None:
+        if caller is not None:
+            self.area.admit(UserIds(caller.uid, caller.gid))
+
+    async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
+        """Refuses all attribute changes, even of times. Git then writes the object again, which protects it
+        from gc.
+        """
+        raise errors.NotPermitted(_BY_GIT_ALONE)
+
+
+class FixedContentFile(BareNode):
+    """A small read-only file with fixed content, such as a ref or `config`."""
+
+    def __init__(
+        self,
+        area: MountedRepository,
+        key: Hashable,
+        content: bytes,
+        kept: ForgeCacheTimeouts = ForgeNode.kept,
+    ) -> None:
+        self.area, self.key, self.kept = area, (area.id, key), kept
+        self._content, self._time_ns = content, area.time_ns
+
+    def attr(self, ino: int) -> Attr:
+        return file_attr(ino, len(self._content), self._time_ns)
+
+    async def open(self, flags: int, caller: Caller) -> OpenFile:
+        _check_reads(flags)
+        return OpenBytesFile(self._content)
+
+
+class StoredObjectFile(BareNode):
+    """A stored pack, pack index or loose object as a read-only file."""
+
+    def __init__(
+        self, area: MountedRepository, path: bytes, content: StoredBytes, kept: ForgeCacheTimeouts
+    ) -> None:
+        stored = content.stored
+        self.area, self.key, self.kept = area, (area.id, path, stored.created_ns, stored.retired_ns), kept
+        self._content = content
+        self._start, self._size = (
+            (stored.size, stored.index_size) if path.endswith(b".idx") else (0, stored.size)
+        )
+
+    def attr(self, ino: int) -> Attr:
+        return file_attr(ino, self._size, self._content.stored.created_ns)
+
+    async def open(self, flags: int, caller: Caller) -> OpenFile:
+        _check_reads(flags)
+        return OpenRangeFile(self._content.read, self._start, self._size)
+
+
+class UpdateHookFile(BareNode):
+    """The unlisted file hooks/verdict, which git's `update` hook queries during a push."""
+
+    kept = LASTING
+
+    def __init__(self, area: MountedRepository) -> None:
+        self.area, self.key = area, (area.id, VERDICT)
+
+    def attr(self, ino: int) -> Attr:
+        return file_attr(ino, 0, self.area.time_ns, 0o666)
+
+    async def open(self, flags: int, caller: Caller) -> OpenFile:
+        return OpenUpdateHookFile(self.area, self.area.who(UserIds(caller.uid, caller.gid)))
+
+
+class LocalFileNode(BareNode):
+    """A host-local lock or temporary file.
+
+    The kernel must not cache its name: after git renames a lock, the kernel would map the new name to this
+    file, although that name is a ref by then.
+    """
+
+    def __init__(self, area: MountedRepository, local: LocalFile) -> None:
+        self.area, self.key, self.local = area, local, local
+
+    def attr(self, ino: int) -> Attr:
+        local = self.local
+        return file_attr(ino, local.size, local.time_ns, local.mode, local.uid, local.gid)
+
+    async def open(self, flags: int, caller: Caller) -> OpenFile:
+        if flags & os.O_TRUNC:
+            self.local.truncate(0)
+        return OpenLocalFile(self.local)
+
+    async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
+        if wanted.size is not None:
+            self.local.truncate(wanted.size)
+        if wanted.mode is not None:
+            self.local.mode = wanted.mode & 0o755
+
+
+class BareDirectory(BareNode):
+    """A directory in a bare repository. A new `version` gives a new inode, for which the kernel has no
+    listing.
+    """
+
+    def __init__(self, area: MountedRepository, path: bytes, version: int = 0) -> None:
+        self.area, self.path, self.key = area, path, directory_key(area.id, path, version)
+        self.below = path + b"/" if path else b""
+        if path in LASTING_DIRECTORIES:
+            self.kept = LASTING
+
+    def attr(self, ino: int) -> Attr:
+        owner = self.area.owner
+        return directory_attr(ino, 0o777 if owner.is_shared else 0o755, *owner.user, self.area.time_ns)
+
+    async def refresh(self, caller: Caller | None) -> None:
+        await self.enter(caller)
+
+    # --- looking ---
+
+    async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        area, path = self.area, self.below + name
+        local = area.local.get(path)
+        if isinstance(local, LocalDirectory):
+            return QuarantineDirectory(area, path, local)
+        if local is not None:
+            is_own = caller is not None and caller.pid == local.pid
+            if is_own or not name.endswith(b".lock") or area.host.is_alive(local.pid):
+                return LocalFileNode(area, local)
+            area.local.drop(path)
+        if name.endswith(b".lock"):
+            raise errors.NotFound(path)
+        if path in (b"HEAD", b"packed-refs") or (
+            path.startswith(b"refs/") and path not in LASTING_DIRECTORIES
+        ):
+            await area.fresh()
+            area.note_refs()
+            return await self._packed(caller) if path == b"packed-refs" else self._ref(path)
+        if path in LASTING_DIRECTORIES:
+            return BareDirectory(area, path)
+        if path == VERDICT:
+            return UpdateHookFile(area)
+        if NEVER.fullmatch(path) or path.startswith(b"objects/tmp_objdir-"):  # only this kernel makes one
+            raise NeverThere(path)
+        if path == b"config":
+            return FixedContentFile(area, path, CONFIG, LASTING)
+        if path == b"description":
+            text = area.repository.settings.description.encode() + b"\n"
+            return FixedContentFile(area, (path, text), text)
+        return self._object(path, caller)
+
+    async def _packed(self, caller: Caller | None) -> ForgeNode:
+        """Returns the node for packed-refs.
+
+        The process that holds its lock sees it as of the time of locking, since its new file is compared with
+        that.
+        """
+        lock = self.area.local.file(b"packed-refs.lock")
+        if lock is not None and caller is not None and caller.pid and lock.pid == caller.pid:
+            return FixedContentFile(self.area, lock, lock.packed)
+        found = await packed_refs(self.area.repository)
+        return FixedContentFile(self.area, (b"packed-refs", found.version, len(found.content)), found.content)
+
+    def _ref(self, path: bytes) -> ForgeNode:
+        area = self.area
+        value = area.repository.refs.get(path)
+        if value is not None:
+            return FixedContentFile(area, (path, value), value + b"\n")
+        if path in area.local.made or area.ref_below(path):
+            return BareDirectory(area, path)
+        raise errors.NotFound(path)
+
+    def _object(self, path: bytes, caller: Caller | None) -> ForgeNode:
+        area, repository = self.area, self.area.repository
+        if path == b"objects/pack":
+            return BareDirectory(area, path, repository.objects_version)
+        if FAN_OUT.fullmatch(path):
+            if path in area.local.made or area.has_loose(bytes.fromhex(path[-2:].decode())):
+                return BareDirectory(area, path)
+        elif matched := LOOSE_FILE.fullmatch(path):
+            content = repository.content(rows.LOOSE, bytes.fromhex((matched[1] + matched[2]).decode()))
+            return StoredObjectFile(area, path, content, ForgeNode.kept)
+        elif matched := PACK_FILE.fullmatch(path):
+            given = bytes.fromhex(matched[1].decode())
+            name = area.pack_names.get(given) or given
+            stored = repository.packs.get(name)
+            # A retired pack stays for readers. A push that found it would discard its own copy.
+            is_pushing = caller is not None and area.local.unfinished[caller.uid]
+            if stored is not None and not (stored.retired_ns and is_pushing):
+                kept = ForgeNode.kept if stored.retired_ns or name != given else LASTING
+                return StoredObjectFile(area, path, repository.git_objects.content(name, stored), kept)
+        raise errors.NotFound(path)
+
+    async def names(self) -> Sequence[bytes]:
+        path, below, repository = self.path, self.below, self.area.repository
+        if path == b"objects":
+            self.area.drop_abandoned()
+        found = set(self.area.local.names(path))
+        found.update(made[len(below) :] for made in self.area.local.made if _is_in(made, path))
+        found.update(known[len(below) :] for known in LASTING_DIRECTORIES if known and _is_in(known, path))
+        if not path:
+            found.update(TOP)
+        elif path.startswith(b"refs"):
+            symbolic = [ref for ref in repository.refs.symbolic if ref.startswith(below)]
+            found.update(ref[len(below) :].partition(b"/")[0] for ref in symbolic)
+        elif path == b"objects":
+            found.add(b"pack")
+            found.update(name[:1].hex().encode() for name in repository.loose(b""))
+        elif path == b"objects/pack":
+            for name, stored in repository.packs.items():
+                if not stored.retired_ns:
+                    found.update(
+                        (b"pack-%b.pack" % name.hex().encode(), b"pack-%b.idx" % name.hex().encode())
+                    )
+        elif FAN_OUT.fullmatch(path):
+            found.update(
+                name.hex().encode()[2:] for name in repository.loose(bytes.fromhex(path[-2:].decode()))
+            )
+        return sorted(found)
+
+    def version_of_names(self) -> int | None:
+        area = self.area
+        if self.path == b"objects" or FAN_OUT.fullmatch(self.path):
+            return None  # they change without the kernel
+        repository = area.repository
+        shared = repository.refs.version if self.path.startswith(b"refs") else repository.objects_version
+        return shared + area.local.changes
+
+    # --- changing ---
+
+    async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[ForgeNode, OpenFile]:
+        arrivals, path = GitWriteHandler(self.area, caller), self.below + name
+        file = await arrivals.create(path, mode, flags)
+        # Past the page cache, a write takes one request instead of three. Git opens a pack again to read it.
+        return LocalFileNode(self.area, file), OpenLocalFile(
+            file, direct_io=True, at_close=arrivals.check_of(path, file)
+        )
+
+    async def mkdir(self, name: bytes, caller: Caller) -> ForgeNode:
+        GitWriteHandler(self.area, caller).make_directory(self.below + name)
+        return await self.find(name, caller)
+
+    async def unlink(self, name: bytes, caller: Caller) -> None:
+        await GitWriteHandler(self.area, caller).remove(self.below + name)
+
+    async def rmdir(self, name: bytes, caller: Caller) -> None:
+        GitWriteHandler(self.area, caller).remove_directory(self.below + name)
+
+    async def rename(
+        self, name: bytes, target: ForgeNode, new_name: bytes, flags: int, caller: Caller
+    ) -> None:
+        if not isinstance(target, BareDirectory) or target.area is not self.area:
+            raise errors.CrossTree("a rename cannot cross repositories")
+        if flags & ~_RENAME_NOREPLACE:
+            raise errors.InvalidArgument("flags of renameat2(2)")
+        await GitWriteHandler(self.area, caller).rename(self.below + name, target.below + new_name)
+
+    async def link(self, node: ForgeNode, name: bytes, caller: Caller) -> ForgeNode:
+        if not isinstance(node, LocalFileNode) or node.area is not self.area:
+            raise errors.NotPermitted("what is stored has one name")
+        await GitWriteHandler(self.area, caller).link(node.local, self.below + name)
+        return node
+
+
+class QuarantineDirectory(BareDirectory):
+    """A host-local directory in which a push keeps its objects until they are accepted."""
+
+    def __init__(self, area: MountedRepository, path: bytes, local: LocalDirectory) -> None:
+        super().__init__(area, path)
+        self.key, self._local = local, local
+        self.kept = LASTING  # it gets no other name
+
+    def attr(self, ino: int) -> Attr:
+        local = self._local
+        return directory_attr(ino, 0o755, local.uid, local.gid, local.time_ns)
+
+    async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        if self.area.local.get(self.below + name) is None:
+            raise NeverThere(name)  # unless this kernel makes it
+        return await super().find(name, caller)
+
+
+class GitDirectory(BareDirectory):
+    """The root directory of a bare repository, under one particular name.
+
+    The kernel caches that name. Git looks up HEAD first, which reveals its user and lets this node check that
+    the name still belongs to the repository. After ESTALE the kernel resolves the whole path again.
+    """
+
+    def __init__(self, area: MountedRepository, name: str) -> None:
+        super().__init__(area, b"")
+        self.key, self._name = top_key(area.id, name), name
+
+    def timeouts(self) -> ForgeCacheTimeouts:
+        """Allows cached attributes only for a public repository with one recent user.
+
+        Without cached attributes, the kernel calls `refresh` for each caller, which checks read access.
+        """
+        is_public = "*" in self.area.repository.settings.readers
+        return ForgeCacheTimeouts(1.0, 1.0 if is_public and not self.area.owner.is_shared else 0.0)
+
+    async def refresh(self, caller: Caller | None) -> None:
+        self._check_name()
+        await super().refresh(caller)
+
+    async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        found = await super().find(name, caller)
+        if name == b"HEAD":
+            self._check_name()
+        return found
+
+    def _check_name(self) -> None:
+        settings = self.area.repository.settings
+        if settings.deleted or settings.name != self._name:
+            raise errors.Stale(f"{self._name} was renamed or deleted")
+
+
+def directory_key(repository: bytes, path: bytes, version: int = 0) -> Hashable:
+    return repository, path, version
+
+
+def top_key(repository: bytes, name: str) -> Hashable:
+    return repository, "git", name
+
+
+def _check_reads(flags: int) -> None:
+    if flags & (os.O_ACCMODE | os.O_TRUNC):
+        raise errors.NotPermitted(_BY_GIT_ALONE)
+
+
+def _is_in(path: bytes, directory: bytes) -> bool:
+    above, _, name = path.rpartition(b"/")
+    return above == directory and bool(name)

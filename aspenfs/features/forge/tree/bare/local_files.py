@@ -1,0 +1,249 @@
+"""Host-local files of a bare repository: ref locks, unfinished objects, and the objects of a pending push.
+
+Git creates such files next to the ones that they will replace. They are kept on this host's own disk, and
+other hosts never see them. A lock ends with the process that created it. A descriptor refers to the file that
+it opened, never to its name, because another process may have a new lock of that name by then.
+"""
+
+import posixpath
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final, Protocol
+
+from aspenfs import errors
+from aspenfs.features.forge.core.git_runner import GitRunner
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.vfs.tree import OpenFile
+
+FILE_BYTES_MAX: Final = 64 << 30
+REF_FILE_BYTES_MAX: Final = 1_024  # "ref: " and the longest name
+UNFINISHED_MAX: Final = 512  # of one user in one repository; each may take a descriptor of the daemon
+NAMES_MAX: Final = 200_000  # of one repository, with the locks of refs and their directories
+ABANDONED_NS: Final = 24 * 3600 * 1_000_000_000
+
+
+class Spool(Protocol):
+    """Temporary storage for one file on this host. It is freed by `close`, or when the daemon exits."""
+
+    @property
+    def size(self) -> int: ...
+    def read(self, offset: int, size: int) -> bytes: ...
+    def write(self, offset: int, data: bytes) -> None:
+        """Writes `data` at `offset`. Raises NoSpace if the disk is full."""
+
+    def truncate(self, size: int) -> None: ...
+    def close(self) -> None: ...
+
+
+class ForgeHost(Protocol):
+    """The services that the forge's tree needs from its host: git, temporary files and object
+    verification.
+    """
+
+    @property
+    def git(self) -> GitRunner: ...
+    def spool(self) -> Spool: ...
+    def is_alive(self, pid: int) -> bool:
+        """Returns whether the process still exists; True if that cannot be determined."""
+
+    def begin_index(self, pack: Spool) -> Callable[[], Awaitable[bytes]]:
+        """Starts verifying a pack. Returns an async function that waits for the result and returns the pack's
+        index.
+
+        That function raises Corrupt or TooLarge if the pack is refused.
+        """
+
+    async def store_pack(
+        self, repository: Repository, name: bytes, pack: Spool, index: bytes, now_ns: int
+    ) -> None:
+        """Stores a pack with its index from `begin_index`. Raises Corrupt if the pack is refused."""
+
+    async def take_loose(self, repository: Repository, name: bytes, file: Spool, now_ns: int) -> None:
+        """Verifies and stores a loose object. Raises Corrupt if it is invalid."""
+
+
+class LocalFile:
+    """A host-local lock or temporary file. For a ref lock, `base` is the ref's value when it was locked."""
+
+    def __init__(
+        self, spool: Spool, mode: int, uid: int, gid: int, pid: int, now_ns: int, bytes_max: int
+    ) -> None:
+        self._bytes_max = bytes_max
+        self.spool, self.mode, self.uid, self.gid, self.pid = spool, mode, uid, gid, pid
+        self.time_ns = now_ns
+        self.names = 0
+        self.open = 0
+        self.base: bytes | None = None
+        self.refs: dict[bytes, bytes] = {}  # of packed-refs.lock: all of them at that moment
+        self.packed = b""  # and the file that said so
+        self.wait_for_index: Callable[[], Awaitable[bytes]] | None = None  # of a pack: waits for its index
+        self.is_sealed = False  # its bytes are being verified, or have been
+        self.is_synced = False  # by fsync(2): what it becomes must be on disk, too
+
+    @property
+    def size(self) -> int:
+        return self.spool.size
+
+    def content(self, limit: int) -> bytes:
+        if self.size > limit:
+            raise errors.InvalidArgument(f"a file of {self.size} bytes; {limit} are the most")
+        return self.spool.read(0, self.size)
+
+    def check_change(self, size: int) -> None:
+        if self.is_sealed:
+            raise errors.NotPermitted("an object cannot change once it has its name")
+        if size > self._bytes_max:
+            raise errors.TooLarge(f"{self._bytes_max} bytes are the most")
+
+    def truncate(self, size: int) -> None:
+        self.check_change(size)
+        self.spool.truncate(size)
+
+    def settle(self) -> None:
+        """Frees the file's content if it has no name and no open descriptor left."""
+        if not self.names and not self.open:
+            self.spool.close()
+
+
+class LocalDirectory:
+    """A host-local quarantine directory of a push."""
+
+    def __init__(self, uid: int, gid: int, pid: int, now_ns: int) -> None:
+        self.uid, self.gid, self.pid, self.time_ns = uid, gid, pid, now_ns
+
+
+LocalEntry = LocalFile | LocalDirectory
+
+
+class OpenLocalFile(OpenFile):
+    """An open host-local file. If the callback `at_close` raises an error, close(2) returns that error."""
+
+    def __init__(
+        self,
+        file: LocalFile,
+        *,
+        direct_io: bool = False,
+        at_close: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self.file, self.direct_io, self._at_close = file, direct_io, at_close
+        self.needs_flush = at_close is not None
+        self.is_local = not self.needs_flush
+        self.keep_cache = False  # a writer has bypassed the pages
+        file.open += 1
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return self.file.spool.read(offset, size)
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        self.file.check_change(offset + len(data))
+        self.file.spool.write(self.file.size if self.appends else offset, data)
+        return len(data)
+
+    async def flush(self, thread: int = 0) -> None:
+        if self._at_close is not None:
+            await self._at_close()
+
+    async def sync(self, data_only: bool) -> None:
+        self.file.is_synced = True
+
+    async def release(self) -> None:
+        self.file.open -= 1
+        self.file.settle()
+
+
+class LocalFileTable:
+    """The host-local files and directories of one repository, by their paths in it."""
+
+    def __init__(self) -> None:
+        self._known: dict[bytes, LocalEntry] = {}
+        self._below: dict[bytes, set[bytes]] = {}  # names by directory
+        self.made: set[bytes] = set()  # directories for everybody: refs/heads/team, objects/ab
+        self.changes = 0
+        self.unfinished: Counter[int] = Counter()  # by uid: all but the locks of refs
+
+    def check_room(self, uid: int) -> None:
+        if self.unfinished[uid] >= UNFINISHED_MAX or len(self._known) + len(self.made) >= NAMES_MAX:
+            raise errors.NoSpace("too many unfinished files in this repository: remove them")
+
+    def get(self, path: bytes) -> LocalEntry | None:
+        return self._known.get(path)
+
+    def file(self, path: bytes) -> LocalFile | None:
+        found = self._known.get(path)
+        return found if isinstance(found, LocalFile) else None
+
+    def files_of(self, pid: int) -> Iterator[tuple[bytes, LocalFile]]:
+        """Yields the files that a process has made, with their paths."""
+        for path, local in self._known.items():
+            if local.pid == pid and isinstance(local, LocalFile):
+                yield path, local
+
+    def names(self, path: bytes) -> set[bytes]:
+        return self._below.get(path, set())
+
+    def make(self, path: bytes) -> None:
+        self.made.add(path)
+        self.changes += 1
+
+    def unmake(self, path: bytes) -> None:
+        self.made.discard(path)
+        self.changes += 1
+
+    def add(self, path: bytes, local: LocalEntry) -> None:
+        self.drop(path)
+        self._known[path] = local
+        self.unfinished[local.uid] += not path.startswith(b"refs/")
+        above, name = posixpath.split(path)
+        self._below.setdefault(above, set()).add(name)
+        self.changes += 1
+        if isinstance(local, LocalFile):
+            local.names += 1
+
+    def drop(self, path: bytes) -> None:
+        local = self._known.pop(path, None)
+        if local is None:
+            return
+        self.unfinished[local.uid] -= not path.startswith(b"refs/")
+        above, name = posixpath.split(path)
+        names = self._below[above]
+        names.discard(name)
+        if not names:
+            del self._below[above]
+        self.changes += 1
+        if isinstance(local, LocalFile):
+            local.names -= 1
+            local.settle()
+
+    def move(self, path: bytes, new_path: bytes) -> None:
+        local = self._known[path]
+        if isinstance(local, LocalFile):
+            local.names += 1  # so that it outlives the moment without a name
+            self.drop(path)
+            self.add(new_path, local)
+            local.names -= 1
+
+    def drop_tree(self, path: bytes) -> None:
+        for name in list(self.names(path)):
+            self.drop_tree(path + b"/" + name)
+        self.drop(path)
+
+    def drop_all(self) -> None:
+        for path in list(self._known):
+            self.drop(path)
+
+    def drop_abandoned(self, is_alive: Callable[[int], bool], now_ns: int) -> None:
+        """Removes the locks and quarantine directories of processes that have exited, and other files after a
+        day.
+
+        Age decides for the other files because one git process leaves them for the next, and also where the
+        process is unknown (pid 0).
+        """
+        for path, local in list(self._known.items()):
+            is_quarantine = isinstance(local, LocalDirectory) and path.count(b"/") == 1
+            if local.pid and (is_quarantine or path.endswith(b".lock")):
+                if not is_alive(local.pid):
+                    self.drop_tree(path)
+            elif now_ns - local.time_ns > ABANDONED_NS:
+                self.drop_tree(path)

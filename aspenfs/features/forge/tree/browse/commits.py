@@ -1,0 +1,188 @@
+"""The directory commits/ID/: one commit and its files. Nothing in it ever changes, so the kernel may cache
+it.
+"""
+
+import stat
+from collections.abc import Awaitable, Hashable, Mapping, Sequence
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core.git_runner import GitOutput
+from aspenfs.features.forge.core.history import OUTPUT_BYTES_MAX, Commit, GitTreeEntry, header
+from aspenfs.features.forge.core.objects.lookup import GitObjectReader
+from aspenfs.features.forge.tree.browse.base import (
+    IMMUTABLE,
+    IMMUTABLE_DIRECTORY,
+    BrowseContext,
+    BrowseNode,
+    BrowseSymlink,
+    ComputedFile,
+    StaticTextFile,
+)
+from aspenfs.features.forge.tree.nodes import ForgeNode, OpenRangeFile
+from aspenfs.limits import NAME_BYTES_MAX
+from aspenfs.vfs.tree import Caller, NeverThere, OpenFile
+
+TARGET_BYTES_MAX: Final = 4095  # of a symbolic link
+
+
+def time_of(commit: Commit) -> int:
+    return commit.committer.time_s * 1_000_000_000
+
+
+async def complete_output(running: Awaitable[GitOutput]) -> bytes:
+    """Awaits a git command and returns its output. Raises TooLarge if it was cut, as half a diff looks
+    complete.
+    """
+    output = await running
+    if output.cut:
+        raise errors.TooLarge(f"more than {OUTPUT_BYTES_MAX} bytes: clone the repository")
+    return output.stdout
+
+
+def diff_file(view: BrowseContext, old: bytes | None, new: bytes, time_ns: int) -> ComputedFile:
+    return ComputedFile(
+        view, ("diff", old, new), lambda: complete_output(view.history.diff(old, new)), time_ns
+    )
+
+
+class ImmutableDirectory(BrowseNode):
+    kept = IMMUTABLE_DIRECTORY
+    listing_version = 0
+
+
+class CommitDirectory(ImmutableDirectory):
+    def __init__(self, view: BrowseContext, commit: Commit) -> None:
+        super().__init__(view, ("commit", commit.id), time_of(commit))
+        self._id = commit.id
+
+    async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        view, identity, key = self.view, self._id, (self._id, name)
+        commit = await view.history.commit(identity)
+        match name:
+            case b"tree":
+                return CommitTreeDirectory(view, identity, b"", commit.tree, self.time_ns)
+            case b"parents":
+                return ParentsDirectory(view, commit)
+            case b"diff":
+                return diff_file(view, None, identity, self.time_ns)
+            case b"stat":
+                return ComputedFile(
+                    view, key, lambda: complete_output(view.history.stat(None, identity)), self.time_ns
+                )
+            case b"author" | b"committer":
+                content = header(commit.raw, name) + b"\n"
+            case b"message":
+                content = commit.raw.partition(b"\n\n")[2]
+            case b"signature":
+                content = commit.signature and commit.signature + b"\n"
+            case b"raw":
+                content = commit.raw
+            case _:
+                raise NeverThere(name)
+        return StaticTextFile(view, key, content, self.time_ns, IMMUTABLE)
+
+    async def names(self) -> Sequence[bytes]:
+        return b"author committer diff message parents raw signature stat tree".split()
+
+
+class ParentsDirectory(ImmutableDirectory):
+    def __init__(self, view: BrowseContext, commit: Commit) -> None:
+        super().__init__(view, ("parents", commit.id), time_of(commit))
+        self._parents = {b"%d" % number: parent for number, parent in enumerate(commit.parents)}
+
+    async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        if name not in self._parents:
+            raise NeverThere(name)
+        return BrowseSymlink(
+            self.view, (self.key, name), b"../../" + self._parents[name], self.time_ns, IMMUTABLE
+        )
+
+    async def names(self) -> Sequence[bytes]:
+        return list(self._parents)
+
+
+class CommitTreeDirectory(ImmutableDirectory):
+    """The directory at `path` in a commit's tree; `path` is empty or ends with a slash."""
+
+    def __init__(self, view: BrowseContext, commit: bytes, path: bytes, tree: bytes, time_ns: int) -> None:
+        super().__init__(view, (type(self), commit, path), time_ns)
+        self.commit, self.path, self._tree = commit, path, tree
+        self._names: list[bytes] | None = None
+
+    async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        entry = (await self.view.history.entries(self._tree)).get(name)
+        if entry is None:
+            raise NeverThere(name)
+        if entry.is_directory:
+            return type(self)(self.view, self.commit, self.path + name + b"/", entry.id, self.time_ns)
+        if entry.is_submodule:
+            return SubmoduleDirectory(self.view, (self.key, name), entry.id, self.time_ns)
+        return await self._file(entry)
+
+    async def _file(self, entry: GitTreeEntry) -> ForgeNode:
+        history, key = self.view.history, (self.key, entry.name)
+        size = await history.size(entry.id)
+        if entry.is_link and 0 < size <= TARGET_BYTES_MAX:
+            target = await (await history.open(entry.id)).read(0, size)
+            if b"\0" not in target:
+                return BrowseSymlink(self.view, key, target, self.time_ns, IMMUTABLE)
+        return GitBlobFile(
+            self.view, key, entry.id, size, self.time_ns, 0o555 if entry.mode & 0o100 else 0o444
+        )
+
+    async def names(self) -> Sequence[bytes]:
+        if self._names is None:  # it is called for each page of a listing
+            entries = await self.view.history.entries(self._tree)
+            self._names = [name for name in entries if len(name) <= NAME_BYTES_MAX]
+        return self._names
+
+
+class BlameTreeDirectory(CommitTreeDirectory):
+    """A directory of a commit below blame/, whose files contain the output of `git blame`."""
+
+    async def _file(self, entry: GitTreeEntry) -> ForgeNode:
+        async def blame() -> bytes:
+            history = self.view.history
+            return await complete_output(
+                history.blame_text(await history.commit(self.commit), self.path + entry.name)
+            )
+
+        return ComputedFile(self.view, (self.key, entry.name), blame, self.time_ns)
+
+
+class SubmoduleDirectory(ImmutableDirectory):
+    """A submodule, shown as an empty directory as after a checkout."""
+
+    def __init__(self, view: BrowseContext, key: Hashable, commit: bytes, time_ns: int) -> None:
+        super().__init__(view, key, time_ns)
+        self._commit = commit
+
+    def xattrs(self) -> Mapping[bytes, bytes]:
+        return {b"user.git.submodule": self._commit}
+
+
+class GitBlobFile(BrowseNode):
+    """The content of a git object as a read-only file."""
+
+    kept = IMMUTABLE
+
+    def __init__(
+        self, view: BrowseContext, key: Hashable, identity: bytes, size: int, time_ns: int, mode: int
+    ) -> None:
+        super().__init__(view, key, time_ns)
+        self._id, self._size, self.mode = identity, size, stat.S_IFREG | mode
+
+    @property
+    def size(self) -> int:
+        return self._size
+
+    async def reader(self, caller: Caller) -> OpenFile:
+        opened: GitObjectReader | None = None
+
+        async def read(offset: int, size: int) -> bytes:
+            nonlocal opened  # not before the first read: the kernel may have all pages
+            opened = opened or await self.view.history.open(self._id)
+            return await opened.read(offset, size)
+
+        return OpenRangeFile(read, 0, self._size)

@@ -1,0 +1,158 @@
+"""Directories with editable fields, and the temporary files that editors create next to them.
+
+Such a temporary file is a *draft*: it exists only in this mount's memory, and only its user can see it.
+Renaming a draft onto a field commits its content.
+"""
+
+import os
+import re
+import stat
+from abc import abstractmethod
+from collections.abc import Hashable, Mapping
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.tree.browse.base import UNCACHED, BrowseContext, BrowseNode
+from aspenfs.features.forge.tree.browse.field_file import FieldFile, LimitedBufferedFile
+from aspenfs.features.forge.tree.browse.fields import EditableField
+from aspenfs.features.forge.tree.browse.workspace import EditorDraft
+from aspenfs.features.forge.tree.nodes import ForgeNode
+from aspenfs.features.secrets.core.age.keys import text_of
+from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
+
+_TEMPORARY: Final = re.compile(rb"[.#].*|.*(~|\.bak|\.tmp(\.\w+)*|___jb_\w+)", re.DOTALL)
+_MKSTEMP: Final = os.O_RDWR | os.O_EXCL
+_RENAME_NOREPLACE: Final = 1
+
+
+class EditableDirectory(BrowseNode):
+    """A directory with editable fields. Its mode admits everybody; the policy is checked for each change."""
+
+    mode = stat.S_IFDIR | 0o777
+    is_live = True
+    advice = "only the files that are here can be written"
+
+    def fields(self) -> Mapping[bytes, EditableField]:
+        """Returns the editable files that this directory always has, by name."""
+        return {}
+
+    def new_field(self, name: bytes) -> EditableField:
+        """Returns the field that creating a file with this name writes to. By default raises NotPermitted."""
+        raise errors.NotPermitted(self.advice)
+
+    @abstractmethod
+    async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        """Looks up a name that is neither in `fields` nor a draft. Raises NotFound if there is none."""
+
+    def file(self, name: bytes, field: EditableField, time_ns: int) -> FieldFile:
+        return self.view.workspace.shared(FieldFile(field, (self.key, name), time_ns, self._swap(name)))
+
+    def _swap(self, name: bytes) -> Hashable:
+        return self.key, b".%b.swp" % name
+
+    async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        if field := self.fields().get(name):
+            return self.file(name, field, self.modified_ns)
+        if caller and (draft := self.view.workspace.draft(caller.uid, (self.key, name))):
+            return EditorDraftFile(self.view, draft)
+        return await self.other(name, caller)
+
+    async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[ForgeNode, OpenFile]:
+        self.view.admit(caller)
+        with self.view.recording_errors(caller.uid):
+            if _TEMPORARY.fullmatch(name) or flags & _MKSTEMP == _MKSTEMP:
+                node: ForgeNode = EditorDraftFile(self.view, self._new_draft(name, caller))
+            else:
+                node = self._new_file(name, caller)
+            return node, await node.open(flags | os.O_TRUNC, caller)
+
+    def _new_file(self, name: bytes, caller: Caller) -> FieldFile:
+        """Creates a field file with an inode of its own, because several users may write comments/new at
+        once.
+        """
+        now_ns = self.view.area.forge.clock.time_ns()
+        return FieldFile(self.new_field(name), object(), now_ns, self._swap(name), (caller.uid, caller.gid))
+
+    def _new_draft(self, name: bytes, caller: Caller) -> EditorDraft:
+        files = [self.file(one, field, self.modified_ns) for one, field in self.fields().items()]
+        bases = {file.key: file.base_for(caller) for file in files}
+        draft = EditorDraft(caller.uid, caller.gid, caller.pid, self.view.area.forge.clock.time_ns(), bases)
+        self.view.workspace.keep_draft((self.key, name), draft)
+        return draft
+
+    async def mkdir(self, name: bytes, caller: Caller) -> ForgeNode:
+        with self.view.recording_errors(caller.uid):
+            raise errors.NotPermitted(self.advice)
+
+    async def unlink(self, name: bytes, caller: Caller) -> None:
+        if self.view.workspace.drop_draft(caller.uid, (self.key, name)) is None:
+            raise errors.NotPermitted("only temporary files can be removed here")
+
+    async def rename(
+        self, name: bytes, target: ForgeNode, new_name: bytes, flags: int, caller: Caller
+    ) -> None:
+        if flags & ~_RENAME_NOREPLACE:  # which the kernel has checked
+            raise errors.InvalidArgument("flags of renameat2(2)")
+        source, workspace = await self.find(name, caller), self.view.workspace
+        is_temporary = _TEMPORARY.fullmatch(new_name)
+        if isinstance(source, FieldFile) and target.key == self.key and is_temporary:
+            # An editor moves the file aside before it writes it anew. The field stays.
+            self._new_draft(new_name, caller).buffer.append(source.field.read().encode())
+        elif not isinstance(source, EditorDraftFile) or not isinstance(target, EditableDirectory):
+            raise errors.NotPermitted("only temporary files can be renamed here")
+        elif is_temporary:
+            workspace.drop_draft(caller.uid, (self.key, name))
+            workspace.keep_draft((target.key, new_name), source.draft)
+        else:
+            await target.save(source.draft, new_name, caller)
+            workspace.drop_draft(caller.uid, (self.key, name))
+
+    async def save(self, draft: EditorDraft, name: bytes, caller: Caller) -> None:
+        """Commits a draft as the file `name`."""
+        self.view.admit(caller)
+        with self.view.changing(caller.uid):
+            try:
+                file = await self.find(name, caller)
+            except errors.NotFound:
+                file = self._new_file(name, caller)
+            if not isinstance(file, FieldFile):
+                raise errors.ReadOnly(f"{os.fsdecode(name)!r} cannot be written")
+            who, base = self.view.who(caller), draft.bases.get(file.key, file.base_for(caller))
+            file.field.check(who)
+            await file.field.store(who, text_of(draft.buffer.whole_for_rename()), base)
+            draft.is_saved = True
+
+
+class EditorDraftFile(BrowseNode):
+    mode = stat.S_IFREG | 0o600
+    kept = UNCACHED
+
+    def __init__(self, view: BrowseContext, draft: EditorDraft) -> None:
+        super().__init__(view, draft, draft.time_ns)
+        self.draft, self.owner = draft, (draft.uid, draft.gid)
+
+    @property
+    def size(self) -> int:
+        return len(self.draft.buffer)
+
+    async def open(self, flags: int, caller: Caller) -> OpenFile:
+        if flags & os.O_TRUNC:
+            self.draft.buffer.resize(0)
+        return OpenEditorDraft(self.view, self.draft)
+
+    async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
+        if wanted.size is not None:
+            self.draft.buffer.resize(wanted.size)
+
+
+class OpenEditorDraft(LimitedBufferedFile):
+    def __init__(self, view: BrowseContext, draft: EditorDraft) -> None:
+        super().__init__(view, draft.uid, draft.buffer)
+        self._draft = draft
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        if self._draft.is_saved:
+            raise errors.Stale("the file was committed when it was renamed: open it again")
+        return await super().write(offset, data)

@@ -1,0 +1,228 @@
+"""Presents an editable field as a file, and decides when written text is committed
+(docs/design/forge-files.md).
+
+Each open file has its own copy of the text, so writes never interleave and readers never see half a change.
+"""
+
+import os
+import stat
+from collections.abc import Hashable
+from contextlib import suppress
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core.txn_builder import attempts
+from aspenfs.features.forge.tree.browse.base import UNCACHED, BrowseContext, BrowseNode
+from aspenfs.features.forge.tree.browse.fields import EditableField
+from aspenfs.features.secrets.core.age.keys import text_of
+from aspenfs.features.secrets.tree.engine_view import same_process
+from aspenfs.vfs.buffer import Buffer, BufferedFile
+from aspenfs.vfs.tree import Attr, Caller, SetAttr
+
+_OWN: Final = "own"  # the key of an open file's base
+
+
+class LimitedBufferedFile(BufferedFile):
+    """A buffered open file that counts against its user's limit of open editable files."""
+
+    def __init__(self, view: BrowseContext, uid: int, buffer: Buffer, *, is_changed: bool = False) -> None:
+        super().__init__(buffer, is_changed=is_changed)
+        self.view, self.uid = view, uid
+        view.workspace.opened(uid)
+
+    async def release(self) -> None:
+        self.view.workspace.closed(self.uid)
+
+
+class FieldFile(BrowseNode):
+    """An editable field as a file. All users share the inode, so its mode admits all; `open` checks the
+    policy.
+    """
+
+    mode = stat.S_IFREG | 0o666
+    kept = UNCACHED
+    is_live = True
+
+    def __init__(
+        self,
+        field: EditableField,
+        key: Hashable,
+        time_ns: int,
+        swap: Hashable,
+        owner: tuple[int, int] = (0, 0),
+    ) -> None:
+        """Creates the node. `swap` is the draft key of the swap file that vim keeps while it edits
+        this file.
+        """
+        super().__init__(field.view, key, time_ns)
+        self.field, self._swap, self.owner = field, swap, owner
+        self.edits: list[OpenFieldFile] = []
+        self._digest: int | None = None
+
+    @property
+    def size(self) -> int:
+        return len(self.field.read().encode())
+
+    def attr(self, ino: int) -> Attr:
+        # Editors warn when the time has changed, so it follows this text and not the whole issue.
+        digest = hash(self.field.read())
+        if self._digest not in (None, digest):
+            self.time_ns = self.view.area.forge.clock.time_ns()
+        self._digest = digest
+        return super().attr(ino)
+
+    def base_for(self, caller: Caller) -> str:
+        """Returns the value that a save by this process must compare against.
+
+        That is the base of the file that the process has open, as `sed -i` has, or else the field's current
+        base.
+        """
+        return next((edit.base for edit in self.edits if edit.is_of(caller)), self.field.base())
+
+    async def open(self, flags: int, caller: Caller) -> "OpenFieldFile":
+        for edit in list(self.edits):
+            await edit.settle()
+        with self.view.recording_errors(caller.uid):
+            if flags & os.O_ACCMODE != os.O_RDONLY:
+                self.field.check(self.view.who(caller))
+            return OpenFieldFile(self, flags, caller, self._bases(caller))
+
+    def _bases(self, caller: Caller) -> dict[Hashable, str]:
+        """Returns the dict in which a newly opened file keeps its base.
+
+        For a new issue or comment it belongs to vim's swap file, so each `:w` of one session saves the same
+        one.
+        """
+        swap = self.view.workspace.draft(caller.uid, self._swap) if self.field.is_new else None
+        return swap.bases if swap is not None and swap.pid == caller.pid else {}
+
+    async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
+        """Truncates the text. Changes of owner, mode and times are ignored, because editors and `cp -p` make
+        them.
+        """
+        if wanted.size is None:
+            return
+        if own := [edit for edit in self.edits if edit.writes and edit.is_of(caller)]:
+            own[-1].resize(wanted.size)
+            return
+        await self.enter(caller)
+        edit = await self.open(os.O_WRONLY, caller)
+        try:
+            edit.resize(wanted.size)
+            await edit.commit()
+        finally:
+            await edit.release()
+
+
+class OpenFieldFile(LimitedBufferedFile):
+    """An open `FieldFile`, with a private copy of the text."""
+
+    def __init__(self, file: FieldFile, flags: int, caller: Caller, bases: dict[Hashable, str]) -> None:
+        field = file.field
+        self.writes = self.needs_flush = flags & os.O_ACCMODE != os.O_RDONLY
+        self._file, self._who, self._pid, self._bases = file, file.view.who(caller), caller.pid, bases
+        bases.setdefault(_OWN, field.base())
+        truncates = self.writes and bool(flags & os.O_TRUNC)
+        self._is_released = False
+        self._line: str | None = None  # the one that was stored last
+        content = b"" if truncates else field.read().encode()
+        self._only_appends = bool(flags & os.O_APPEND) and not (truncates or field.is_line)
+        self._stored_bytes = len(content)
+        super().__init__(file.view, caller.uid, Buffer(content, field.bytes_max), is_changed=truncates)
+        file.edits.append(self)
+
+    @property
+    def base(self) -> str:
+        return self._bases[_OWN]
+
+    def is_of(self, caller: Caller) -> bool:
+        return not self._is_released and caller.uid == self.uid and same_process(caller.pid, self._pid)
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        is_line = self._file.field.is_line
+        if is_line and not offset and not self.appends:
+            self.buffer.resize(0)
+            self._line = None
+        with self.view.recording_errors(self.uid):
+            try:
+                await super().write(offset, data)
+                _check_start_of_text(self.buffer.whole())
+                if is_line:
+                    await self.commit()
+            except errors.AspenError as error:
+                self.buffer.refuse(error)
+                raise
+        return len(data)
+
+    def resize(self, size: int) -> None:
+        super().resize(size)
+        self._only_appends = False
+
+    async def commit(self) -> None:
+        if self.buffer or self._file.field.may_be_empty:
+            await super().commit()
+
+    async def store(self, content: bytes) -> None:
+        field = self._file.field
+        with self.view.changing(self.uid):
+            for _ in attempts("the text"):
+                try:
+                    return await self._store_once(content)
+                except errors.Stale:
+                    if not content and not field.read():
+                        return  # see `settle`
+                    if not self._only_appends:
+                        raise
+                    # `>>` relies on no former text, and a shell would drop the refusal.
+                    theirs = field.read().encode()
+                    content = theirs + self.buffer.whole()[self._stored_bytes :]
+                    self.buffer.resize(0)
+                    self.buffer.append(content)
+                    self._bases[_OWN], self._stored_bytes = field.base(), len(theirs)
+
+    async def _store_once(self, content: bytes) -> None:
+        field, text = self._file.field, text_of(content)
+        if text.strip() != self._line:  # a newline that comes by itself repeats no command
+            self._bases[_OWN] = await field.store(self._who, text, self.base)
+            self._line, self._stored_bytes = text.strip() if field.is_line else None, len(content)
+
+    async def flush(self, thread: int = 0) -> None:
+        """Commits the text on close(2), but only if it is not empty and the opening process closes it.
+
+        A shell closes a copy of the descriptor before it writes, and each child closes its own copy.
+        """
+        if self.buffer and same_process(thread, self._pid):
+            await self.commit()
+
+    async def settle(self) -> None:
+        """Commits an emptied text before the next open. `release` does that too, but close(2) does not wait
+        for it.
+        """
+        field = self._file.field
+        is_emptied = self.writes and self.buffer.is_whole and not self.buffer
+        if self._is_released and is_emptied and field.may_be_empty:
+            with suppress(errors.AspenError):  # Stale: `release` was faster
+                await field.store(self._who, "", self.base)
+
+    async def release(self) -> None:
+        self._is_released = True
+        try:
+            with suppress(errors.AspenError):  # nobody is left to get it; the file `error` has it
+                await self.commit()
+        finally:
+            self._file.edits.remove(self)
+            await super().release()
+
+
+def _check_start_of_text(data: bytes) -> None:
+    """Raises InvalidArgument unless `data` is the start of a text; the last character may be incomplete.
+
+    It runs during write(2), which can still report the error.
+    """
+    for rest in (b"", b"\x80", b"\x80\x80", b"\xa0\x80", b"\x80\x80\x80", b"\x90\x80\x80", b"\xdc\xdc"):
+        with suppress(errors.InvalidArgument):
+            if "\0" not in text_of(data + rest):
+                return
+    raise errors.InvalidArgument("this is no text in UTF-8: convert it with iconv(1)")

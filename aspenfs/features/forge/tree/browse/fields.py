@@ -1,0 +1,211 @@
+"""The editable files of a repository, called *fields*: what each shows, and what writing to it does.
+
+`features/forge/core/tracker/tracker.py` enforces the rules; `field_file.py` decides when written text is
+committed.
+"""
+
+import re
+from abc import abstractmethod
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core import policy_file
+from aspenfs.features.forge.core.ports import Principal
+from aspenfs.features.forge.core.tracker import items
+from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX, check_line
+from aspenfs.features.forge.tree.browse.base import BrowseContext
+
+_COMMAND: Final = re.compile(r"(\S+)(?: +(\S+))?")
+_RESULT: Final = re.compile(r"(\S*) *(https?://\S+)? *(.*)", re.DOTALL)
+
+
+class EditableField:
+    """A value that is read and written as a file, such as an issue's title.
+
+    Its *base* is what a writer saw at open(2), usually the text. `store` uses it for compare-and-swap.
+    """
+
+    is_line = False  # it is stored by write(2), whose error a shell reports; else by close(2)
+    is_new = False  # each writer makes another issue or comment
+    may_be_empty = False
+    bytes_max = TEXT_BYTES_MAX
+
+    def __init__(self, view: BrowseContext) -> None:
+        self.view = view
+
+    def read(self) -> str:
+        return ""
+
+    def base(self) -> str:
+        return self.read()
+
+    def check(self, who: Principal) -> None:
+        """Raises NotPermitted if `store` would refuse this user regardless of the text."""
+
+    @abstractmethod
+    async def store(self, who: Principal, text: str, base: str) -> str:
+        """Commits the text, and returns the base for the same writer's next save. Raises Stale if `base` is
+        outdated.
+        """
+
+
+class PolicyField(EditableField):
+    bytes_max = policy_file.FILE_BYTES_MAX
+
+    def read(self) -> str:
+        return policy_file.render(self.view.settings)
+
+    def check(self, who: Principal) -> None:
+        self.view.settings.check_admin(who, "change its policy")
+
+    async def store(self, who: Principal, text: str, base: str) -> str:
+        view = self.view
+        return policy_file.render(await view.area.forge.set_policy(view.settings.name, who, text, base))
+
+
+class NewIssueField(EditableField):
+    """Opens an issue whose title is the first line of the text. The base is then the issue's number."""
+
+    is_new = True
+
+    async def store(self, who: Principal, text: str, base: str) -> str:
+        title, _, body = re.sub(r"\r\n?", "\n", text).lstrip().partition("\n")
+        title, body = title.removeprefix("# "), body.lstrip("\n")
+        if not base:
+            return str((await self.view.tracker.open_issue(who, title, body)).number)
+        await self.view.tracker.edit(int(base), who, title=title, body=body)
+        return base
+
+
+class ItemField(EditableField):
+    def __init__(self, view: BrowseContext, number: int) -> None:
+        super().__init__(view)
+        self.number = number
+
+    @property
+    def item(self) -> items.TrackerItem:
+        return self.view.tracker.item(self.number)
+
+
+class ItemTextField(ItemField):
+    """The title, state or body of an issue or patch."""
+
+    def __init__(self, view: BrowseContext, number: int, name: str) -> None:
+        super().__init__(view, number)
+        self._name, self.is_line, self.may_be_empty = name, name != "body", name == "body"
+
+    def read(self) -> str:
+        return self.base() + "\n" if self.is_line else self.base()
+
+    def base(self) -> str:
+        return str(getattr(self.item, self._name)) if self.is_line else self.view.tracker.body(self.number)
+
+    def check(self, who: Principal) -> None:
+        if not self.view.tracker.may_edit(self.item, who):
+            raise errors.NotPermitted(f"only the author and writers may change the {self._name}")
+
+    async def store(self, who: Principal, text: str, base: str) -> str:
+        text = check_line(self._name, text) if self.is_line else text
+        await self.view.tracker.edit(self.number, who, expected={self._name: base}, **{self._name: text})
+        return text
+
+
+class NewCommentField(ItemField):
+    """Adds a comment. The base is then the comment's number, so further saves edit that comment."""
+
+    is_new = True
+
+    async def store(self, who: Principal, text: str, base: str) -> str:
+        if not base:
+            return str((await self.view.tracker.add_comment(self.number, who, text)).number)
+        await self.view.tracker.edit_comment(self.number, int(base), who, text)
+        return base
+
+
+class CommentField(ItemField):
+    may_be_empty = True
+
+    def __init__(self, view: BrowseContext, number: int, comment: int) -> None:
+        super().__init__(view, number)
+        self._comment = comment
+
+    def read(self) -> str:
+        return self.view.tracker.comment(self.number, self._comment).text
+
+    def check(self, who: Principal) -> None:
+        tracker = self.view.tracker
+        if not tracker.may_edit(tracker.comment(self.number, self._comment), who):
+            raise errors.NotPermitted("only the author and admins may change a comment")
+
+    async def store(self, who: Principal, text: str, base: str) -> str:
+        return (await self.view.tracker.edit_comment(self.number, self._comment, who, text, base)).text
+
+
+class PatchCommandField(ItemField):
+    """A field that takes a one-word command for a patch, optionally followed by the id of the expected head.
+
+    Without an id, the command applies to the head at the time of open(2).
+    """
+
+    is_line = True
+
+    def base(self) -> str:
+        return self.item.head
+
+    def parse(self, text: str, base: str, words: tuple[str, ...]) -> tuple[str, str]:
+        matched = _COMMAND.fullmatch(text.strip())
+        if matched is None or matched[1] not in words:
+            raise errors.InvalidArgument(f"write one of {', '.join(words)}; the id of the head may follow")
+        return matched[1], matched[2] or base
+
+
+class VerdictField(PatchCommandField):
+    def __init__(self, view: BrowseContext, number: int, reviewer: str) -> None:
+        super().__init__(view, number)
+        self._reviewer = reviewer
+
+    def read(self) -> str:
+        return "".join(f"{one.verdict}\n" for one in self.item.reviews if one.author == self._reviewer)
+
+    def check(self, who: Principal) -> None:
+        if who.name != self._reviewer:
+            raise errors.NotPermitted(f"this is the verdict of {self._reviewer}: write reviews/me/verdict")
+
+    async def store(self, who: Principal, text: str, base: str) -> str:
+        await self.view.tracker.review(self.number, who, *self.parse(text, base, items.VERDICTS))
+        return base
+
+
+class MergeCommandField(PatchCommandField):
+    async def store(self, who: Principal, text: str, base: str) -> str:
+        method, head = self.parse(text, base, items.METHODS)
+        await self.view.tracker.merge(self.number, who, head=head, method=method)
+        return base
+
+
+class CheckResultField(EditableField):
+    """The result of a check: its state, optionally followed by a URL and a description. The last
+    writer wins.
+    """
+
+    is_line = True
+
+    def __init__(self, view: BrowseContext, commit: str, name: str) -> None:
+        super().__init__(view)
+        self._commit, self._name = commit, name
+
+    def read(self) -> str:
+        for one in self.view.tracker.checks(self._commit):
+            if one.name == self._name:
+                return " ".join(filter(None, (one.state, one.url, one.description))) + "\n"
+        return ""
+
+    def check(self, who: Principal) -> None:
+        if not self.view.settings.may_report(who):
+            raise errors.NotPermitted(f"{who.name} is not among the reporters in policy.toml")
+
+    async def store(self, who: Principal, text: str, base: str) -> str:
+        matched = _RESULT.fullmatch(text.strip())
+        assert matched is not None
+        await self.view.tracker.report(self._commit, who, self._name, *matched.groups(""))
+        return base

@@ -1,0 +1,233 @@
+"""The directory issues/, and the files that issues and patches have in common."""
+
+import json
+import re
+import stat
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core.tracker.items import ISSUE, STATES, ItemComment, TrackerItem
+from aspenfs.features.forge.tree.browse.base import (
+    UNCACHED,
+    BrowseContext,
+    BrowseNode,
+    BrowseSymlink,
+    LastErrorFile,
+    OpenUnsizedFile,
+    StaticTextFile,
+)
+from aspenfs.features.forge.tree.browse.editable_directory import EditableDirectory
+from aspenfs.features.forge.tree.browse.fields import (
+    CommentField,
+    EditableField,
+    ItemTextField,
+    NewCommentField,
+    NewIssueField,
+)
+from aspenfs.features.forge.tree.browse.slugs import file_name, slug, timestamp
+from aspenfs.features.forge.tree.nodes import ForgeNode
+from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
+
+LISTED_MAX: Final = 1_000  # of each state
+_ITEM: Final = re.compile(rb"([1-9][0-9]{0,9})(-[^.]*)?")
+_COMMENT: Final = re.compile(rb"([0-9]{4})-.*\.md")
+
+
+def _name_of(item: TrackerItem) -> bytes:
+    return f"{item.number}-{slug(item.title)}".rstrip("-").encode()
+
+
+class ItemListDirectory(EditableDirectory):
+    """A directory of issues or patches, each named N-TITLE. N alone, or with another title, is a symlink to
+    it.
+    """
+
+    kind: str
+
+    def __init__(self, view: BrowseContext) -> None:
+        super().__init__(view, self.kind, view.area.time_ns)
+        self._listed: tuple[int, Sequence[bytes]] = -1, ()
+
+    def directory(self, number: int) -> ForgeNode:
+        return ItemDirectory(self.view, number)
+
+    async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        tracker, found = self.view.tracker, []
+        if matched := _ITEM.fullmatch(name):
+            found = [tracker.item(int(matched[1]), self.kind)]
+        elif name == b"last" and caller is not None:
+            found = await tracker.items(self.kind, author=self.view.who(caller).name, limit=1)
+        if not found:
+            raise errors.NotFound(name)
+        if name == _name_of(found[0]):
+            return self.directory(found[0].number)
+        return BrowseSymlink(self.view, (self.key, name), _name_of(found[0]), found[0].created_ns)
+
+    async def names(self) -> Sequence[bytes]:
+        tracker, listed = self.view.tracker, self._listed
+        if listed[0] != (revision := tracker.store.revision):
+            pages = [await tracker.items(self.kind, state, limit=LISTED_MAX) for state in STATES]
+            names = {item.number: _name_of(item) for page in pages for item in page}
+            listed = self._listed = revision, [*self.fields(), *names.values()]
+        return listed[1]
+
+
+class IssuesDirectory(ItemListDirectory):
+    kind = ISSUE
+    advice = "to open an issue, write its title and text to issues/NEW"
+
+    def fields(self) -> Mapping[bytes, EditableField]:
+        return {b"NEW": NewIssueField(self.view)}
+
+    def new_field(self, name: bytes) -> EditableField:
+        return super().new_field(name) if _ITEM.fullmatch(name) else NewIssueField(self.view)
+
+
+class ItemNode(BrowseNode):
+    """A directory that belongs to one issue or patch. `which` distinguishes several of the same class."""
+
+    is_live = True
+
+    def __init__(self, view: BrowseContext, number: int, which: str = "") -> None:
+        super().__init__(view, (type(self), number, which), 0)
+        self.number, self.which = number, which
+
+    @property
+    def item(self) -> TrackerItem:
+        return self.view.tracker.item(self.number)
+
+    @property
+    def modified_ns(self) -> int:
+        return self.item.updated_ns
+
+    def line(self, name: str, text: str) -> ForgeNode:
+        """Returns a read-only file that contains `text` and a newline."""
+        return StaticTextFile(self.view, (self.key, name, text), f"{text}\n".encode(), self.item.created_ns)
+
+
+class ItemDirectory(ItemNode, EditableDirectory):
+    def fields(self) -> Mapping[bytes, EditableField]:
+        part = partial(ItemTextField, self.view, self.number)
+        return {b"title": part("title"), b"state": part("state"), b"body.md": part("body")}
+
+    def others(self) -> Mapping[bytes, Callable[[], ForgeNode]]:
+        view, number = self.view, self.number
+        return {
+            b"assignees": lambda: AssigneesDirectory(view, number),
+            b"author": lambda: self.line("author", self.item.author),
+            b"comments": lambda: CommentsDirectory(view, number),
+            b"error": lambda: LastErrorFile(view),
+            b"events.jsonl": self._events,
+            b"labels": lambda: LabelsDirectory(view, number),
+        }
+
+    async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        if make := self.others().get(name):
+            return make()
+        raise errors.NotFound(name)
+
+    async def names(self) -> Sequence[bytes]:
+        return [*self.fields(), *self.others()]
+
+    def _events(self) -> ForgeNode:
+        stored = self.view.tracker.events(self.number)
+        events = (
+            {"time": timestamp(one.created_ns), "author": one.author, "action": one.action, **one.details}
+            for one in stored
+        )
+        text = "".join(json.dumps(event, ensure_ascii=False) + "\n" for event in events)
+        return StaticTextFile(
+            self.view, (self.key, self.item.event_count), text.encode(), stored[-1].created_ns
+        )
+
+
+def _comment_name(comment: ItemComment) -> bytes:
+    return b"%04d-%b.md" % (comment.number, file_name(comment.author[:60]))
+
+
+class CommentsDirectory(ItemNode, EditableDirectory):
+    advice = "to comment, write a file of any name"
+
+    def new_field(self, name: bytes) -> EditableField:
+        return NewCommentField(self.view, self.number)
+
+    async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        if matched := _COMMENT.fullmatch(name):
+            comment = self.view.tracker.comment(self.number, int(matched[1]))
+            if name == _comment_name(comment):
+                field = CommentField(self.view, self.number, comment.number)
+                return self.file(name, field, comment.edited_ns or comment.created_ns)
+        raise errors.NotFound(name)
+
+    async def names(self) -> Sequence[bytes]:
+        return [_comment_name(comment) for comment in self.view.tracker.comments(self.number)]
+
+
+class LabelsDirectory(ItemNode):
+    """The labels of an issue or patch as empty files. Creating or removing a file changes the labels."""
+
+    mode = stat.S_IFDIR | 0o777
+
+    async def names(self) -> Sequence[bytes]:
+        return [name.encode() for name in self.item.labels]
+
+    async def _change(self, caller: Caller, add: Sequence[str], remove: Sequence[str]) -> None:
+        await self.view.tracker.label(self.number, self.view.who(caller), add, remove)
+
+    async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        if name not in await self.names():
+            raise errors.NotFound(name)
+        return LabelFile(self.view, (self.key, name), self.modified_ns)
+
+    async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[ForgeNode, OpenFile]:
+        with self.view.changing(caller.uid):
+            await self._change(caller, [_decoded(name)], [])
+        return LabelFile(self.view, (self.key, name), self.modified_ns), OpenLabelFile(b"")
+
+    async def unlink(self, name: bytes, caller: Caller) -> None:
+        with self.view.changing(caller.uid):
+            await self._change(caller, [], [_decoded(name)])
+
+    async def rename(
+        self, name: bytes, target: ForgeNode, new_name: bytes, flags: int, caller: Caller
+    ) -> None:
+        if target.key != self.key or flags > 1:  # RENAME_NOREPLACE was checked by the kernel
+            raise errors.CrossTree("create the one and remove the other")
+        with self.view.changing(caller.uid):
+            await self._change(caller, [_decoded(new_name)], [_decoded(name)])
+
+
+class AssigneesDirectory(LabelsDirectory):
+    async def names(self) -> Sequence[bytes]:
+        return [name.encode() for name in self.item.assignees]
+
+    async def _change(self, caller: Caller, add: Sequence[str], remove: Sequence[str]) -> None:
+        await self.view.tracker.assign(self.number, self.view.who(caller), add, remove)
+
+
+def _decoded(name: bytes) -> str:
+    return name.decode(errors="surrogateescape")  # the tracker refuses what is not UTF-8
+
+
+class LabelFile(BrowseNode):
+    """The empty file for one label or assignee. Touching it again succeeds and changes nothing."""
+
+    mode = stat.S_IFREG | 0o666
+    kept = UNCACHED
+
+    async def open(self, flags: int, caller: Caller) -> OpenFile:
+        return OpenLabelFile(b"")
+
+    async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
+        pass
+
+
+class OpenLabelFile(OpenUnsizedFile):
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        if bytes(data).strip():
+            raise errors.InvalidArgument("a label or an assignee has only a name")
+        return len(data)

@@ -1,0 +1,162 @@
+"""The directories patches/, with the files that only patches have, and checks/, with check results
+by commit.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+from aspenfs import errors
+from aspenfs.features.forge.core.history import EMPTY_TREE, Commit
+from aspenfs.features.forge.core.tracker.items import PATCH, PatchRevision
+from aspenfs.features.forge.tree.browse.base import BrowseContext, BrowseSymlink, ComputedFile
+from aspenfs.features.forge.tree.browse.commits import complete_output, time_of
+from aspenfs.features.forge.tree.browse.editable_directory import EditableDirectory
+from aspenfs.features.forge.tree.browse.fields import (
+    CheckResultField,
+    EditableField,
+    MergeCommandField,
+    VerdictField,
+)
+from aspenfs.features.forge.tree.browse.issues import ItemDirectory, ItemListDirectory, ItemNode
+from aspenfs.features.forge.tree.browse.revisions import ByCommitDirectory
+from aspenfs.features.forge.tree.browse.slugs import file_name, from_file_name
+from aspenfs.features.forge.tree.nodes import ForgeNode
+from aspenfs.limits import NAME_BYTES_MAX
+from aspenfs.vfs.tree import Caller
+
+
+class PatchesDirectory(ItemListDirectory):
+    kind = PATCH
+    advice = "to open a patch, push to refs/for/<branch>"
+
+    def directory(self, number: int) -> ForgeNode:
+        return PatchDirectory(self.view, number)
+
+
+class PatchDirectory(ItemDirectory):
+    def fields(self) -> Mapping[bytes, EditableField]:
+        return {**super().fields(), b"ctl": MergeCommandField(self.view, self.number)}
+
+    def others(self) -> Mapping[bytes, Callable[[], ForgeNode]]:
+        view, patch = self.view, self.item
+
+        def link(target: str) -> ForgeNode:
+            return BrowseSymlink(view, self.key, target.encode(), patch.revisions[-1].created_ns)
+
+        return {
+            **super().others(),
+            b"base": lambda: self.line("base", patch.branch),
+            b"checks": lambda: link(f"../../checks/{patch.head}"),
+            b"diff": lambda: link(f"revisions/{patch.revisions[-1].number}/diff"),
+            b"head": lambda: self.line("head", patch.head),
+            b"reviews": lambda: ReviewsDirectory(view, patch.number),
+            b"revisions": lambda: RevisionsDirectory(view, patch.number),
+            b"status": lambda: self.line("status", "\n".join(view.tracker.obstacles(patch)) or "ready"),
+            b"tree": lambda: link(f"../../commits/{patch.head}/tree"),
+        }
+
+
+class RevisionsDirectory(ItemNode):
+    async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        if name not in await self.names():
+            raise errors.NotFound(name)
+        return RevisionDirectory(self.view, self.number, name.decode())
+
+    async def names(self) -> Sequence[bytes]:
+        return [b"%d" % revision.number for revision in self.item.revisions]
+
+
+class RevisionDirectory(ItemNode):
+    async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        revisions = {revision.number: revision for revision in self.item.revisions}
+        revision, key = revisions.get(int(self.which)), (self.key, name)
+        if revision is None or name not in await self.names():
+            raise errors.NotFound(name)
+        if name == b"commit":
+            return BrowseSymlink(
+                self.view, key, f"../../../../commits/{revision.commit}".encode(), revision.created_ns
+            )
+        if name == b"range-diff":
+            make = partial(self._range_diff, revisions.get(revision.number - 1), revision)
+        else:
+            make = partial(self._changes, revision, name)
+        return ComputedFile(self.view, key, make, revision.created_ns)
+
+    async def names(self) -> Sequence[bytes]:
+        return b"commit", b"diff", b"range-diff", b"stat"
+
+    async def _changes(self, revision: PatchRevision, name: bytes) -> bytes:
+        history = self.view.history
+        tip, head = [await history.commit(one.encode()) for one in (revision.base, revision.commit)]
+        compare = history.diff if name == b"diff" else history.stat
+        return await complete_output(compare(await history.merge_base(tip, head) or EMPTY_TREE, head.id))
+
+    async def _range_diff(self, former: PatchRevision | None, revision: PatchRevision) -> bytes:
+        if former is None:
+            return b""
+        old, new = [(one.base.encode(), one.commit.encode()) for one in (former, revision)]
+        return await complete_output(self.view.history.range_diff(old, new))
+
+
+class ReviewsDirectory(ItemNode):
+    """Has a directory for each reviewer. `me` links to the caller's, which exists even before a first
+    verdict.
+    """
+
+    async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        own = _reviewer(self.view.who(caller).name) if caller is not None else None
+        if name == b"me" and own is not None:
+            return BrowseSymlink(self.view, self.key, own, self.modified_ns)
+        if name != own and name not in await self.names():
+            raise errors.NotFound(name)
+        return ReviewDirectory(self.view, self.number, from_file_name(name))
+
+    async def names(self) -> Sequence[bytes]:
+        return _fitting([_reviewer(review.author) for review in self.item.reviews])
+
+
+def _reviewer(author: str) -> bytes:
+    return b"%6De" if author == "me" else file_name(author)
+
+
+def _fitting(names: Sequence[bytes]) -> list[bytes]:
+    return [name for name in names if len(name) <= NAME_BYTES_MAX]
+
+
+class ReviewDirectory(ItemNode, EditableDirectory):
+    def fields(self) -> Mapping[bytes, EditableField]:
+        return {b"verdict": VerdictField(self.view, self.number, self.which)}
+
+    async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        for review in self.item.reviews:
+            if name == b"commit" and review.author == self.which:
+                return self.line("commit", review.commit)
+        raise errors.NotFound(name)
+
+    async def names(self) -> Sequence[bytes]:
+        return b"commit", b"verdict"
+
+
+class ChecksDirectory(ByCommitDirectory):
+    def directory(self, commit: Commit) -> ForgeNode:
+        return CheckResultsDirectory(self.view, commit.id.decode(), time_of(commit))
+
+
+class CheckResultsDirectory(EditableDirectory):
+    advice = "a slash in the name of a check is written %2F"
+
+    def __init__(self, view: BrowseContext, commit: str, time_ns: int) -> None:
+        super().__init__(view, ("checks", commit), time_ns)
+        self._commit = commit
+
+    def new_field(self, name: bytes) -> EditableField:
+        return CheckResultField(self.view, self._commit, from_file_name(name))
+
+    async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
+        for check in self.view.tracker.checks(self._commit):
+            if check.name == from_file_name(name):
+                return self.file(name, self.new_field(name), check.created_ns)
+        raise errors.NotFound(name)
+
+    async def names(self) -> Sequence[bytes]:
+        return _fitting([file_name(check.name) for check in self.view.tracker.checks(self._commit)])

@@ -1,0 +1,30 @@
+"""Converts titles, user names, check names and times to the form that they have in file names and
+contents.
+"""
+
+import re
+from datetime import UTC, datetime
+from typing import Final
+from urllib.parse import unquote
+
+SLUG_CHARS_MAX: Final = 40
+
+
+def slug(title: str) -> str:
+    """Returns a short lower-case form of a title, with dashes between words, that needs no quoting in a
+    shell.
+    """
+    return re.sub(r"\W+", "-", title.lower()).strip("-")[:SLUG_CHARS_MAX]
+
+
+def file_name(text: str) -> bytes:
+    """Escapes text as a file name: %2F for a slash, %25 for a percent sign and %2E for a leading dot."""
+    return re.sub(r"[/%]|^\.", lambda found: f"%{ord(found[0]):02X}", text).encode()
+
+
+def from_file_name(name: bytes) -> str:
+    return unquote(name.decode(errors="surrogateescape"), errors="surrogateescape")
+
+
+def timestamp(time_ns: int) -> str:
+    return f"{datetime.fromtimestamp(time_ns // 1_000_000_000, UTC):%Y-%m-%dT%H:%M:%SZ}"

@@ -1,0 +1,97 @@
+"""A mount's in-memory state for editing issues, patches and policies as files: drafts, errors and user
+limits.
+"""
+
+from collections import Counter
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from typing import Final, TypeVar, cast
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+from aspenfs import errors
+from aspenfs.features.forge.core.repositories import Forge
+from aspenfs.features.forge.tree.nodes import ForgeNode
+from aspenfs.limits import MIB
+from aspenfs.vfs.buffer import Buffer
+
+DRAFTS_MAX: Final = 32  # of one user; then the oldest one goes
+DRAFT_BYTES_MAX: Final = MIB
+OPEN_FILES_MAX: Final = 256  # of one user: each has its text in memory
+HELD_BYTES_MAX: Final = 256 * MIB  # of one user's open diffs and blames
+REFUSALS_MAX: Final = 1_000
+SomeNode = TypeVar("SomeNode", bound=ForgeNode)
+
+
+@dataclass(eq=False, slots=True)
+class EditorDraft:
+    """An editor's temporary file. `bases` has the base of each field in its directory at its creation, by
+    key.
+    """
+
+    uid: int
+    gid: int
+    pid: int
+    time_ns: int
+    bases: dict[Hashable, str]
+    buffer: Buffer = field(default_factory=lambda: Buffer(b"", DRAFT_BYTES_MAX))
+    is_saved: bool = False  # it was renamed onto a field
+
+
+class EditWorkspace:
+    def __init__(self) -> None:
+        self._drafts: dict[int, dict[Hashable, EditorDraft]] = {}
+        self._refusals: dict[tuple[bytes, int], str] = {}
+        self._nodes = WeakValueDictionary[Hashable, ForgeNode]()
+        self._open = Counter[int]()
+        self._held_bytes = Counter[int]()
+
+    def shared(self, node: SomeNode) -> SomeNode:
+        """Returns the existing node with the same key, or else `node`. Each lookup creates a new node without
+        state.
+        """
+        return cast(SomeNode, self._nodes.setdefault(node.key, node))
+
+    def opened(self, uid: int) -> None:
+        if self._open[uid] >= OPEN_FILES_MAX:
+            raise errors.Overloaded(f"you have {OPEN_FILES_MAX} editable files open: close some")
+        self._open[uid] += 1
+
+    def closed(self, uid: int) -> None:
+        self._open[uid] -= 1
+
+    def hold(self, uid: int, size: int) -> None:
+        """Counts `size` bytes against the user's limit, or frees them if negative. Raises Overloaded at the
+        limit.
+        """
+        if self._held_bytes[uid] + size > HELD_BYTES_MAX:
+            raise errors.Overloaded(f"you have {HELD_BYTES_MAX // MIB} MiB of diffs open: close some")
+        self._held_bytes[uid] += size
+
+    def draft(self, uid: int, place: Hashable) -> EditorDraft | None:
+        return self._drafts.get(uid, {}).get(place)
+
+    def keep_draft(self, place: Hashable, draft: EditorDraft) -> None:
+        drafts = self._drafts.setdefault(draft.uid, {})
+        drafts[place] = draft
+        if len(drafts) > DRAFTS_MAX:
+            del drafts[next(iter(drafts))]
+
+    def drop_draft(self, uid: int, place: Hashable) -> EditorDraft | None:
+        return self._drafts.get(uid, {}).pop(place, None)
+
+    def refusal(self, repository: bytes, uid: int) -> str:
+        return self._refusals.get((repository, uid), "")
+
+    def note_refusal(self, repository: bytes, uid: int, reason: str) -> None:
+        self._refusals.pop((repository, uid), None)
+        self._refusals[repository, uid] = reason
+        if len(self._refusals) > REFUSALS_MAX:
+            del self._refusals[next(iter(self._refusals))]
+
+
+_workspaces: Final = WeakKeyDictionary[Forge, EditWorkspace]()
+
+
+def workspace_of(forge: Forge) -> EditWorkspace:
+    """Returns the workspace of a forge. It outlives the inodes, which the kernel may forget at any time."""
+    return _workspaces.get(forge) or _workspaces.setdefault(forge, EditWorkspace())

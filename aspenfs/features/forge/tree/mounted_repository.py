@@ -1,0 +1,116 @@
+"""The state that a mount keeps for one repository: its host-local files, and its recent users."""
+
+from collections.abc import Awaitable, Callable, Hashable
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.forge.core.ports import Principal, RefChange
+from aspenfs.features.forge.core.repositories import Forge
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.tree.bare.local_files import ForgeHost, LocalFileTable
+from aspenfs.features.forge.tree.principals import PrincipalResolver
+from aspenfs.lru import Lru
+
+RECENT_VISIT_NS: Final = 60_000_000_000
+ACCEPTED_BYTES_MAX: Final = 500_000  # some 1,000 branches of the latest pushes
+PACK_NAMES_BYTES_MAX: Final = 100_000  # some 200 names; a library needs one only right after its push
+
+
+class UserIds(NamedTuple):
+    uid: int
+    gid: int
+
+
+class ApparentOwner:
+    """Chooses the user who appears to own a bare repository's directories, since git refuses those of other
+    users.
+
+    The owner is the last visitor. The kernel may cache that, unless another user has visited recently
+    (`is_shared`); then it requests the attributes for each caller. One inode per user would not work: when a
+    name resolves to another inode, getcwd(2), and so git, fails for all processes in the old one.
+
+    The callback `changed` drops the attributes from the kernel's cache.
+    """
+
+    def __init__(self, monotonic_ns: Callable[[], int], changed: Callable[[], None]) -> None:
+        self._now, self._changed = monotonic_ns, changed
+        self.user = UserIds(0, 0)
+        self.is_shared = False
+        self._visit_ns = self._other_ns = monotonic_ns() - RECENT_VISIT_NS
+
+    def visit(self, user: UserIds) -> None:
+        now_ns = self._now()
+        if user.uid != self.user.uid:
+            self.user, self._other_ns = user, self._visit_ns
+            if not self.is_shared:
+                self._changed()
+        self._visit_ns = now_ns
+        self.is_shared = now_ns - self._other_ns < RECENT_VISIT_NS
+
+
+class MountedRepository:
+    """One repository as this mount sees it, with its host-local files.
+
+    `fresh` is a barrier: it returns once this node has applied everything that was committed before the call.
+    """
+
+    def __init__(
+        self,
+        forge: Forge,
+        identity: bytes,
+        host: ForgeHost,
+        people: PrincipalResolver,
+        fresh: Callable[[], Awaitable[None]],
+        owner: ApparentOwner,
+    ) -> None:
+        self.forge, self.id, self.host, self.people = forge, identity, host, people
+        self.fresh, self.owner = fresh, owner
+        self.local = LocalFileTable()
+        # The changes that the update hook has accepted, by uid, push and ref.
+        self.accepted = Lru[Hashable, RefChange].of_bytes(ACCEPTED_BYTES_MAX)
+        # The names of stored packs, by a library's name for them.
+        self.pack_names = Lru[Hashable, bytes].of_bytes(PACK_NAMES_BYTES_MAX)
+        self.time_ns = forge.clock.time_ns()  # of the last change of a ref, as far as this mount has seen
+        self._refs_version = -1
+        self._any_loose = -1, False  # as of that version of the objects
+
+    @property
+    def repository(self) -> Repository:
+        """The repository. Raises Stale if it was deleted."""
+        return self.forge.by_id(self.id)
+
+    def who(self, user: UserIds) -> Principal:
+        return self.people.who(user.uid, user.gid)
+
+    def admit(self, user: UserIds) -> None:
+        """Records the user as the apparent owner. Raises AccessDenied if the user may not read the
+        repository.
+        """
+        settings = self.repository.settings
+        if not settings.may_read(self.who(user)):
+            raise errors.AccessDenied(f"{settings.name}: not a reader")
+        self.owner.visit(user)
+
+    def note_refs(self) -> None:
+        """Advances `time_ns` if refs have changed since the last call."""
+        version = self.repository.refs.version
+        if version != self._refs_version:
+            self._refs_version = version
+            self.time_ns = max(self.forge.clock.time_ns(), self.time_ns + 1)
+
+    def ref_below(self, path: bytes) -> bool:
+        return next(self.repository.refs.below(path + b"/"), None) is not None
+
+    def has_loose(self, first: bytes) -> bool:
+        """Returns whether the id of a loose object begins with this byte.
+
+        A push probes all 256 bytes, so the common case of no loose objects at all is cached.
+        """
+        repository = self.repository
+        if self._any_loose[0] != repository.objects_version:
+            self._any_loose = repository.objects_version, bool(repository.loose(b"", limit=1))
+        return self._any_loose[1] and bool(repository.loose(first, limit=1))
+
+    def drop_abandoned(self) -> None:
+        """Removes the host-local files of processes that have exited."""
+        self.local.drop_abandoned(self.host.is_alive, self.forge.clock.time_ns())

@@ -1,0 +1,168 @@
+"""The base class of the files and directories below forge/, and the table of their inode numbers.
+
+The content of a stored file never changes under one inode number: a new value gets a new inode. The kernel
+may therefore cache pages, and still shows nothing stale, because it looks each name up again. For the same
+reason, a directory whose entries other hosts can change gets a new number for each version of its entries.
+"""
+
+import stat
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
+
+ROOT: Final = 1
+ALWAYS_S: Final = 600.0  # for what cannot change as long as its directory is that one
+
+
+class ForgeCacheTimeouts(NamedTuple):
+    """How long the kernel may cache a node's name and its attributes."""
+
+    entry_timeout_s: float
+    attr_timeout_s: float
+
+
+NAME_ANEW: Final = ForgeCacheTimeouts(0.0, 5.0)
+LASTING: Final = ForgeCacheTimeouts(ALWAYS_S, 5.0)
+
+
+class ForgeNode:
+    """A file or directory below forge/. `tree.py` passes the kernel's calls to it. Equal `key`s share one
+    inode.
+    """
+
+    key: Hashable
+    kept = NAME_ANEW
+    listing_version: int | None = None  # 0: the names never change
+
+    @abstractmethod
+    def attr(self, ino: int) -> Attr: ...
+
+    def timeouts(self) -> ForgeCacheTimeouts:
+        return self.kept
+
+    async def refresh(self, caller: Caller | None) -> None:
+        """Runs before GETATTR is answered, and may refuse the caller."""
+
+    async def enter(self, caller: Caller | None = None) -> None:
+        """Runs before a lookup, a listing or an open, and may refuse the caller."""
+
+    async def find(self, name: bytes, caller: Caller | None) -> "ForgeNode":
+        """Looks up a child by name; `caller` is None during a listing. Raises NotFound if there is none."""
+        raise errors.NotFound(name)
+
+    async def find_all(self, names: Sequence[bytes]) -> list["ForgeNode | None"]:
+        """Looks up one page of a listing. Returns None for each name that no longer exists."""
+        found: list[ForgeNode | None] = []
+        for name in names:
+            try:
+                found.append(await self.find(name, None))
+            except errors.NotFound:
+                found.append(None)
+        return found
+
+    async def names(self) -> Sequence[bytes]:
+        return ()
+
+    def version_of_names(self) -> int | None:
+        """Returns the version of the directory's entries, as defined by `Tree.listing_version`."""
+        return self.listing_version
+
+    async def readlink(self) -> bytes:
+        raise errors.InvalidArgument("not a symbolic link")
+
+    def xattrs(self) -> Mapping[bytes, bytes]:
+        return {}
+
+    async def open(self, flags: int, caller: Caller) -> OpenFile:
+        raise errors.InvalidArgument("not a file")
+
+    def refusal(self) -> errors.AspenError:
+        """Returns the error to raise for a change that the node does not support."""
+        return errors.ReadOnly("this part of a repository is read-only: clone it, and push")
+
+    async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
+        raise self.refusal()
+
+    async def create(
+        self, name: bytes, mode: int, flags: int, caller: Caller
+    ) -> tuple["ForgeNode", OpenFile]:
+        raise self.refusal()
+
+    async def mkdir(self, name: bytes, caller: Caller) -> "ForgeNode":
+        raise self.refusal()
+
+    async def unlink(self, name: bytes, caller: Caller) -> None:
+        raise self.refusal()
+
+    async def rmdir(self, name: bytes, caller: Caller) -> None:
+        raise self.refusal()
+
+    async def rename(
+        self, name: bytes, target: "ForgeNode", new_name: bytes, flags: int, caller: Caller
+    ) -> None:
+        raise self.refusal()
+
+    async def link(self, node: "ForgeNode", name: bytes, caller: Caller) -> "ForgeNode":
+        raise self.refusal()
+
+
+class OpenBytesFile(OpenFile):
+    def __init__(self, content: bytes) -> None:
+        self.content = content
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return self.content[offset : offset + size]
+
+
+class OpenRangeFile(OpenFile):
+    def __init__(self, read: Callable[[int, int], Awaitable[bytes]], start: int, size: int) -> None:
+        self._read, self._start, self._size = read, start, size
+
+    async def read(self, offset: int, size: int) -> bytes:
+        length = min(size, self._size - offset)
+        return await self._read(self._start + offset, length) if length > 0 else b""
+
+
+def file_attr(ino: int, size: int, time_ns: int, mode: int = 0o444, uid: int = 0, gid: int = 0) -> Attr:
+    times = (time_ns,) * 3
+    return Attr(ino, stat.S_IFREG | mode, 1, uid, gid, 0, size, -(-size // 512), *times)
+
+
+def directory_attr(ino: int, mode: int, uid: int, gid: int, time_ns: int) -> Attr:
+    return Attr(ino, stat.S_IFDIR | mode, 2, uid, gid, 0, 0, 0, *(time_ns,) * 3)
+
+
+class ForgeInodeTable:
+    """Assigns inode numbers to nodes by their keys. A number is never reused."""
+
+    def __init__(self, root: ForgeNode) -> None:
+        self._nodes: dict[int, ForgeNode] = {ROOT: root}
+        self._numbers: dict[Hashable, int] = {root.key: ROOT}
+        self._next = ROOT + 1
+
+    def number(self, node: ForgeNode) -> int:
+        number = self._numbers.get(node.key)
+        if number is None:
+            number = self._numbers[node.key] = self._next
+            self._next += 1
+            self._nodes[number] = node
+        return number
+
+    def known(self, key: Hashable) -> int | None:
+        return self._numbers.get(key)
+
+    def node(self, number: int) -> ForgeNode:
+        """Returns the node with this inode number. Raises Stale if the kernel has forgotten it."""
+        found = self._nodes.get(number)
+        if found is None:
+            raise errors.Stale(f"inode {number} is forgotten")
+        return found
+
+    def forget(self, number: int) -> None:
+        if number != ROOT:
+            found = self._nodes.pop(number, None)
+            if found is not None:
+                del self._numbers[found.key]

@@ -1,0 +1,1 @@
+"""The forge over HTTP: git's smart protocol and the web pages."""

@@ -1,0 +1,205 @@
+"""Authenticates the forge's HTTP clients, and decides which repositories they may use (docs/forge/http.md).
+
+A request needs two permissions. The token's policies must allow `read` or `update` on `forge/<repo>`, and the
+repository's readers, writers and rules must allow the token's holder. So a token policy can only narrow
+access.
+
+The holder's name is the token's entity, which its creator cannot choose: it is inherited, or given by a role.
+Display name and metadata are free text, and are ignored.
+"""
+
+import base64
+import pwd
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from aspenfs import errors
+from aspenfs.features.forge.core.ports import ANONYMOUS, NO_UID, ROOT_USER, Principal
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.service.context import ForgeService
+from aspenfs.features.secrets.core.request import CallerIdentity, SecretsOperation
+from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials
+from aspenfs.web.connection import HttpPeer
+
+if TYPE_CHECKING:
+    from starlette.datastructures import Headers
+    from starlette.requests import HTTPConnection
+
+POLICY_GROUP: Final = "@policy:"  # and a policy's name: all tokens that have it
+_PATH: Final = "forge"
+_CHECKS_PATH: Final = "forge-checks"
+
+
+@dataclass(frozen=True, slots=True)
+class Visitor:
+    """The client of one HTTP request. Its `Authorizer` checks the token's policies, and is None without a
+    token.
+    """
+
+    service: ForgeService
+    who: Principal
+    authorizer: Authorizer | None = None
+
+    @property
+    def is_anonymous(self) -> bool:
+        return self.authorizer is None and self.who.uid == NO_UID
+
+    @property
+    def is_named(self) -> bool:
+        return self.who.is_named
+
+    def allows(self, operation: SecretsOperation, path: str) -> bool:
+        """Returns whether the token's policies allow the operation. A user on the daemon's socket needs no
+        token.
+        """
+        return not self.is_anonymous if self.authorizer is None else self.authorizer.may(operation, path)
+
+    def may_read(self, repository: Repository) -> bool:
+        settings = repository.settings
+        return ANONYMOUS in settings.readers or (
+            self.allows(SecretsOperation.READ, _path(repository)) and settings.may_read(self.who)
+        )
+
+    def may_author(self, repository: Repository) -> bool:
+        """Returns whether the client has a name and may update the repository, as `author` requires."""
+        return self.is_named and self.allows(SecretsOperation.UPDATE, _path(repository))
+
+    def find(self, name: str) -> Repository:
+        """Returns a repository that the client may read.
+
+        An unreadable and a missing repository raise the same error: AccessDenied without a token, else
+        NotFound.
+        """
+        try:
+            repository = self.service.forge.find(name)
+            if self.may_read(repository):
+                return repository
+        except errors.NotFound:
+            pass
+        self._require_credentials()
+        raise errors.NotFound(
+            f"there is no repository {name!r} that you may read: check the name, the repository's readers, "
+            "and that the token's policy allows read on forge/<repository>"
+        )
+
+    def changer(self, repository: Repository) -> Principal:
+        """Returns the principal for a change, which the forge then checks against the repository's settings.
+
+        Raises AccessDenied without a token, and NotPermitted if the token's policies do not allow the update.
+        """
+        self._require_credentials()
+        if not self.allows(SecretsOperation.UPDATE, _path(repository)):
+            raise errors.NotPermitted(f"no policy of this token allows update on {_path(repository)}")
+        return self.who
+
+    def checker(self, repository: Repository) -> Principal:
+        """Returns the principal for reporting a check result.
+
+        Besides what `changer` accepts, `update` on `forge-checks/<repo>` suffices, for tokens that must not
+        push.
+        """
+        path = f"{_CHECKS_PATH}/{repository.settings.name}"
+        return self.who if self.allows(SecretsOperation.UPDATE, path) else self.changer(repository)
+
+    def author(self, repository: Repository) -> Principal:
+        """Returns the principal for writing issues, patches and reviews. Like `changer`, but it must have a
+        name.
+
+        Otherwise one person could open a patch with one token and approve it with another.
+        """
+        who = self.changer(repository)
+        if not self.is_named:
+            raise errors.NotPermitted(
+                "this token belongs to nobody, so it cannot write issues, patches or reviews: "
+                "get one with `aspen forge token NAME`"
+            )
+        return who
+
+    def _require_credentials(self) -> None:
+        if self.is_anonymous:
+            raise errors.AccessDenied("this needs a token: get one with `aspen forge token NAME`")
+
+
+def _path(repository: Repository) -> str:
+    return f"{_PATH}/{repository.settings.name}"
+
+
+async def visitor(service: ForgeService, request: "HTTPConnection", token: str | None = None) -> Visitor:
+    """Identifies the client of a request. A `token` from a cookie or form takes precedence over the
+    headers.
+    """
+    peer: HttpPeer = request.scope["state"]["client"].peer
+    return await identify(service, peer, token or token_in(request.headers))
+
+
+async def identify(service: ForgeService, peer: HttpPeer, token: str | None) -> Visitor:
+    """Identifies a client by its token or its socket credentials.
+
+    It waits for a barrier, so later reads see every acknowledged change. Raises AccessDenied for an invalid
+    token, and Sealed if this node cannot check tokens.
+    """
+    await service.forge.store.barrier()
+    host = service.forge.host()
+    if token is None:
+        if peer.uid is not None:
+            return Visitor(service, service.people.who(peer.uid, peer.gid))
+        return Visitor(service, Principal(NO_UID, frozenset((ANONYMOUS,)), host))
+    seal = service.secrets.seal
+    if seal.config is None:
+        raise errors.Sealed("this cluster has no tokens yet: run `aspen secrets init` on one of its hosts")
+    if not seal.is_open:
+        raise errors.Sealed(
+            "this host cannot check tokens while its secrets are sealed: "
+            "run `aspen secrets unseal` on it, or use another host"
+        )
+    authorizer = await service.secrets.admit(
+        CallerCredentials(token, peer.uid, peer.gid, peer.pid, peer.remote), _PATH
+    )
+    identity = authorizer.identity
+    accessor = identity.token or "batch"  # batch tokens have none
+    if "root" in identity.policies:
+        return Visitor(service, ROOT_USER._replace(host=host, token=accessor), authorizer)
+    own = await _holder(service, identity)
+    names = own | {"*", *(POLICY_GROUP + policy for policy in identity.policies)}
+    return Visitor(service, Principal(NO_UID, names, host, accessor), authorizer)
+
+
+async def _holder(service: ForgeService, identity: CallerIdentity) -> frozenset[str]:
+    """Returns the name of a token's holder, plus uid and groups of the host's account of that name, if any.
+
+    The set is empty for a token without an owner.
+    """
+    rule = await service.secrets.opened().users.named(identity.entity)
+    # A role that allows the alias "ann" also allows "Ann", which must not be a second person.
+    name = identity.entity.lower() if rule is None else rule.name
+    # Every token that root creates for others inherits the entity "root".
+    if name in ("", "root", ANONYMOUS) or name.startswith("@") or name.isdigit():
+        return frozenset()
+    try:
+        uid = pwd.getpwnam(name).pw_uid
+    except KeyError:
+        uid = None
+    # A rule that is not named after its account would give one user a second name.
+    if uid == 0 or (rule is not None and rule.uid != uid):
+        return frozenset()
+    return frozenset((name,)) if uid is None else service.people.who(uid).names
+
+
+def token_in(headers: "Headers") -> str | None:
+    """Returns the token from X-Vault-Token or an Authorization header, or None.
+
+    For Basic it is the password, or the user name if the password is empty. Raises AccessDenied for invalid
+    base64.
+    """
+    if token := headers.get("x-vault-token", "").strip():
+        return token
+    scheme, _, value = headers.get("authorization", "").strip().partition(" ")
+    if scheme.lower() == "bearer":
+        return value.strip() or None
+    if scheme.lower() != "basic":
+        return None
+    try:
+        user, _, password = base64.b64decode(value.strip(), validate=True).partition(b":")
+    except ValueError:
+        raise errors.AccessDenied("the header Authorization is not in base64") from None
+    return (password or user).decode(errors="replace") or None

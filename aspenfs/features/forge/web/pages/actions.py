@@ -1,0 +1,58 @@
+"""Handles the forms on the page of an issue or patch. The tracker checks the permissions.
+
+Each form includes what its page showed: `head` for reviews and merges, `former_*` for edits. So nobody
+approves a commit, or overwrites a text, without having seen it.
+"""
+
+from aspenfs import errors
+from aspenfs.features.forge.core.ports import Principal
+from aspenfs.features.forge.core.tracker.items import CLOSED, MERGE, OPEN, VERDICTS, TrackerItem
+from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
+from aspenfs.features.site.web.visit import number
+
+
+def names_in(text: str) -> set[str]:
+    return {name.strip() for name in text.split(",")} - {""}
+
+
+async def perform(place: RepositoryVisit, item: TrackerItem) -> str:
+    """Carries out a submitted form. Returns the URL fragment of the item's page that shows the result."""
+    who, form = place.visitor.author(place.repository), place.visit.form
+    try:
+        return await _perform(place, item, who, form)
+    except errors.Stale:
+        # The refusal shows the newer text, so the next attempt may replace it.
+        form.pop("former_title", None)
+        form.pop("former_body", None)
+        raise
+
+
+async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str]) -> str:
+    tracker, body, head = place.tracker, form.get("body", ""), form.get("head", "")
+    match action := form.get("action", ""):
+        case "comment":
+            return f"#comment-{(await tracker.add_comment(item.number, who, body)).number}"
+        case "close" | "reopen":
+            if body.strip() and tracker.may_edit(item, who):
+                await tracker.add_comment(item.number, who, body)
+                del form["body"]  # it is stored, whatever follows
+            await tracker.edit(item.number, who, state=CLOSED if action == "close" else OPEN)
+        case "edit":
+            expected = {field: form.get(f"former_{field}", "") for field in ("title", "body")}
+            await tracker.edit(item.number, who, title=form.get("title", ""), body=body, expected=expected)
+        case "edit-comment":
+            comment = number(form, "comment")
+            await tracker.edit_comment(item.number, comment, who, body, form.get("former_body", ""))
+            return f"#comment-{comment}"
+        case "labels" | "assignees":
+            old, new = names_in(form.get(f"former_{action}", "")), names_in(form.get(action, ""))
+            change = tracker.label if action == "labels" else tracker.assign
+            await change(item.number, who, add=sorted(new - old), remove=sorted(old - new))
+        case "merge":
+            await tracker.merge(item.number, who, head=head, method=form.get("method", MERGE), message=body)
+        case _ if action in VERDICTS:
+            await tracker.review(item.number, who, action, head, body)
+            return "#merge"
+        case _:
+            raise errors.InvalidArgument("this page has no such form: reload it")
+    return ""

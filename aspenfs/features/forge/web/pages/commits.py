@@ -1,0 +1,125 @@
+"""The web pages for a repository's history: logs, single commits, comparisons, branches and tags."""
+
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+from starlette.responses import PlainTextResponse, Response
+
+from aspenfs import errors
+from aspenfs.features.forge.core.names import HEADS
+from aspenfs.features.forge.core.refs.tags import newest_tags
+from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
+from aspenfs.features.forge.web.pages.files import INERT, location_values
+from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit, summary
+from aspenfs.features.site.web.visit import WebPage
+from aspenfs.limits import MIB
+
+DIFF_BYTES_MAX: Final = MIB  # on a page
+RANGE_COMMITS_MAX: Final = 250  # listed for a patch or a comparison
+
+
+async def log(place: RepositoryVisit) -> WebPage:
+    if unborn := place.unborn("log"):
+        return unborn
+    at, page = await place.position(), place.visit.page_number
+    found = await place.history.log(at.commit, ROWS + 1, skip=(page - 1) * ROWS, path=at.path)
+    shown = [summary(one) for one in found[:ROWS]]
+    return place.page(
+        "log.html",
+        "log",
+        commits=shown,
+        page=page,
+        has_more=len(found) > ROWS,
+        **await location_values(place, at),
+    )
+
+
+async def commit(place: RepositoryVisit) -> WebPage | Response:
+    found = await place.history.resolve(place.rest)
+    if "raw" in place.visit.query:
+        return await raw_diff(place, None, found.id)
+    return place.page(
+        "commit.html",
+        "log",
+        commit=summary(found),
+        body=found.message[:TEXT_BYTES_MAX].strip().partition("\n")[2].strip("\n"),
+        author=found.author._asdict(),
+        committer=found.committer._asdict(),
+        parents=[parent.decode() for parent in found.parents[:ROWS]],
+        checks=[check._asdict() for check in place.tracker.checks(found.id.decode())],
+        diff=await diff(place, None, found.id),
+    )
+
+
+async def compare(place: RepositoryVisit) -> WebPage | Response:
+    """Shows the commits and changes that the revision `to` has added since it diverged from `from`."""
+    query, default = place.visit.query, place.revision_of(place.default_ref)
+    names = [query.get(field, "").strip().encode() or default for field in ("from", "to")]
+    try:
+        old, new = [(await place.history.resolve(name)).id for name in names]
+    except errors.NotFound as error:
+        return place.page("compare.html", "branches", names=names).refused(error)
+    fork = await fork_of(place, old, new)
+    if "raw" in query:
+        return await raw_diff(place, fork, new)
+    added = await between(place, old, new)
+    return place.page("compare.html", "branches", names=names, added=added, diff=await diff(place, fork, new))
+
+
+async def fork_of(place: RepositoryVisit, old: bytes, new: bytes) -> bytes:
+    """Returns the newest common ancestor of two commits, or `old` if their histories are unrelated."""
+    history = place.history
+    return await history.merge_base(await history.commit(old), await history.commit(new)) or old
+
+
+async def between(place: RepositoryVisit, old: bytes, new: bytes) -> dict[str, Any]:
+    """Returns the template values for the list of commits that `new` has and `old` lacks."""
+    git = place.visitor.service.host.git
+    listed = await git.run(place.repository, "rev-list", f"-{RANGE_COMMITS_MAX + 1}", new, b"^" + old)
+    if listed.code:
+        raise errors.Unavailable(f"git rev-list failed: {listed.stderr.strip()[:200]!r}")
+    identities, found = listed.stdout.split(), []
+    for identity in identities[:RANGE_COMMITS_MAX]:
+        found.append(summary(await place.history.commit(identity)))
+        await trio.lowlevel.checkpoint()
+    return {"commits": found, "is_cut": len(identities) > len(found)}
+
+
+async def diff(place: RepositoryVisit, old: bytes | None, new: bytes) -> dict[str, Any]:
+    """Returns the template values for a diff. Without git they hold a message, so the page can still be
+    shown.
+    """
+    try:
+        output = await place.history.diff(old, new, bytes_max=DIFF_BYTES_MAX)
+    except errors.NotSupported as error:
+        return {"failure": str(error)}
+    return {"text": output.stdout, "is_cut": output.cut, "commit": new.decode()}
+
+
+async def raw_diff(place: RepositoryVisit, old: bytes | None, new: bytes) -> Response:
+    """Returns a diff as plain text for `git apply`. Raises TooLarge instead of truncating it."""
+    output = await place.history.diff(old, new, binary=True)
+    if output.cut:
+        raise errors.TooLarge("this diff is too large to download: clone the repository, and use git diff")
+    return PlainTextResponse(output.stdout, headers=INERT)
+
+
+async def refs(prefix: bytes, place: RepositoryVisit) -> WebPage:
+    """Lists the branches by name, with the default branch first, or the tags, newest first."""
+    wanted, page = place.visit.query.get("q", "").strip().encode().lower(), place.visit.page_number
+    repository, default = place.repository, place.default_ref
+    names = list(repository.refs.below(prefix) if prefix == HEADS else await newest_tags(repository))
+    if wanted:
+        names = [name for name in names if wanted in name[len(prefix) :].lower()]
+    if default in names:
+        names.insert(0, names.pop(names.index(default)))
+    found = []
+    for name in names[(page - 1) * ROWS : page * ROWS]:
+        tip = None
+        with suppress(errors.NotFound, errors.TooLarge):  # a tag may name any object
+            tip = summary(await place.history.resolve(name))
+        found.append((name[len(prefix) :], place.revision_of(name), tip))
+        await trio.lowlevel.checkpoint()
+    tab = "branches" if prefix == HEADS else "tags"
+    return place.page("refs.html", tab, found=found, page=page, has_more=len(names) > page * ROWS)

@@ -1,0 +1,190 @@
+"""The web pages for the files of a commit: directories with their README, single files, blame, and
+downloads.
+"""
+
+import logging
+from collections.abc import Mapping
+from itertools import islice
+from typing import Any, Final
+from urllib.parse import quote
+
+import trio
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from aspenfs import errors
+from aspenfs.features.forge.core.history import GitTreeEntry
+from aspenfs.features.forge.core.names import HEADS
+from aspenfs.features.forge.core.objects.lookup import GitObjectReader
+from aspenfs.features.forge.core.refs.tags import newest_tags
+from aspenfs.features.forge.web.pages.repository_visit import CommitPath, RepositoryVisit, summary
+from aspenfs.features.site.web.visit import WebPage
+from aspenfs.limits import KIB, MIB
+
+log = logging.getLogger(__name__)
+
+SHOWN_BYTES_MAX: Final = MIB  # of a file; a larger one can be downloaded
+SHOWN_LINES_MAX: Final = 20_000  # browsers take seconds for such a table
+ENTRIES: Final = 1_000  # of a directory, on one page
+_MENU_REFS: Final = 15  # branches in the menu, and as many tags
+_PIECE_BYTES: Final = 256 * KIB
+_READMES: Final = [
+    stem + ending
+    for ending in (b".md", b".markdown", b"", b".txt", b".rst")
+    for stem in (b"README", b"Readme", b"readme")
+]
+_SVG: Final = "image/svg+xml"
+_IMAGES: Final = {
+    b"png": "image/png", b"jpg": "image/jpeg", b"jpeg": "image/jpeg", b"gif": "image/gif",
+    b"webp": "image/webp", b"svg": _SVG,
+}  # fmt: skip
+INERT: Final = {"content-security-policy": "default-src 'none'; style-src 'unsafe-inline'; sandbox"}
+
+
+async def location_values(place: RepositoryVisit, at: CommitPath) -> dict[str, Any]:
+    """Returns the template values for the path and the menu of refs at the top of a page."""
+    tags = await newest_tags(place.repository)
+    menu = {
+        title: [place.revision_of(name) for name in islice(names, _MENU_REFS)]
+        for title, names in (("branches", place.repository.refs.below(HEADS)), ("tags", tags))
+    }
+    return {"revision": at.revision, "path": at.path, "commit": summary(at.commit), "refs": menu}
+
+
+async def tree(place: RepositoryVisit) -> WebPage:
+    """Shows a directory or a file. One address serves both, so a link in a README works for either."""
+    if unborn := place.unborn("code"):
+        return unborn
+    at = await place.position()
+    entry = await place.history.entry(at.commit, at.path)
+    if not entry.is_directory:
+        return place.page(
+            "file.html",
+            "code",
+            file=await _file(place, entry),
+            blame=None,
+            **await location_values(place, at),
+        )
+    entries, page = await place.history.entries(entry.id), place.visit.page_number
+    shown = sorted(
+        islice(entries.values(), (page - 1) * ENTRIES, page * ENTRIES), key=lambda one: not one.is_directory
+    )
+    return place.page(
+        "directory.html",
+        "code",
+        entries=[(one.name, _kind(one)) for one in shown],
+        page=page,
+        has_more=len(entries) > page * ENTRIES,
+        readme=await _readme(place, entries),
+        **await location_values(place, at),
+    )
+
+
+def _kind(entry: GitTreeEntry) -> str:
+    if entry.is_directory:
+        return "directory"
+    return "submodule" if entry.is_submodule else "link" if entry.is_link else "file"
+
+
+def _image_type(entry: GitTreeEntry) -> str | None:
+    stem, _, ending = entry.name.rpartition(b".")
+    return _IMAGES.get(ending.lower()) if stem and _kind(entry) == "file" else None
+
+
+async def _readme(place: RepositoryVisit, entries: Mapping[bytes, GitTreeEntry]) -> dict[str, Any] | None:
+    for name in _READMES:
+        if name in entries and _kind(entries[name]) == "file":
+            return await _file(place, entries[name])
+    return None
+
+
+async def _file(place: RepositoryVisit, entry: GitTreeEntry) -> dict[str, Any]:
+    """Returns the template values for a file. `content` is None if the file is too large to show."""
+    size, content = 0, None
+    if not entry.is_submodule and (size := await place.history.size(entry.id)) <= SHOWN_BYTES_MAX:
+        content = await (await place.history.open(entry.id)).read(0, size)
+        if content.count(b"\n") > SHOWN_LINES_MAX:
+            content = None
+    return {
+        "name": entry.name,
+        "id": entry.id.decode(),
+        "kind": _kind(entry),
+        "size": size,
+        "content": content,
+        "is_image": _image_type(entry) is not None,
+        "is_markdown": entry.name.lower().endswith((b".md", b".markdown")) and not entry.is_link,
+    }
+
+
+async def _blob(place: RepositoryVisit) -> tuple[CommitPath, GitTreeEntry]:
+    at = await place.position()
+    entry = await place.history.entry(at.commit, at.path)
+    if entry.is_directory or entry.is_submodule:
+        raise errors.NotFound(f"this is a {_kind(entry)}, not a file")
+    return at, entry
+
+
+async def blame(place: RepositoryVisit) -> WebPage:
+    at, entry = await _blob(place)
+    file = await _file(place, entry)
+    lines = await place.history.blame(at.commit, at.path) if file["content"] else []
+    commits = {}
+    for identity in {line.commit for line in lines}:
+        commits[identity] = summary(await place.history.commit(identity))
+        await trio.lowlevel.checkpoint()
+    origins = [commits[line.commit] for line in lines]
+    return place.page("file.html", "code", file=file, blame=origins, **await location_values(place, at))
+
+
+async def raw(place: RepositoryVisit) -> Response:
+    """Serves a file as plain text, an image or an attachment, never with a type that a browser
+    would execute.
+    """
+    _, entry = await _blob(place)
+    reader = await place.history.open(entry.id)
+    kind, disposition = _image_type(entry), "inline"
+    if kind == _SVG and place.visit.request.headers.get("sec-fetch-dest") != "image":
+        kind = None  # only within <img> does a browser run none of its scripts
+    if kind is None and b"\0" in await reader.read(0, min(reader.size, 8000)):
+        kind, disposition = "application/octet-stream", "attachment"
+    headers = {
+        **INERT,
+        "content-length": str(reader.size),
+        "content-disposition": f"{disposition}; filename*=UTF-8''{quote(entry.name)}",
+    }
+    return _Download(reader, headers, kind or "text/plain")
+
+
+class _Download(Response):
+    """Streams a git object in pieces, at the client's pace, and stops when the client disconnects."""
+
+    def __init__(self, reader: GitObjectReader, headers: Mapping[str, str], kind: str) -> None:
+        super().__init__(None, 200, headers, kind)
+        self._reader = reader
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
+        is_whole = False
+        async with trio.open_nursery() as nursery:
+
+            async def notice_disconnect() -> None:
+                await receive()
+                nursery.cancel_scope.cancel()
+
+            nursery.start_soon(notice_disconnect)
+            is_whole = scope["method"] == "HEAD" or await self._send_pieces(send)
+            nursery.cancel_scope.cancel()
+        if is_whole:  # else the connection ends short of Content-Length
+            await send({"type": "http.response.body"})
+
+    async def _send_pieces(self, send: Send) -> bool:
+        size = self._reader.size
+        for offset in range(0, size, _PIECE_BYTES):
+            try:
+                piece = await self._reader.read(offset, min(_PIECE_BYTES, size - offset))
+            except errors.AspenError as error:
+                log.warning("pages: a download was cut short: %s", error)
+                return False
+            await send({"type": "http.response.body", "body": piece, "more_body": True})
+            await trio.lowlevel.checkpoint()
+        return True

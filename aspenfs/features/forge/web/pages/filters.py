@@ -1,0 +1,149 @@
+"""The forge's template filters, which decode files and parse diffs into rows. They run in a rendering
+process.
+"""
+
+import codecs
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from markupsafe import Markup
+
+from aspenfs.features.site.web.filters import text
+from aspenfs.features.site.web.markup import CpuBudget, highlight
+
+DIFF_LINES_MAX: Final = 20_000
+_UTF16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_HUNK: Final = re.compile(rb"@@ -(\d+)(?:,\d+)? \+(\d+)")
+_MODES: Final = {b"100644": "file", b"100755": "executable", b"120000": "link", b"160000": "submodule"}
+
+
+def decoded(content: bytes | None) -> str | None:
+    """Decodes a file for display, or returns None if it is binary. Invalid UTF-8 is read as Windows-1252."""
+    if content is not None and content.startswith(_UTF16_MARKS):
+        content = content.decode("utf-16", "replace").encode()
+    if content is None or b"\0" in content[:8000]:  # as git decides
+        return None
+    return _lenient(content.removeprefix(codecs.BOM_UTF8))
+
+
+def is_guessed(content: bytes) -> bool:
+    """Returns whether `decoded` has to guess the encoding of this text."""
+    return not content.startswith(_UTF16_MARKS) and not _is_utf8(content)
+
+
+def _is_utf8(data: bytes) -> bool:
+    try:
+        data.decode()
+    except UnicodeDecodeError:
+        return False
+    return True
+
+
+def _lenient(data: bytes) -> str:
+    return data.decode("utf-8" if _is_utf8(data) else "cp1252", "replace")
+
+
+class DiffRow(NamedTuple):
+    """One line of a diff. `kind` is added, removed, same or hunk. A line number is 0 if that side lacks the
+    line.
+    """
+
+    kind: str
+    old: int
+    new: int
+    content: Markup | str
+
+
+@dataclass
+class FileDiff:
+    path: bytes
+    notes: list[str] = field(default_factory=list)
+    rows: list[DiffRow] = field(default_factory=list)
+
+    def count(self, kind: str) -> int:
+        return sum(row.kind == kind for row in self.rows)
+
+
+def diff_files(diff: bytes, budget: CpuBudget) -> tuple[list[FileDiff], bool]:
+    """Parses possibly truncated output of `git diff`. Returns its files, and whether lines were left out."""
+    *lines, rest = diff.split(b"\n", DIFF_LINES_MAX)
+    found = []
+    # Every line of content begins with a sign, so none can pass for a header.
+    for part in (b"\n" + b"\n".join(lines)).split(b"\ndiff --git ")[1:]:
+        header, *hunks = re.split(rb"\n(?=@@ )", part)
+        file = _header(*header.split(b"\n"))
+        for hunk in hunks:
+            file.rows += _rows(hunk.split(b"\n"), text(file.path), budget)
+        # Git may cut the heading of a hunk within a character.
+        if not all(_is_utf8(hunk.partition(b"\n")[2]) for hunk in hunks):
+            file.notes.append("not UTF-8, shown as Windows-1252")
+        found.append(file)
+    return found, bool(rest)
+
+
+def _header(names: bytes, *lines: bytes) -> FileDiff:
+    file = FileDiff(_unquoted(names[len(names) // 2 + 1 :])[2:])  # a/NAME b/NAME, unless it was renamed
+    for line in lines:
+        mode = _MODES.get(line[-6:], "file")
+        if line.startswith(b"rename to "):
+            file.path = _unquoted(line.removeprefix(b"rename to "))
+        elif line.startswith(b"rename from "):
+            file.notes.append(f"renamed from {text(_unquoted(line.removeprefix(b'rename from ')))}")
+        elif line.startswith(b"new file "):
+            file.notes.append(f"new {mode}")
+        elif line.startswith(b"new mode "):
+            file.notes.append("now executable" if mode == "executable" else "no longer executable")
+        elif line.startswith(b"deleted file "):
+            file.notes.append("deleted")
+        elif line.startswith(b"Binary files "):
+            file.notes.append("binary, not shown")
+    return file
+
+
+def _unquoted(name: bytes) -> bytes:
+    """Removes the C-style quoting that git applies to unusual file names."""
+    if not re.fullmatch(rb'"(?:[^"\\]|\\[abfnrtv"\\0-3])*"', name):
+        return name
+    return name[1:-1].decode("unicode_escape").encode("latin-1")
+
+
+def _rows(lines: Sequence[bytes], name: str, budget: CpuBudget) -> Iterator[DiffRow]:
+    """Yields the rows of one hunk. Each side is highlighted as one text, because strings and comments span
+    lines.
+    """
+    start = _HUNK.match(lines[0])
+    assert start is not None
+    old, new = int(start[1]), int(start[2])
+    texts = [_lenient(line) for line in lines]
+    # CR is marked only where line ends differ: then it may be all that has changed.
+    is_mixed = len({line.endswith("\r") for line in texts if line[:1] in "+- "}) > 1
+
+    def side(signs: str) -> Iterator[Markup]:
+        code = "".join(line[1:] + "\n" for line in texts if line[:1] in signs)
+        return iter(highlight(code.replace("\r\n", "␍\n") if is_mixed else code, name, budget))
+
+    before, after = side(" -"), side(" +")
+    for line in texts:
+        if line.startswith("+"):
+            yield DiffRow("added", 0, new, next(after))
+            new += 1
+        elif line.startswith("-"):
+            yield DiffRow("removed", old, 0, next(before))
+            old += 1
+        elif line.startswith(" "):
+            next(before)
+            yield DiffRow("same", old, new, next(after))
+            old, new = old + 1, new + 1
+        else:
+            yield DiffRow("hunk", 0, 0, line)
+
+
+FILTERS: Final = {
+    "decoded": decoded,
+    "diff_files": diff_files,
+    "is_guessed": is_guessed,
+    "shell": shlex.quote,
+}

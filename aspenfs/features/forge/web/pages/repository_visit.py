@@ -1,0 +1,108 @@
+"""The context of a request for a page of one repository, and the template values that all such
+pages share.
+"""
+
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote
+
+from aspenfs.features.forge.core.history import Commit, GitHistory
+from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, REF_BYTES_MAX, TAGS
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker.items import KINDS, OPEN
+from aspenfs.features.forge.web.authentication import Visitor
+from aspenfs.features.site.web.visit import Visit, WebPage
+
+ROWS: Final = 50  # of a list, on one page
+_LINE_CHARS_MAX: Final = 250  # of a commit's subject or author, which git does not bound
+
+
+class CommitPath(NamedTuple):
+    """A path in a commit. `revision` is the name that the URL uses for the commit."""
+
+    revision: bytes
+    commit: Commit
+    path: bytes
+
+
+class RepositoryVisit:
+    """A request for a page of a repository that the visitor may read.
+
+    `rest` is the part of the URL path after /forge/REPOSITORY/-/PAGE/.
+    """
+
+    def __init__(self, visit: Visit, visitor: Visitor, repository: Repository, rest: bytes) -> None:
+        self.visit, self.visitor, self.repository, self.rest = visit, visitor, repository, rest
+        self.history = GitHistory(repository, visitor.service.host.git)
+        self.tracker = visitor.service.forge.tracker(repository)
+        self.base = f"/forge/{quote(repository.settings.name)}/-"
+
+    @property
+    def default_ref(self) -> bytes:
+        """The ref name of the default branch, which need not exist."""
+        return (self.repository.refs.get(b"HEAD") or b"").removeprefix(SYMBOLIC)
+
+    def revision_of(self, ref: bytes) -> bytes:
+        """Returns the name of a ref for use in URLs: the short name, or the full one if that would be
+        ambiguous.
+        """
+        short = ref.split(b"/", 2)[-1]
+        is_clear = self._split(short) == (short, ref) and not OBJECT_ID.match(short)
+        return short if is_clear else ref
+
+    def _split(self, address: bytes) -> tuple[bytes, bytes | None]:
+        """Returns the revision at the start of a URL path, and its ref or None. Ref names may contain
+        slashes.
+        """
+        parts = address[:REF_BYTES_MAX].split(b"/")
+        if not OBJECT_ID.fullmatch(parts[0]):
+            for prefixes in ((b"",), (b"refs/", TAGS, HEADS)):
+                for count in range(1, len(parts) + 1):
+                    name = b"/".join(parts[:count])
+                    for prefix in prefixes:
+                        if self.repository.refs.get(prefix + name):
+                            return name, prefix + name
+        return parts[0], None
+
+    async def position(self) -> CommitPath:
+        """Resolves `rest` as REVISION/PATH, or as the default branch if it is empty. Raises NotFound if
+        unknown.
+        """
+        address = self.rest or self.revision_of(self.default_ref)
+        revision, _ = self._split(address)
+        return CommitPath(
+            revision, await self.history.resolve(revision), address[len(revision) :].strip(b"/")
+        )
+
+    def unborn(self, tab: str) -> WebPage | None:
+        """Returns a placeholder page if the request is for the default branch and that does not exist, else
+        None.
+        """
+        if self.rest or self.history.ref(b"HEAD"):
+            return None
+        return self.page("unborn.html", tab, has_branches=any(self.repository.refs.below(HEADS)))
+
+    def page(self, template: str, tab: str, **values: Any) -> WebPage:
+        settings, visitor = self.repository.settings, self.visitor
+        may_comment = visitor.may_author(self.repository) and settings.may_comment(visitor.who)
+        shared = {
+            "repository": settings.name,
+            "description": settings.description,
+            "base": self.base,
+            "current": tab,
+            "default_branch": self.default_ref.removeprefix(HEADS),
+            "open_counts": {kind: self.tracker.counts(kind)[OPEN] for kind in KINDS},
+            "may_comment": may_comment,
+            "may_triage": may_comment and settings.may_write(visitor.who),
+        }
+        return WebPage(template, shared | values)
+
+
+def summary(commit: Commit) -> dict[str, Any]:
+    """Returns the template values for a commit in a list: id, subject, author and time."""
+    return {
+        "id": commit.id.decode(),
+        "subject": commit.subject[:_LINE_CHARS_MAX] or "(no message)",
+        "author": commit.author.name[:_LINE_CHARS_MAX],
+        "time_s": commit.author.time_s,
+    }

@@ -1,0 +1,87 @@
+"""Identifies the visitor and routes the requests for pages below /forge; also lists the repositories.
+
+A URL path is /forge/REPOSITORY/-/PAGE/REST. No part of a repository's name can be `-`.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import trio
+from starlette.responses import Response
+
+from aspenfs import errors
+from aspenfs.features.forge.core.names import HEADS, TAGS, check_repository
+from aspenfs.features.forge.core.tracker.items import ISSUE, PATCH
+from aspenfs.features.forge.service.context import ForgeService
+from aspenfs.features.forge.web import authentication
+from aspenfs.features.forge.web.pages import commits, files, items
+from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit
+from aspenfs.features.site.web.site import Site, SiteSection
+from aspenfs.features.site.web.visit import Visit, WebPage, no_page
+
+_PAGES: Final[Mapping[bytes, Callable[[RepositoryVisit], Awaitable[WebPage | Response]]]] = {
+    b"": files.tree,
+    b"tree": files.tree,
+    b"blame": files.blame,
+    b"raw": files.raw,
+    b"log": commits.log,
+    b"commit": commits.commit,
+    b"compare": commits.compare,
+    b"branches": partial(commits.refs, HEADS),
+    b"tags": partial(commits.refs, TAGS),
+    b"issues": partial(items.answer, ISSUE),
+    b"patches": partial(items.answer, PATCH),
+}
+
+
+def site(service: ForgeService) -> Site:
+    section = SiteSection(
+        "forge", "Repositories", "aspenfs.features.forge.web.pages", partial(_answer, service)
+    )
+    return Site([section], service.secrets, service.resources.status, partial(_identify, service))
+
+
+async def _identify(service: ForgeService, visit: Visit) -> authentication.Visitor:
+    visit.token = visit.token or authentication.token_in(visit.request.headers)
+    visitor = await authentication.identify(service, visit.peer, visit.token)
+    visit.name = visitor.who.name if visitor.is_named else ""
+    return visitor
+
+
+async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
+    visitor = await _identify(service, visit)
+    given, _, below = visit.path.partition(b"/")[2].partition(b"/-/")
+    if not given:
+        return await _repositories(visit, visitor, "")
+    page, _, rest = below.partition(b"/")
+    try:
+        name, handler = check_repository(given.decode(errors="replace")), _PAGES[page]
+    except (errors.InvalidArgument, KeyError):
+        raise no_page() from None
+    if not below:
+        folder = await _repositories(visit, visitor, name)
+        if folder.values["is_known"]:
+            return folder
+    return await handler(RepositoryVisit(visit, visitor, visitor.find(name), rest))
+
+
+async def _repositories(visit: Visit, visitor: authentication.Visitor, folder: str) -> WebPage:
+    """Lists the repositories in a folder that the visitor may read. `is_known` is False if there are none."""
+    forge, words = visitor.service.forge, visit.query.get("q", "").casefold().split()
+    page, is_known, found = visit.page_number, False, []
+    for name in forge.names(folder):
+        with suppress(errors.NotFound, errors.Stale):  # deleted meanwhile
+            repository = forge.find(name)
+            if visitor.may_read(repository):
+                is_known, description = True, repository.settings.description
+                text = f"{name} {description}".casefold()
+                if all(word in text for word in words):
+                    found.append((name, description))
+        if len(found) > page * ROWS:
+            break
+        await trio.lowlevel.checkpoint()
+    shown, has_more = found[(page - 1) * ROWS : page * ROWS], len(found) > page * ROWS
+    values = {"folder": folder, "is_known": is_known, "found": shown, "page": page, "has_more": has_more}
+    return WebPage("repositories.html", values)

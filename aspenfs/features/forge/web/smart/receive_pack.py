@@ -1,0 +1,308 @@
+"""Serves a push, from its commands to its status report.
+
+It replaces `git receive-pack`, which can only update refs that are files.
+"""
+
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.forge.core import pkt_line
+from aspenfs.features.forge.core.branch_protection import rules_of, symbolic_ref_chain
+from aspenfs.features.forge.core.names import FOR, HEADS, PATCHES, check_ref, printable_ref
+from aspenfs.features.forge.core.ports import Principal, RefChange
+from aspenfs.features.forge.core.refs.packed import SYMBOLIC
+from aspenfs.features.forge.core.refs.update import CHANGES_MAX, change_refs
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker.items import PatchPushResult
+from aspenfs.features.forge.core.tracker.patch_push import OPTIONS, is_patch_option
+from aspenfs.features.forge.service.context import ForgeService
+from aspenfs.features.forge.service.git_process import LONG_S, ConcurrencyLimit
+from aspenfs.features.forge.web.authentication import Visitor
+from aspenfs.features.forge.web.smart.commands import PushCommands
+from aspenfs.features.forge.web.smart.exchange import HttpExchange, reason
+from aspenfs.features.forge.web.smart.quarantine import PACK_BYTES_MAX, PushQuarantine
+from aspenfs.web.worker import allow_pauses
+
+log = logging.getLogger(__name__)
+
+SERVICE: Final = "git-receive-pack"
+PUSHES_MAX: Final = 8
+PUSH_PAUSE_S: Final = 3600  # git sends nothing while it counts objects, finds deltas or compresses one file
+KEEPALIVE_S: Final = 5  # proxies close a silent connection
+_LINES_AT_ONCE: Final = 1_000
+_CAPABILITIES: Final = (
+    b"report-status delete-refs side-band-64k quiet atomic ofs-delta push-options object-format=sha1 "
+    b"agent=aspenfs"
+)
+_UNCERTAIN: Final = (errors.ClusterError, errors.StorageError)  # not the fault of one ref
+
+
+class ReceivePackServer:
+    def __init__(self, service: ForgeService) -> None:
+        self._service, self._turns = service, ConcurrencyLimit(PUSHES_MAX, "pushes")
+
+    async def advertise(self, exchange: HttpExchange, visitor: Visitor, repository: Repository) -> None:
+        _pusher(visitor, repository)
+        # Refs of patches appear without names, so that `git push --mirror` does not try to delete them.
+        refs = [
+            b"%b %b" % (value, b".have" if name.startswith(PATCHES) else name)
+            for name in repository.refs.known
+            if name != b"HEAD" and (value := _resolve(repository, name))
+        ] or [pkt_line.NO_OBJECT + b" capabilities^{}"]
+        refs[0] += b"\0" + _CAPABILITIES
+        await exchange.begin(f"application/x-{SERVICE}-advertisement")
+        await exchange.write(pkt_line.line(f"# service={SERVICE}\n".encode()) + pkt_line.FLUSH)
+        for at in range(0, len(refs), _LINES_AT_ONCE):
+            await exchange.write(_lines(refs[at : at + _LINES_AT_ONCE]))
+            await trio.lowlevel.checkpoint()
+        await exchange.end(pkt_line.FLUSH)
+
+    async def answer(self, exchange: HttpExchange, visitor: Visitor, repository: Repository) -> None:
+        push = _Push(self._service, exchange, visitor, repository)
+        async with self._turns.take():
+            allow_pauses(exchange.request.scope, PUSH_PAUSE_S)
+            await push.run()
+
+
+def _resolve(repository: Repository, name: bytes) -> bytes | None:
+    """Returns the id that a ref leads to, through symbolic refs."""
+    value = repository.refs.get(symbolic_ref_chain(repository, name)[-1])
+    return None if value is None or value.startswith(SYMBOLIC) else value
+
+
+def _pusher(visitor: Visitor, repository: Repository) -> Principal:
+    who, settings = visitor.changer(repository), repository.settings
+    if not settings.may_push(who):
+        raise errors.NotPermitted(
+            f"{settings.name}: {who.name} is neither a writer nor a contributor: see `aspen forge set`"
+        )
+    return who
+
+
+class _Push:
+    def __init__(
+        self, service: ForgeService, exchange: HttpExchange, visitor: Visitor, repository: Repository
+    ) -> None:
+        self._service, self._exchange, self._visitor = service, exchange, visitor
+        self._repository, self._name = repository, repository.settings.name
+        self._who = _pusher(visitor, repository)
+        self._commands = PushCommands()
+        self._results: dict[bytes, str] = {}  # by ref: the reason of its refusal; "" once it is committed
+        self._patches: list[PatchPushResult] = []
+        self._aliases: dict[bytes, bytes] = {}  # pushed symbolic refs, and the refs that change for them
+        self._followed: set[bytes] = set()  # those of the latter that the client has not named
+        self._is_received = False
+        self._head = repository.refs.get(b"HEAD")
+
+    async def run(self) -> None:
+        done = trio.Event()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_alive, done)
+            failure = await self._attempt()
+            done.set()
+        if failure is not None:
+            if not self._has(b"report-status"):
+                raise failure
+            self._refuse(self._undecided(), failure)
+        if refused := [(name, cause) for name, cause in self._results.items() if cause]:
+            log.info(
+                "push refused repository=%s who=%s refs=%d first=%s: %s",
+                self._name,
+                self._who.name,
+                len(refused),
+                reason(printable_ref(refused[0][0])),
+                refused[0][1],
+            )
+        await self._exchange.drop_rest(PACK_BYTES_MAX, LONG_S)
+        await self._report()
+
+    async def _attempt(self) -> errors.AspenError | None:
+        """Carries out the push. Returns the error that applies to all refs that have no result yet,
+        or None.
+        """
+        try:
+            await self._commands.read(self._exchange)
+            self._follow_symbolic_refs()
+            await self._screen()
+            changes = self._undecided()
+            if tips := {change.new for change in changes if change.new is not None}:
+                await self._take_objects(tips)
+            # Deletions come first: refs/heads/a may make way for refs/heads/a/b.
+            changes.sort(key=lambda change: change.new is not None)
+            for at in range(0, len(changes), CHANGES_MAX):
+                await self._change(changes[at : at + CHANGES_MAX])
+        except errors.AspenError as error:
+            return error
+        return None
+
+    def _follow_symbolic_refs(self) -> None:
+        """Redirects each update of a symbolic ref to its target, as git does. A deletion removes the symbolic
+        ref.
+        """
+        repository, changes = self._repository, self._commands.changes
+        for name in sorted(repository.refs.symbolic & changes.keys() - {b"HEAD"}):
+            change, target = changes[name], symbolic_ref_chain(repository, name)[-1]
+            if change.new is None:
+                if change.old == _resolve(repository, name):
+                    changes[name] = change._replace(old=repository.refs.get(name))
+            elif target not in changes:
+                changes[target], self._aliases[name] = change._replace(name=target), target
+                self._followed.add(target)
+            elif changes[target] == change._replace(name=target):
+                self._aliases[name] = target
+            else:
+                self._refuse(
+                    [change], f"it stands for {printable_ref(target)}, which this push gives another value"
+                )
+
+    async def _screen(self) -> None:
+        """Refuses the refs that can be refused before any object is stored. `change_refs` checks the rest
+        again.
+        """
+        changes = self._undecided()
+        if self._has(b"atomic") and sum(not self._is_kept_patch_ref(one) for one in changes) > CHANGES_MAX:
+            raise errors.TxnTooLarge(f"--atomic takes {CHANGES_MAX} refs at most: push fewer, or without it")
+        for change in changes:
+            try:
+                self._check(change)
+                if self._is_kept_patch_ref(change):
+                    self._results[change.name] = ""
+            except errors.AspenError as error:
+                self._refuse([change], error)
+            await self._repository.chunks.yield_to_loop()
+        if any(self._results.values()) and self._has(b"atomic"):
+            raise errors.NotPermitted("another ref of this atomic push was refused")
+
+    def _is_kept_patch_ref(self, change: RefChange) -> bool:
+        """Returns whether the change sets a patch's ref to its current value.
+
+        Patch refs are not advertised, so `git push --mirror` sends all of them back.
+        """
+        name, _, new = change
+        return name.startswith(PATCHES) and new is not None and new == self._repository.refs.get(name)
+
+    def _check(self, change: RefChange) -> None:
+        repository, name = self._repository, check_ref(change.name)
+        if name == b"HEAD" or (change.new is None and repository.refs.get(b"HEAD") == SYMBOLIC + name):
+            raise errors.NotPermitted(
+                "this is the default branch: `aspen forge set --branch` chooses another"
+            )
+        if name.startswith(FOR):
+            self._visitor.author(repository)
+        elif not self._is_kept_patch_ref(change):
+            settings = repository.settings
+            settings.check_change(name, self._who, rules_of(repository, settings, name))
+
+    async def _take_objects(self, tips: set[bytes]) -> None:
+        host, copied_ns = self._service.host, self._service.forge.clock.time_ns()
+        async with host.git.of(self._repository) as copy:
+            quarantine = PushQuarantine(copy)
+            await quarantine.receive(self._exchange)
+            self._is_received = True
+            pack = await quarantine.complete()
+            await quarantine.check_connected(tips, self._commands.is_shallow)
+            if pack is not None:
+                await host.take_pack(self._repository, pack, copied_ns)
+
+    async def _change(self, changes: Sequence[RefChange]) -> None:
+        """Updates the refs in one transaction. If that is refused and the push is not atomic, retries each
+        ref alone.
+        """
+        forge, options = self._service.forge, self._commands.options
+        try:
+            changed = await change_refs(self._repository, changes, self._who, forge.clock.time_ns(), options)
+            await forge.store.committed(forge.store.revision)
+        except _UNCERTAIN as error:
+            self._refuse(changes, f"{error}; `git ls-remote` shows whether the ref has changed")
+            raise
+        except errors.AspenError as error:
+            if len(changes) == 1 or self._has(b"atomic"):
+                self._refuse(changes, f"{error}: fetch first" if isinstance(error, errors.Stale) else error)
+            else:
+                for change in changes:
+                    await self._change([change])
+                    await forge.chunks.yield_to_loop()
+        else:
+            self._results.update({change.name: "" for change in changes})
+            self._patches += changed.patches
+
+    def _has(self, capability: bytes) -> bool:
+        return capability in self._commands.capabilities
+
+    def _undecided(self) -> list[RefChange]:
+        changes = self._commands.changes
+        return [changes[name] for name in changes if name not in self._results and name not in self._aliases]
+
+    def _refuse(self, changes: Iterable[RefChange], cause: object) -> None:
+        self._results.update(dict.fromkeys((change.name for change in changes), reason(cause)))
+
+    # --- the answer ---
+
+    async def _keep_alive(self, done: trio.Event) -> None:
+        """Sends empty side-band packets until `done` is set. Cancelling a write instead would break the
+        stream.
+        """
+        while True:
+            with trio.move_on_after(KEEPALIVE_S):
+                await done.wait()
+                return
+            if self._is_received and self._has(b"side-band-64k"):
+                await self._write(pkt_line.line(pkt_line.DATA))
+
+    async def _report(self) -> None:
+        has_bands = self._has(b"side-band-64k")
+
+        async def status(data: bytes) -> None:
+            await self._write(pkt_line.band(pkt_line.DATA, data) if has_bands else data)
+            await trio.lowlevel.checkpoint()
+
+        notes = "".join(f"{reason(note)}\n" for note in self._notes()) if has_bands else ""
+        await self._write(pkt_line.band(pkt_line.PROGRESS, notes.encode()))
+        if self._has(b"report-status"):
+            await status(_lines([b"unpack ok"]))  # a bad pack is each ref's reason
+            names = [name for name in self._commands.changes if name not in self._followed]
+            results = [(name, self._results[self._aliases.get(name, name)]) for name in names]
+            for at in range(0, len(results), _LINES_AT_ONCE):
+                await status(_lines(_status(*result) for result in results[at : at + _LINES_AT_ONCE]))
+            await status(pkt_line.FLUSH)
+        await self._exchange.end(pkt_line.FLUSH if has_bands else b"")
+
+    def _notes(self) -> Iterator[str]:
+        """Yields the lines that git prints after `remote:`."""
+        yield from map(self._note, self._patches)
+        unknown = [
+            option.partition("=")[0] for option in self._commands.options if not is_patch_option(option)
+        ]
+        if unknown and self._patches:
+            yield f"ignored push options: {', '.join(unknown)}; those of a patch are {', '.join(OPTIONS)}"
+        head = self._repository.refs.get(b"HEAD") or b""
+        branch = printable_ref(head.removeprefix(SYMBOLIC + HEADS))
+        advice = f"`aspen forge set {self._name} --branch NAME` chooses another"
+        if head != self._head:
+            yield f"the default branch is now {branch}: {advice}"
+        elif any(self._repository.refs.below(HEADS)) and not _resolve(self._repository, b"HEAD"):
+            yield f"the default branch {branch} does not exist, so clones check nothing out: {advice}"
+
+    def _note(self, pushed: PatchPushResult) -> str:
+        request = self._exchange.request
+        note = f"patch {pushed.number} {pushed.action} (revision {pushed.revision})"
+        if request.client and request.client.host and (host := request.headers.get("host")):
+            note += f": {request.scope['scheme']}://{host}/forge/{self._name}/-/patches/{pushed.number}"
+        return note
+
+    async def _write(self, data: bytes) -> None:
+        if not self._exchange.is_begun:
+            await self._exchange.begin(f"application/x-{SERVICE}-result")
+        await self._exchange.write(data)
+
+
+def _status(name: bytes, cause: str) -> bytes:
+    return b"ng %b %b" % (name, cause.encode()) if cause else b"ok " + name
+
+
+def _lines(texts: Iterable[bytes]) -> bytes:
+    return b"".join(pkt_line.line(text + b"\n") for text in texts)

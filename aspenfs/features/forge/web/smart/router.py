@@ -1,0 +1,104 @@
+"""The routes below /forge/<repo>.git/. They authenticate, find the repository, and map errors to statuses."""
+
+import json
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from starlette.routing import BaseRoute, Match, Route
+
+from aspenfs import errors
+from aspenfs.features.forge.core.names import check_repository
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.service.context import ForgeService
+from aspenfs.features.forge.web import authentication
+from aspenfs.features.forge.web.smart import checks, receive_pack, upload_pack
+from aspenfs.features.forge.web.smart.exchange import HttpExchange, reason
+from aspenfs.features.secrets.web.envelope import status_of
+from aspenfs.web.worker import Receive, Scope, Send
+
+Handler = Callable[[HttpExchange, authentication.Visitor, Repository], Awaitable[None]]
+
+_BASE: Final = "/forge/{name:path}"  # with ".git" or without
+_CHALLENGE: Final = (b"www-authenticate", b'Basic realm="aspenfs: a token is the password"')
+_NO_LFS: Final = "Git LFS is not supported by this server: set lfs.url to another store of large files"
+# Where it differs from Vault's API. Git forgets a stored password after a 401, so only a bad token gets one.
+_STATUS: Final = (
+    (errors.AccessDenied, 401),
+    (errors.Stale, 409),
+    (errors.NotSupported, 501),
+    (errors.ClusterError, 503),
+    (errors.Unavailable, 503),
+    (errors.NoSpace, 507),
+)
+
+
+def routes(service: ForgeService) -> list[BaseRoute]:
+    servers: dict[str, upload_pack.UploadPackServer | receive_pack.ReceivePackServer] = {
+        upload_pack.SERVICE: upload_pack.UploadPackServer(service.host.git),
+        receive_pack.SERVICE: receive_pack.ReceivePackServer(service),
+    }
+
+    async def advertise(
+        exchange: HttpExchange, visitor: authentication.Visitor, repository: Repository
+    ) -> None:
+        server = servers.get(exchange.request.query_params.get("service", ""))
+        if server is None:
+            raise errors.NotPermitted("only git's smart protocol is served: ?service=git-upload-pack")
+        await server.advertise(exchange, visitor, repository)
+
+    return [
+        _Route(f"{_BASE}/info/refs", _Endpoint(service, advertise), methods=["GET"]),
+        *(
+            _Route(f"{_BASE}/{name}", _Endpoint(service, server.answer), methods=["POST"])
+            for name, server in servers.items()
+        ),
+        _Route(_BASE + ".git/info/lfs/{rest:path}", _NoLfs()),
+        _Route(_BASE + ".git/checks/{commit}", _Endpoint(service, checks.answer), methods=["GET", "POST"]),
+    ]
+
+
+class _Route(Route):
+    """A route that never matches a path with /-/, so a file named like a git endpoint still gets its web
+    page.
+    """
+
+    def matches(self, scope: Scope) -> tuple[Match, Scope]:
+        return (Match.NONE, {}) if "/-/" in scope["path"] else super().matches(scope)
+
+
+class _NoLfs:
+    """Refuses every Git LFS request with a message that git-lfs prints. The response names no repository."""
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        exchange = HttpExchange(scope, receive, send)
+        await exchange.drop_rest()
+        await exchange.begin("application/vnd.git-lfs+json", 501)
+        await exchange.end(json.dumps({"message": _NO_LFS}).encode())
+
+
+class _Endpoint:
+    """An ASGI application that calls its handler for clients that may read the repository."""
+
+    def __init__(self, service: ForgeService, handler: Handler) -> None:
+        self._service, self._handler = service, handler
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        exchange = HttpExchange(scope, receive, send)
+        request = exchange.request
+        try:
+            # A browser adds a password that it has once been given to the requests of any page.
+            if "origin" in request.headers:
+                raise errors.NotPermitted("web pages may not send this request: leave the header Origin out")
+            visitor = await authentication.visitor(self._service, request)
+            await self._handler(
+                exchange, visitor, visitor.find(check_repository(request.path_params["name"]))
+            )
+        except errors.AspenError as error:
+            if exchange.is_begun:
+                return  # an answer without its end closes the connection
+            status = next((status for kind, status in _STATUS if isinstance(error, kind)), status_of(error))
+            await exchange.drop_rest()
+            await exchange.begin(
+                "text/plain; charset=utf-8", status, *([_CHALLENGE] if status == 401 else [])
+            )
+            await exchange.end(f"{reason(error)}\n".encode())

@@ -1,0 +1,122 @@
+"""Serves clone and fetch by running `git upload-pack` on a copy of the repository for each request."""
+
+import logging
+from contextlib import AbstractAsyncContextManager
+from typing import Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.forge.core import pkt_line
+from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.service.git_process import ConcurrencyLimit, Sink, stream_git
+from aspenfs.features.forge.service.repository_cache import RepositoryCache
+from aspenfs.features.forge.web.authentication import Visitor
+from aspenfs.features.forge.web.smart.exchange import HttpExchange, reason
+from aspenfs.limits import MIB
+
+log = logging.getLogger(__name__)
+
+SERVICE: Final = "git-upload-pack"
+FETCHES_MAX: Final = 12
+ANONYMOUS_FETCHES_MAX: Final = 4  # beside them, so that clients without a token cannot take every turn
+REQUEST_BYTES_MAX: Final = 10 * MIB  # 200,000 wants and haves
+_UPLOAD_PACK: Final = (
+    "-c", "uploadpack.allowFilter=true",
+    "-c", "uploadpackfilter.sparse:oid.allow=false",  # its cost has no bound
+    "-c", "uploadpack.allowAnySHA1InWant=true",  # for partial clones; version 2 always allows it
+    "-c", "pack.threads=2",
+    "-c", "pack.windowMemory=256m",
+    "upload-pack", "--stateless-rpc", "--strict",
+)  # fmt: skip
+
+
+class UploadPackServer:
+    def __init__(self, copies: RepositoryCache) -> None:
+        self._copies = copies
+        self._turns = ConcurrencyLimit(FETCHES_MAX, "fetches")
+        self._anonymous_turns = ConcurrencyLimit(ANONYMOUS_FETCHES_MAX, "fetches without a token")
+        self._capabilities = b""  # of version 2: the same for every repository
+
+    async def advertise(self, exchange: HttpExchange, visitor: Visitor, repository: Repository) -> None:
+        version, content_type = _version(exchange), f"application/x-{SERVICE}-advertisement"
+        if version == 2:
+            if not self._capabilities:
+                await self._ask_capabilities(visitor, repository)
+            await exchange.begin(content_type)
+            await exchange.end(self._capabilities)
+            return
+
+        async def write(data: bytes) -> None:
+            if not exchange.is_begun:
+                await exchange.begin(content_type)
+                data = pkt_line.line(f"# service={SERVICE}\n".encode()) + pkt_line.FLUSH + data
+            await exchange.write(data)
+
+        async with self._turn(visitor):
+            await self._run(repository, version, None, write)
+        await exchange.end()
+
+    async def answer(self, exchange: HttpExchange, visitor: Visitor, repository: Repository) -> None:
+        content_type = f"application/x-{SERVICE}-result"
+
+        async def write(data: bytes) -> None:
+            if not exchange.is_begun:
+                await exchange.begin(content_type)
+            await exchange.write(data)
+
+        async def cancel_when_gone(scope: trio.CancelScope) -> None:
+            await exchange.wait_gone()
+            scope.cancel()
+
+        try:
+            async with self._turn(visitor):
+                request = await exchange.read_all(REQUEST_BYTES_MAX)
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(cancel_when_gone, nursery.cancel_scope)
+                    await self._run(repository, _version(exchange), request, write)
+                    if not exchange.is_begun:
+                        await exchange.begin(content_type)
+                    nursery.cancel_scope.cancel()
+        except* errors.AspenError as group:
+            cause = reason(group.exceptions[0])
+            log.info("fetch failed repository=%s: %s", exchange.request.path_params["name"], cause)
+            # An answer that has begun gets no end: its connection closes, so no client waits for the rest.
+            if not exchange.is_begun:  # git prints this line, but not the body of an error status
+                await exchange.drop_rest()
+                await write(pkt_line.line(f"ERR {cause}".encode()))
+                await exchange.end()
+        else:
+            if exchange.is_begun:
+                await exchange.end()
+
+    def _turn(self, visitor: Visitor) -> AbstractAsyncContextManager[None]:
+        return (self._anonymous_turns if visitor.is_anonymous else self._turns).take()
+
+    async def _ask_capabilities(self, visitor: Visitor, repository: Repository) -> None:
+        pieces = []
+
+        async def keep(data: bytes) -> None:
+            pieces.append(data)
+
+        async with self._turn(visitor):
+            await self._run(repository, 2, None, keep)
+        self._capabilities = b"".join(pieces)
+
+    async def _run(self, repository: Repository, version: int, request: bytes | None, sink: Sink) -> None:
+        """Runs `git upload-pack` on `request`, or for the ref advertisement if that is None, and streams to
+        `sink`.
+        """
+        arguments = [*_UPLOAD_PACK, *(["--advertise-refs"] if request is None else []), "."]
+        environment = {"GIT_PROTOCOL": f"version={version}"}
+        async with self._copies.of(repository) as path:
+            code, stderr = await stream_git(
+                path, arguments, sink, stdin=request or b"", environment=environment
+            )
+        # Version 0 ends the first round of a shallow fetch by the end of its input.
+        if code and not (version == 0 and request and "remote end hung up" in stderr):
+            raise errors.RemoteFailure(f"git upload-pack: {stderr.strip() or f'exit code {code}'}")
+
+
+def _version(exchange: HttpExchange) -> int:
+    return 2 if "version=2" in exchange.request.headers.get("git-protocol", "").split(":") else 0

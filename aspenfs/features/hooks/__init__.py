@@ -1,0 +1,1 @@
+"""The feature hooks: programs, webhooks and forwards that run on events."""

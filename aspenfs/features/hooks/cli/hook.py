@@ -1,0 +1,387 @@
+"""`aspen hook`: declares hooks, shows their state, and redelivers failed events (docs/events/hooks.md)."""
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import IO, Any, Final
+
+import click
+
+from aspenfs import errors
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.client import ControlResponse
+from aspenfs.console.output import (
+    EXIT_CODES_HELP,
+    Failure,
+    escape_bytes,
+    failures,
+    json_bytes,
+    local_time,
+    print_json,
+)
+from aspenfs.console.table import aligned, print_table
+from aspenfs.features.kv.cli.kv import json_option
+
+_POSITIVE: Final = click.IntRange(1, 2**63 - 1)
+_WEBHOOK_FIELDS: Final = ("url_secret", "certificate_secret", "proxy", "proxy_secret", "dead_on", "pause_on")
+_READ_BYTES_MAX: Final = 1 << 20  # the daemon's limit is lower
+
+
+def _ask(settings: GlobalOptions, method: str, **params: Any) -> ControlResponse:
+    try:
+        json.dumps(params, ensure_ascii=False).encode()
+    except UnicodeEncodeError:
+        raise click.UsageError("an argument is not UTF-8") from None
+    with failures(), settings.client() as client:
+        try:
+            return client.call(f"hook.{method}", **params)
+        except (errors.NoSpace, errors.TooLarge, errors.Compacted) as error:  # the usual advice is about keys
+            raise Failure(str(error), name=type(error).__name__) from None
+
+
+def _read(file: IO[bytes]) -> str:
+    from aspenfs.features.secrets.core.age.keys import text_of
+
+    with failures():
+        return text_of(file.read(_READ_BYTES_MAX))
+
+
+def _line(text: str) -> str:
+    return escape_bytes(text.encode(errors="backslashreplace"))
+
+
+def _statuses(ctx: click.Context, param: click.Parameter, given: str | None) -> list[int] | None:
+    try:
+        return None if given is None else [int(one) for one in given.replace(",", " ").split()]
+    except ValueError:
+        raise click.BadParameter("write HTTP statuses with commas, such as 404,410") from None
+
+
+def _pairs(option: str, given: Sequence[str], example: str) -> list[tuple[str, str]]:
+    """Splits each NAME=VALUE argument into a pair, with the name quoted for TOML."""
+    if not all("=" in one for one in given):
+        raise click.BadParameter(f"write {example}", param_hint=option)
+    return [(_toml(one.partition("=")[0]), one.partition("=")[2]) for one in given]
+
+
+@click.group(epilog=EXIT_CODES_HELP)
+def hook() -> None:
+    """Act on events: run a program, call a webhook, publish to a topic, or forward to another cluster.
+
+    Each hook is also the file cluster/hooks/NAME.toml.
+    """
+
+
+@hook.command(
+    epilog="""\b
+Examples:
+  aspen hook put site --on forge.ref_update --prefix forge/site/ -- /usr/local/bin/rebuild
+  aspen hook put ci --on 'forge.*' --webhook https://ci.example.com/aspen --secret secret/hooks/ci
+  aspen hook put changes --on 'kv.*' --topic changes
+  aspen hook put site --file site.toml"""
+)
+@click.argument("name")
+@click.argument("command", nargs=-1)
+@click.option("--file", "-f", type=click.File("rb"), help="The whole declaration in TOML; - for stdin.")
+@click.option("--on", multiple=True, metavar="PATTERN", help="Types of events, such as 'kv.*'. Repeatable.")
+@click.option("--prefix", metavar="PATH", help="Only subjects that begin so, such as kv/app/.")
+@click.option("--where", multiple=True, metavar="FIELD=PATTERN", help="Only events with such a field.")
+@click.option("--shell", metavar="SCRIPT", help="Run /bin/sh -c SCRIPT.")
+@click.option("--webhook", metavar="URL", help="POST each event there, signed with --secret.")
+@click.option("--url-secret", metavar="SECRET", help="In place of --webhook: the secret with the URL.")
+@click.option(
+    "--secret",
+    multiple=True,
+    metavar="SECRET",
+    help="The path of the secret with the webhook's key. Repeat it during a rotation.",
+)
+@click.option("--header", multiple=True, metavar="NAME=VALUE", help="Of the webhook, stored in clear.")
+@click.option(
+    "--secret-header",
+    multiple=True,
+    metavar="NAME=SECRET",
+    help="A header, such as Authorization, whose value is in that secret.",
+)
+@click.option("--certificate-secret", metavar="SECRET", help="The secret with a client certificate and key.")
+@click.option("--proxy", metavar="URL", help="Reach the webhook through this http://HOST:PORT.")
+@click.option("--proxy-secret", metavar="SECRET", help="The secret with a proxy's URL, user and password.")
+@click.option(
+    "--dead-on",
+    metavar="STATUS,...",
+    callback=_statuses,
+    help="Give an event up at once; '' for never.  [default: 400,410,413,415,422]",
+)
+@click.option("--pause-on", metavar="STATUS,...", callback=_statuses, help="Pause the hook; usually 410.")
+@click.option("--topic", metavar="TOPIC", help="Publish each event to this topic.")
+@click.option("--forward", metavar="SECRET", help="The path of the secret with another cluster's ticket.")
+@click.option("--timeout", metavar="TIME", help="Of one attempt.  [default: 30s]")
+@click.option("--attempts", type=int, help="Then an event is a dead letter.  [default: 10]")
+@click.option("--delay", metavar="TIME", help="After the first failure; it doubles.  [default: 1s]")
+@click.option("--max-delay", metavar="TIME", help="The longest delay.  [default: 5m]")
+@click.option("--jitter", is_flag=True, default=None, help="Shorten each delay by chance, by up to half.")
+@click.pass_obj
+def put(settings: GlobalOptions, /, name: str, file: IO[bytes] | None, **options: Any) -> None:
+    """Declare the hook NAME, or replace its declaration.
+
+    A new hook begins with the next event; a replaced one keeps its cursor. A host runs COMMAND only if its
+    own /etc/aspenfs/hooks.toml allows it.
+    """
+    if any(one not in (None, ()) for one in options.values()) if file else not options["on"]:
+        raise click.UsageError("give either --file, or --on and a handler")
+    text = _read(file) if file else _declaration(options)
+    click.echo(f"{'declared' if _ask(settings, 'put', name=name, text=text).result else 'replaced'} {name}")
+    if "?" in (options["webhook"] or ""):
+        click.echo("The URL is stored in clear. If it has a token, use --url-secret.", err=True)
+    if refusal := _ask(settings, "dry_run", text=text).result["refusal"]:
+        click.echo(f"This host cannot run it: {_line(refusal)}", err=True)
+
+
+def _declaration(options: Mapping[str, Any]) -> str:
+    where: dict[str, list[str]] = {}
+    for field, pattern in _pairs("--where", options["where"], "FIELD=PATTERN, such as subject='*.conf'"):
+        where.setdefault(field, []).append(pattern)
+    keys = options["secret"]
+    tables = {
+        "": {"events": options["on"], "prefix": options["prefix"], "timeout": options["timeout"]},
+        "where": where,
+        "exec": {"command": options["command"] or None, "shell": options["shell"]},
+        "webhook": {
+            "url": options["webhook"],
+            "secret": keys[0] if len(keys) == 1 else keys or None,
+            **{name: options[name] for name in _WEBHOOK_FIELDS},
+        },
+        "webhook.headers": _headers("--header", options["header"], "NAME=VALUE"),
+        "webhook.secret_headers": _headers("--secret-header", options["secret_header"], "NAME=SECRET"),
+        "topic": {"name": options["topic"]},
+        "forward": {"secret": options["forward"]},
+        "retry": {name: options[name] for name in ("attempts", "delay", "max_delay", "jitter")},
+    }
+    parts = []
+    for table, fields in tables.items():
+        if lines := [f"{name} = {_toml(value)}\n" for name, value in fields.items() if value is not None]:
+            parts.append("".join([table and f"[{table}]\n", *lines]))
+    return "\n".join(parts)
+
+
+def _headers(option: str, given: Sequence[str], example: str) -> dict[str, str]:
+    headers = dict(_pairs(option, given, example))
+    if len(headers) < len(given):
+        raise click.BadParameter("give each header once", param_hint=option)
+    return headers
+
+
+def _toml(value: object) -> str:
+    """Formats a string, number or list as TOML. JSON is valid TOML for these, once the character DEL is
+    escaped.
+    """
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+
+
+@hook.command()
+@click.argument("name")
+@click.pass_obj
+def show(settings: GlobalOptions, name: str) -> None:
+    """Print the declaration of a hook."""
+    click.echo(_ask(settings, "get", name=name).result.encode(), nl=False)
+
+
+@hook.command("list")
+@json_option
+@click.pass_obj
+def list_hooks(settings: GlobalOptions, as_json: bool) -> None:
+    """Show each hook, the node that runs it, and why none does."""
+    hooks = _ask(settings, "list").result
+    if as_json:
+        print_json(hooks)
+        return
+    columns = ("name", "handler", "state", "node", "delivered", "failed", "dead")
+    table = [["-" if one[name] is None else str(one[name]) for name in columns] for one in hooks]
+    print_table([name.upper() for name in columns], table, empty="no hooks: see `aspen hook put --help`")
+    for one in hooks:
+        for node, cause in sorted(one["refusals"].items()):
+            click.echo(f"{one['name']} cannot run on {node}: {cause}")
+        if not one.get("standbys"):  # a daemon of release 0.2.0 sends neither field
+            for node, cause in sorted(one.get("no_standbys", {}).items()):
+                click.echo(f"{one['name']} has no standby on {node}: {cause}")
+        if one["error"]:
+            click.echo(f"{one['name']} failed last time: {one['error']}")
+
+
+@hook.command()
+@click.argument("name")
+@click.pass_obj
+def remove(settings: GlobalOptions, name: str) -> None:
+    """Remove a hook with its cursor, history and dead letters."""
+    _ask(settings, "remove", name=name)
+
+
+@hook.command()
+@click.argument("name")
+@click.pass_obj
+def pause(settings: GlobalOptions, name: str) -> None:
+    """Stop a hook and its running handler; events wait."""
+    _ask(settings, "pause", name=name, paused=True)
+
+
+@hook.command()
+@click.argument("name")
+@click.pass_obj
+def resume(settings: GlobalOptions, name: str) -> None:
+    """Go on after a pause, or retry a failed event at once."""
+    _ask(settings, "pause", name=name, paused=False)
+
+
+@hook.command()
+@click.argument("name")
+@click.option("--from-revision", "revision", type=_POSITIVE, required=True, metavar="REV", help="Inclusive.")
+@click.pass_obj
+def replay(settings: GlobalOptions, name: str, revision: int) -> None:
+    """Deliver events again from a revision, or skip ahead to it."""
+    _ask(settings, "replay", name=name, revision=revision)
+
+
+@hook.command("dry-run")
+@click.argument("name", required=False)
+@click.option("--file", "-f", type=click.File("rb"), help="A declaration in place of the hook NAME.")
+@click.option("--from-revision", "revision", type=_POSITIVE, metavar="REV", help="Default: the oldest kept.")
+@click.option("--limit", type=_POSITIVE, default=100, show_default=True, help="Of events.")
+@json_option
+@click.pass_obj
+def dry_run(
+    settings: GlobalOptions,
+    name: str | None,
+    file: IO[bytes] | None,
+    revision: int | None,
+    limit: int,
+    as_json: bool,
+) -> None:
+    """Show the past events that a hook matches; run nothing."""
+    if (name is None) == (file is None):
+        raise click.UsageError("give either NAME or --file")
+    text = _read(file) if file else _ask(settings, "get", name=name).result
+    answer = _ask(settings, "dry_run", text=text, revision=revision or 0, limit=limit)
+    events, refusal = [json.loads(item) for item in answer.items], answer.result["refusal"]
+    if as_json:
+        print_json({"events": events, "refusal": refusal})
+        return
+    table = [(str(one["revision"]), one["type"], _line(one.get("subject", ""))) for one in events]
+    print_table(("REVISION", "TYPE", "SUBJECT"), table, empty="no recorded event matches")
+    if len(events) == limit:
+        click.echo(f"These are the first {limit}: see --limit and --from-revision.")
+    click.echo(f"This host cannot run it: {_line(refusal)}" if refusal else "This host can run it.")
+
+
+_output_option = click.option("--output", "-o", is_flag=True, help="With what the handler printed.")
+
+
+@hook.command()
+@click.argument("name")
+@_output_option
+@json_option
+@click.pass_obj
+def history(settings: GlobalOptions, name: str, output: bool, as_json: bool) -> None:
+    """Show the last 100 attempts of a hook."""
+    _print_attempts(_ask(settings, "history", name=name).items, "no attempts yet", output, as_json)
+
+
+@hook.command()
+@click.argument("name")
+@_output_option
+@json_option
+@click.pass_obj
+def dead(settings: GlobalOptions, name: str, output: bool, as_json: bool) -> None:
+    """Show the dead letters: events that a hook has given up."""
+    _print_attempts(_ask(settings, "dead", name=name).items, "no dead letters", output, as_json)
+
+
+def _print_attempts(entries: Sequence[dict[str, Any]], empty: str, output: bool, as_json: bool) -> None:
+    if as_json:
+        for entry in entries:
+            entry |= json_bytes("output", entry["output"])
+            if "event" in entry:
+                entry["event"] = json.loads(entry["event"])
+        print_json(entries)
+        return
+    table = [
+        (
+            local_time(one["time_ns"]),
+            one["node"],
+            str(one["revision"]),
+            one["type"],
+            one["subject"],
+            str(one["attempt"]),
+            f"{one['took_ms']} ms",
+            ": ".join(filter(None, (one["result"], one["error"]))),
+        )
+        for one in entries
+    ]
+    head, *lines = aligned([("TIME", "NODE", "REVISION", "TYPE", "SUBJECT", "TRY", "TOOK", "RESULT"), *table])
+    click.echo(head if entries else empty)
+    for line, entry in zip(lines, entries, strict=True):
+        click.echo(line)
+        for printed in entry["output"].splitlines() if output else ():
+            click.echo(f"    {escape_bytes(printed)}")
+
+
+@hook.command()
+@click.argument("name")
+@click.pass_obj
+def redrive(settings: GlobalOptions, name: str) -> None:
+    """Try the dead letters of a hook again."""
+    click.echo(f"dead letters due again: {_ask(settings, 'redrive', name=name).result}")
+
+
+@hook.command()
+@click.argument("name")
+@click.pass_obj
+def discard(settings: GlobalOptions, name: str) -> None:
+    """Delete the dead letters of a hook."""
+    click.echo(f"dead letters deleted: {_ask(settings, 'discard', name=name).result}")
+
+
+@hook.group()
+def ticket() -> None:
+    """Let other clusters forward events to this one."""
+
+
+@ticket.command("create")
+@click.argument("name")
+@click.option("--topic", required=True, help="The topic that gets the events.")
+@click.option(
+    "--address",
+    "addresses",
+    multiple=True,
+    metavar="HOST:PORT",
+    help="Where senders reach this cluster. Default: by this host's forward.listen.",
+)
+@click.option("--ttl", default="365d", show_default=True, metavar="TIME", help="How long it is valid.")
+@json_option
+@click.pass_obj
+def create_ticket(settings: GlobalOptions, /, as_json: bool, **wanted: Any) -> None:
+    """Print a new ticket. It publishes to one topic, and can neither join nor read."""
+    made = _ask(settings, "ticket.create", **wanted).result
+    if as_json:
+        print_json(made)
+        return
+    click.echo(made["ticket"])
+    click.echo(f"For {', '.join(made['addresses'])}. Keep it as a secret of the sending cluster.", err=True)
+
+
+@ticket.command("list")
+@json_option
+@click.pass_obj
+def list_tickets(settings: GlobalOptions, as_json: bool) -> None:
+    """Show the tickets."""
+    found = _ask(settings, "ticket.list").result
+    if as_json:
+        print_json(found)
+        return
+    table = [(one["name"], one["topic"], local_time(one["expires_ns"])) for one in found]
+    print_table(("NAME", "TOPIC", "EXPIRES"), table, empty="no tickets")
+
+
+@ticket.command("revoke")
+@click.argument("name")
+@click.pass_obj
+def revoke_ticket(settings: GlobalOptions, name: str) -> None:
+    """Refuse a ticket from now on, on open connections too."""
+    _ask(settings, "ticket.revoke", name=name)

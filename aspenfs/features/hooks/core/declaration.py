@@ -1,0 +1,365 @@
+"""Parses the TOML file that declares a hook: its events, handler and retry policy (docs/events/hooks.md).
+
+A declaration is replicated in clear, so it names keys, tokens and tickets by the path of a secret.
+"""
+
+import dataclasses
+import json
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Final
+from urllib.parse import unquote, urlsplit
+
+from aspenfs import errors
+from aspenfs.events.core.envelope import GAP, StreamEvent
+from aspenfs.events.core.selection import EventSelection
+from aspenfs.features.hooks.core.toml_table import TomlTable
+from aspenfs.features.topics.core import model
+from aspenfs.kv import levels
+from aspenfs.limits import KIB
+
+FILE_BYTES_MAX: Final = 16 * KIB
+ATTEMPTS_MAX: Final = 1_000_000
+TIMEOUT_HOURS_MAX: Final = 24
+DELAY_HOURS_MAX: Final = 24
+KEYS_MAX: Final = 4  # that sign a webhook
+HEADERS_MAX: Final = 16  # that a webhook adds
+DEAD_ON: Final = (400, 410, 413, 415, 422)  # the event itself is refused
+SHELL: Final = ("/bin/sh", "-c")
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
+_SECRET: Final = re.compile(r"[\w.@-]+(/[\w.@-]+)+")
+_AREAS: Final = ("kv/", "files/", "secrets/", "forge/", "cluster/", "leases/")
+_FIELD_DEPTH_MAX: Final = 8
+_HOUR_S: Final = 3600.0  # the longest delay of release 0.2.0
+_HEADER_NAME: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}")  # RFC 9110 §5.1
+_HEADER_VALUE: Final = re.compile(r"[!-~]([\t -~]*[!-~])?")
+_OWN_HEADERS: Final = re.compile(
+    "host|connection|content-(length|encoding)|transfer-encoding|te|trailer|upgrade|expect|proxy-.*|webhook-.*"
+)
+_CREDENTIALS: Final = re.compile("auth(?!or$)|cookie|token|secret|passw|credential|api.?key|-key$")
+
+
+@dataclass(frozen=True, slots=True)
+class Exec:
+    command: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Url:
+    host: str
+    port: int
+    target: str = "/"  # path and query
+    has_tls: bool = True
+    login: str = dataclasses.field(default="", repr=False)  # USER:PASSWORD, only from a secret
+
+    @property
+    def authority(self) -> str:
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return host if self.port == (443 if self.has_tls else 80) else f"{host}:{self.port}"
+
+
+@dataclass(frozen=True, slots=True)
+class Webhook:
+    """The settings of a webhook handler.
+
+    A `str` in place of a URL is the path of a secret, and so is every field with `secret` in its name.
+    """
+
+    url: Url | str
+    secrets: tuple[str, ...]  # each key adds a signature
+    headers: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    secret_headers: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    certificate_secret: str = ""
+    proxy: Url | str = ""  # "": none
+    dead_on: tuple[int, ...] = DEAD_ON  # statuses that make the event a dead letter at once
+    pause_on: tuple[int, ...] = ()  # statuses that pause the hook; they win over `dead_on`
+
+
+@dataclass(frozen=True, slots=True)
+class Topic:
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class Forward:
+    secret: str
+
+
+Handler = Exec | Webhook | Topic | Forward
+
+
+@dataclass(frozen=True, slots=True)
+class RetryPolicy:
+    attempts: int = 10
+    delay_s: float = 1.0
+    delay_s_max: float = 300.0
+    has_jitter: bool = False
+
+    def pause_s(self, failures: int, asked_s: float = 0.0, chance: float = 0.0) -> float:
+        """Returns the delay after `failures` failed attempts at one event.
+
+        With jitter, `chance` (0 to 1) shortens it by up to half. It is at least the receiver's Retry-After,
+        `asked_s`, which is capped at an hour or `delay_s_max`, whichever is longer.
+        """
+        doubled = min(self.delay_s * 2.0 ** min(failures - 1, 32), max(self.delay_s_max, self.delay_s))
+        if self.has_jitter:
+            doubled *= 1 - chance / 2
+        return max(doubled, min(asked_s, max(_HOUR_S, self.delay_s_max)))
+
+
+@dataclass(frozen=True, slots=True)
+class HookDeclaration:
+    selection: EventSelection
+    where: Mapping[str, tuple[str, ...]]  # by field, with dots: patterns of which one must fit
+    handler: Handler
+    timeout_s: float
+    retry: RetryPolicy
+    level: int = levels.FIRST  # the feature level from which on every member can read its settings
+
+    @property
+    def kind(self) -> str:
+        return type(self.handler).__name__.lower()
+
+    def wants(self, event: StreamEvent) -> bool:
+        """Returns whether the event passes the hook's filters. A gap always does, because the lost events
+        might have.
+        """
+        if event.type == GAP:
+            return True
+        if not self.selection.matches(event):
+            return False
+        fields = {"type": event.type, "subject": (event.subject, *event.also), "data": event.data}
+        is_sealed = event.type.startswith("secrets.") and event.data.get("mount") is None
+        unknown = ("subject", "data.mount") if is_sealed else ()  # they might match on an unsealed node
+        return all(
+            field in unknown or _field_matches(fields, field, self.where[field]) for field in self.where
+        )
+
+
+def check_name(name: object) -> str:
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        raise errors.InvalidArgument(
+            f"{name!r:.80}: a name has 1 to 63 letters, digits and _ . -, and begins with a letter or digit"
+        )
+    return name
+
+
+def parse(text: str) -> HookDeclaration:
+    """Parses a hook's TOML file. Raises InvalidArgument, which names the faulty field, or TooLarge."""
+    if len(text.encode()) > FILE_BYTES_MAX:
+        raise errors.TooLarge(f"the file of a hook has {FILE_BYTES_MAX} bytes at most")
+    table = TomlTable.parse(text).only("events", "prefix", "timeout", "where", "retry", *_HANDLERS)
+    kinds = [kind for kind in _HANDLERS if kind in table.values]
+    if len(kinds) != 1:
+        raise errors.InvalidArgument("a hook has exactly one handler: exec, webhook, topic or forward")
+    given, usual = table.table("retry").only("attempts", "delay", "max_delay", "jitter"), RetryPolicy()
+    retry = RetryPolicy(
+        given.count("attempts", usual.attempts, ATTEMPTS_MAX),
+        given.seconds("delay", usual.delay_s, DELAY_HOURS_MAX),
+        given.seconds("max_delay", usual.delay_s_max, DELAY_HOURS_MAX),
+        given.flag("jitter"),
+    )
+    is_new = "jitter" in given.values or max(retry.delay_s, retry.delay_s_max) > _HOUR_S
+    return HookDeclaration(
+        _selection(table),
+        dict(_filters(table.table("where"), "")),
+        _HANDLERS[kinds[0]](table.table(kinds[0])),
+        table.seconds("timeout", 30.0, TIMEOUT_HOURS_MAX),
+        retry,
+        levels.HOOK_SETTINGS
+        if is_new or _has_new_webhook_fields(table.table("webhook").values)
+        else levels.FIRST,
+    )
+
+
+def _has_new_webhook_fields(webhook: Mapping[str, object]) -> bool:
+    """Returns whether a webhook's table uses fields or values that release 0.2.0 would refuse."""
+    return bool(
+        webhook.keys() - {"url", "secret"}
+        or isinstance(webhook.get("secret"), list)
+        or str(webhook.get("url")).startswith("http://")
+    )
+
+
+# --- which events ---
+
+
+def _selection(table: TomlTable) -> EventSelection:
+    patterns, prefix = table.texts("events"), table.text("prefix")
+    if not patterns:
+        raise table.refusal("events", 'is missing; for example events = ["kv.*"]')
+    if not any(prefix.startswith(area) or area.startswith(prefix) for area in _AREAS):
+        raise table.refusal("prefix", f"is a path below the mount, and begins with one of {' '.join(_AREAS)}")
+    return EventSelection(types=patterns, prefix=prefix)
+
+
+def _filters(table: TomlTable, above: str) -> Iterator[tuple[str, tuple[str, ...]]]:
+    for name, value in table.values.items():
+        field = above + name
+        if isinstance(value, dict) and field.count(".") < _FIELD_DEPTH_MAX:
+            yield from _filters(table.table(name), f"{field}.")
+            continue
+        if field not in ("subject", "type") and not field.startswith("data."):
+            raise table.refusal(name, "a filter is on subject, type or data.FIELD")
+        values = value if isinstance(value, list) else [value]
+        if not values or not all(isinstance(one, str | int) for one in values):
+            raise table.refusal(name, "must be a pattern, a whole number, true, false, or a list of those")
+        yield field, tuple(map(_as_text, values))
+
+
+def _field_matches(value: object, field: str, patterns: tuple[str, ...]) -> bool:
+    if isinstance(value, list | tuple):
+        return any(_field_matches(item, field, patterns) for item in value)
+    if not field:
+        return any(fnmatchcase(_as_text(value), pattern) for pattern in patterns)
+    name, _, below = field.partition(".")
+    return isinstance(value, Mapping) and name in value and _field_matches(value[name], below, patterns)
+
+
+def _as_text(value: object) -> str:
+    return value if isinstance(value, str) else json.dumps(value)
+
+
+# --- handlers ---
+
+
+def _exec(table: TomlTable) -> Handler:
+    command, script = table.only("command", "shell").texts("command"), table.text("shell")
+    if bool(command) == bool(script):
+        raise errors.InvalidArgument("exec: give either command or shell")
+    if command and not (command[0].startswith("/") and command[0].isprintable()):
+        raise table.refusal("command", "must begin with the absolute path of a program")
+    return Exec(command or (*SHELL, script))
+
+
+def _webhook(table: TomlTable) -> Handler:
+    table.only(
+        "url",
+        "url_secret",
+        "secret",
+        "headers",
+        "secret_headers",
+        "certificate_secret",
+        "proxy",
+        "proxy_secret",
+        "dead_on",
+        "pause_on",
+    )
+    if not (url := _url_or_secret(table, "url")):
+        raise table.refusal("url", "is missing")
+    if isinstance(proxy := _url_or_secret(table, "proxy"), Url) and not is_proxy(proxy):
+        raise table.refusal("proxy", "must be http://HOST:PORT")
+    keys = table.texts("secret") if isinstance(table.values.get("secret"), list) else (table.text("secret"),)
+    if not 0 < len(keys) <= KEYS_MAX:
+        raise table.refusal("secret", f"must be one path of a secret, or a list of up to {KEYS_MAX}")
+    certificate = _secret(table, "certificate_secret") if "certificate_secret" in table.values else ""
+    if certificate and isinstance(url, Url) and not url.has_tls:
+        raise table.refusal("certificate_secret", "needs a url with https://")
+    return Webhook(
+        url,
+        tuple(_checked_path(table, "secret", path) for path in keys),
+        *_headers(table),
+        certificate,
+        proxy,
+        _statuses(table, "dead_on", DEAD_ON),
+        _statuses(table, "pause_on", ()),
+    )
+
+
+def parse_url(text: str) -> Url:
+    """Parses an http or https URL. Raises ValueError without quoting the text, which may be a secret."""
+    try:
+        parts = urlsplit(text)
+        host, port = parts.hostname or "", parts.port
+        host.encode("idna")  # as the resolver does, which refuses empty and long labels
+    except ValueError:
+        raise ValueError("has no valid host and port") from None
+    if not re.fullmatch(r"https?://[!-~]+", text) or not re.fullmatch(r"[a-z0-9_.:-]+", host):
+        raise ValueError("must be https://HOST/PATH or http://HOST/PATH, in ASCII and without spaces")
+    has_tls, target = parts.scheme == "https", (parts.path or "/") + (parts.query and f"?{parts.query}")
+    login = f"{unquote(parts.username or '')}:{unquote(parts.password or '')}" if "@" in parts.netloc else ""
+    return Url(host, port or (443 if has_tls else 80), target, has_tls, login)
+
+
+def is_proxy(url: Url) -> bool:
+    return not url.has_tls and url.target == "/"
+
+
+def is_header_value(text: str) -> bool:
+    return bool(_HEADER_VALUE.fullmatch(text))
+
+
+def _url_or_secret(table: TomlTable, name: str) -> Url | str:
+    """Returns the URL in the field `name`, or the secret's path in `name`_secret, or "" if both are
+    missing.
+    """
+    hidden = f"{name}_secret"
+    if hidden in table.values:
+        if name in table.values:
+            raise table.refusal(name, f"contradicts {hidden}")
+        return _secret(table, hidden)
+    if name not in table.values:
+        return ""
+    try:
+        url = parse_url(table.text(name))
+    except ValueError as error:
+        raise table.refusal(name, str(error)) from None
+    if url.login:
+        raise table.refusal(name, f"is stored in clear, so it takes no user or password: use {hidden}")
+    return url
+
+
+def _headers(table: TomlTable) -> tuple[dict[str, str], dict[str, str]]:
+    """Returns the values of `headers` and the paths of `secret_headers`, each keyed by lower-case header
+    name.
+    """
+    clear, hidden = table.table("headers"), table.table("secret_headers")
+    seen: set[str] = set()
+    for headers in (clear, hidden):
+        for name in headers.values:
+            if not _HEADER_NAME.fullmatch(name) or _OWN_HEADERS.fullmatch(name.lower()):
+                raise headers.refusal(name, "is not the name of a header that a hook can set")
+            if name.lower() in seen or len(seen) == HEADERS_MAX:
+                raise headers.refusal(name, f"a hook sets up to {HEADERS_MAX} headers, each once")
+            seen.add(name.lower())
+    for name in clear.values:
+        if _CREDENTIALS.search(name.lower()):
+            raise clear.refusal(name, "would be stored in clear: name a secret in secret_headers")
+        if not is_header_value(clear.text(name)):
+            raise clear.refusal(name, "must be one line of ASCII, without spaces at its ends")
+    return (
+        {name.lower(): clear.text(name) for name in clear.values},
+        {name.lower(): _secret(hidden, name) for name in hidden.values},
+    )
+
+
+def _statuses(table: TomlTable, name: str, default: tuple[int, ...]) -> tuple[int, ...]:
+    found = table.values.get(name, list(default))
+    if not isinstance(found, list) or not all(type(one) is int and 300 <= one <= 599 for one in found):
+        raise table.refusal(name, "must be a list of HTTP statuses from 300 to 599, such as [410]")
+    return tuple(found)
+
+
+def _topic(table: TomlTable) -> Handler:
+    name = table.only("name").text("name", required=True)
+    model.check_name("topic", name)
+    return Topic(name)
+
+
+def _forward(table: TomlTable) -> Handler:
+    return Forward(_secret(table.only("secret")))
+
+
+def _secret(table: TomlTable, name: str = "secret") -> str:
+    return _checked_path(table, name, table.text(name))
+
+
+def _checked_path(table: TomlTable, name: str, path: str) -> str:
+    if not _SECRET.fullmatch(path) or path.startswith("whsec_"):
+        raise table.refusal(name, "must be the path of a secret, such as secret/hooks/ci, never its value")
+    return path
+
+
+_HANDLERS: Final = {"exec": _exec, "webhook": _webhook, "topic": _topic, "forward": _forward}

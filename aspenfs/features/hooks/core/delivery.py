@@ -1,0 +1,166 @@
+"""Records an attempt to deliver an event: cursor, counters, history and dead letters change in one
+transaction.
+
+The transaction succeeds only if the hook's owner row is unchanged since the attempt began. So a node that has
+lost a hook records nothing.
+"""
+
+import json
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.events.core.envelope import GAP, StreamEvent, StreamPosition, from_envelope
+from aspenfs.features.hooks.core import rows
+from aspenfs.features.hooks.core.declaration import RetryPolicy
+from aspenfs.features.hooks.core.registry import HookRegistry
+from aspenfs.features.hooks.core.rows import DEAD, HISTORY, OWNER, PROGRESS, HookProgress
+from aspenfs.kv.types import EQUAL, Operation, compare_mod_revision, delete, put
+from aspenfs.limits import KIB
+
+OUTPUT_BYTES_MAX: Final = 4 * KIB  # of an attempt
+_ERROR_CHARS_MAX: Final = 400
+
+
+@dataclass(frozen=True, slots=True)
+class HookDelivery:
+    """One attempt to deliver an event to a hook's handler.
+
+    `series` identifies a run of deliveries whose positions only rise, which lets a receiver drop duplicates.
+    A replay begins a new series.
+    """
+
+    hook: str
+    event: StreamEvent
+    attempt: int  # for this event, from 1
+    number: int  # among all attempts of the hook
+    series: str
+    letter: int = 0  # the number of the dead letter that is redriven
+
+    @property
+    def body(self) -> bytes:
+        return json.dumps(self.event.envelope()).encode()
+
+
+@dataclass(frozen=True, slots=True)
+class DeliveryOutcome:
+    error: str = ""  # "": delivered
+    output: bytes = b""
+    is_final: bool = False  # another attempt would fail too
+    retry_after_s: float = 0.0
+    pauses: bool = False  # the receiver wants no more events; this one waits too
+
+
+class DeliveryRecorder:
+    """Records the delivery attempts of one hook, on the node that owns it.
+
+    `token` is the revision of the owner row. Methods raise Stale once that row has changed.
+    """
+
+    def __init__(self, registry: HookRegistry, name: str, token: int, retry: RetryPolicy, node: str) -> None:
+        self._registry, self._store = registry, registry.store
+        self._name, self._token, self._retry, self._node = name, token, retry, node
+        self._fence = compare_mod_revision(rows.key(OWNER, name), EQUAL, token)
+
+    def delivery(self, event: StreamEvent, letter: int = 0) -> HookDelivery:
+        now = self._progress()
+        series = f"{self._registry.row(PROGRESS, self._name).create_revision}.{now.replays}.{letter}"
+        attempt = now.failures + 1 if now.failing == event.id else 1
+        return HookDelivery(self._name, event, attempt, now.attempts + 1, series, letter)
+
+    def redriven(self) -> HookDelivery | None:
+        if letter := self._registry.due_letter(self._name):
+            return self.delivery(from_envelope(json.loads(letter["event"])), letter["number"])
+        return None
+
+    def cursor(self) -> StreamPosition:
+        self._progress()
+        cursor = self._registry.stream.cursor(rows.follower(self._name))
+        assert cursor is not None, "it is removed with the owner's row"
+        return cursor
+
+    async def skip_to(self, position: StreamPosition) -> None:
+        await self._registry.stream.acknowledge(rows.follower(self._name), position, [self._fence])
+
+    async def record(
+        self, delivery: HookDelivery, outcome: DeliveryOutcome, time_ns: int, took_ms: int
+    ) -> bool:
+        """Records an attempt. Returns whether the event is settled: delivered, or made a dead letter.
+
+        After an error of the store it may be called again; the attempt is recorded only once.
+        """
+        key = rows.key(PROGRESS, self._name)
+        while (before := self._progress()).attempts < delivery.number:
+            same = [self._fence, rows.unchanged(key, self._store.get(key))]
+            after, then = self._effects(before, delivery, outcome, time_ns, took_ms)
+            then.append(put(key, after.encode()))
+            if after.failing or delivery.letter:
+                await self._store.txn(same, then)
+            else:
+                cursor = delivery.event.following
+                await self._registry.stream.acknowledge(rows.follower(self._name), cursor, same, then)
+        return not before.failing
+
+    def _progress(self) -> HookProgress:
+        owner = self._store.get(rows.key(OWNER, self._name))
+        if owner is None or owner.mod_revision != self._token:
+            raise errors.Stale(f"the hook {self._name} has changed, or another node runs it")
+        return self._registry.progress(self._name)
+
+    def _effects(
+        self,
+        before: HookProgress,
+        delivery: HookDelivery,
+        outcome: DeliveryOutcome,
+        time_ns: int,
+        took_ms: int,
+    ) -> tuple[HookProgress, list[Operation]]:
+        name, event, number = self._name, delivery.event, delivery.number
+        error = one_line(outcome.error)
+        letter = rows.numbered(DEAD, name, delivery.letter)
+        others = before.dead - (self._store.get(letter) is not None)
+        gives_up = (outcome.is_final or delivery.attempt >= self._retry.attempts) and others < rows.DEAD_MAX
+        result = "delivered" if not error else "dead" if gives_up and not outcome.pauses else "failed"
+        entry: dict[str, Any] = {
+            "number": number,
+            "time_ns": time_ns,
+            "node": self._node,
+            "id": event.id,
+            "type": event.type,
+            "subject": one_line(event.subject),
+            "revision": event.revision,
+            "attempt": delivery.attempt,
+            "result": result,
+            "took_ms": took_ms,
+            "error": error,
+            "output": outcome.output[-OUTPUT_BYTES_MAX:],
+        }
+        then = [put(rows.numbered(HISTORY, name, number), msgpack.packb(entry))]
+        if number > rows.HISTORY_MAX:
+            then.append(delete(rows.numbered(HISTORY, name, number - rows.HISTORY_MAX)))
+        after = replace(
+            before,
+            delivered=before.delivered + (not error),
+            failed=before.failed + bool(error),
+            busy_ms=before.busy_ms + took_ms,
+            error=error,
+        )
+        if outcome.pauses:
+            after = replace(after, paused=True, is_refused=True)
+        if result == "failed":
+            return replace(after, failing=event.id, failures=delivery.attempt), then
+        if delivery.letter:
+            then.append(delete(letter))
+        if error:
+            then.append(
+                put(rows.numbered(DEAD, name, number), msgpack.packb(entry | {"event": delivery.body}))
+            )
+        gaps = before.gaps + (event.type == GAP and not delivery.letter)
+        return replace(after, failing="", failures=0, dead=others + bool(error), gaps=gaps), then
+
+
+def one_line(text: str) -> str:
+    """Truncates untrusted text and escapes its unprintable characters, for a log or a terminal."""
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text[:_ERROR_CHARS_MAX])

@@ -1,0 +1,178 @@
+"""Reads the hooks of a cluster, and carries out an operator's changes to them.
+
+Each change is one transaction, and is committed when its method returns. A change that the running hook must
+obey rewrites the owner row, which stops the handler and fences its result (`delivery.py`).
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.events.core.envelope import StreamPosition
+from aspenfs.events.core.stream import FOLLOWERS, EventStream
+from aspenfs.features.hooks.core import declaration, rows
+from aspenfs.features.hooks.core.rows import DEAD, DECLARATION, HISTORY, OWNER, PROGRESS, HookProgress
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Operation, Record, absent, delete, delete_range, prefix_end, put
+
+_ATTEMPTS: Final = 100  # a busy hook writes its progress all the time
+
+
+class HookRegistry:
+    """The hooks of a cluster, as stored in its rows.
+
+    Methods that take a hook's name raise NotFound if there is no such hook. Reads are local: call
+    `store.barrier` first.
+    """
+
+    def __init__(self, store: Store, stream: EventStream) -> None:
+        self.store, self.stream = store, stream
+
+    def names(self) -> list[str]:
+        found = self.store.range(DECLARATION, prefix_end(DECLARATION), keys_only=True)
+        return [key.removeprefix(DECLARATION).decode() for key, _ in found]
+
+    def row(self, kind: bytes, name: str) -> Record:
+        record = self.store.get(rows.key(kind, name))
+        if record is None:
+            raise errors.NotFound(f"no hook is called {name!r}: see `aspen hook list`")
+        return record
+
+    def text(self, name: str) -> str:
+        return self.row(DECLARATION, name).value.decode()
+
+    def progress(self, name: str) -> HookProgress:
+        if record := self.store.get(rows.key(PROGRESS, name)):
+            return HookProgress.decode(record.value)
+        self.row(DECLARATION, name)
+        return HookProgress()  # until `restore`
+
+    def entries(self, kind: bytes, name: str) -> Iterator[dict[str, Any]]:
+        """Returns a hook's history or its dead letters, according to `kind`, oldest first."""
+        self.row(DECLARATION, name)
+        return (msgpack.unpackb(record.value) for _, record in self.store.scan(*rows.span(kind, name)))
+
+    def due_letter(self, name: str) -> dict[str, Any] | None:
+        """Returns the oldest dead letter that was redriven and awaits delivery, or None."""
+        end = rows.numbered(DEAD, name, self.progress(name).redrive_to + 1)
+        found = self.store.range(rows.numbered(DEAD, name, 0), end, limit=1)
+        return msgpack.unpackb(found[0][1].value) if found else None
+
+    async def declare(self, name: str, text: str, now_ns: int) -> bool:
+        """Creates a hook or replaces its declaration. Returns whether the hook is new.
+
+        A new hook begins with the next event; an existing one keeps its cursor. Raises InvalidArgument,
+        TooLarge, NoSpace or UpgradeNeeded.
+        """
+        key = rows.key(DECLARATION, declaration.check_name(name))
+        await self.store.require_level(declaration.parse(text).level)
+        written = put(key, text.encode(), attributes={"mtime": now_ns})
+        await self.store.barrier()
+        if self.store.get(key) is None:
+            if len(self.names()) >= rows.HOOKS_MAX:
+                raise errors.NoSpace(f"a cluster has {rows.HOOKS_MAX} hooks at most: remove one")
+            first = [written, put(rows.key(PROGRESS, name), HookProgress().encode())]
+            if await self.stream.register(rows.follower(name), None, [absent(key)], first):
+                return True
+        if self.text(name) != text:
+            await self._change(name, lambda now: replace(now, failing=""), [written])
+        return False
+
+    async def restore(self, name: str) -> bool:
+        """Rebuilds a hook's progress row or cursor if `aspen check --repair` has dropped it. Returns whether
+        one was missing.
+        """
+        key, follower = rows.key(PROGRESS, name), rows.follower(name)
+        progress, cursor = self.store.get(key), self.stream.cursor(follower)
+        if progress is not None and cursor is not None:
+            return False
+        declared = self.row(DECLARATION, name)
+        dead = list(self.entries(DEAD, name))
+        first = {"number": 0, "revision": declared.create_revision}
+        last = max([first, *dead, *self.entries(HISTORY, name)], key=lambda entry: entry["number"])
+        still_declared = rows.unchanged(rows.key(DECLARATION, name), declared)
+        if cursor is None:
+            still_lost = absent(rows.key(FOLLOWERS, follower))
+            await self.stream.register(
+                follower, StreamPosition(last["revision"]), [still_lost, still_declared]
+            )
+        if progress is None:
+            # Attempts are numbered on from the last one, or new dead letters would replace old ones.
+            found = HookProgress(delivered=last["number"] - len(dead), failed=len(dead), dead=len(dead))
+            await self.store.txn([absent(key), still_declared], [put(key, found.encode())])
+        return True
+
+    async def remove(self, name: str) -> None:
+        await self.store.barrier()
+        self.row(DECLARATION, name)
+        gone = [delete(rows.key(kind, name)) for kind in (DECLARATION, PROGRESS, OWNER)]
+        # The cursor goes in the same transaction, so a declared hook always has one.
+        gone.append(delete(rows.key(FOLLOWERS, rows.follower(name))))
+        await self.store.txn([], gone + [delete_range(*rows.span(kind, name)) for kind in (HISTORY, DEAD)])
+        await self.store.committed(self.store.revision)
+
+    async def pause(self, name: str, paused: bool) -> None:
+        await self._change(name, lambda now: replace(now, paused=paused, is_refused=False))
+
+    async def replay(self, name: str, revision: int) -> None:
+        """Moves a hook's cursor back or ahead to `revision`. Raises Compacted or FutureRevision if that is
+        out of range.
+        """
+        if revision > (newest := await self.store.barrier()) + 1:
+            raise errors.FutureRevision(f"revision {revision} lies ahead: the newest is {newest}")
+        await self.stream.read(
+            StreamPosition(revision), declaration.parse(self.text(name)).selection, gaps=False
+        )
+        await self._change(
+            name,
+            lambda now: replace(now, replays=now.replays + 1, failing=""),
+            cursor=StreamPosition(revision),
+        )
+
+    async def redrive(self, name: str) -> int:
+        """Schedules all of a hook's dead letters for another delivery. Returns their number."""
+        return (await self._change(name, lambda now: replace(now, redrive_to=now.attempts), stops=False)).dead
+
+    async def discard(self, name: str) -> int:
+        """Deletes all of a hook's dead letters. Returns their number."""
+        await self.store.barrier()
+        stops = self.due_letter(name) is not None  # else the running handler has nothing to do with them
+
+        def emptied(now: HookProgress) -> HookProgress:
+            return replace(now, dead=0, failing="" if stops else now.failing)
+
+        return (await self._change(name, emptied, [delete_range(*rows.span(DEAD, name))], stops=stops)).dead
+
+    async def _change(
+        self,
+        name: str,
+        change: Callable[[HookProgress], HookProgress],
+        more: Sequence[Operation] = (),
+        *,
+        cursor: StreamPosition | None = None,
+        stops: bool = True,
+    ) -> HookProgress:
+        """Commits `change` to a hook's progress, together with `more`. Returns the progress before the
+        change.
+
+        With `stops` it also rewrites the owner row, which stops the running handler.
+        """
+        await self.store.barrier()
+        progress_key, owner_key = rows.key(PROGRESS, name), rows.key(OWNER, name)
+        for _ in range(_ATTEMPTS):
+            before, owner = self.progress(name), self.store.get(owner_key)
+            same = [rows.unchanged(owner_key, owner), rows.unchanged(progress_key, self.row(PROGRESS, name))]
+            stop = [put(owner_key, owner.value)] if owner else []
+            then = [put(progress_key, change(before).encode()), *more, *(stop if stops else ())]
+            if cursor is None:
+                done = (await self.store.txn(same, then)).succeeded
+            else:
+                done = await self.stream.acknowledge(rows.follower(name), cursor, same, then)
+            if done:
+                await self.store.committed(self.store.revision)
+                return before
+            await self.store.txn(same[:1], stop)  # else a hook with a backlog could win every round
+        raise errors.Busy(f"the hook {name} changes all the time: try again")

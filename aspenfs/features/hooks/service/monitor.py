@@ -1,0 +1,50 @@
+"""Warns of hooks that lose events, lag, or have no standby node, and reports metrics by hook."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.features.warnings import RecentLosses, first_few, format_counts, ranked_names
+from aspenfs.seams import Clock
+
+LAGGING_S: Final = 30
+
+
+class HooksMonitor:
+    def __init__(self, described: Callable[[], Sequence[Mapping[str, Any]]], clock: Clock) -> None:
+        """Takes in `described` a function that returns `HookScheduler.describe` of each hook."""
+        self._described, self._recent = described, RecentLosses(clock)
+
+    def warnings(self) -> list[ClusterProblem]:
+        hooks = {hook["name"]: hook for hook in self._described()}
+        dead = {name: hook["dead"] for name, hook in hooks.items()}
+        gaps = self._recent.among({name: hook["gaps"] for name, hook in hooks.items()})
+        lags_s = {name: hook["lag_ms"] // 1000 for name, hook in hooks.items()}
+        found = []
+        if names := ranked_names(dead):
+            advice = f"`aspen hook dead {names[0]}` shows why; then `aspen hook redrive` or `discard`"
+            found.append(ClusterProblem(f"hooks have dead letters: {format_counts(dead)}", advice))
+        if gaps:
+            advice = "those events are no longer kept: bring the receivers up to date by other means"
+            found.append(
+                ClusterProblem(f"hooks have had gaps in their events: {format_counts(gaps)}", advice)
+            )
+        if names := [name for name in ranked_names(lags_s) if lags_s[name] >= LAGGING_S]:
+            lagging = first_few([f"{name} ({lags_s[name]:,} s, {hooks[name]['state']})" for name in names])
+            advice = f"`aspen hook history {names[0]}` shows how long its attempts take, and why they fail"
+            if hooks[names[0]]["state"] == "paused":
+                advice = f"`aspen hook resume {names[0]}` delivers the events that wait"
+            found.append(ClusterProblem(f"hooks lag: {lagging}", advice))
+        if names := [name for name, hook in hooks.items() if hook["no_standbys"] and not hook["standbys"]]:
+            # The causes may quote a hook's command, and everybody can read cluster/status.
+            advice = "no other node could take them over: `aspen hook list` gives the reasons"
+            found.append(ClusterProblem(f"hooks have no standby: {first_few(names)}", advice))
+        return found
+
+    def series(self) -> dict[str, float]:
+        found: dict[str, float] = {}
+        for hook in self._described():
+            label = f'{{hook="{hook["name"]}"}}'
+            found[f"hook_lag_seconds{label}"] = hook["lag_ms"] / 1000
+            found[f"hook_standbys{label}"] = len(hook["standbys"])
+        return found

@@ -1,0 +1,123 @@
+"""The exec handler: runs a program with the event on its standard input, as the user that the host's file
+names.
+
+Nothing of the daemon's environment is passed on, and no text of an event is in the arguments or environment.
+"""
+
+import os
+import pwd
+import socket
+import subprocess
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import trio
+
+from aspenfs import errors
+from aspenfs.features.hooks.core.delivery import OUTPUT_BYTES_MAX, DeliveryOutcome, HookDelivery
+from aspenfs.features.hooks.service import host_file, supervisor
+from aspenfs.host import descendants
+
+PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_READ_PAUSE_S: Final = 0.002  # a program that floods its output must not occupy the loop
+_DRAIN_S: Final = 1.0  # a process that has left the group may keep the pipes open
+
+
+class Account(NamedTuple):
+    entry: pwd.struct_passwd
+    groups: Sequence[int]
+
+
+def account_for(program: str, user: str) -> Account:
+    """Looks up `user` and its groups; blocks. Raises NotPermitted if this host cannot run the program as that
+    user.
+    """
+    try:
+        entry = pwd.getpwnam(user)
+    except KeyError:
+        raise errors.NotPermitted(f"the host has no user {user!r}") from None
+    if os.geteuid() not in (0, entry.pw_uid):
+        raise errors.NotPermitted(f"the daemon does not run as root, so it cannot become {user!r}")
+    host_file.check_local(program)
+    if not os.path.isfile(program) or not os.access(program, os.X_OK):
+        raise errors.NotPermitted(f"{program} is missing or not executable")
+    return Account(entry, os.getgrouplist(user, entry.pw_gid))
+
+
+async def run(
+    command: Sequence[str], account: Account, timeout_s: float, mountpoint: str, delivery: HookDelivery
+) -> DeliveryOutcome:
+    """Runs the command for one delivery, under a supervisor process. When cancelled, it ends the program
+    first.
+    """
+    user = account.entry
+    environment = {
+        "PATH": PATH,
+        "LANG": "C.UTF-8",
+        "HOME": user.pw_dir,
+        "USER": user.pw_name,
+        "LOGNAME": user.pw_name,
+        "ASPEN_MOUNT": mountpoint,
+        "ASPEN_HOOK": delivery.hook,
+        "ASPEN_ATTEMPT": str(delivery.attempt),
+        "ASPEN_EVENT_ID": delivery.event.id,
+        "ASPEN_EVENT_TYPE": delivery.event.type,
+    }
+    line, other_end = trio.socket.socketpair()
+    with line:
+        with other_end:
+            terms = (
+                other_end.fileno(),
+                timeout_s,
+                user.pw_uid,
+                user.pw_gid,
+                " ".join(map(str, account.groups)),
+            )
+            process = await trio.lowlevel.open_process(
+                [*descendants.python_command(supervisor.__name__), *map(str, terms), *command],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                cwd="/",
+                env=environment,
+                pass_fds=[other_end.fileno()],
+                start_new_session=True,
+            )
+        try:
+            return await _attend(process, line, delivery.body + b"\n", timeout_s)
+        finally:
+            with suppress(OSError):
+                line.shutdown(socket.SHUT_RDWR)
+            with trio.move_on_after(2 * supervisor.GRACE_S, shield=True):
+                await process.wait()
+            for pipe in filter(None, (process.stdin, process.stdout)):
+                await trio.aclose_forcefully(pipe)
+
+
+async def _attend(
+    process: trio.Process, line: trio.socket.SocketType, body: bytes, timeout_s: float
+) -> DeliveryOutcome:
+    output = bytearray()
+
+    async def feed() -> None:
+        assert process.stdin is not None
+        with suppress(trio.BrokenResourceError):  # a program need not read the event
+            async with process.stdin:
+                await process.stdin.send_all(body)
+
+    async def keep() -> None:
+        assert process.stdout is not None
+        async for data in process.stdout:
+            output.extend(data)
+            del output[:-OUTPUT_BYTES_MAX]
+            await trio.sleep(_READ_PAUSE_S)
+
+    verdict = "the program does not end, although it was killed"
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(feed)
+        nursery.start_soon(keep)
+        with trio.move_on_after(timeout_s + 10 * supervisor.GRACE_S):
+            verdict = os.fsdecode(await line.recv(OUTPUT_BYTES_MAX)) or "the program's warden has died"
+        nursery.cancel_scope.relative_deadline = _DRAIN_S
+    return DeliveryOutcome("" if verdict == supervisor.OK else verdict, bytes(output))

@@ -1,0 +1,119 @@
+"""The methods `hook.*` of the control socket (docs/design/hooks.md)."""
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+import trio
+
+from aspenfs import errors
+from aspenfs.control.command import Call, Command
+from aspenfs.events.core.envelope import GAP, StreamPosition
+from aspenfs.features.hooks.core import declaration, rows
+from aspenfs.features.hooks.service.service import HookService
+from aspenfs.features.secrets.core.fields import duration_s
+
+T = TypeVar("T")
+_TICKET_YEARS_MAX: Final = 10
+
+
+def _param(call: Call, name: str, kind: type[T], default: T | None = None) -> T:
+    value = call.params.get(name, default)
+    if not isinstance(value, kind) or (isinstance(value, int) and not 0 <= value < 2**63):
+        raise errors.InvalidArgument(f"{name}: a valid {kind.__name__} is needed")
+    return value
+
+
+def _name(call: Call) -> str:
+    return declaration.check_name(call.params.get("name"))
+
+
+class HookControl:
+    def __init__(self, service: HookService) -> None:
+        self._service, self._registry, self._store = service, service.registry, service.registry.store
+
+    def commands(self) -> Mapping[str, Command]:
+        registry, clock = self._registry, self._service.resources.clock
+        return {
+            "hook.put": Command(
+                lambda call: registry.declare(_name(call), _param(call, "text", str), clock.time_ns())
+            ),
+            "hook.remove": Command(lambda call: registry.remove(_name(call))),
+            "hook.pause": Command(lambda call: registry.pause(_name(call), _param(call, "paused", bool))),
+            "hook.replay": Command(lambda call: registry.replay(_name(call), _param(call, "revision", int))),
+            "hook.redrive": Command(lambda call: registry.redrive(_name(call))),
+            "hook.discard": Command(lambda call: registry.discard(_name(call))),
+            "hook.get": Command(self._get),
+            "hook.list": Command(self._list),
+            "hook.history": Command(lambda call: self._entries(call, rows.HISTORY)),
+            "hook.dead": Command(lambda call: self._entries(call, rows.DEAD)),
+            "hook.dry_run": Command(self._dry_run),
+            "hook.ticket.create": Command(self._create_ticket),
+            "hook.ticket.list": Command(self._list_tickets),
+            "hook.ticket.revoke": Command(self._revoke_ticket),
+        }
+
+    async def _get(self, call: Call) -> str:
+        await self._store.barrier()
+        return self._registry.text(_name(call))
+
+    async def _list(self, call: Call) -> list[dict[str, Any]]:
+        running = await self._service.running()
+        await self._store.barrier()
+        found = [running.describe(name) | {"handler": "unknown"} for name in self._registry.names()]
+        for hook in found:
+            with suppress(errors.NotPermitted):
+                hook["handler"] = running.hook(hook["name"]).kind
+        return found
+
+    async def _entries(self, call: Call, kind: bytes) -> None:
+        await self._store.barrier()
+        for entry in self._registry.entries(kind, _name(call)):
+            await call.item(entry)
+
+    async def _dry_run(self, call: Call) -> dict[str, Any]:
+        running, stream = await self._service.running(), self._registry.stream
+        from aspenfs.features.hooks.service.forward import ForwardLink
+
+        hook, left = declaration.parse(_param(call, "text", str)), _param(call, "limit", int, 0)
+        start, newest = _param(call, "revision", int, 0), await self._store.barrier()
+        position = StreamPosition(start)
+        while left and position.revision <= newest:
+            page = await stream.read(position, hook.selection, gaps=True)
+            events = [one for one in page.events if hook.wants(one) and (start or one.type != GAP)][:left]
+            for event in events:
+                await call.item(json.dumps(event.envelope()))
+            if page.following == position:
+                break
+            position, left = page.following, left - len(events)
+            await trio.lowlevel.checkpoint()
+        try:
+            await running.handlers.prepare(hook, ForwardLink())
+        except errors.NotPermitted as refusal:
+            return {"refusal": str(refusal)}
+        return {"refusal": None}
+
+    async def _create_ticket(self, call: Call) -> dict[str, Any]:
+        if not 0 < (ttl_s := duration_s(call.params, "ttl")) <= _TICKET_YEARS_MAX * 366 * 86_400:
+            raise errors.InvalidArgument(f"ttl: a ticket is valid for 1 s to {_TICKET_YEARS_MAX} years")
+        forward_receiver, places = (
+            (await self._service.running()).forward_receiver,
+            _param(call, "addresses", list, []),
+        )
+        ticket = await forward_receiver.create(
+            _name(call), _param(call, "topic", str), [*map(str, places)], ttl_s
+        )
+        return {"ticket": ticket.encode(), "addresses": ticket.addresses}
+
+    async def _list_tickets(self, call: Call) -> list[dict[str, Any]]:
+        forward_receiver = (await self._service.running()).forward_receiver
+        await self._store.barrier()
+        shown = ("topic", "created_ns", "expires_ns")
+        return [
+            {"name": name} | {key: one[key] for key in shown}
+            for name, one in forward_receiver.tickets().items()
+        ]
+
+    async def _revoke_ticket(self, call: Call) -> None:
+        await (await self._service.running()).forward_receiver.revoke(_name(call))

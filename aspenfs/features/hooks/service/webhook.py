@@ -1,0 +1,269 @@
+"""The webhook handler: delivers an event as one signed POST, with the headers of Standard Webhooks.
+
+A name is resolved once for an attempt, and the connection goes to a numeric address that was checked. A proxy
+is given that address too, unless the host's file allows the name. Redirects are not followed, so nothing else
+is ever connected to. Outcomes are stored in clear, so they contain nothing that comes from a secret.
+"""
+
+import base64
+import binascii
+import calendar
+import contextlib
+import email.utils
+import functools
+import hashlib
+import hmac
+import re
+import socket
+import ssl
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+import h11
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.peers import addresses
+from aspenfs.features.hooks.core.allowlist import HostAllowlist
+from aspenfs.features.hooks.core.declaration import DEAD_ON, Url
+from aspenfs.features.hooks.core.delivery import OUTPUT_BYTES_MAX, DeliveryOutcome, HookDelivery
+from aspenfs.features.hooks.service import forward, host_file
+
+_KEY_PREFIX: Final = "whsec_"
+_BODY_S: Final = 2.0  # for the text of a refusal
+_INTERIM_MAX: Final = 8  # answers with a status 1xx
+_CONTEXTS_MAX: Final = 16  # each holds the host's CAs, about 1 MB
+_HIDDEN: Final = "the secret URL"
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class WebhookRoute:
+    """A URL and those of its addresses that the allowlist permits. With `is_secret`, its host must not appear
+    in messages.
+    """
+
+    url: Url
+    addresses: Sequence[str]
+    is_secret: bool = False
+
+    def hide(self, text: str) -> str:
+        return _without_host(text, self.url) if self.is_secret else text
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class WebhookEndpoint:
+    """A webhook with its secrets read and its names resolved."""
+
+    route: WebhookRoute
+    context: ssl.SSLContext
+    keys: Sequence[bytes]
+    headers: Mapping[str, str] = field(default_factory=dict)
+    proxy: WebhookRoute | None = None
+    sends_secrets: bool = False  # then an answer is not kept, because it may quote the request
+    dead_on: Sequence[int] = DEAD_ON
+    pause_on: Sequence[int] = ()
+
+
+def signing_key(secret: str) -> bytes:
+    """Returns the HMAC key in a secret: decoded from base64 after `whsec_`, else the text itself. Raises
+    NotPermitted for bad base64.
+    """
+    if not secret.startswith(_KEY_PREFIX):
+        return secret.encode()
+    try:
+        return base64.b64decode(secret.removeprefix(_KEY_PREFIX).encode(), validate=True)
+    except binascii.Error:
+        raise errors.NotPermitted(f"a key that begins with {_KEY_PREFIX} must go on in base64") from None
+
+
+def signature(key: bytes, identity: str, time_s: int, body: bytes) -> str:
+    return (
+        "v1," + base64.b64encode(hmac.digest(key, f"{identity}.{time_s}.".encode() + body, "sha256")).decode()
+    )
+
+
+def tls_context(ca_file: str, identity: str = "") -> ssl.SSLContext:
+    """Returns a TLS context that trusts the host's CAs and those in `ca_file`. Blocks.
+
+    `identity` is an optional client certificate and key in PEM. Raises NotPermitted if either input cannot be
+    loaded.
+    """
+    try:
+        return _context(host_file.read(ca_file) if ca_file else "", identity)
+    except (OSError, errors.InvalidArgument) as error:
+        raise errors.NotPermitted(f"ca_file {ca_file}: {error}") from None
+
+
+def forget_identities() -> None:
+    """Drops the cached TLS contexts, and with them the clients' private keys. It is called when the secrets
+    are sealed.
+    """
+    _context.cache_clear()
+
+
+@functools.lru_cache(_CONTEXTS_MAX)
+def _context(pem: str, identity: str) -> ssl.SSLContext:
+    context = ssl.create_default_context()
+    if pem:
+        context.load_verify_locations(cadata=pem.encode("ascii", "replace").decode())
+    if identity:
+        try:
+            forward.load_identity(context, identity.encode())
+        except ssl.SSLError:
+            raise errors.NotPermitted(
+                "certificate_secret: its value must be a certificate and its key in PEM, without a password"
+            ) from None
+    return context
+
+
+def resolve(
+    url: Url, allowance: HostAllowlist, path: str, *, is_secret: bool, by_proxy: bool = False
+) -> WebhookRoute:
+    """Resolves a URL to the addresses that the allowlist permits. Blocks.
+
+    Raises NotPermitted if there are none; the message names `path`, the host's file.
+    """
+    shown, is_named = _HIDDEN if is_secret else url.host, allowance.names(url.host, url.port)
+    if not url.has_tls and not is_named:
+        raise errors.NotPermitted(f"{shown} is reached without TLS, and is not in webhook.allow of {path}")
+    if by_proxy and is_named:
+        return WebhookRoute(url, [url.host], is_secret)
+    try:
+        found = socket.getaddrinfo(url.host.encode(), url.port, type=socket.SOCK_STREAM)
+    except OSError as error:
+        advice = f"; the proxy resolves only the names in webhook.allow of {path}" if by_proxy else ""
+        raise errors.NotPermitted(f"{shown}: {error.strerror}{advice}") from None
+    numeric = [str(one[4][0]) for one in found]
+    if allowed := [one for one in numeric if allowance.may_connect(url.host, url.port, one)]:
+        return WebhookRoute(url, allowed, is_secret)
+    raise errors.NotPermitted(f"{shown} has no public address, and is not in webhook.allow of {path}")
+
+
+async def post(endpoint: WebhookEndpoint, delivery: HookDelivery) -> DeliveryOutcome:
+    first = endpoint.proxy or endpoint.route
+    try:
+        plain = await _connect(first.addresses, first.url.port)
+        with plain.socket:
+            outcome = await _post(endpoint, plain, delivery)
+    except errors.PeerUnreachable as error:
+        outcome = DeliveryOutcome(str(error))
+    except trio.BrokenResourceError as error:
+        outcome = DeliveryOutcome(f"{endpoint.route.url.authority}: {error.__cause__ or error}")
+    except h11.RemoteProtocolError:
+        outcome = DeliveryOutcome(f"{endpoint.route.url.authority} gave no answer in HTTP")
+    output = b"" if endpoint.sends_secrets else outcome.output
+    return replace(outcome, error=first.hide(endpoint.route.hide(outcome.error)), output=output)
+
+
+async def _post(
+    endpoint: WebhookEndpoint, plain: trio.SocketStream, delivery: HookDelivery
+) -> DeliveryOutcome:
+    url, proxy, body = endpoint.route.url, endpoint.proxy, delivery.body
+    target, headers = url.target, _headers(endpoint, delivery, body)
+    stream: trio.abc.Stream = plain
+    if url.has_tls:
+        if proxy and (status := await _tunnel(plain, endpoint.route, proxy.url)) >= 300:
+            return DeliveryOutcome(f"the proxy refuses the connection: HTTP {status}")
+        name = url.host.rstrip(".")
+        stream = trio.SSLStream(plain, endpoint.context, server_hostname=name, https_compatible=True)
+    elif proxy:  # RFC 9112 §3.2.2
+        target = f"http://{url.authority}{target}"
+        headers |= _basic("proxy-authorization", proxy.url)
+    peer = h11.Connection(h11.CLIENT)
+    head = h11.Request(method="POST", target=target, headers=list(headers.items()))
+    await stream.send_all(peer.send(head) + peer.send(h11.Data(body)) + peer.send(h11.EndOfMessage()))
+    return await _outcome(endpoint, await _answer(stream, peer), stream, peer)
+
+
+async def _tunnel(stream: trio.abc.Stream, route: WebhookRoute, proxy: Url) -> int:
+    """Sends CONNECT to a proxy (RFC 9110 §9.3.6). Returns the status of its response."""
+    host = min(route.addresses, key=lambda one: ":" in one)  # not every proxy has IPv6
+    place = f"[{host}]:{route.url.port}" if ":" in host else f"{host}:{route.url.port}"
+    peer, headers = h11.Connection(h11.CLIENT), {"host": place, **_basic("proxy-authorization", proxy)}
+    head = h11.Request(method="CONNECT", target=place, headers=list(headers.items()))
+    await stream.send_all(peer.send(head) + peer.send(h11.EndOfMessage()))
+    return (await _answer(stream, peer)).status_code
+
+
+async def _answer(stream: trio.abc.Stream, peer: h11.Connection) -> h11.Response:
+    for _ in range(_INTERIM_MAX):
+        if isinstance(answer := await _next(stream, peer), h11.Response):
+            return answer
+    raise h11.RemoteProtocolError("no final answer")
+
+
+def _without_host(text: str, url: Url) -> str:
+    """Replaces the host of a secret URL in `text`, because a host name can itself be the token."""
+    return re.sub(rf"(?<![\w.-]){re.escape(url.host.rstrip('.'))}\.?(?![\w-])", _HIDDEN, text)
+
+
+def retry_after_s(text: str, now_s: float) -> float:
+    """Parses a Retry-After header, seconds or a date (RFC 9110 §10.2.3), into seconds from now. Returns 0 for
+    anything else.
+    """
+    if re.fullmatch(r"[0-9]+", text):
+        return float(text)
+    try:
+        return max(0.0, calendar.timegm(email.utils.parsedate_to_datetime(text).utctimetuple()) - now_s)
+    except (ValueError, OverflowError):
+        return 0.0
+
+
+async def _connect(checked: Sequence[str], port: int) -> trio.SocketStream:
+    causes = []
+    for address in checked:
+        try:
+            connected = await addresses.connect(addresses.PeerAddress(address, port))
+            return trio.SocketStream(trio.socket.from_stdlib_socket(connected))
+        except errors.PeerUnreachable as error:
+            causes.append(str(error))
+    raise errors.PeerUnreachable("; ".join(causes))
+
+
+def _basic(header: str, url: Url) -> dict[str, str]:
+    """Returns the header for the user and password of a URL, if it has them (RFC 7617)."""
+    return {header: f"Basic {base64.b64encode(url.login.encode()).decode()}"} if url.login else {}
+
+
+def _headers(endpoint: WebhookEndpoint, delivery: HookDelivery, body: bytes) -> dict[str, str]:
+    named = f"{delivery.event.source} {delivery.series} {delivery.event.id}"
+    identity, now_s = f"msg_{hashlib.sha256(named.encode()).hexdigest()[:32]}", int(time.time())
+    return {
+        "host": endpoint.route.url.authority,
+        "user-agent": "aspenfs",
+        "connection": "close",
+        "content-type": "application/cloudevents+json",
+        "content-length": str(len(body)),
+        "webhook-id": identity,
+        "webhook-timestamp": str(now_s),
+        "webhook-signature": " ".join(signature(key, identity, now_s, body) for key in endpoint.keys),
+        **_basic("authorization", endpoint.route.url),
+        **endpoint.headers,
+    }
+
+
+async def _next(stream: trio.abc.ReceiveStream, peer: h11.Connection) -> object:
+    while (event := peer.next_event()) is h11.NEED_DATA:
+        peer.receive_data(bytes(await stream.receive_some()))
+    return event
+
+
+async def _outcome(
+    endpoint: WebhookEndpoint, answer: h11.Response, stream: trio.abc.ReceiveStream, peer: h11.Connection
+) -> DeliveryOutcome:
+    status, headers, text = answer.status_code, dict(answer.headers), b""
+    if status < 300:
+        return DeliveryOutcome()
+    refusal = DeliveryOutcome(
+        f"HTTP {status}", b"", status in endpoint.dead_on, pauses=status in endpoint.pause_on
+    )
+    if status < 400:
+        error = f"{refusal.error}: redirects are not followed, change the url"
+        return replace(refusal, error=error, output=headers.get(b"location", b""))
+    with trio.move_on_after(_BODY_S), contextlib.suppress(trio.BrokenResourceError, h11.RemoteProtocolError):
+        while len(text) < OUTPUT_BYTES_MAX and isinstance(part := await _next(stream, peer), h11.Data):
+            text += part.data
+    asked_s = retry_after_s(headers.get(b"retry-after", b"").decode("latin-1"), time.time())
+    return replace(refusal, output=text[:OUTPUT_BYTES_MAX], retry_after_s=asked_s)

@@ -1,0 +1,245 @@
+"""The directory `cluster/hooks/`: a file NAME.toml for each hook, accessible to root and the daemon's user.
+
+A text is checked and committed when its writer closes it. Every other name is a *draft* in this daemon's
+memory: an editor's temporary file, or NAME.error, which says why a text was refused.
+"""
+
+import itertools
+import os
+import stat
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.hooks.core import rows
+from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX, check_name
+from aspenfs.features.hooks.core.registry import HookRegistry
+from aspenfs.features.secrets.core.age.keys import text_of
+from aspenfs.features.secrets.tree.engine_view import same_process
+from aspenfs.vfs.buffer import Buffer, BufferedFile
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
+
+DIRECTORY: Final = 1 << 20  # its inode in cluster/; those of its files follow
+DRAFTS_MAX: Final = 2 * rows.HOOKS_MAX  # then the oldest one is dropped
+_BYTES_MAX: Final = 4 * FILE_BYTES_MAX  # UTF-16, and swap files
+_SUFFIX: Final = b".toml"
+_NO_REPLACE: Final = 1
+
+
+@dataclass(frozen=True, slots=True)
+class _Text:
+    content: bytes
+    time_ns: int
+    source: Buffer | None = None  # of a draft: the buffer in which a write was refused
+
+
+def _hook_of(name: bytes) -> str:
+    """Returns the name of the hook that a file name stands for, or "" if the file is a draft."""
+    is_hook = name.endswith(_SUFFIX) and not name.startswith(b".")
+    return name.removesuffix(_SUFFIX).decode(errors="replace") if is_hook else ""
+
+
+class HookFiles:
+    """Implements the `Tree` operations for cluster/hooks/ and its files, whose inode numbers begin at
+    DIRECTORY.
+    """
+
+    def __init__(self, registry: HookRegistry, time_ns: Callable[[], int], uid: int, gid: int) -> None:
+        self._registry, self._store, self._time_ns, self._owner = (
+            registry,
+            registry.store,
+            time_ns,
+            (uid, gid),
+        )
+        self._numbers = itertools.count(DIRECTORY + 1)
+        self._inos: dict[bytes, int] = {}
+        self._names: dict[int, bytes] = {}
+        self._drafts: dict[bytes, _Text] = {}
+        self.edits: list[OpenHookFile] = []
+
+    def _find(self, name: bytes) -> _Text | None:
+        if record := self._store.get(rows.key(rows.DECLARATION, _hook_of(name))):
+            return _Text(record.value, int(record.attributes.get("mtime", 0)))
+        # A new file exists from its creation on, before it has a text.
+        is_open = any(edit.is_pending and edit.ino == self._inos.get(name) for edit in self.edits)
+        return self._drafts.get(name) or (_Text(b"", self._time_ns()) if is_open else None)
+
+    def _text(self, ino: int) -> _Text | None:
+        return self._find(self._names[ino]) if ino in self._names else None
+
+    def _assign_ino(self, name: bytes) -> int:
+        if name not in self._inos:
+            self._inos[name] = next(self._numbers)
+            self._names[self._inos[name]] = name
+        return self._inos[name]
+
+    def _check(self, caller: Caller | None) -> None:
+        """Raises AccessDenied unless the caller is root or the daemon's user.
+
+        The modes do not suffice, because the mount options uid= and umask= can change them.
+        """
+        if caller is not None and caller.uid not in (0, self._owner[0]):
+            raise errors.AccessDenied("hooks are for root and the daemon's user")
+
+    # --- reading ---
+
+    async def refresh(self) -> None:
+        """Brings the hooks up to date with a barrier, if possible. Like all of cluster/, they stay readable
+        without a majority.
+        """
+        if self._store.level > 1 and self._registry.stream.view().leader:
+            with suppress(errors.NoQuorum):
+                await self._store.barrier()
+
+    def names(self) -> Sequence[bytes]:
+        with suppress(errors.Diverged, errors.Corrupt):
+            return sorted({*(name.encode() + _SUFFIX for name in self._registry.names()), *self._drafts})
+        return ()
+
+    async def lookup(self, name: bytes) -> Attr:
+        await self.refresh()
+        if self._find(name) is None:
+            raise errors.NotFound(name)
+        return self.getattr(self._assign_ino(name))
+
+    def getattr(self, ino: int) -> Attr:
+        if ino == DIRECTORY:  # the kernel keeps a listing while the directory's time stands still
+            return Attr(ino, stat.S_IFDIR | 0o755, 2, *self._owner, 0, 0, 0, *(self._time_ns(),) * 3)
+        text = self._text(ino) or _Text(b"", 0)
+        size = len(text.content)
+        return Attr(
+            ino, stat.S_IFREG | 0o600, 1, *self._owner, 0, size, -(-size // 512), *(text.time_ns,) * 3
+        )
+
+    def open(self, ino: int, flags: int, caller: Caller) -> "OpenHookFile":
+        self._check(caller)
+        if ino == DIRECTORY:
+            raise errors.IsADirectory(ino)
+        text = None if flags & os.O_TRUNC else self._text(ino)
+        return OpenHookFile(self, ino, None if text is None else text.content, flags, caller.pid)
+
+    def forgotten(self, ino: int) -> None:
+        if ino in self._names:
+            del self._inos[self._names.pop(ino)]
+
+    # --- changing ---
+
+    def create(self, name: bytes, flags: int, caller: Caller) -> tuple[Attr, OpenFile]:
+        self._check(caller)
+        if flags & os.O_EXCL and self._find(name):
+            raise errors.AlreadyExists(name)
+        if hook := _hook_of(name):
+            check_name(hook)
+        elif name.isdigit():
+            # vim's probe. If it fails, vim writes in place and does not move the hook to a backup.
+            raise errors.AccessDenied("the file of a hook is NAME.toml")
+        elif name not in self._drafts:
+            self._draft(name, b"")
+        ino = self._assign_ino(name)
+        return self.getattr(ino), self.open(ino, flags, caller)
+
+    def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
+        """Truncates the caller's open copy of the file. Owner, mode and times, which editors and `cp -p` set,
+        are ignored.
+        """
+        self._check(caller)
+        if wanted.size is not None:
+            own = [edit for edit in self.edits if edit.ino == ino and edit.is_written_by(caller.pid)]
+            if not own:
+                raise errors.NotSupported("write the whole text")
+            own[-1].resize(wanted.size)
+        return self.getattr(ino)
+
+    async def unlink(self, name: bytes, caller: Caller | None) -> None:
+        self._check(caller)
+        if self._drafts.pop(name, None) is None:
+            await self._registry.remove(_hook_of(name))
+        self.forgotten(self._inos.get(name, 0))
+
+    async def rename(self, name: bytes, new_name: bytes, flags: int, caller: Caller | None) -> None:
+        self._check(caller)
+        if flags & ~_NO_REPLACE:
+            raise errors.InvalidArgument("hooks cannot be exchanged")
+        if flags and self._find(new_name):
+            raise errors.AlreadyExists(new_name)
+        if name not in self._drafts:
+            raise errors.NotPermitted("a hook keeps its name, to which its cursor belongs")
+        ino = self._assign_ino(name)
+        for edit in [edit for edit in self.edits if edit.ino == ino]:
+            await edit.commit()
+        draft = self._drafts[name]
+        await self._save(new_name, draft.content if draft.source is None else draft.source.whole_for_rename())
+        self._drafts.pop(name, None)
+        self.forgotten(ino)
+        self.forgotten(self._inos.get(new_name, 0))
+        self._inos[new_name], self._names[ino] = ino, new_name
+
+    def keep_refused(self, ino: int, buffer: Buffer) -> None:
+        """Marks a draft as incomplete after a write to it was refused, so that renaming it fails."""
+        if (name := self._names.get(ino, b"")) in self._drafts:
+            self._drafts[name] = replace(self._drafts[name], source=buffer)
+
+    async def save(self, ino: int, content: bytes) -> None:
+        if ino in self._names:  # else it was unlinked
+            await self._save(self._names[ino], content)
+
+    async def _save(self, name: bytes, content: bytes) -> None:
+        if not (hook := _hook_of(name)):
+            self._draft(name, content)
+            return
+        note = name.removesuffix(_SUFFIX)[:200] + b".error"
+        try:
+            await self._registry.declare(hook, text_of(content), self._time_ns())
+        except errors.AspenError as error:
+            self._draft(note, f"{error}\n".encode())
+            raise
+        self._drafts.pop(note, None)
+
+    def _draft(self, name: bytes, content: bytes) -> None:
+        self._drafts[name] = _Text(content, self._time_ns())
+        if len(self._drafts) > DRAFTS_MAX:
+            del self._drafts[next(iter(self._drafts))]
+
+
+class OpenHookFile(BufferedFile):
+    """An open file of cluster/hooks/, with its own copy of the text."""
+
+    def __init__(self, files: HookFiles, ino: int, content: bytes | None, flags: int, pid: int) -> None:
+        self._files, self.ino, self._pid = files, ino, pid
+        self._writes = flags & os.O_ACCMODE != os.O_RDONLY
+        too_large = f"the file of a hook has {FILE_BYTES_MAX} bytes at most"
+        buffer = Buffer(content or b"", _BYTES_MAX, too_large)
+        super().__init__(buffer, is_changed=self._writes and content is None)
+        files.edits.append(self)
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether this file's copy of the text has changes that are not saved yet."""
+        return self._is_changed
+
+    def is_written_by(self, thread: int) -> bool:
+        return self._writes and same_process(thread, self._pid)
+
+    async def store(self, content: bytes) -> None:
+        await self._files.save(self.ino, content)
+
+    async def commit(self) -> None:
+        if not self.buffer.is_whole:
+            self._files.keep_refused(self.ino, self.buffer)
+        await super().commit()
+
+    async def flush(self, thread: int = 0) -> None:
+        """Saves the text when the process that opened the file closes it, unless the text is empty.
+
+        Other closes are ignored: a shell closes a copy of the descriptor before it writes, and each child
+        closes its own.
+        """
+        if self.buffer and self.is_written_by(thread):
+            await self.commit()
+
+    async def release(self) -> None:
+        self._files.edits.remove(self)
+        with suppress(errors.AspenError):  # nobody is left to get it; NAME.error has it
+            await self.commit()

@@ -1,0 +1,1 @@
+"""The commands `aspen kv`, `aspen lock` and `aspen election`."""

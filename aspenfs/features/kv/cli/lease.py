@@ -1,0 +1,175 @@
+"""`aspen kv lease`: grants, renews, revokes and lists leases."""
+
+import os
+import re
+import time
+
+import click
+
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.client import TRANSIENT, ControlClient
+from aspenfs.console.output import failures, flush, print_bytes, print_json
+from aspenfs.control.protocol import NUMBER_MAX
+from aspenfs.errors import AlreadyExists, LeaseNotFound, Unreachable
+from aspenfs.features.kv.cli.kv import POSITIVE, json_option
+from aspenfs.limits import LEASE_TTL_MS_MAX
+
+_UNITS_MS = {"ms": 1, "": 1_000, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+_RETRY_S = 0.25
+_ID_BITS = 48  # short enough to read aloud; a clash is noticed and another id is drawn
+
+
+class Ttl(click.ParamType[int]):
+    """A click parameter type that converts a duration (30, 30s, 500ms, 5m, 1h, 7d) to milliseconds."""
+
+    name = "ttl"
+
+    def __init__(self, ms_max: int = NUMBER_MAX) -> None:
+        self._ms_max = ms_max
+
+    def convert(self, value: str | int, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        match = re.fullmatch(r"0*([1-9][0-9]*)(ms|s|m|h|d|)", str(value).strip())
+        if match is None:
+            self.fail(f"{value!r} is not a time like 30s, 500ms, 5m, 1h or 7d", param, ctx)
+        time_ms = int(match[1][:20]) * _UNITS_MS[match[2]]  # 20 digits are too many in any unit
+        if time_ms > self._ms_max:
+            self.fail(f"it is too long: the most is {self._ms_max // _UNITS_MS['d']}d", param, ctx)
+        return time_ms
+
+
+@click.group(
+    epilog="""\b
+Try:
+  lease=$(aspen kv lease grant 30s)
+  aspen kv put service/web/a 10.0.0.1:80 --lease "$lease"
+  aspen kv lease keepalive "$lease"     as long as this runs, the key stays
+"""
+)
+def lease() -> None:
+    """Keys that go away by themselves: they are deleted when their lease ends.
+
+    A lease ends when its time has passed without a keepalive, or when it is revoked. Time in which the
+    cluster has no leader does not count.
+    """
+
+
+@lease.command(
+    epilog="""\b
+Examples:
+  aspen kv lease grant 30s
+  aspen kv lease grant 7d --id 4711
+"""
+)
+@click.argument("ttl", type=Ttl(LEASE_TTL_MS_MAX))
+@click.option("--id", "lease_id", type=POSITIVE, help="Choose the id.  [default: a random one]")
+@json_option
+@click.pass_obj
+def grant(settings: GlobalOptions, ttl: int, lease_id: int | None, as_json: bool) -> None:
+    """Grant a lease for TTL (30, 30s, 500ms, 5m, 1h, 7d) and print its id."""
+    with failures(), settings.client() as client:
+        granted = _grant(client, ttl, lease_id)
+        if as_json:
+            print_json({"lease": granted, "ttl_ms": ttl})
+        else:
+            print_bytes([b"%d\n" % granted])
+        flush()
+
+
+def _grant(client: ControlClient, ttl_ms: int, lease_id: int | None) -> int:
+    """Grants a lease and returns its id. The client chooses the id, so a retry after a lost reply grants no
+    second lease.
+    """
+    while True:
+        chosen = lease_id or int.from_bytes(os.urandom(_ID_BITS // 8), "big") or 1
+        try:
+            client.call("lease.grant", ttl_ms=ttl_ms, lease=chosen)
+        except AlreadyExists:
+            if client.repeated:
+                return chosen  # the first request was carried out, its answer was lost
+            if lease_id is not None:
+                raise
+            continue
+        return chosen
+
+
+@lease.command()
+@click.argument("lease_id", metavar="ID", type=POSITIVE)
+@json_option
+@click.pass_obj
+def revoke(settings: GlobalOptions, lease_id: int, as_json: bool) -> None:
+    """End the lease ID now and delete its keys."""
+    with failures(), settings.client() as client:
+        try:
+            client.call("lease.revoke", lease=lease_id)
+        except LeaseNotFound:
+            if not client.repeated:
+                raise
+        if as_json:
+            print_json({"revoked": lease_id})
+            flush()
+
+
+@lease.command(
+    epilog="""\b
+Examples:
+  aspen kv lease keepalive 4711             until interrupted
+  aspen kv lease keepalive --once 4711
+"""
+)
+@click.argument("lease_id", metavar="ID", type=POSITIVE)
+@click.option("--once", is_flag=True, help="Restart the lease's time once and end.")
+@json_option
+@click.pass_obj
+def keepalive(settings: GlobalOptions, lease_id: int, once: bool, as_json: bool) -> None:
+    """Keep the lease ID alive: its time starts anew, three times per TTL, until interrupted.
+
+    Without --once it waits through outages and restarts of the daemon. Exit code 1: the lease has ended.
+    """
+    with failures(), settings.client() as client:
+        while True:
+            ttl_ms = _renew(client, lease_id, is_patient=not once)
+            if as_json:
+                print_json({"lease": lease_id, "ttl_ms": ttl_ms})
+            else:
+                print_bytes([f"lease {lease_id} has {ttl_ms / 1000:.12g} s from now\n".encode()])
+            flush()
+            if once:
+                return
+            time.sleep(ttl_ms / 3000)
+
+
+def _renew(client: ControlClient, lease_id: int, *, is_patient: bool) -> int:
+    """Renews a lease and returns its TTL in ms. With `is_patient` it retries through outages, unless the
+    daemon has never answered.
+    """
+    is_reported = False
+    while True:
+        try:
+            ttl_ms: int = client.call("lease.keepalive", lease=lease_id).result["ttl_ms"]
+            return ttl_ms
+        except TRANSIENT as error:
+            if not is_patient or (isinstance(error, Unreachable) and not client.greeting):
+                raise
+            if not is_reported:
+                cause = "the daemon does not answer" if isinstance(error, Unreachable) else error
+                click.echo(f"aspen: lease {lease_id} is not renewed: {cause}; trying again", err=True)
+            is_reported = True
+            client.close()
+            time.sleep(_RETRY_S)
+
+
+@lease.command("list")
+@json_option
+@click.pass_obj
+def list_(settings: GlobalOptions, as_json: bool) -> None:
+    """List all leases with the time that they have left."""
+    with failures(), settings.client() as client:
+        leases = [one for page in client.call("lease.list").items for one in page]
+        if not as_json:
+            print_bytes([f"{'LEASE':>20}  {'TTL':>10}  {'LEFT':>10}\n".encode()])
+        for lease_id, ttl_ms, left_ms in leases:
+            if as_json:
+                print_json({"lease": lease_id, "ttl_ms": ttl_ms, "remaining_ms": left_ms})
+            else:
+                print_bytes([f"{lease_id:>20}  {ttl_ms / 1000:>9.12g}s  {left_ms / 1000:>9.12g}s\n".encode()])
+        flush()

@@ -1,0 +1,249 @@
+"""Waits for a lock, and runs a command for as long as the lock is held.
+
+Signals are blocked and taken by sigtimedwait(2), so none interrupts a step. The command stays in the caller's
+process group and keeps the terminal. Its parent is a *supervisor*, a fork of this process that adopts its
+orphans, and ends them when the command ends or this process is killed. If the supervisor is killed, this
+process ends them.
+"""
+
+import contextlib
+import math
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NoReturn
+
+import click
+
+from aspenfs import errors
+from aspenfs.console.client import KeyRecord
+from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.features.kv.cli.claims import LockClaim, now_s
+from aspenfs.host import descendants
+
+EXIT_TIMEOUT, EXIT_LOST, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 124, 125, 126, 127  # as timeout(1)
+_SIGNALLED: Final = 128
+# Parts of a lease without a renewal. The command must be gone before the next holder can start.
+_START_BEFORE, _TERMINATE_AT, _KILL_AT = 0.5, 0.8, 0.95
+_LOOK_S: Final = 0.05  # between two looks at processes that are ending
+_SLEEP_S_MAX: Final = 2.0  # the timer of sigtimedwait(2) stands still while the host is suspended
+_LINGER_S: Final = 1.0  # for what a command leaves running to end by itself, such as the `tee` of its output
+_GRACE_S: Final = 2.0  # from SIGTERM to SIGKILL for those
+_STOPPING: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
+_FIRST_ANSWER_S: Final = 10.0  # even the shortest timeout waits so long to learn whether the lock is free
+_PASSED_ON: Final = (
+    signal.SIGHUP,
+    signal.SIGINT,
+    signal.SIGQUIT,
+    signal.SIGTERM,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+)
+_SI_KERNEL: Final = 0x80
+
+
+class LockRunner:
+    """A context manager that enters a lock's queue, and leaves it however the block ends. `title` names the
+    lock in messages.
+    """
+
+    def __init__(self, claim: LockClaim, title: str) -> None:
+        self._claim, self._title = claim, title
+        heeded = (number for number in _PASSED_ON if signal.getsignal(number) != signal.SIG_IGN)  # nohup(1)
+        self._signals = {signal.SIGCHLD, *heeded}
+
+    def __enter__(self) -> "LockRunner":
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if ignored, the exit code would be lost
+        self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, {*self._signals, signal.SIGPIPE})
+        main = threading.get_ident()
+        self._claim.start(lambda: signal.pthread_kill(main, signal.SIGCHLD))
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if not self._claim.release():
+            click.echo(f"aspen: could not release {self._title}; it ends with its lease", err=True)
+
+    def acquire(self, timeout_s: float | None) -> KeyRecord:
+        """Waits until the claim is first in the queue, and returns its record. Raises Failure at the timeout
+        or if the claim is lost.
+        """
+        claim, begun_s = self._claim, now_s()
+        announces = sys.stderr.isatty()
+        while True:
+            if isinstance(claim.failure, errors.LockLost | errors.LeaseNotFound):
+                raise Failure(
+                    f"lost the place in the queue for {self._title}: {claim.failure}",
+                    advice="run it again",
+                    exit_code=EXIT_LOST,
+                    name="LockLost",
+                )
+            if claim.failure is not None:
+                raise claim.failure
+            holder, patience_s = claim.holder, _FIRST_ANSWER_S
+            cause = "the cluster does not answer"
+            if holder is not None and holder.key != claim.key:
+                cause, patience_s = f"it is held by {escape_bytes(holder.value or b'', limit=200)}", 0
+            elif holder is not None and claim.spent < _START_BEFORE:
+                return holder
+            if timeout_s is not None and now_s() - begun_s >= max(timeout_s, patience_s):
+                raise Failure(
+                    f"did not get {self._title} within {timeout_s:g} s: {cause}",
+                    exit_code=EXIT_TIMEOUT,
+                    name="WouldBlock",
+                )
+            if announces and not patience_s:
+                announces = False
+                click.echo(f"aspen: waiting for {self._title}: {cause}", err=True)
+            left_s = math.inf if timeout_s is None else begun_s + max(timeout_s, patience_s) - now_s()
+            if (received := self._wait(left_s)) is not None:
+                sys.exit(_SIGNALLED + received.si_signo)
+
+    def keep(self) -> None:
+        """Holds the lock until a signal arrives. Raises Failure if the lock is lost."""
+        while self._wait(self._safe_s()) is None:
+            if (loss := self._loss()) is not None:
+                raise loss
+
+    def run(self, command: Sequence[str], environment: Mapping[str, str]) -> int:
+        """Runs a command under the lock, and returns its exit code as a shell reports it.
+
+        If the lock is lost, it ends the command and raises Failure.
+        """
+        inherited, holder = descendants.find(), os.getpid()  # a shell may have left children to this process
+        descendants.adopt()
+        if not (supervisor := os.fork()):
+            self._run_supervisor(holder, command, environment)
+        while (loss := self._loss()) is None:
+            if (code := descendants.reap().get(supervisor)) is not None:
+                if code < 0:
+                    descendants.end(spared=inherited)
+                return _as_in_a_shell(code)
+            received = self._wait(self._safe_s())
+            # The terminal sends Ctrl-C and Ctrl-\ to the command too.
+            if received is not None and (
+                received.si_code != _SI_KERNEL or received.si_signo == signal.SIGHUP
+            ):
+                os.kill(supervisor, received.si_signo)
+        claim = self._claim
+        grace_s = (_KILL_AT - max(claim.spent, _TERMINATE_AT)) * claim.ttl_s
+        _terminate(lambda: [pid for pid in descendants.find(inherited) if pid != supervisor], grace_s)
+        descendants.end(spared=inherited)
+        raise loss
+
+    def _run_supervisor(
+        self, holder: int, command: Sequence[str], environment: Mapping[str, str]
+    ) -> NoReturn:
+        """Starts and supervises the command in the forked child, then exits. Returning would release the
+        parent's claim.
+        """
+        code = EXIT_LOST
+        try:
+            descendants.adopt()
+            descendants.signal_at_death_of_parent(signal.SIGCHLD)
+            if os.getppid() == holder:
+                process = self._spawn(command, environment)
+                os.setpgid(0, 0)  # so it survives a SIGKILL to the whole job
+                code = self._supervise(holder, process.pid)
+        except Failure as failure:
+            failure.show()
+            code = failure.exit_code
+        except BaseException:
+            traceback.print_exc()
+            descendants.end()
+        finally:
+            os._exit(code)
+
+    def _supervise(self, holder: int, command: int) -> int:
+        """Forwards signals to the command until it ends, then ends the processes that it left behind. Returns
+        its exit code.
+        """
+        is_stopped = False
+        while (code := descendants.reap().get(command)) is None:
+            if os.getppid() != holder:
+                descendants.end()
+                return EXIT_LOST
+            if (number := signal.sigwait(self._signals)) != signal.SIGCHLD:
+                is_stopped |= number in _STOPPING
+                descendants.send([command], number)
+        if is_stopped or code < 0:
+            _terminate(descendants.find, _GRACE_S)
+        else:
+            # A daemon that the command has started on purpose has a session of its own.
+            _wait_until_gone(_in_session, _LINGER_S)
+            _terminate(_in_session, _GRACE_S)
+        return _as_in_a_shell(code)
+
+    def _safe_s(self) -> float:
+        """Returns the seconds until the lock must count as lost, unless its lease is renewed."""
+        return (_TERMINATE_AT - self._claim.spent) * self._claim.ttl_s
+
+    def _wait(self, seconds: float) -> signal.struct_siginfo | None:
+        """Sleeps up to `seconds`, until a signal arrives, a child ends or the claim changes. Returns the
+        signal if it is one to forward.
+        """
+        received = signal.sigtimedwait(self._signals, min(max(seconds, 0), _SLEEP_S_MAX))
+        # After SIGSTOP and SIGCONT beyond the timeout, Python returns an unfilled siginfo instead of None.
+        if received is None or received.si_signo not in self._signals - {signal.SIGCHLD}:
+            return None
+        return received
+
+    def _loss(self) -> Failure | None:
+        if self._claim.failure is None and self._claim.spent < _TERMINATE_AT:
+            return None
+        cause = self._claim.failure or "its lease could not be renewed in time"
+        advice = "" if self._claim.failure else "see `aspen status`; a longer --ttl outlasts longer outages"
+        return Failure(f"lost {self._title}: {cause}", advice=advice, exit_code=EXIT_LOST, name="LockLost")
+
+    def _spawn(self, command: Sequence[str], environment: Mapping[str, str]) -> "subprocess.Popen[bytes]":
+        parent = os.getpid()
+
+        def prepare() -> None:
+            descendants.die_with_parent(parent)
+            signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
+
+        try:
+            return subprocess.Popen(
+                command, env={**os.environ, **environment}, preexec_fn=prepare, close_fds=False
+            )
+        except OSError as error:
+            code = EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE
+            raise Failure(
+                f"cannot run {escape_bytes(os.fsencode(command[0]))}: {error.strerror}", exit_code=code
+            ) from None
+
+
+def _as_in_a_shell(code: int) -> int:
+    return code if code >= 0 else _SIGNALLED - code
+
+
+def _in_session() -> list[int]:
+    """Returns the pids of the descendants that are in this process's session."""
+    found = []
+    for pid in descendants.find():
+        with contextlib.suppress(ProcessLookupError):
+            if os.getsid(pid) == os.getsid(0):
+                found.append(pid)
+    return found
+
+
+def _wait_until_gone(find: Callable[[], list[int]], seconds: float) -> None:
+    deadline_s = now_s() + seconds
+    while find() and (left_s := deadline_s - now_s()) > 0:
+        time.sleep(min(left_s, _LOOK_S))
+
+
+def _terminate(find: Callable[[], list[int]], grace_s: float) -> None:
+    """Sends SIGTERM to the processes that `find` returns, and SIGKILL to those that outlast `grace_s`."""
+    if not (found := find()):
+        return
+    descendants.send(found, signal.SIGTERM)
+    _wait_until_gone(find, grace_s)
+    killed: set[int] = set()
+    while left := [pid for pid in find() if pid not in killed]:  # some may fork meanwhile
+        descendants.send(left, signal.SIGKILL)
+        killed.update(left)

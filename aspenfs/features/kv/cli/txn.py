@@ -1,0 +1,121 @@
+"""`aspen kv txn`: reads a transaction as text or JSON, runs it, and prints the results. `txn_parser.py` has
+the grammar.
+"""
+
+import sys
+from collections.abc import Sequence
+
+import click
+
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.client import ControlResponse, KeyRecord, record
+from aspenfs.console.output import (
+    EXIT_COMPARE_FAILED,
+    Failure,
+    escape_bytes,
+    failures,
+    flush,
+    print_bytes,
+    print_json,
+)
+from aspenfs.features.kv.cli.kv import json_option, record_json
+from aspenfs.features.kv.cli.txn_parser import Body, parse
+from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
+
+
+@click.command(
+    epilog="""\b
+The text: one clause a line; words are quoted as in the shell; a word that begins with # begins a comment.
+  if exists KEY | if absent KEY | if empty PREFIX
+  if value KEY = VALUE | if mod|create|version KEY = NUMBER       also != < >
+  then|else put KEY VALUE [LEASE] | append KEY VALUE
+  then|else delete KEY | delete-prefix PREFIX
+  then|else get KEY | ls PREFIX [LIMIT]
+
+\b
+Move a key, unless it changed meanwhile:
+  aspen kv txn <<'END'
+  if mod app/old = 1207
+  if absent app/new
+  then put app/new "the value"
+  then delete app/old
+  else get app/old
+  END
+
+\b
+The same as JSON ("key_encoding": "base64" and "value_encoding": "base64" where it is not text):
+  {"compare": [{"target": "mod", "key": "app/old", "operator": "=", "operand": 1207},
+               {"target": "absent", "key": "app/new"}],
+   "then": [{"op": "put", "key": "app/new", "value": "the value"}, {"op": "delete", "key": "app/old"}],
+   "else": [{"op": "get", "key": "app/old"}]}
+Further in JSON: {"op": "delete_range" | "range", "prefix": "app/"}, {"target": "empty", "prefix": "app/"}.
+
+\b
+Exit code 0: "then" was done; 3: a compare failed and "else" was done.
+"""
+)
+@click.option("--file", metavar="FILE", help="Read the transaction from FILE, not from stdin.")
+@json_option
+@click.pass_obj
+def txn(settings: GlobalOptions, file: str | None, as_json: bool) -> None:
+    """Several compares and changes as one: all or nothing, nobody sees half of it.
+
+    Reads a transaction from stdin. If all compares hold, what "then" says is done, else what "else"
+    says. At most 128 clauses of each kind, and 1 MiB in all.
+    """
+    with failures():
+        source = _read(file)
+        try:
+            compares, then, else_ = parse(source)
+        except ValueError as error:
+            raise click.UsageError(f"{file or 'stdin'}: {error}") from None
+        if not then and not else_:
+            raise click.UsageError(f'{file or "stdin"}: nothing to do: no "then" and no "else"')
+        with settings.client() as client:
+            answer = client.txn(compares, then, else_)
+        succeeded = answer.result["succeeded"]
+        _show(answer, then if succeeded else else_, as_json)
+        flush()
+    if not succeeded:
+        sys.exit(EXIT_COMPARE_FAILED)
+
+
+def _read(file: str | None) -> bytes:
+    size = CONTROL_FRAME_BYTES_MAX
+    if file is None or file == "-":
+        source = sys.stdin.buffer.read(size + 1)
+    else:
+        with open(file, "rb") as opened:
+            source = opened.read(size + 1)
+    if len(source) > size:
+        raise Failure(f"a transaction of more than {size} bytes", name="TxnTooLarge")
+    return source
+
+
+def _show(answer: ControlResponse, operations: Sequence[Body], as_json: bool) -> None:
+    """Prints the results of the branch that ran: a line for each operation, with the records that it read
+    below it.
+    """
+    result = answer.result
+    found: dict[int, list[KeyRecord]] = {}
+    for item in answer.items:
+        found.setdefault(item["response"], []).extend(record(fields) for fields in item["records"])
+    if as_json:
+        responses: list[Body] = []
+        for number, (operation, response) in enumerate(zip(operations, result["responses"], strict=True)):
+            body: Body = {"op": operation["op"]}
+            if operation["op"] in ("get", "range"):
+                body["records"] = [record_json(one) for one in found.get(number, [])]
+            elif response is not None:
+                body["deleted"] = response["count"]
+            responses.append(body)
+        print_json({"succeeded": result["succeeded"], "revision": result["revision"], "responses": responses})
+        return
+    branch, outcome = ("then", "succeeded") if result["succeeded"] else ("else", "compare failed")
+    print_bytes([f"{outcome}: revision {result['revision']}\n".encode()])
+    for number, (operation, response) in enumerate(zip(operations, result["responses"], strict=True)):
+        subject = escape_bytes(operation["key"] if "key" in operation else operation["start"])
+        count = "" if response is None else f": {response['count']}"
+        print_bytes([f"{branch} {operation['op']} {subject}{count}\n".encode()])
+        for one in found.get(number, []):
+            print_bytes([f"  {escape_bytes(one.key)} {escape_bytes(one.value or b'')}\n".encode()])

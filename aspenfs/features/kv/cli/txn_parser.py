@@ -1,0 +1,235 @@
+"""Parses a transaction, written as lines or as JSON, into the form of `docs/design/control-socket.md`.
+
+Anything that cannot be parsed is refused, with its line or clause. Skipping a field, a word or a line would
+run a different transaction from the one that was written.
+"""
+
+import json
+import re
+import shlex
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+from aspenfs.console.output import from_json_bytes
+from aspenfs.host import strict_json
+from aspenfs.kv.types import prefix_end
+
+Body = dict[str, Any]
+Transaction = tuple[list[Body], list[Body], list[Body]]  # compares, then, else
+
+_BYTE_ORDER_MARK, _END_OF_FILE = "\ufeff", "\x1a"  # `copy` of Windows appends the latter
+# What may hide a quote or a CR: an escape, a quotation, a comment. Last, a CR that is not hidden.
+_QUOTED_OR_RETURN = re.compile(r"""\\[^\r]|'[^']*'|"(?:[^"\\]|\\.)*"|(?<!\S)#[^\r]*|\r""")
+
+# The fields of each clause in JSON, beside the one that names its kind.
+_NUMBER_COMPARE = ("key", "operator", "operand")
+_COMPARES: Mapping[str, Sequence[str]] = {
+    "exists": ("key",),
+    "absent": ("key",),
+    "empty": ("prefix",),
+    "value": ("key", "operator", "operand"),
+    "create": _NUMBER_COMPARE,
+    "mod": _NUMBER_COMPARE,
+    "version": _NUMBER_COMPARE,
+}
+_OPERATIONS: Mapping[str, Sequence[str]] = {
+    "put": ("key", "value", "lease"),
+    "append": ("key", "value"),
+    "delete": ("key",),
+    "delete_range": ("prefix",),
+    "get": ("key",),
+    "range": ("prefix", "limit"),
+}
+
+
+def parse(source: bytes) -> Transaction:
+    """Parses a transaction in either form. Raises ValueError, which names the faulty line or clause."""
+    text = _decode(source)
+    if text.lstrip().startswith("{"):
+        if any("\udc80" <= character <= "\udcff" for character in text):
+            raise ValueError("JSON that is not in UTF-8: save it as UTF-8, or write such values as base64")
+        return _parse_json(text)
+    compares, then, else_ = list[Body](), list[Body](), list[Body]()
+    for number, line in enumerate(_lines(text), 1):
+        try:
+            words = list(_Words(line.lstrip(_BYTE_ORDER_MARK)))  # files that were joined have several
+            if not words:
+                continue
+            match words[0]:
+                case "if":
+                    compares.append(_compare(words[1:]))
+                case "then":
+                    then.append(_operation(words[1:]))
+                case "else":
+                    else_.append(_operation(words[1:]))
+                case other:
+                    raise ValueError(f'a line begins with "if", "then" or "else", not {other!r}')
+        except ValueError as error:
+            raise ValueError(f"line {number}: {error}") from None
+    return compares, then, else_
+
+
+def _decode(source: bytes) -> str:
+    """Decodes UTF-8, UTF-16 or UTF-32, detected by the byte order mark or by the zeros in the first
+    characters.
+
+    In UTF-8, invalid bytes are preserved, because keys and values may contain any.
+    """
+    encoding = json.detect_encoding(source)
+    text = source.decode(encoding, "surrogateescape" if encoding.startswith("utf-8") else "strict")
+    return text.lstrip(_BYTE_ORDER_MARK).removesuffix(_END_OF_FILE)
+
+
+# --- lines ---
+
+
+def _lines(text: str) -> Iterator[str]:
+    """Splits text into lines at LF, CR LF or CR, in any mixture. A CR between quotes stays a part of its
+    word.
+    """
+    for line in text.split("\n"):
+        line, start = line.rstrip("\r"), 0
+        if "\r" in line:
+            for found in _QUOTED_OR_RETURN.finditer(line):
+                if found[0] == "\r":
+                    yield line[start : found.start()]
+                    start = found.end()
+        yield line[start:]
+
+
+class _Words(shlex.shlex):
+    """Splits a line into words as a shell does: `#` begins a comment only at the start of a word."""
+
+    state: str | None  # of the base class: " " between words
+
+    def __init__(self, line: str) -> None:
+        super().__init__(line, posix=True, punctuation_chars=False)
+        self.whitespace_split = True
+
+    @property
+    def commenters(self) -> str:
+        return "#" if self.state == " " else ""
+
+    @commenters.setter
+    def commenters(self, characters: str) -> None:
+        """Ignores the assignment that the base class makes."""
+
+
+def _compare(words: Sequence[str]) -> Body:
+    match words:
+        case ["exists" | "absent" as target, key]:
+            return {"target": target, "key": _bytes(key)}
+        case ["empty", prefix]:
+            return {"target": "empty", **_prefix(_bytes(prefix))}
+        case ["value", key, operator, value]:
+            return {"target": "value", "key": _bytes(key), "operator": operator, "operand": _bytes(value)}
+        case ["mod" | "create" | "version" as target, key, operator, number]:
+            return {"target": target, "key": _bytes(key), "operator": operator, "operand": _number(number)}
+    raise ValueError(
+        'after "if": exists KEY, absent KEY, empty PREFIX, value KEY = VALUE, or mod, create or '
+        "version KEY = NUMBER"
+    )
+
+
+def _operation(words: Sequence[str]) -> Body:
+    match words:
+        case ["put", key, value]:
+            return {"op": "put", "key": _bytes(key), "value": _bytes(value)}
+        case ["put", key, value, lease]:
+            return {"op": "put", "key": _bytes(key), "value": _bytes(value), "lease": _number(lease)}
+        case ["append", key, value]:
+            return {"op": "append", "key": _bytes(key), "value": _bytes(value)}
+        case ["delete" | "get" as op, key]:
+            return {"op": op, "key": _bytes(key)}
+        case ["delete-prefix", prefix]:
+            return {"op": "delete_range", **_prefix(_bytes(prefix))}
+        case ["ls", prefix]:
+            return {"op": "range", **_prefix(_bytes(prefix))}
+        case ["ls", prefix, limit]:
+            return {"op": "range", **_prefix(_bytes(prefix)), "limit": _number(limit)}
+    raise ValueError(
+        "after 'then' or 'else': put KEY VALUE [LEASE], append KEY VALUE, delete KEY, "
+        "delete-prefix PREFIX, get KEY, or ls PREFIX [LIMIT]"
+    )
+
+
+def _number(word: str) -> int:
+    try:
+        return int(word)
+    except ValueError:
+        raise ValueError(f"{word!r:.60} is not a number (a value with spaces is quoted)") from None
+
+
+def _bytes(word: str) -> bytes:
+    return word.encode("utf-8", "surrogateescape")
+
+
+def _prefix(prefix: bytes) -> Body:
+    return {"start": prefix, "end": prefix_end(prefix)}
+
+
+# --- JSON ---
+
+
+def _parse_json(text: str) -> Transaction:
+    document = strict_json.loads(text)
+    unknown = sorted(set(document) - {"compare", "then", "else"})
+    if unknown:
+        raise ValueError(f'{unknown[0]!r} is not one of "compare", "then", "else"')
+
+    def clauses(name: str, read: Callable[[Mapping[str, Any]], Body]) -> list[Body]:
+        bodies = document.get(name, [])
+        if not isinstance(bodies, list):
+            raise ValueError(f"{name!r} must be a list")
+        read_ones = []
+        for number, body in enumerate(bodies, 1):
+            if not isinstance(body, dict):
+                raise ValueError(f"{name} {number}: must be an object")
+            try:
+                read_ones.append(read(body))
+            except ValueError as error:
+                raise ValueError(f"{name} {number}: {error}") from None
+        return read_ones
+
+    def compare(body: Mapping[str, Any]) -> Body:
+        return _json_clause(body, "target", _COMPARES)
+
+    def operation(body: Mapping[str, Any]) -> Body:
+        return _json_clause(body, "op", _OPERATIONS)
+
+    then, else_ = clauses("then", operation), clauses("else", operation)
+    return clauses("compare", compare), then, else_
+
+
+def _json_clause(body: Mapping[str, Any], named: str, kinds: Mapping[str, Sequence[str]]) -> Body:
+    kind = body.get(named)
+    if not isinstance(kind, str) or kind not in kinds:
+        raise ValueError(f'"{named}" is one of {" ".join(kinds)}')
+    fields = kinds[kind]
+    texts = {"key", "prefix", "value"} | ({"operand"} if kind == "value" else set())
+    allowed = {named, *fields, *(f"{field}_encoding" for field in fields if field in texts)}
+    for name in body:
+        if name not in allowed:
+            raise ValueError(f"{name!r} is no field of {kind!r}, which has {' '.join(fields)}")
+    clause: Body = {named: kind}
+    for field in fields:
+        if field == "prefix":
+            clause |= _prefix(from_json_bytes(body, field))
+        elif field in texts:
+            clause[field] = from_json_bytes(body, field)
+        elif field == "operator":
+            clause[field] = body.get(field, "=")
+        elif field in body or field == "operand":
+            clause[field] = _json_number(field, body.get(field))
+    return clause
+
+
+def _json_number(field: str, given: object) -> int:
+    """Converts 12, 12.0 or "12" to an integer; events give the ids of leases as text. Raises ValueError for a
+    float that may be rounded.
+    """
+    if isinstance(given, float) and given.is_integer() and abs(given) < 2**53:
+        given = int(given)
+    if type(given) is int or (isinstance(given, str) and given.isdecimal()):
+        return _number(str(given))
+    raise ValueError(f"{field!r} must be a whole number")

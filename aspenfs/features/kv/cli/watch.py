@@ -1,0 +1,102 @@
+"""`aspen kv watch`: prints changes of keys as they happen."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import click
+
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.cli.completion import KeyParam
+from aspenfs.console.client import KeyEvent
+from aspenfs.console.output import Failure, escape_bytes, failures, flush, json_bytes, print_bytes, print_json
+from aspenfs.console.watch_client import require_leader_option, watching_client
+from aspenfs.errors import Compacted
+from aspenfs.features.kv.cli.kv import NATURAL, base64_option, json_option, key_bytes, record_json
+from aspenfs.kv.types import prefix_end
+
+_VALUE_SHOWN_MAX = 200  # characters, on a line for people
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  aspen kv watch app/
+  aspen kv watch --exact app/db/host
+  aspen kv watch --json app/ | jq -r 'select(.type == "put") | .key'
+  aspen kv watch --from-revision 1207 app/       replays what came after, then goes on
+
+\b
+Lines:  REVISION put KEY VALUE        (long or binary values are cut or escaped here; not with --json)
+        REVISION delete KEY
+With --json: {"type": "put", "revision", "key", "value", ...}, {"type": "delete", ...}, and once at the
+start {"type": "watching", "after_revision"}: from there on nothing is missed.
+"""
+)
+@click.argument("prefix", required=False, default="", type=KeyParam())
+@click.option("--exact", is_flag=True, help="PREFIX is one key, not the beginning of keys.")
+@click.option(
+    "--from-revision",
+    type=NATURAL,
+    metavar="REV",
+    default=0,
+    help="Begin with what changed at this revision.",
+)
+@require_leader_option
+@json_option
+@base64_option
+@click.pass_obj
+def watch(
+    settings: GlobalOptions,
+    prefix: str,
+    exact: bool,
+    from_revision: int,
+    require_leader: bool,
+    as_json: bool,
+    key_base64: bool,
+) -> None:
+    """Print each change of the keys that begin with PREFIX, until interrupted.
+
+    Changes come in order, once they are committed, and none is left out: when the daemon restarts
+    or the node is cut off from the majority, the watch waits and goes on where it was.
+    """
+    start = key_bytes(prefix, key_base64)
+    if exact and not start:
+        raise click.UsageError("--exact needs a key.")
+    end = start + b"\0" if exact else prefix_end(start)
+    seen = from_revision - 1
+    with failures(), watching_client(settings, require_leader) as client:
+        try:
+            for revision, events in client.watch(start, end, from_revision=from_revision):
+                if as_json:
+                    _print_json(revision, events)
+                elif not events:
+                    click.echo(f"aspen: watching from revision {revision + 1} on", err=True)
+                else:
+                    _print_lines(revision, events)
+                seen = revision
+                flush()
+        except Compacted as error:
+            raise Failure(
+                f"what changed after revision {max(seen, 0)} is compacted, or was cut off by a "
+                f"restore; a watch can begin at revision {error.oldest}",
+                advice="list the keys (`aspen kv ls`) and watch anew: changes may have been missed",
+                name="Compacted",
+            ) from None
+
+
+def _print_lines(revision: int, events: Sequence[KeyEvent]) -> None:
+    for key, record in events:
+        if record is None:
+            line = f"{revision} delete {escape_bytes(key)}\n"
+        else:
+            value = escape_bytes(record.value or b"", limit=_VALUE_SHOWN_MAX)
+            line = f"{revision} put {escape_bytes(key)} {value}\n"
+        print_bytes([line.encode()])
+
+
+def _print_json(revision: int, events: Sequence[KeyEvent]) -> None:
+    if not events:
+        print_json({"type": "watching", "after_revision": revision})
+    for key, record in events:
+        body: dict[str, Any] = {"type": "delete" if record is None else "put", "revision": revision}
+        print_json(body | (json_bytes("key", key) if record is None else record_json(record)))

@@ -1,0 +1,1 @@
+"""The control methods for keys, leases and watches."""

@@ -1,0 +1,505 @@
+"""The methods `kv.*` and `lease.*` of the control socket: checks requests, calls the store, and encodes the
+results.
+
+It defines the wire form of compares, operations and records (`docs/design/control-socket.md`). Clients see
+user keys only; in the store these have the prefix `k/`. Every write waits until it is committed, and every
+read for a barrier. Long results are sent in pages that fit a frame, and other tasks run between two pages.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import aclosing
+from itertools import chain, islice
+from typing import Any, TypeVar
+
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.control.command import Call, Command, Cursor, ItemSubscription
+from aspenfs.control.protocol import NUMBER_MAX
+from aspenfs.features.files.core.layout import SESSION_PREFIX
+from aspenfs.features.kv.tree.attributes import stamp
+from aspenfs.kv import types
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.speculative import writers
+from aspenfs.kv.store import Dedup, Store
+from aspenfs.kv.types import Compare, Operation, Record, TxnResult
+from aspenfs.limits import (
+    CONTROL_DELETE_KEYS,
+    CONTROL_PAGE_BYTES,
+    CONTROL_PAGE_KEYS,
+    CONTROL_PROGRESS_SECONDS,
+    KEY_BYTES_MAX,
+    MIB,
+    TXN_OPS_MAX,
+)
+from aspenfs.seams import Clock
+
+CONTROL_DELETE_BYTES = 4 * MIB  # of values, after which a step of a deletion ends: history copies them
+KEYS_END = types.prefix_end(KEYS)
+_PREFIX_BYTES = len(KEYS)
+_READS = (types.GET, types.RANGE)
+_OPERATORS = {"=": types.EQUAL, "!=": types.NOT_EQUAL, "<": types.LESS, ">": types.GREATER}
+_NUMBER_TARGETS = {
+    "create": types.compare_create_revision,
+    "mod": types.compare_mod_revision,
+    "version": types.compare_version,
+}
+
+T = TypeVar("T")
+KeyRecord = tuple[bytes, Record | None]
+WireRecord = list[Any]
+
+
+def kv_commands(store: Store, clock: Clock) -> dict[str, Command]:
+    keys, leases = _Keys(store, clock), _Leases(store)
+    return {
+        "kv.range": Command(keys.range),
+        "kv.txn": Command(keys.txn, ordered=True, shortcut=keys.start_txn),
+        "kv.delete_range": Command(keys.delete_range, ordered=True),
+        "kv.compact": Command(keys.compact),
+        "kv.watch": Command(keys.watch, lasting=True),
+        "lease.grant": Command(leases.grant, ordered=True, small=True),
+        "lease.keepalive": Command(leases.keepalive, ordered=True, small=True),
+        "lease.revoke": Command(leases.revoke, ordered=True, small=True),
+        "lease.list": Command(leases.list),
+    }
+
+
+# --- checking of parameters ---
+
+
+def _param(params: Mapping[str, Any], name: str, kind: type[T], default: T | None = None) -> T:
+    value = params.get(name, default)
+    if type(value) is not kind:
+        raise errors.InvalidArgument(f"{name} must be {kind.__name__}, not {type(value).__name__}")
+    return value
+
+
+def _int_param(params: Mapping[str, Any], name: str, default: int | None = None) -> int:
+    value = _param(params, name, int, default)
+    if not 0 <= value <= NUMBER_MAX:
+        raise errors.InvalidArgument(f"{name} must be 0 to {NUMBER_MAX}, not {value}")
+    return value
+
+
+def _key(params: Mapping[str, Any]) -> bytes:
+    """Returns the store's key for the parameter `key`. Raises InvalidArgument if it is too long.
+
+    The store refuses an empty key itself, but would include the prefix `k/` in the length that it reports.
+    """
+    key = _param(params, "key", bytes)
+    if len(key) > KEY_BYTES_MAX:
+        raise errors.InvalidArgument(f"a key of {len(key)} bytes; the most is {KEY_BYTES_MAX}")
+    return KEYS + key
+
+
+def _range(params: Mapping[str, Any]) -> tuple[bytes, bytes]:
+    """Returns the store's range [start, end) for a request. An empty `end` stands for the end of the user
+    keys.
+    """
+    if "key" in params:  # `aspen kv txn` of release 0.1.0 sends it, and would delete every key there is
+        raise errors.InvalidArgument("a range has start and end, and no key")
+    start, end = _param(params, "start", bytes, b""), _param(params, "end", bytes, b"")
+    return KEYS + start, KEYS + end if end else KEYS_END
+
+
+def _compare(body: Any) -> Compare:
+    if not isinstance(body, dict):
+        raise errors.InvalidArgument("a compare must be a map")
+    target = _param(body, "target", str)
+    if target == "exists":
+        return types.exists(_key(body))
+    if target == "absent":
+        return types.absent(_key(body))
+    if target == "empty":
+        return types.range_empty(*_range(body))
+    operator = _OPERATORS.get(_param(body, "operator", str))
+    if operator is None:
+        raise errors.InvalidArgument(f"operator must be one of {' '.join(_OPERATORS)}")
+    if target == "value":
+        return types.compare_value(_key(body), operator, _param(body, "operand", bytes))
+    if target not in _NUMBER_TARGETS:
+        raise errors.InvalidArgument(f"target {target!r}: it is exists absent empty value create mod version")
+    return _NUMBER_TARGETS[target](_key(body), operator, _int_param(body, "operand"))
+
+
+def _operation(body: Any) -> Operation:
+    if not isinstance(body, dict):
+        raise errors.InvalidArgument("an operation must be a map")
+    match _param(body, "op", str):
+        case "put":
+            return types.put(_key(body), _param(body, "value", bytes), _int_param(body, "lease", 0))
+        case "append":
+            return types.merge(_key(body), types.append(_param(body, "value", bytes)))
+        case "delete":
+            return types.delete(_key(body))
+        case "delete_range":
+            return types.delete_range(*_range(body))
+        case "get":
+            return types.get(_key(body))
+        case "range":
+            return types.range_(*_range(body), _int_param(body, "limit", 0))
+        case other:
+            raise errors.InvalidArgument(f"op {other!r}; known: put append delete delete_range get range")
+
+
+def _several(params: Mapping[str, Any], name: str, read: Callable[[Any], T]) -> list[T]:
+    if name not in params:
+        return []
+    bodies = params[name]
+    if not isinstance(bodies, list):
+        raise errors.InvalidArgument(f"{name} must be a list")
+    if len(bodies) > TXN_OPS_MAX:
+        raise errors.TxnTooLarge(f"{len(bodies)} in {name!r}; a transaction may have {TXN_OPS_MAX}")
+    return [read(body) for body in bodies]
+
+
+def _dedup(params: Mapping[str, Any], client: bytes) -> Dedup | None:
+    sequence = _int_param(params, "sequence", 0)
+    return (client, sequence) if sequence else None
+
+
+# --- answers ---
+
+
+def _wire(key: bytes, record: Record | None, *, keys_only: bool = False) -> WireRecord:
+    """Encodes a record for the wire: [key] if the key is absent, else this list, which later versions may
+    extend:
+
+        [key, value or nil, size or nil, create revision, mod revision, version, lease, attributes]
+    """
+    user_key = key[_PREFIX_BYTES:]
+    if record is None:
+        return [user_key]
+    value = None if keys_only else record.value
+    size = None if keys_only else len(record.value)
+    return [
+        user_key,
+        value,
+        size,
+        record.create_revision,
+        record.mod_revision,
+        record.version,
+        record.lease,
+        dict(record.attributes),
+    ]
+
+
+def _count(response: Any) -> dict[str, int] | None:
+    """Encodes the response of a writing operation as {count}, or None if it has none."""
+    return None if response is None else {"count": int(response)}
+
+
+def _txn_result(result: TxnResult, responses: list[dict[str, int] | None]) -> dict[str, Any]:
+    return {"revision": result.revision, "succeeded": result.succeeded, "responses": responses}
+
+
+def _pages(found: Iterable[KeyRecord], *, keys_only: bool = False) -> Iterator[list[WireRecord]]:
+    """Yields records in their wire form, in lists that fit a frame. It reads no further than the page that it
+    yields.
+    """
+    page: list[WireRecord] = []
+    size = 0
+    for key, record in found:
+        page.append(_wire(key, record, keys_only=keys_only))
+        size += len(key) + (0 if record is None or keys_only else len(record.value))
+        if len(page) == CONTROL_PAGE_KEYS or size >= CONTROL_PAGE_BYTES:
+            yield page
+            page, size = [], 0
+    if page:
+        yield page
+
+
+class _Keys:
+    def __init__(self, store: Store, clock: Clock) -> None:
+        self._store, self._clock = store, clock
+
+    async def range(self, call: Call) -> Any:
+        """Serves `kv.range`. Sends items {revision, records}, and returns {revision, count, more, snapshot}.
+
+        All records are of one revision, unless that revision is compacted during a long listing. Then the
+        listing continues with the newest state, and `snapshot` is false.
+        """
+        params = call.params
+        start, end = _range(params)
+        limit, asked = _int_param(params, "limit", 0), _int_param(params, "revision", 0)
+        keys_only = _param(params, "keys_only", bool, False)
+        sizes_only = _param(params, "sizes_only", bool, False)
+        revision = await self._store.barrier()
+        if asked > revision:
+            raise errors.FutureRevision(f"revision {asked} is not there yet; the newest is {revision}")
+        revision, snapshot, count = asked or revision, True, 0
+        while True:
+            room = min(limit - count, CONTROL_PAGE_KEYS) if limit else CONTROL_PAGE_KEYS
+            if not room:
+                more = bool(self._store.range(start, end, limit=1, keys_only=True))
+                break
+            await call.wait_room()
+            try:
+                at = revision if snapshot else None
+                page = next(_pages(self._first(start, end, room, at, keys_only), keys_only=keys_only), None)
+            except errors.Compacted:
+                if asked or not count:
+                    raise
+                snapshot = False
+                continue
+            if page is None:
+                more = False
+                break
+            count += len(page)
+            start = KEYS + page[-1][0] + b"\0"
+            if sizes_only:
+                for record in page:
+                    record[1] = None
+            await call.item({"revision": revision, "records": page})
+            del page  # the wait for the next one may be long
+        return {"revision": revision, "count": count, "more": more, "snapshot": snapshot}
+
+    def _first(
+        self, start: bytes, end: bytes, room: int, revision: int | None, keys_only: bool
+    ) -> Iterable[KeyRecord]:
+        """Returns the first `room` records of a range. Their values are read lazily, only as far as a page
+        has room for them.
+        """
+        store = self._store
+        if keys_only:
+            at = None if revision == store.revision else revision
+            return store.range(start, end, limit=room, revision=at, keys_only=True)
+        if revision is None or revision == store.revision:
+            return _take(store.scan(start, end), room)
+        keys = store.range(start, end, limit=room, revision=revision, keys_only=True)
+        return ((key, store.get(key, revision=revision)) for key, _ in keys)
+
+    async def txn(self, call: Call) -> Any:
+        """Serves `kv.txn`. Sends the records that reads found as items {response, records}, and returns
+        {revision, succeeded, responses}.
+
+        A response is the {count} of records found or keys deleted, or nil.
+        """
+        compares, then, else_ = self._transaction(call.params)
+        # What only reads is not remembered: it may be repeated, and its result may be large.
+        is_remembered = any(one[0] not in _READS for one in chain(then, else_))
+        dedup = _dedup(call.params, call.client) if is_remembered else None
+        result = await self._store.txn(compares, then, else_, dedup=dedup)
+        call.accepted()
+        await self._store.committed(result.revision)
+        responses: list[dict[str, int] | None] = []
+        ran = then if result.succeeded else else_
+        read: dict[int, list[KeyRecord]] = {}
+        for number, (operation, response) in enumerate(zip(ran, result.responses, strict=True)):
+            if operation[0] in _READS:
+                read[number] = _found(operation, response)
+                responses.append({"count": len(read[number])})
+            else:
+                responses.append(_count(response))
+        if read:
+            with call.holding(sum(len(key) + len(row.value) for key, row in chain(*read.values()) if row)):
+                for number, found in read.items():
+                    for page in _pages(found):
+                        await call.item({"response": number, "records": page})
+        return _txn_result(result, responses)
+
+    def start_txn(self, params: Mapping[str, Any], client: bytes, done: Callable[[Any], None]) -> bool:
+        """Starts a write-only transaction without a task. Returns False to leave the request to `txn`, which
+        also reports invalid ones.
+        """
+
+        def answer(result: Any) -> None:
+            try:
+                if not isinstance(result, Exception):
+                    result = _txn_result(result, list(map(_count, result.responses)))
+            except TypeError as error:  # the remembered result of another transaction with that sequence
+                result = error
+            done(result)
+
+        store = self._store
+        if not isinstance(store, NodeStore) or store.alone:
+            return False
+        try:
+            compares, then, else_ = self._transaction(params)
+            for operation in then + else_:
+                if operation[0] in _READS:
+                    return False
+            return bool(then) and store.start_txn(compares, then, else_, _dedup(params, client), answer)
+        except errors.AspenError:
+            return False
+
+    def _transaction(
+        self, params: Mapping[str, Any]
+    ) -> tuple[list[Compare], list[Operation], list[Operation]]:
+        compares = _several(params, "compares", _compare)
+        then, else_ = _several(params, "then", _operation), _several(params, "else", _operation)
+        return compares, self._stamped(then), else_ and self._stamped(else_)
+
+    def _stamped(self, operations: Sequence[Operation]) -> list[Operation]:
+        """Returns the operations with the current time added as the mtime that kv/ shows.
+
+        A key keeps the mode and owner that it has in a mount, so a `put` becomes an `update`.
+        """
+        changes = stamp(self._clock.time_ns())
+        stamped: list[Operation] = []
+        for operation in operations:
+            if operation[0] == types.PUT:
+                _, key, value, lease, _ = operation
+                operation = types.update(key, value, lease, changes)
+            elif operation[0] == types.MERGE:
+                operation = types.merge(operation[1], *operation[2], types.set_attributes(changes))
+            stamped.append(operation)
+        return stamped
+
+    async def delete_range(self, call: Call) -> Any:
+        """Deletes the first keys of a range in one transaction. Returns {revision, deleted, more, next}.
+
+        The caller repeats it until `more` is false. So no transaction grows with the number of keys, and a
+        retry after a lost reply can skip nothing. Passing `next` as the following `start` avoids scanning the
+        deleted keys, whose tombstones remain until the state is written.
+        """
+        start, end = _range(call.params)
+        await self._store.barrier()
+        first, stop, size = start, start, 0
+        for key, record in islice(self._store.scan(start, end), CONTROL_DELETE_KEYS):
+            first, stop, size = first if size else key, key + b"\0", size + len(key) + len(record.value)
+            if size >= CONTROL_DELETE_BYTES:
+                break
+        began = self._store.revision
+        dedup = _dedup(call.params, call.client)
+        result = await self._store.txn([], [types.delete_range(first, stop)], dedup=dedup)
+        call.accepted()
+        await self._store.committed(result.revision)
+        if result.revision <= began:  # the remembered result of a repetition: these keys were not deleted
+            stop = first
+        more = bool(self._store.range(stop, end, limit=1, keys_only=True))
+        return {
+            "revision": result.revision,
+            "deleted": result.responses[0],
+            "more": more,
+            "next": stop[_PREFIX_BYTES:],
+        }
+
+    async def compact(self, call: Call) -> Any:
+        """Discards the history below `revision`, or all of it for 0. Returns {revision}, the oldest
+        one left.
+        """
+        store, revision = self._store, _int_param(call.params, "revision", 0)
+        newest = await store.barrier()
+        if revision > newest:
+            raise errors.FutureRevision(f"revision {revision} is not there yet; the newest is {newest}")
+        try:
+            await store.compact(revision or newest)
+            if not revision:  # the values that the newest revision replaced can only go now
+                revision = min(newest + 1, store.revision)
+                await store.compact(revision)
+        except errors.Compacted as error:
+            revision = error.oldest
+        await store.committed(store.revision)
+        return {"revision": revision}
+
+    async def watch(self, call: Call) -> Any:
+        """Serves `kv.watch`. Sends items {revision, events, last}; an event is the new record, or a bare key
+        for a deletion.
+
+        The first item has no events, and gives the revision after which the watch begins. A revision with
+        many events comes in several items; `last` is true in its last one. With `progress`, further items
+        without events report that nothing has changed up to their revision. The watch ends with Lagged or
+        Compacted, or by being cancelled.
+        """
+        start, end = _range(call.params)
+        begin = _int_param(call.params, "from_revision", 0)
+        reports = _param(call.params, "progress", bool, False)
+        if not begin:
+            begin = await self._store.committed(self._store.revision) + 1
+        await call.item({"revision": begin - 1, "events": [], "last": True})
+        return ItemSubscription(_Changes(self._store, start, end, reports=reports), (begin, 0))
+
+
+class _Changes:
+    """Produces the items of one `kv.watch`. With `reports`, it also produces items that only report
+    progress.
+    """
+
+    def __init__(self, store: Store, start: bytes, end: bytes, *, reports: bool) -> None:
+        self._store, self._range, self._reports = store, (start, end), reports
+        self.selection = start, end, reports
+
+    async def wait(self, position: Cursor) -> Cursor:
+        if position[1]:
+            return position
+        async with aclosing(self._store.watch(*self._range, from_revision=position[0])) as batches:
+            if not self._reports:
+                return (await anext(batches)).revision, 0
+            while batches.next_revision == position[0]:
+                with trio.move_on_after(CONTROL_PROGRESS_SECONDS):
+                    if batch := await batches.next_or_compaction():
+                        return batch.revision, 0
+            return batches.next_revision, 0
+
+    async def read(self, position: Cursor) -> Iterator[tuple[object, Cursor]]:
+        return self._items(*position)
+
+    def _items(self, first: int, sent: int) -> Iterator[tuple[object, Cursor]]:
+        batches = self._store.watch(*self._range, from_revision=first)  # dropping it ends it
+        is_quiet = True
+        for revision, events in iter(batches.poll, None):
+            for page in _pages((event.key, event.record) for event in islice(events, sent, None)):
+                sent += len(page)
+                is_last = sent == len(events)
+                following = (revision + 1, 0) if is_last else (revision, sent)
+                yield {"revision": revision, "events": page, "last": is_last}, following
+            sent, is_quiet = 0, False
+        if is_quiet and self._reports:
+            unread = batches.next_revision
+            yield {"revision": unread - 1, "events": [], "last": True}, (unread, 0)
+
+
+def _take(found: Iterator[KeyRecord], count: int) -> Iterator[KeyRecord]:
+    for item in found:
+        yield item
+        count -= 1
+        if not count:
+            return
+
+
+def _found(operation: Operation, response: Any) -> list[KeyRecord]:
+    if operation[0] == types.GET:
+        return [] if response is None else [(operation[1], response)]
+    return list(response)
+
+
+class _Leases:
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    async def grant(self, call: Call) -> Any:
+        """Grants a lease and returns {lease, ttl_ms}. The client chooses the id, so that it can retry after a
+        lost reply.
+        """
+        ttl_ms = _int_param(call.params, "ttl_ms")
+        lease = await self._store.lease_grant(ttl_ms, _int_param(call.params, "lease", 0))
+        call.accepted()
+        await self._store.committed(self._store.revision)
+        return {"lease": lease, "ttl_ms": ttl_ms}
+
+    async def keepalive(self, call: Call) -> Any:
+        ttl_ms = await self._store.lease_keepalive(_int_param(call.params, "lease"))
+        call.accepted()
+        await self._store.committed(self._store.revision)
+        return {"ttl_ms": ttl_ms}
+
+    async def revoke(self, call: Call) -> Any:
+        await self._store.lease_revoke(_int_param(call.params, "lease"))
+        call.accepted()
+        await self._store.committed(self._store.revision)
+        return {}
+
+    async def list(self, call: Call) -> Any:
+        """Sends pages of [lease, ttl_ms, remaining_ms], and returns {count}. It omits the leases of mounts,
+        which users must not end.
+        """
+        await self._store.barrier()
+        mounts = {row.lease for _, row in self._store.range(SESSION_PREFIX, types.prefix_end(SESSION_PREFIX))}
+        mounts |= {row.lease for _, row in self._store.range(writers.PREFIX, writers.END)}
+        leases = sorted(lease for lease in self._store.leases() if lease[0] not in mounts)
+        for first in range(0, len(leases), CONTROL_PAGE_KEYS):
+            await call.item(leases[first : first + CONTROL_PAGE_KEYS])
+        return {"count": len(leases)}

@@ -1,0 +1,91 @@
+"""Works out which of the kernel's cached entries and inodes are stale after a change that this mount did not
+make.
+
+The kernel can only have cached entries of directories that are in the inode table. Creating or deleting a key
+may create or remove the directories above it, and may turn a file into a directory or back; those entries are
+stale too. The entry of a directory that still exists must not be invalidated: that would detach it from every
+process whose working directory it is.
+"""
+
+from collections.abc import Iterator
+
+from aspenfs.features.kv.tree.attributes import is_symlink
+from aspenfs.features.kv.tree.inodes import FileInode
+from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
+from aspenfs.features.kv.tree.paths import VALUE_NAME, levels, place_of
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.types import Event, Record
+from aspenfs.vfs.tree import Invalidation
+
+
+def invalidations(space: KeySpace, event: Event) -> Iterator[Invalidation]:
+    key, record, previous = event
+    if key.startswith((KEYS, MARKERS)):
+        space.changes += 1
+    if key.startswith(KEYS):
+        yield from _file(space, key, record, previous)
+        if record is None or previous is None or is_symlink(record) is not is_symlink(previous):
+            path = key[len(KEYS) :]
+            prefix, name = place_of(path)
+            yield from _directories(space, prefix, gone=record is None)
+            # The entry of a directory that the kernel does not hold may be invalidated: no process is in it.
+            if path + b"/" in space.inodes.directories and space.is_directory(path + b"/"):
+                yield from _entry(space, path + b"/", VALUE_NAME)
+            else:
+                yield from _entry(space, prefix, name)
+    elif key.startswith(MARKERS):
+        prefix = key[len(MARKERS) :]
+        yield from _directories(space, prefix, gone=record is None)
+        inode = space.inodes.directories.get(prefix)
+        if inode is not None:
+            yield Invalidation(inode.ino)
+
+
+def _file(
+    space: KeySpace, key: bytes, record: Record | None, previous: Record | None
+) -> Iterator[Invalidation]:
+    """Yields the invalidation for the inode of a key that was put, merged or deleted, and detaches the inode
+    if its file is gone.
+    """
+    inodes = space.inodes
+    inode: FileInode | None = inodes.files.get(key)
+    if inode is None:
+        return
+    if record is None or record.create_revision != inode.created or is_symlink(record) is not inode.symlink:
+        # The file that the kernel knows is gone, whatever is under the key now.
+        inodes.orphan(key, previous)
+    elif inode.symlink and previous is not None and record.value != previous.value:
+        # The kernel keeps a link's target, and would follow the old one until it is invalidated.
+        inodes.orphan(key, previous)
+    yield Invalidation(inode.ino, data=inode.key is not None)
+
+
+def _directories(space: KeySpace, prefix: bytes, *, gone: bool) -> Iterator[Invalidation]:
+    """Yields invalidations for the entries on the path to `prefix` that have become directories or have
+    ceased to be.
+
+    `gone` means that the change was a deletion.
+    """
+    directories = space.inodes.directories
+    for parent, name, directory in levels(prefix):
+        above = directories.get(parent)
+        if above is None:
+            return  # the kernel knows nothing below
+        inode = directories.get(directory)
+        if inode is not None:
+            if inode.absent and gone:
+                continue  # no deletion brings a directory back
+            there = space.is_there(inode)
+            if there is not inode.absent:
+                continue  # as it was
+            inode.absent = not there
+        space.advance_times(above)
+        yield Invalidation(parent=above.ino, name=name)
+
+
+def _entry(space: KeySpace, prefix: bytes, name: bytes) -> Iterator[Invalidation]:
+    directory = space.inodes.directories.get(prefix)
+    if directory is not None:
+        space.advance_times(directory)
+        yield Invalidation(parent=directory.ino, name=name)
+        yield Invalidation(directory.ino)

@@ -1,0 +1,412 @@
+"""Determines which files and directories exist below `kv/`, from the store's keys and directory markers.
+
+    k/<key>      a user key
+    d/<prefix>   the marker of an explicitly made directory, with its attributes; never a user key
+
+A directory exists if it has a marker, or if a key or marker is below it (then it is *implicit*). A name that
+is a directory is never shown as a file; the key of the same name is `%value` inside it. A directory that a
+change through the mount empties gets a marker in the same transaction, so that it does not vanish under a
+shell.
+"""
+
+import stat
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.kv.tree.attributes import (
+    DIRECTORY_MODE,
+    GID,
+    MODE,
+    MTIME,
+    UID,
+    file_attr,
+    int_attribute,
+    stamp,
+    times,
+)
+from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, KeyInodes
+from aspenfs.features.kv.tree.locks import KeyLocks
+from aspenfs.features.kv.tree.paths import ChildTarget, child, escaped_bytes, is_continuation, name_bytes_min
+from aspenfs.features.kv.tree.walk import components
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import (
+    NO_ATTRIBUTES,
+    Compare,
+    Event,
+    Operation,
+    Record,
+    TxnResult,
+    absent,
+    exists,
+    merge,
+    prefix_end,
+    put,
+    range_empty,
+    set_attributes,
+)
+from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
+from aspenfs.seams import Clock
+from aspenfs.vfs.tree import Attr, Caller
+
+MARKERS: Final = b"d/"
+CONFLICTS_MAX: Final = 64  # a change that loses this many races in a row gives up with EAGAIN
+
+
+class TxnPart(NamedTuple):
+    """A part of a transaction: compares, and the operations to run if all compares hold."""
+
+    compares: list[Compare]
+    operations: list[Operation]
+
+
+class PendingRename:
+    """A rename that is proposed but perhaps not applied yet. `follow` updates the inode table, at most once.
+
+    `witness` is one of the moved keys and `target` its new key; they identify the rename when it is applied.
+    """
+
+    __slots__ = ("_follow", "_followed", "target", "witness")
+
+    def __init__(self, witness: bytes, target: bytes, follow: Callable[[], None]) -> None:
+        self.witness, self.target, self._follow, self._followed = witness, target, follow, False
+
+    def follow(self) -> None:
+        if not self._followed:
+            self._followed = True
+            self._follow()
+
+
+class KeySpace:
+    """The store seen as files and directories, with the inode table. `origin` marks this mount's changes for
+    the store's observers.
+    """
+
+    def __init__(self, store: Store, clock: Clock, uid: int, gid: int, locks: KeyLocks | None = None) -> None:
+        self.store, self.clock, self.uid, self.gid, self.locks = store, clock, uid, gid, locks
+        self.inodes = KeyInodes()
+        self.moves: list[PendingRename] = []
+        self.origin: object = self
+        self.started_ns = clock.time_ns()
+        # counts applied changes of keys and markers from any source, and this mount's attempts
+        self.changes = 0
+
+    # --- inodes ---
+
+    def directory(self, ino: int) -> DirectoryInode:
+        """Returns the directory inode `ino`. Raises Stale if the number is unknown or forgotten, or
+        NotADirectory.
+        """
+        found = self.inodes.by_ino.get(ino)
+        if found is None:
+            raise errors.Stale(ino)
+        if not isinstance(found, DirectoryInode):
+            raise errors.NotADirectory(ino)
+        return found
+
+    def directory_inode(self, prefix: bytes) -> DirectoryInode:
+        return self.inodes.directories.get(prefix) or self.inodes.directory(prefix, name_bytes_min(prefix))
+
+    def file(self, ino: int) -> FileInode:
+        """Returns the file inode `ino`. Raises Stale if the number is unknown or forgotten, or
+        IsADirectory.
+        """
+        found = self.inodes.by_ino.get(ino)
+        if found is None:
+            raise errors.Stale(ino)
+        if not isinstance(found, FileInode):
+            raise errors.IsADirectory(ino)
+        return found
+
+    def existing_directory(self, ino: int) -> DirectoryInode:
+        """Returns a directory in which names can be created. Raises NotFound if it is gone, like a removed
+        working directory.
+        """
+        found = self.directory(ino)
+        if found.removed or not self.is_directory(found.prefix):
+            raise errors.NotFound(found.prefix)
+        return found
+
+    def record(self, inode: FileInode) -> Record | None:
+        """Returns the file's current record, or None if its key was deleted.
+
+        A later key of the same name is another inode, so a file that was opened before never sees it.
+        """
+        key = inode.key
+        if key is None:
+            return None
+        record = self.store.get(key)
+        if record is not None and record.create_revision == inode.created:
+            return record
+        if self.inodes.files.get(key) is inode:
+            del self.inodes.files[key]
+        inode.key = None
+        return None
+
+    def content(self, inode: FileInode) -> Record:
+        """Returns the file's record, or its last one if it was unlinked. Raises Stale if the key is gone and
+        that record is unknown.
+        """
+        record = self.record(inode) or inode.orphan
+        if record is None:
+            raise errors.Stale(inode.ino)
+        return record
+
+    # --- what exists ---
+
+    def try_child(self, parent: DirectoryInode, name: bytes) -> ChildTarget | None:
+        """Returns the key and prefix that `name` would stand for in `parent`, or None if the name is invalid.
+        Raises NameTooLong.
+        """
+        if parent.name_bytes_min == 0 and b"%" not in name and name not in (b".", b".."):
+            # Fast path for a name that needs no unescaping.
+            key = parent.prefix + name
+            if len(name) <= NAME_BYTES_MAX and len(key) < KEY_BYTES_MAX:
+                return ChildTarget(key, key + b"/")
+        return child(parent.prefix, name)
+
+    def child(self, parent: DirectoryInode, name: bytes) -> ChildTarget:
+        """Returns the key and prefix for a name that is to be created. Raises InvalidArgument if the name is
+        invalid.
+        """
+        found = self.try_child(parent, name)
+        if found is None:
+            raise errors.InvalidArgument(f"{name!r} is not the name of a key (docs/design/kv-paths.md)")
+        return found
+
+    def marker(self, prefix: bytes) -> Record | None:
+        return self.store.get(MARKERS + prefix)
+
+    def is_directory(self, prefix: bytes, *, likely: bool = True) -> bool:
+        """Returns whether a directory with this prefix exists. `likely` is a hint for speed: check for a
+        marker first.
+        """
+        if not prefix or (likely and self.store.get(MARKERS + prefix) is not None):
+            return True
+        if is_continuation(prefix):
+            return self.store.get(MARKERS + prefix) is not None or self._is_continued(prefix)
+        for space in (KEYS, MARKERS):
+            base = space + prefix
+            if self.store.range(base, prefix_end(base), limit=1, keys_only=True):
+                return True
+        return False
+
+    def is_there(self, inode: DirectoryInode) -> bool:
+        """Returns whether a directory exists, like `is_directory`, but stays fast while many of its keys are
+        deleted.
+
+        The search resumes at the key that it found last time, instead of passing all deleted keys again.
+        """
+        prefix, base = inode.prefix, KEYS + inode.prefix
+        if is_continuation(prefix):
+            return self.is_directory(prefix)
+        witness = inode.witness if inode.witness.startswith(base) else base
+        if self.store.get(witness) is not None or self.store.get(MARKERS + prefix) is not None:
+            return True
+        found = self.store.range(witness, prefix_end(base), limit=1, keys_only=True)
+        inode.witness = found[0][0] if found else b""
+        return bool(found) or self.is_directory(prefix, likely=False)
+
+    def _is_continued(self, prefix: bytes) -> bool:
+        """Returns whether a continuation directory contains anything other than its own marker.
+
+        Only components that are too long for one name count; shorter ones belong to the directory above.
+        """
+        least = name_bytes_min(prefix)
+        for space in (KEYS, MARKERS):
+            for raw, record, _ in components(self.store, space + prefix, None):
+                marker = space is MARKERS and record is not None  # of a continuation of this one
+                if raw and (marker or escaped_bytes(raw) >= least):
+                    return True
+        return False
+
+    def is_removable(self, prefix: bytes) -> bool:
+        """Returns whether rmdir can remove a directory: it has a marker, is empty, and has no key of the same
+        name.
+        """
+        return (
+            self.store.get(MARKERS + prefix) is not None
+            and self._is_empty(prefix)
+            and (len(prefix) < 2 or is_continuation(prefix) or self.store.get(KEYS + prefix[:-1]) is None)
+        )
+
+    def _is_empty(self, prefix: bytes) -> bool:
+        if is_continuation(prefix):
+            return not self._is_continued(prefix)
+        keys, markers = KEYS + prefix, MARKERS + prefix
+        return not (
+            self.store.range(keys, prefix_end(keys), limit=1, keys_only=True)
+            or self.store.range(markers + b"\0", prefix_end(markers), limit=1, keys_only=True)
+        )
+
+    # --- attributes ---
+
+    def file_attr(self, inode: FileInode, record: Record) -> Attr:
+        return file_attr(inode.ino, record, self.uid, self.gid, 0 if inode.key is None else 1)
+
+    def directory_attr(self, inode: DirectoryInode) -> Attr:
+        """Returns the stat(2) attributes of a directory. Raises NotFound if it is gone but was not removed
+        through this mount.
+        """
+        marker = self.store.get(MARKERS + inode.prefix) if not inode.removed else None
+        if marker is not None:
+            inode.absent = False
+            return self._directory_attr(inode, marker, 1)
+        if inode.removed or not inode.prefix:
+            return self._directory_attr(inode, None, 0 if inode.removed else 1)
+        if is_continuation(inode.prefix):
+            if not self._is_continued(inode.prefix):
+                inode.absent = True
+                raise errors.NotFound(inode.prefix)
+            inode.absent = False
+            return self._directory_attr(inode, None, 1)
+        for space in (KEYS, MARKERS):
+            base = space + inode.prefix
+            found = self.store.range(base, prefix_end(base), limit=1, keys_only=True)
+            if found:
+                inode.absent = False
+                # Implicit: nobody stored a time for it. That of the first thing in it is one that
+                # stays and costs one seek.
+                return self._directory_attr(inode, None, 1, times(found[0][1])[1])
+        inode.absent = True
+        raise errors.NotFound(inode.prefix)
+
+    def _directory_attr(
+        self, inode: DirectoryInode, marker: Record | None, nlink: int, mtime: int | None = None
+    ) -> Attr:
+        # One link, as btrfs has it: "unknown" to find(1), since counting the directories below
+        # would cost a walk.
+        if marker is not None:
+            attributes = marker.attributes
+            atime, mtime, ctime = times(marker)
+        else:
+            attributes = NO_ATTRIBUTES
+            atime = mtime = ctime = self.started_ns if mtime is None else mtime
+        if inode.changed_ns > ctime:
+            mtime = ctime = inode.changed_ns  # later than whatever was set
+        elif inode.changed_ns > mtime and MTIME not in attributes:
+            mtime = inode.changed_ns
+        mode = stat.S_IFDIR | (int_attribute(attributes, MODE, DIRECTORY_MODE) & 0o7777)
+        return Attr(
+            inode.ino,
+            mode,
+            nlink,
+            int_attribute(attributes, UID, self.uid),
+            int_attribute(attributes, GID, self.gid),
+            0,
+            0,
+            0,
+            atime,
+            mtime,
+            ctime,
+        )
+
+    def owner(
+        self, parent: DirectoryInode, mode: int, caller: Caller, directory: bool = False
+    ) -> dict[str, int | bytes | str]:
+        """Returns the mode, owner and mtime of a new file or directory.
+
+        A setgid parent passes on its group, and to a directory also its setgid bit.
+        """
+        now = self.clock.time_ns()
+        marker = self.marker(parent.prefix)
+        gid, mode = caller.gid, mode & 0o7777
+        if marker is not None and int_attribute(marker.attributes, MODE, 0) & stat.S_ISGID:
+            gid = int_attribute(marker.attributes, GID, self.gid)
+            if directory:
+                mode |= stat.S_ISGID
+        return {MODE: mode, UID: caller.uid, GID: gid, MTIME: now}
+
+    def advance_times(self, inode: DirectoryInode) -> None:
+        """Advances a directory's times after its entries were changed elsewhere, even if the clock stands
+        still or the writer's is ahead.
+
+        The kernel compares these times to discard a listing that it was given just before the change.
+        """
+        marker = self.marker(inode.prefix)
+        shown = max(inode.changed_ns, 0 if marker is None else times(marker)[2])
+        inode.changed_ns = max(self.clock.time_ns(), shown + 1)
+
+    # --- changes ---
+
+    def arriving(self, parent: DirectoryInode, now_ns: int) -> TxnPart:
+        """Returns the transaction part for adding a name to `parent`: if that has a marker, it must still
+        exist, and gets a new mtime.
+        """
+        parent.changed_ns = now_ns
+        key = MARKERS + parent.prefix
+        if self.store.get(key) is None:
+            return TxnPart([], [])
+        return TxnPart([exists(key)], [merge(key, set_attributes(stamp(now_ns)))])
+
+    def leaving(self, parent: DirectoryInode, start: bytes, end: bytes, now_ns: int) -> TxnPart:
+        """Returns the transaction part for removing the user keys [start, end) from `parent`.
+
+        It updates the parent's marker, or creates one if the parent would otherwise vanish.
+        """
+        change = self.arriving(parent, now_ns)
+        prefix = parent.prefix
+        if change.operations or not prefix or self._remains(prefix, start, end):
+            return change
+        key = MARKERS + prefix
+        return TxnPart([absent(key)], [put(key, b"", 0, {MTIME: now_ns})])
+
+    def _remains(self, prefix: bytes, start: bytes, end: bytes) -> bool:
+        if is_continuation(prefix):
+            return False  # its neighbours share the range: better a marker too many
+        for space in (KEYS, MARKERS):
+            base = space + prefix
+            for low, high in (
+                (base, min(space + start, prefix_end(base))),
+                (max(space + end, base), prefix_end(base)),
+            ):
+                if low < high and self.store.range(low, high, limit=1, keys_only=True):
+                    return True
+        return False
+
+    def applied(self, event: Event) -> None:
+        """Updates the inode table when one of this mount's own changes is applied.
+
+        In a cluster the requesting task resumes only later, and lookups in between must already see the new
+        state.
+        """
+        key, record, previous = event
+        if not key.startswith(KEYS):
+            return
+        for move in self.moves:
+            target = self.store.get(move.target) if key == move.witness else None
+            if target is not None and target.mod_revision == self.store.revision:
+                move.follow()
+                return
+        if record is None:
+            self.inodes.orphan(key, previous)
+
+    async def commit(self, change: TxnPart) -> TxnResult | None:
+        """Runs a transaction and returns its result. Returns None if a compare failed; the caller then reads
+        again and retries.
+        """
+        try:
+            result = await self.store.txn(change.compares, change.operations, origin=self.origin)
+        finally:
+            self.changes += 1
+        return result if result.succeeded else None
+
+
+def no_directory(prefix: bytes | None) -> Iterator[Compare]:
+    """Yields the compares that hold while no directory with this prefix exists."""
+    if prefix is not None and not is_continuation(prefix):
+        for space in (KEYS, MARKERS):
+            yield range_empty(space + prefix, prefix_end(space + prefix))
+    elif prefix is not None:
+        yield absent(MARKERS + prefix)
+
+
+def together(*changes: TxnPart | Sequence[TxnPart]) -> TxnPart:
+    """Joins parts into one transaction, in their order."""
+    joined = TxnPart([], [])
+    for change in changes:
+        for part in [change] if isinstance(change, TxnPart) else change:
+            joined.compares.extend(part.compares)
+            joined.operations.extend(part.operations)
+    return joined

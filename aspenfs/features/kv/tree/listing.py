@@ -1,0 +1,98 @@
+"""Lists a directory of `kv/` in the order of its components, from any position.
+
+First comes `%value`, if the directory is a key too; then the components in the byte order of their unescaped
+form. The continuation directory of a long component directly follows the name that is its first piece. A
+position depends only on the name, not on whether it is a file or a directory, so an entry that stays is
+listed exactly once, whatever happens to it or its neighbours.
+"""
+
+from collections.abc import Iterator
+
+from aspenfs.features.kv.tree.inodes import DirectoryInode
+from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
+from aspenfs.features.kv.tree.paths import (
+    CONTINUED,
+    PIECE_BYTES,
+    PIECE_RAW_BYTES_MIN,
+    VALUE_NAME,
+    escape,
+    escaped_bytes,
+    first_piece,
+    is_continuation,
+)
+from aspenfs.features.kv.tree.walk import components
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.types import Record
+from aspenfs.limits import NAME_BYTES_MAX
+
+Position = tuple[bytes, int]  # component and one of:
+_VALUE, _WHOLE, _CONTINUED = -1, 0, 1
+
+
+def entries(
+    space: KeySpace, directory: DirectoryInode, position: Position | None
+) -> Iterator[tuple[Position, Record | None]]:
+    """Yields a directory's entries after `position`, each as its position and its record, which is None for a
+    directory.
+    """
+    prefix, least = directory.prefix, directory.name_bytes_min
+    after = None if position is None or position[1] == _VALUE else position[0]
+    keys = components(space.store, KEYS + prefix, after)
+    markers = components(space.store, MARKERS + prefix, after)
+    key, marker = next(keys, None), next(markers, None)
+    while key is not None or marker is not None:
+        record: Record | None = None
+        below = continued = False
+        if marker is None or (key is not None and key[0] <= marker[0]):
+            assert key is not None  # the loop's condition
+            raw, record, below = key
+        else:
+            raw = marker[0]
+        if marker is not None and marker[0] == raw:
+            # A marker that ends with its component, not with "/", is that of a continuation.
+            continued = marker[1] is not None and raw != b""
+            below = below or marker[2]
+            marker = next(markers, None)
+        if key is not None and key[0] == raw:
+            key = next(keys, None)
+        size = escaped_bytes(raw) if least or len(raw) >= PIECE_RAW_BYTES_MIN else 0
+        if size >= PIECE_BYTES and (piece := first_piece(raw)) != raw:
+            # The first of those whose names begin with `piece`, long or not.
+            here = (piece, _CONTINUED)
+            if (position is None or position < here) and space.is_directory(prefix + piece):
+                yield here, None
+                position = here
+        if least <= size <= NAME_BYTES_MAX and (below or record is not None):
+            position = (raw, _WHOLE)
+            yield position, None if below else record
+        if continued and first_piece(raw) == raw:
+            position = (raw, _CONTINUED)
+            yield position, None
+
+
+def list_names(
+    space: KeySpace, directory: DirectoryInode, behind: Position | None, limit: int
+) -> tuple[list[bytes], Position | None]:
+    """Returns up to `limit` names after the position `behind`, and the position to continue from, or None at
+    the end.
+    """
+    names: list[bytes] = []
+    if directory.removed:
+        return names, None
+    if behind is None and _is_key(space, directory.prefix):
+        names.append(VALUE_NAME)
+        behind = (b"", _VALUE)
+    if len(names) < limit:
+        for position, _ in entries(space, directory, behind):
+            raw, stage = behind = position
+            names.append(escape(raw) + CONTINUED if stage == _CONTINUED else escape(raw))
+            if len(names) == limit:
+                break
+    return names, behind if len(names) == limit else None
+
+
+def _is_key(space: KeySpace, prefix: bytes) -> bool:
+    """Returns whether the directory also has a key of the same name, which it lists as `%value`."""
+    if len(prefix) < 2 or is_continuation(prefix):
+        return False
+    return space.store.get(KEYS + prefix[:-1]) is not None and space.is_directory(prefix)

@@ -1,0 +1,78 @@
+"""flock(2) and fcntl(2) locks on the files of `kv/`, which all hosts see.
+`features/files/core/locks/manager.py` stores them.
+
+A lock belongs to the key's creation number, which is the same on all hosts. So replacing a key by a rename
+leaves the locks on the old key, as in any file system. A key that is itself renamed while locked keeps its
+locks on this host, but is a new file for other hosts.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.files.core.locks.manager import Locks
+from aspenfs.features.files.core.volume import Fence
+from aspenfs.features.kv.tree.inodes import FileInode
+from aspenfs.kv.types import Compare
+from aspenfs.kv.watch import Signal
+from aspenfs.vfs.lock_table import Lock
+
+KEYS: Final = 2 << 48  # above the numbers of inodes of files/
+
+
+class KeyLocks:
+    def __init__(self, locks: Locks) -> None:
+        self.locks = locks
+
+    @property
+    def times_lost(self) -> int:
+        return self.locks.times_lost
+
+    async def lock(
+        self,
+        inode: FileInode,
+        number: int,
+        wanted: Lock,
+        *,
+        waits: bool,
+        readable: Callable[[], Awaitable[None]],
+    ) -> None:
+        """Acquires a lock on a key, as `Tree.lock` does. `number` is the key's creation number."""
+        if not self.may_have(inode):
+            inode.locked_as = KEYS | number
+        await self.locks.lock(inode.locked_as, wanted, waits=waits, readable=readable)
+
+    async def unlock(self, inode: FileInode, owner: Lock) -> None:
+        if self.may_have(inode):
+            await self.locks.unlock(inode.locked_as, owner)
+
+    def blocking_lock(self, inode: FileInode, number: int, wanted: Lock) -> Lock | None:
+        return self.locks.blocking_lock(inode.locked_as if self.may_have(inode) else KEYS | number, wanted)
+
+    def release_locks(self, inode: FileInode, owner: int, handle: int) -> Signal | None:
+        if not self.may_have(inode):
+            return None
+        locks, number = self.locks, inode.locked_as
+        return locks.released(number, handle) if handle else locks.closed(number, owner)
+
+    def may_have(self, inode: FileInode) -> bool:
+        return bool(inode.locked_as) and self.locks.may_have(inode.locked_as)
+
+    def fence(self, inode: FileInode) -> Fence:
+        """Returns this host's current fence for the key's locks. A change takes it when it begins, for
+        `fence_compares`.
+        """
+        return self.locks.volume.fence(inode.locked_as)
+
+    def fence_compares(self, inode: FileInode, fence: Fence) -> list[Compare]:
+        """Returns the compares that fail a write once this host has lost its lock on the key. Raises LockLost
+        if it already has.
+        """
+        return self.locks.volume.fence_compares(inode.locked_as, fence)
+
+    def check(self, inode: FileInode, times_lost: int) -> None:
+        """Raises LockLost if this host has lost its locks on the key since its count of losses was
+        `times_lost`.
+        """
+        if self.locks.lost.get(inode.locked_as, 0) > times_lost:
+            raise errors.LockLost("the locks on this key were lost while this host was cut off")

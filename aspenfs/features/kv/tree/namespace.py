@@ -1,0 +1,204 @@
+"""Looks up, creates and removes names below `kv/`. Renaming is in `rename.py`.
+
+Each change is one transaction, whose compares verify what was looked up. It is retried if it loses a race.
+"""
+
+import os
+
+from aspenfs import errors
+from aspenfs.features.kv.tree.attributes import SYMLINK, TYPE, is_symlink
+from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode
+from aspenfs.features.kv.tree.key_space import (
+    CONFLICTS_MAX,
+    MARKERS,
+    KeySpace,
+    TxnPart,
+    no_directory,
+    together,
+)
+from aspenfs.features.kv.tree.paths import VALUE_NAME, is_continuation
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.merge import changed_attributes
+from aspenfs.kv.types import (
+    EQUAL,
+    Compare,
+    Record,
+    absent,
+    compare_mod_revision,
+    delete,
+    exists,
+    prefix_end,
+    put,
+    range_empty,
+)
+from aspenfs.limits import SYMLINK_BYTES_MAX
+from aspenfs.vfs.tree import Caller
+
+Resolved = tuple[FileInode, Record] | DirectoryInode
+
+
+def resolve(space: KeySpace, parent: DirectoryInode, name: bytes) -> Resolved | None:
+    """Looks up a name in a directory. Returns a directory's inode, a file's inode and record, or None.
+
+    A directory hides the key of the same name.
+    """
+    if parent.removed:
+        return None
+    child = space.try_child(parent, name)
+    if child is None:
+        return None
+    key, prefix = child
+    record = space.store.get(KEYS + key) if key is not None else None
+    if prefix is not None and space.is_directory(prefix, likely=record is None):
+        return space.directory_inode(prefix)
+    if key is None or (name == VALUE_NAME and not space.is_directory(parent.prefix)):
+        return None  # where the directory is gone, its key has its own name again
+    return None if record is None else (space.inodes.file(KEYS + key, record), record)
+
+
+async def make_file(
+    space: KeySpace, parent: int, name: bytes, mode: int, flags: int, caller: Caller
+) -> tuple[FileInode, Record, bool]:
+    """Creates an empty file, or returns the existing one unless `flags` has O_EXCL. Returns its inode, its
+    record, and whether it is new.
+    """
+    for _ in range(CONFLICTS_MAX):
+        directory = space.existing_directory(parent)
+        found = resolve(space, directory, name)
+        if isinstance(found, DirectoryInode):
+            raise errors.AlreadyExists(name) if flags & os.O_EXCL else errors.IsADirectory(name)
+        if found is not None:
+            if flags & os.O_EXCL:
+                raise errors.AlreadyExists(name)
+            if is_symlink(found[1]):
+                raise errors.LoopDetected(name)  # the kernel follows links, and looked before this one came
+            return *found, False
+        made = await _make(space, directory, name, b"", space.owner(directory, mode, caller))
+        if made is not None:
+            return *made, True
+    raise errors.Conflict(name)
+
+
+async def make_symlink(
+    space: KeySpace, parent: int, name: bytes, target: bytes, caller: Caller
+) -> tuple[FileInode, Record]:
+    if len(target) > SYMLINK_BYTES_MAX:
+        raise errors.NameTooLong(target)
+    for _ in range(CONFLICTS_MAX):
+        directory = space.existing_directory(parent)
+        if resolve(space, directory, name) is not None:
+            raise errors.AlreadyExists(name)
+        attributes = space.owner(directory, 0o777, caller) | {TYPE: SYMLINK}
+        made = await _make(space, directory, name, target, attributes)
+        if made is not None:
+            return made
+    raise errors.Conflict(name)
+
+
+async def _make(
+    space: KeySpace,
+    directory: DirectoryInode,
+    name: bytes,
+    value: bytes,
+    attributes: dict[str, int | bytes | str],
+) -> tuple[FileInode, Record] | None:
+    """Creates a key, and returns its inode and record. Returns None if a concurrent change made the
+    transaction fail.
+    """
+    user_key, prefix = space.child(directory, name)
+    if user_key is None:
+        raise errors.InvalidArgument(f"{name!r} can only be a directory")
+    key = KEYS + user_key
+    change = TxnPart([absent(key), *no_directory(prefix)], [put(key, value, 0, attributes)])
+    result = await space.commit(together(change, space.arriving(directory, space.clock.time_ns())))
+    if result is None:
+        return None
+    record = space.store.get(key)
+    if record is not None and record.create_revision == result.revision:
+        return space.inodes.file(key, record), record
+    # Others have removed it since: it was there, and the caller has it open.
+    ours = Record(value, result.revision, result.revision, 1, 0, 0, changed_attributes({}, attributes))
+    return space.inodes.vanished(ours), ours
+
+
+async def make_directory(
+    space: KeySpace, parent: int, name: bytes, mode: int, caller: Caller
+) -> DirectoryInode:
+    for _ in range(CONFLICTS_MAX):
+        directory = space.existing_directory(parent)
+        if resolve(space, directory, name) is not None:
+            raise errors.AlreadyExists(name)
+        key, prefix = space.child(directory, name)
+        if prefix is None:
+            raise errors.InvalidArgument(name) if name == VALUE_NAME else errors.NameTooLong(name)
+        compares: list[Compare] = [*no_directory(prefix)]
+        if key is not None:
+            compares.append(absent(KEYS + key))
+        attributes = space.owner(directory, mode, caller, directory=True)
+        change = TxnPart(compares, [put(MARKERS + prefix, b"", 0, attributes)])
+        now = space.clock.time_ns()
+        if await space.commit(together(change, space.arriving(directory, now))) is not None:
+            inode = space.directory_inode(prefix)
+            inode.changed_ns, inode.absent = 0, False  # its times are those of the marker
+            return inode
+    raise errors.Conflict(name)
+
+
+async def unlink(space: KeySpace, parent: int, name: bytes) -> None:
+    for _ in range(CONFLICTS_MAX):
+        directory = space.directory(parent)
+        found = resolve(space, directory, name)
+        if found is None:
+            raise errors.NotFound(name)
+        if isinstance(found, DirectoryInode):
+            raise errors.IsADirectory(name)
+        inode, record = found
+        key = inode.key
+        assert key is not None  # it was found under it
+        change = TxnPart([compare_mod_revision(key, EQUAL, record.mod_revision)], [delete(key)])
+        start = key[len(KEYS) :]
+        stays = space.leaving(directory, start, start + b"\0", space.clock.time_ns())
+        if await space.commit(together(change, stays)) is not None:
+            # What it held is kept as long as the kernel knows the inode: it may be open.
+            if space.inodes.files.get(key) is inode:
+                space.inodes.orphan(key, record)
+            return
+    raise errors.Conflict(name)
+
+
+async def rmdir(space: KeySpace, parent: int, name: bytes) -> None:
+    for _ in range(CONFLICTS_MAX):
+        directory = space.directory(parent)
+        found = resolve(space, directory, name)
+        if found is None:
+            raise errors.NotFound(name)
+        if not isinstance(found, DirectoryInode):
+            raise errors.NotADirectory(name)
+        prefix = found.prefix
+        if not space.is_removable(prefix):
+            raise errors.DirectoryNotEmpty(name)
+        change = TxnPart(nothing_in(prefix), [delete(MARKERS + prefix)])
+        end = prefix_end(KEYS + prefix)[len(KEYS) :]
+        stays = space.leaving(directory, prefix, end, space.clock.time_ns())
+        if await space.commit(together(change, stays)) is not None:
+            if space.inodes.directories.get(prefix) is found:
+                space.inodes.remove_directory(prefix)
+            return
+    raise errors.Conflict(name)
+
+
+def nothing_in(prefix: bytes) -> list[Compare]:
+    """Returns the compares that hold while a directory has a marker and is otherwise empty."""
+    marker = MARKERS + prefix
+    if is_continuation(prefix):
+        # Short names of the directory above share its range. If a long one came in between, it is
+        # not lost: the directory stays, implicit.
+        return [exists(marker)]
+    compares = [
+        exists(marker),
+        range_empty(KEYS + prefix, prefix_end(KEYS + prefix)),
+        range_empty(marker + b"\0", prefix_end(marker)),
+    ]
+    if len(prefix) > 1:
+        compares.append(absent(KEYS + prefix[:-1]))
+    return compares

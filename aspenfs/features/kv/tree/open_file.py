@@ -1,0 +1,132 @@
+"""An open file of `kv/`: reads return the key's current value, and every write(2) is one transaction.
+
+A write compares the create revision of the key that was opened. If anybody has deleted the key meanwhile, the
+write goes to the unlinked file, as in any file system; it never brings the key back, and never lands in a
+later key of the same name. Reads return the current value, because the kernel's pages belong to the inode and
+not to the open file: an older value in them would be stale for other readers.
+"""
+
+import os
+from collections.abc import Sequence
+
+from aspenfs import errors
+from aspenfs.features.kv.tree.attributes import stamp
+from aspenfs.features.kv.tree.inodes import FileInode
+from aspenfs.features.kv.tree.key_space import CONFLICTS_MAX, KeySpace, TxnPart
+from aspenfs.kv.merge import apply_edits
+from aspenfs.kv.types import (
+    EQUAL,
+    Edit,
+    Record,
+    append,
+    compare_create_revision,
+    cut,
+    merge,
+    patch,
+    set_attributes,
+)
+from aspenfs.limits import VALUE_BYTES_MAX
+from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.tree import OpenFile, is_write_back, must_append_whole
+
+
+async def edit(space: KeySpace, inode: FileInode, *edits: Edit) -> int:
+    """Applies edits to a file's key, or to its content in memory if it was unlinked. Returns the revision, or
+    0 for an unlinked file.
+    """
+    locks = space.locks
+    fence = None if locks is None else locks.fence(inode)
+    for _ in range(CONFLICTS_MAX):
+        fences = () if locks is None else locks.fence_compares(inode, fence)
+        if space.record(inode) is None or inode.key is None:
+            inode.orphan = _edited(space.content(inode), edits)
+            return 0
+        key = inode.key
+        result = await space.commit(
+            TxnPart(
+                [compare_create_revision(key, EQUAL, inode.created), *fences],
+                [merge(key, *edits)],
+            )
+        )
+        if result is not None:
+            return result.revision
+    raise errors.Conflict(inode.key)
+
+
+def _edited(record: Record, edits: Sequence[Edit]) -> Record:
+    value, attributes = apply_edits(record.value, record.attributes, edits)
+    return record._replace(value=value, attributes=attributes)
+
+
+async def truncate(space: KeySpace, inode: FileInode) -> None:
+    """Empties the value, for O_TRUNC."""
+    await edit(space, inode, cut(0), set_attributes(stamp(space.clock.time_ns())))
+
+
+class KVFile(OpenFile):
+    """An open key. It uses `mount` to drop the kernel's pages when an append lands at another offset than the
+    kernel assumed.
+    """
+
+    __slots__ = ("appends", "direct_io", "flags", "inode", "mount", "space", "times_lost", "waits")
+
+    def __init__(self, space: KeySpace, inode: FileInode, flags: int, mount: Mount) -> None:
+        self.space, self.inode, self.flags, self.mount = space, inode, flags, mount
+        self.appends = bool(flags & os.O_APPEND)
+        self.direct_io = must_append_whole(flags, space.store.alone)
+        self.times_lost = space.locks.times_lost if space.locks is not None else 0
+        self.waits = bool(flags & os.O_DSYNC)  # O_SYNC contains it
+        if flags & os.O_ACCMODE:
+            space.inodes.writers[inode] += 1
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return self.space.content(self.inode).value[offset : offset + size]
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        """Writes as much as fits into a value, as POSIX specifies for the file size limit. Raises TooLarge if
+        nothing fits.
+        """
+        space, inode, believed = self.space, self.inode, offset
+        self.check_locks()
+        appends = False
+        if self.appends:
+            size = len(space.content(inode).value)
+            appends = not (is_write_back(self.flags, offset, len(data), size) if mapped is None else mapped)
+            if appends:
+                offset = size  # the kernel's idea of the end may be old; the end is where it is at apply
+        room = VALUE_BYTES_MAX - offset
+        if room < len(data):
+            if room <= 0:
+                raise errors.TooLarge(f"a value has at most {VALUE_BYTES_MAX} bytes")
+            data = data[:room]
+        written = append(data) if appends else patch(offset, data)
+        revision = await edit(space, inode, written, set_attributes(stamp(space.clock.time_ns())))
+        if appends and not space.store.alone:
+            record = space.record(inode)
+            if record is None or record.mod_revision != revision or len(record.value) != believed + len(data):
+                self.mount.invalidate_data(inode.ino)
+        if self.waits and revision:
+            await space.store.committed(revision)
+        return len(data)
+
+    def check_locks(self) -> None:
+        if self.space.locks is not None:
+            self.space.locks.check(self.inode, self.times_lost)
+
+    def lock_granted(self) -> None:
+        if self.space.locks is not None:
+            self.times_lost = self.space.locks.times_lost
+
+    async def release(self) -> None:
+        if self.flags & os.O_ACCMODE:
+            writers = self.space.inodes.writers
+            writers[self.inode] -= 1
+            if not writers[self.inode]:
+                del writers[self.inode]
+
+    async def sync(self, data_only: bool) -> None:
+        record = self.space.record(self.inode)
+        if record is not None:
+            await self.space.store.committed(record.mod_revision)

@@ -1,0 +1,311 @@
+"""Renames below `kv/` in one transaction: a file, a directory with everything in it, or an exchange of two
+names.
+
+A directory has no single record to move, so all of its keys are renamed in that transaction. Beyond
+RENAME_KEYS_MAX keys and markers, or TXN_BYTES_MAX bytes, it raises CrossTree, upon which mv(1) copies. The
+transaction succeeds only if each moved key is unchanged since it was read, and no key was added between them.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.kv.tree.attributes import CTIME, MTIME, times
+from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode
+from aspenfs.features.kv.tree.key_space import (
+    CONFLICTS_MAX,
+    MARKERS,
+    KeySpace,
+    PendingRename,
+    TxnPart,
+    no_directory,
+    together,
+)
+from aspenfs.features.kv.tree.namespace import Resolved, nothing_in, resolve
+from aspenfs.features.kv.tree.paths import is_continuation, levels, place_of
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.types import (
+    EQUAL,
+    Compare,
+    Event,
+    Operation,
+    Record,
+    absent,
+    compare_mod_revision,
+    delete,
+    prefix_end,
+    put,
+    range_empty,
+)
+from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX
+
+RENAME_KEYS_MAX: Final = 58  # each takes up to two compares and two operations
+NOREPLACE: Final = 1
+EXCHANGE: Final = 2
+
+assert 2 * RENAME_KEYS_MAX + 12 <= TXN_OPS_MAX
+
+
+class RenameSource(NamedTuple):
+    """A file or directory to be moved.
+
+    `items` has the store's key and the record of each of its rows; `compares` hold while those are unchanged
+    and complete.
+    """
+
+    directory: bool
+    old: bytes  # user key of a file, prefix of a directory
+    new: bytes
+    items: Sequence[tuple[bytes, Record]]
+    compares: list[Compare]
+
+
+async def rename(
+    space: KeySpace, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int
+) -> None:
+    if flags not in (0, NOREPLACE, EXCHANGE):
+        raise errors.InvalidArgument(f"flags of rename: {flags}")
+    for _ in range(CONFLICTS_MAX):
+        if await _rename(
+            space, space.directory(parent), name, space.existing_directory(new_parent), new_name, flags
+        ):
+            return
+    raise errors.Conflict(name)
+
+
+async def _rename(
+    space: KeySpace,
+    parent: DirectoryInode,
+    name: bytes,
+    new_parent: DirectoryInode,
+    new_name: bytes,
+    flags: int,
+) -> bool:
+    found = resolve(space, parent, name)
+    if found is None:
+        raise errors.NotFound(name)
+    victim = resolve(space, new_parent, new_name)
+    if flags & NOREPLACE and victim is not None:
+        raise errors.AlreadyExists(new_name)
+    old, new = _path(space, parent, name, found), _path(space, new_parent, new_name, found)
+    if old == new:
+        return True
+    if flags & EXCHANGE:
+        if victim is None:
+            raise errors.NotFound(new_name)
+        sources = [
+            _source(space, found, old, new),
+            _source(
+                space, victim, _path(space, new_parent, new_name, victim), _path(space, parent, name, victim)
+            ),
+        ]
+        change = TxnPart([compare for source in sources for compare in source.compares], [])
+    else:
+        sources = [_source(space, found, old, new)]
+        change = together(
+            TxnPart(sources[0].compares, []),
+            _replacing(space, found, victim, new, space.child(new_parent, new_name).directory),
+        )
+    if sum(len(source.items) for source in sources) > RENAME_KEYS_MAX:
+        raise errors.CrossTree(f"more than {RENAME_KEYS_MAX} keys do not move at once")
+    now = space.clock.time_ns()
+    replaced = None if flags & EXCHANGE else victim
+    change = together(
+        change,
+        TxnPart([], _moves(sources, replaced, now)),
+        _parents(space, parent, new_parent, sources[0], flags, now),
+    )
+    witness = sources[0].items[0][0]
+    move = PendingRename(witness, moved(witness, sources[0]), partial(_follow, space, sources, replaced))
+    space.moves.append(move)
+    try:
+        if await space.commit(change) is None:
+            return False
+    except errors.TxnTooLarge as error:
+        raise errors.CrossTree(f"too much to move at once: {error}") from None
+    finally:
+        space.moves.remove(move)
+    move.follow()
+    return True
+
+
+def _path(space: KeySpace, parent: DirectoryInode, name: bytes, found: Resolved) -> bytes:
+    """Returns the user key, or for a directory the prefix, that `found` would have as `name` in `parent`."""
+    key, prefix = space.child(parent, name)
+    path = prefix if isinstance(found, DirectoryInode) else key
+    if path is None:
+        raise errors.InvalidArgument(f"{name!r} cannot name that")
+    return path
+
+
+def _source(space: KeySpace, found: Resolved, old: bytes, new: bytes) -> RenameSource:
+    if not isinstance(found, DirectoryInode):
+        record = found[1]
+        key = KEYS + old
+        return RenameSource(
+            False, old, new, [(key, record)], [compare_mod_revision(key, EQUAL, record.mod_revision)]
+        )
+    if is_continuation(old) or is_continuation(new):
+        raise errors.CrossTree("the directory of a long component cannot be renamed as a whole")
+    if new.startswith(old):
+        raise errors.InvalidArgument("a directory cannot go into itself")
+    items, compares = [], []
+    for space_prefix in (KEYS, MARKERS):
+        start, end = space_prefix + old, prefix_end(space_prefix + old)
+        position = start
+        for key, record in space.store.range(start, end, limit=RENAME_KEYS_MAX + 1):
+            if position < key:
+                compares.append(range_empty(position, key))
+            compares.append(compare_mod_revision(key, EQUAL, record.mod_revision))
+            items.append((key, record))
+            position = key + b"\0"
+        compares.append(range_empty(position, end))
+    own = KEYS + old[:-1]  # the key that the directory is besides
+    record_or_none = space.store.get(own) if own != KEYS else None
+    if record_or_none is not None:
+        items.append((own, record_or_none))
+        compares.append(compare_mod_revision(own, EQUAL, record_or_none.mod_revision))
+    elif own != KEYS:
+        compares.append(absent(own))
+    return RenameSource(True, old, new, items, compares)
+
+
+def _replacing(
+    space: KeySpace, found: Resolved, victim: Resolved | None, new: bytes, prefix: bytes | None
+) -> TxnPart:
+    """Returns the compares that guard the target of a rename. Raises the POSIX error if `found` cannot
+    replace `victim`.
+    """
+    if isinstance(found, DirectoryInode):
+        if victim is None:
+            assert prefix is not None  # _path said so
+            return TxnPart(
+                [*no_directory(prefix), absent(KEYS + prefix[:-1])]
+                if len(prefix) > 1
+                else [*no_directory(prefix)],
+                [],
+            )
+        if not isinstance(victim, DirectoryInode):
+            raise errors.NotADirectory(victim[0].key)
+        if not space.is_removable(victim.prefix):
+            raise errors.DirectoryNotEmpty(victim.prefix)
+        return TxnPart(nothing_in(victim.prefix), [])
+    if victim is None:
+        return TxnPart([absent(KEYS + new), *no_directory(prefix)], [])
+    if isinstance(victim, DirectoryInode):
+        raise errors.IsADirectory(victim.prefix)
+    inode, record = victim
+    assert inode.key is not None  # it was found under it
+    return TxnPart([compare_mod_revision(inode.key, EQUAL, record.mod_revision), *no_directory(prefix)], [])
+
+
+def _moves(sources: Sequence[RenameSource], replaced: Resolved | None, now_ns: int) -> list[Operation]:
+    """Returns the deletes and puts that move the sources: at most one for each key, even if sources and
+    targets overlap.
+    """
+    puts, filled = [], set()
+    for source in sources:
+        for key, record in source.items:
+            target = moved(key, source)
+            if len(target) > KEY_BYTES_MAX + len(KEYS):
+                raise errors.NameTooLong(target)
+            attributes = dict(record.attributes)
+            if key.startswith(KEYS):
+                attributes[MTIME] = times(record)[1]  # or a time that came from the revision would change
+                if not source.directory:
+                    attributes[CTIME] = now_ns
+            puts.append(put(target, record.value, record.lease, attributes))
+            filled.add(target)
+    gone = [key for source in sources for key, _ in source.items]
+    if isinstance(replaced, DirectoryInode):
+        gone.append(MARKERS + replaced.prefix)
+    return [*(delete(key) for key in gone if key not in filled), *puts]
+
+
+def moved(key: bytes, source: RenameSource) -> bytes:
+    """Returns the store's key that `key` has after the move. A directory's own key is its prefix without the
+    slash.
+    """
+    tag, old, new = key[:2], source.old, source.new
+    path = key[2:]
+    if path == old:
+        return tag + new
+    return tag + (new + path[len(old) :] if path.startswith(old) else new[:-1])
+
+
+def _parents(
+    space: KeySpace,
+    parent: DirectoryInode,
+    new_parent: DirectoryInode,
+    source: RenameSource,
+    flags: int,
+    now_ns: int,
+) -> TxnPart:
+    arriving = space.arriving(new_parent, now_ns)
+    if parent is new_parent:
+        return arriving
+    if flags & EXCHANGE:
+        return together(arriving, space.arriving(parent, now_ns))
+    old = source.old
+    end = prefix_end(KEYS + old)[len(KEYS) :] if source.directory else old + b"\0"
+    return together(arriving, space.leaving(parent, old, end, now_ns))
+
+
+def _follow(space: KeySpace, sources: Sequence[RenameSource], replaced: Resolved | None) -> None:
+    """Updates the inode table after a rename: moved inodes keep their numbers, and a replaced one is
+    detached.
+    """
+    inodes = space.inodes
+    if isinstance(replaced, DirectoryInode):
+        inodes.remove_directory(replaced.prefix)
+    elif replaced is not None and replaced[0].key is not None:
+        inodes.orphan(replaced[0].key, replaced[1])
+    files: list[tuple[FileInode, bytes]] = []
+    directories: list[tuple[DirectoryInode, bytes]] = []
+    for source in sources:
+        files += [(inodes.files[key], moved(key, source)) for key, _ in source.items if key in inodes.files]
+        if source.directory:
+            directories += [
+                (inodes.directories[prefix], source.new + prefix[len(source.old) :])
+                for prefix in _prefixes(source)
+                if prefix in inodes.directories
+            ]
+    for file, key in files:
+        record = space.store.get(key)
+        if record is not None:
+            inodes.move(file, key, record.create_revision)
+    for directory, prefix in directories:
+        inodes.move_directory(directory, prefix)
+
+
+def follow_renames(space: KeySpace, events: Sequence[Event]) -> None:
+    """Moves the inodes that are open for writing along with another mount's rename.
+
+    Otherwise their writes would go to an unlinked file, and be lost. The log has no rename: it is recognised
+    as a revision that deletes keys and puts their contents in the same order.
+    """
+    inodes = space.inodes
+    deleted = [(key, previous) for key, record, previous in events if record is None and previous is not None]
+    if not any(inodes.files.get(key) in inodes.writers for key, _ in deleted):
+        return
+    puts = [event for event in events if event.record is not None and event.key.startswith(KEYS)]
+    sources = [(key, previous) for key, previous in deleted if key.startswith(KEYS)]
+    if len(puts) != len(sources):
+        return
+    for (key, previous), (target, record, replaced) in zip(sources, puts, strict=True):
+        inode = inodes.files.get(key)
+        if inode is not None and inode in inodes.writers and record and record.value == previous.value:
+            inodes.orphan(target, replaced)
+            inodes.move(inode, target, record.create_revision)
+
+
+def _prefixes(source: RenameSource) -> set[bytes]:
+    """Returns the prefixes of a moved directory and of all directories below it."""
+    prefixes = {source.old}
+    for key, _ in source.items:
+        path = key[len(KEYS) :]
+        prefix = path if key.startswith(MARKERS) else place_of(path)[0]
+        if prefix.startswith(source.old):
+            prefixes.update(level.directory for level in levels(prefix))
+    return {prefix for prefix in prefixes if prefix.startswith(source.old)}

@@ -1,0 +1,318 @@
+"""The tree `kv/`: each file is one key of the store, and each change is one transaction.
+
+It dispatches the tree's operations to `namespace.py` and `rename.py` (names), `open_file.py` (contents),
+`listing.py` (directories) and `invalidations.py` (changes made elsewhere). All share one `KeySpace`. The
+rules that a user sees are in docs/design/kv-paths.md.
+
+These modules await only transactions, so everything read between two transactions is one state of the store.
+"""
+
+import os
+import stat
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any
+
+from aspenfs import errors
+from aspenfs.features.files.core.locks.manager import Locks
+from aspenfs.features.kv.tree import attributes, namespace
+from aspenfs.features.kv.tree.inodes import ROOT, DirectoryInode, FileInode, creation
+from aspenfs.features.kv.tree.invalidations import invalidations
+from aspenfs.features.kv.tree.key_space import CONFLICTS_MAX, MARKERS, KeySpace, TxnPart
+from aspenfs.features.kv.tree.listing import list_names
+from aspenfs.features.kv.tree.locks import KeyLocks
+from aspenfs.features.kv.tree.open_file import KVFile, edit, truncate
+from aspenfs.features.kv.tree.paths import levels
+from aspenfs.features.kv.tree.rename import follow_renames, rename
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Event, Operation, Record, cut, exists, merge, set_attributes
+from aspenfs.kv.watch import Signal
+from aspenfs.limits import VALUE_BYTES_MAX
+from aspenfs.seams import Clock
+from aspenfs.vfs.lock_table import Lock
+from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.permissions import check_create_race, check_setattr
+from aspenfs.vfs.tree import (
+    Attr,
+    Caller,
+    Invalidation,
+    OpenFile,
+    SetAttr,
+    Tree,
+    Usage,
+)
+
+
+class KVTree(Tree):
+    """The store's keys as files. `uid` and `gid` own the keys that have no owner because they were not made
+    through a mount.
+    """
+
+    name = "kv"
+    root = ROOT
+    keyspaces = (KEYS, MARKERS)
+    writable = checks_paths = True
+
+    def __init__(
+        self,
+        store: Store,
+        clock: Clock,
+        uid: int = 0,
+        gid: int = 0,
+        usage: Callable[[], Usage] | None = None,
+        mount: Mount | None = None,
+        locks: Locks | None = None,
+    ) -> None:
+        """Creates the tree. `locks` is the mount's lock manager; without it, flock(2) and fcntl(2) are
+        refused.
+        """
+        self.space = KeySpace(store, clock, uid, gid, KeyLocks(locks) if locks is not None else None)
+        self.usage, self.mount = usage, mount or Mount()
+
+    @property
+    def origin(self) -> object:
+        return self.space.origin
+
+    # --- reading ---
+
+    async def lookup(self, parent: int, name: bytes) -> Attr:
+        space = self.space
+        found = namespace.resolve(space, space.directory(parent), name)
+        if found is None:
+            raise errors.NotFound(name)
+        if isinstance(found, DirectoryInode):
+            return space.directory_attr(found)
+        return space.file_attr(*found)
+
+    def entry_is(self, parent: int, name: bytes, ino: int) -> bool:
+        found = namespace.resolve(self.space, self.space.directory(parent), name)
+        there = found[0] if isinstance(found, tuple) else found
+        return there is not None and there.ino == ino
+
+    async def getattr(self, ino: int) -> Attr:
+        space = self.space
+        found = space.inodes.by_ino.get(ino)
+        if isinstance(found, FileInode):
+            return space.file_attr(found, space.content(found))
+        return space.directory_attr(space.directory(ino))
+
+    async def readlink(self, ino: int) -> bytes:
+        found = self.space.inodes.by_ino.get(ino)
+        if not isinstance(found, FileInode) or not found.symlink:
+            raise errors.InvalidArgument("not a symbolic link")
+        return self.space.content(found).value
+
+    async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        found = self.space.file(ino)
+        return await self._open(found, flags)
+
+    async def _open(self, inode: FileInode, flags: int) -> OpenFile:
+        if inode.symlink:
+            raise errors.LoopDetected(inode.key)
+        self.space.content(inode)  # raises Stale if the key is gone and its last content is unknown
+        if flags & os.O_TRUNC:
+            await truncate(self.space, inode)
+        return KVFile(self.space, inode, flags, self.mount)
+
+    def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        return list_names(self.space, self.space.directory(ino), behind, limit)
+
+    def listing_version(self, ino: int) -> int | None:
+        return self.space.changes  # what is below a directory may change its names too
+
+    def parent_of(self, ino: int) -> int:
+        above = b""
+        for level in levels(self.space.directory(ino).prefix):
+            above = level.parent
+        return self.space.directory_inode(above).ino
+
+    async def statfs(self) -> Usage:
+        return self.usage() if self.usage is not None else await super().statfs()
+
+    # --- changing ---
+
+    async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
+        space = self.space
+        now = space.clock.time_ns()
+        if caller.uid and self.mount.owners_shown:
+            wanted = check_setattr(await self.getattr(ino), wanted, caller, now)
+        changes = attributes.changed(wanted, now)
+        found = space.inodes.by_ino.get(ino)
+        if isinstance(found, FileInode):
+            size = wanted.size
+            if size is None:
+                await edit(space, found, set_attributes(changes))
+            elif size > VALUE_BYTES_MAX:
+                raise errors.TooLarge(f"a value has at most {VALUE_BYTES_MAX} bytes")
+            else:
+                await edit(space, found, cut(size), set_attributes(changes))
+            return space.file_attr(found, space.content(found))
+        directory = space.directory(ino)
+        if wanted.size is not None:
+            raise errors.IsADirectory(directory.prefix)
+        await self._edit_marker(directory, merge(MARKERS + directory.prefix, set_attributes(changes)))
+        if wanted.mtime_ns is not None:
+            directory.changed_ns = 0  # what was set is shown, until the next change
+        return space.directory_attr(directory)
+
+    async def _edit_marker(self, directory: DirectoryInode, operation: Operation) -> None:
+        """Applies `operation` to a directory's marker row. An implicit directory gets a marker by this."""
+        space = self.space
+        key = MARKERS + directory.prefix
+        for _ in range(CONFLICTS_MAX):
+            if directory.removed or not space.is_directory(directory.prefix):
+                raise errors.NotFound(directory.prefix)
+            marked = space.store.get(key) is not None
+            if await space.commit(TxnPart([exists(key)] if marked else [], [operation])) is not None:
+                return
+        raise errors.Conflict(directory.prefix)
+
+    async def create(
+        self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
+    ) -> tuple[Attr, OpenFile]:
+        space = self.space
+        inode, _, made = await namespace.make_file(space, parent, name, mode, flags, caller)
+        if not made:
+            await self.mount.barrier()  # the file is opened: show what others have closed by now
+            found = space.file_attr(inode, space.content(inode))
+            check_create_race(found, flags, caller, owners_shown=self.mount.owners_shown)
+        # A new file needs no O_TRUNC; it would be a second revision.
+        target = await self._open(inode, flags & ~os.O_TRUNC if made else flags)
+        return space.file_attr(inode, space.content(inode)), target
+
+    async def mknod(self, parent: int, name: bytes, mode: int, rdev: int, caller: Caller) -> Attr:
+        if stat.S_IFMT(mode) not in (0, stat.S_IFREG):
+            raise errors.NotPermitted("a key is a regular file")
+        inode, _, _ = await namespace.make_file(self.space, parent, name, mode, os.O_EXCL, caller)
+        return self.space.file_attr(inode, self.space.content(inode))
+
+    async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
+        return self.space.directory_attr(
+            await namespace.make_directory(self.space, parent, name, mode, caller)
+        )
+
+    async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Attr:
+        return self.space.file_attr(*await namespace.make_symlink(self.space, parent, name, target, caller))
+
+    async def link(self, ino: int, parent: int, name: bytes) -> Attr:
+        raise errors.NotPermitted("a key has one name")
+
+    async def unlink(self, parent: int, name: bytes) -> None:
+        await namespace.unlink(self.space, parent, name)
+
+    async def rmdir(self, parent: int, name: bytes) -> None:
+        await namespace.rmdir(self.space, parent, name)
+
+    async def rename(
+        self,
+        parent: int,
+        name: bytes,
+        new_parent: int,
+        new_name: bytes,
+        flags: int,
+        caller: Caller | None = None,
+    ) -> None:
+        await rename(self.space, parent, name, new_parent, new_name, flags)
+
+    # --- locks ---
+
+    def _lockable(self, ino: int) -> tuple[KeyLocks, FileInode, int]:
+        """Returns the lock manager, the file's inode and its creation number. Raises NoLocks if the mount has
+        no locks.
+        """
+        if self.space.locks is None:
+            raise errors.NoLocks("this mount has no locks")
+        found = self.space.file(ino)
+        return self.space.locks, found, creation(self.space.content(found))
+
+    async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
+        locks, found, number = self._lockable(ino)
+        readable = partial(self.mount.wait_invalidated, ino)
+        await locks.lock(found, number, wanted, waits=waits, readable=readable)
+
+    async def unlock(self, ino: int, owner: Lock) -> None:
+        locks, found, _ = self._lockable(ino)
+        await locks.unlock(found, owner)
+
+    def may_have_locks(self, ino: int) -> bool:
+        locks, found = self.space.locks, self.space.inodes.by_ino.get(ino)
+        return locks is not None and isinstance(found, FileInode) and locks.may_have(found)
+
+    def blocking_lock(self, ino: int, wanted: Lock) -> Lock | None:
+        locks, found, number = self._lockable(ino)
+        return locks.blocking_lock(found, number, wanted)
+
+    def release_locks(self, ino: int, *, owner: int = 0, handle: int = 0) -> Signal | None:
+        found = self.space.inodes.by_ino.get(ino)
+        if self.space.locks is None or not isinstance(found, FileInode):
+            return None
+        return self.space.locks.release_locks(found, owner, handle)
+
+    # --- extended attributes ---
+
+    def _attributed(self, ino: int) -> Record | None:
+        """Returns the record that holds an inode's attributes, or None for a directory without a marker."""
+        space = self.space
+        found = space.inodes.by_ino.get(ino)
+        if isinstance(found, FileInode):
+            return space.content(found)
+        return space.marker(space.directory(ino).prefix)
+
+    async def getxattr(self, ino: int, name: bytes) -> bytes:
+        record = self._attributed(ino)
+        if record is None:
+            raise errors.NoAttribute(name)
+        return attributes.xattr_value(record, name)
+
+    async def listxattr(self, ino: int) -> Sequence[bytes]:
+        found = self.space.inodes.by_ino.get(ino)
+        if isinstance(found, FileInode) and found.symlink:
+            return ()  # the kernel lets nobody read user.* of a symbolic link (xattr(7)): cp -a would stumble
+        record = self._attributed(ino)
+        return attributes.xattr_names(record) if record is not None else ()
+
+    async def setxattr(self, ino: int, name: bytes, value: bytes, caller: Caller | None = None) -> None:
+        attribute = attributes.settable(name)
+        record = self._attributed(ino)
+        held = record.attributes if record is not None else {}
+        await self._set_attributes(ino, attributes.with_xattr(held, attribute, value))
+
+    async def removexattr(self, ino: int, name: bytes, caller: Caller | None = None) -> None:
+        attribute = attributes.settable(name)
+        record = self._attributed(ino)
+        if record is None or attribute not in record.attributes:
+            raise errors.NoAttribute(name)
+        await self._set_attributes(ino, {attribute: b""})
+
+    async def _set_attributes(self, ino: int, changes: dict[str, int | bytes | str]) -> None:
+        space = self.space
+        changes[attributes.CTIME] = space.clock.time_ns()
+        found = space.inodes.by_ino.get(ino)
+        if isinstance(found, FileInode):
+            await edit(space, found, set_attributes(changes))
+        else:
+            directory = space.directory(ino)
+            await self._edit_marker(directory, merge(MARKERS + directory.prefix, set_attributes(changes)))
+
+    # --- syncing and notifications ---
+
+    async def sync(self) -> None:
+        await self.space.store.committed()
+
+    def forgotten(self, ino: int) -> None:
+        self.space.inodes.forget(ino)
+
+    def before_changes(self, events: Sequence[Event]) -> None:
+        if self.space.inodes.writers:
+            follow_renames(self.space, events)
+
+    def on_change(self, event: Event, own: bool) -> None:
+        if own:
+            self.space.applied(event)
+
+    def replaced(self) -> None:
+        self.space.changes += 1
+
+    def invalidations(self, event: Event) -> Iterable[Invalidation]:
+        return invalidations(self.space, event)

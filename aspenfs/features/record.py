@@ -1,0 +1,85 @@
+"""TreeRecord: what the rest of aspenfs needs to know of one tree."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:  # a record is read by `aspen --help` too, which must stay quick
+    from starlette.routing import BaseRoute
+
+    from aspenfs.cluster.members.overview import ClusterProblem
+    from aspenfs.control.command import Command
+    from aspenfs.events.core.decoder import EventDecoder
+    from aspenfs.features.files.core.check import ChunksOf, Problem, Scannable
+    from aspenfs.features.resources import Resources
+    from aspenfs.vfs.tree import Tree
+
+
+class Startup(Protocol):
+    """Work that the mount waits for before it is reported as ready."""
+
+    async def run(self) -> None:
+        """Beside the mount, as `TreeRecord.run`; it may go on after `ready` has returned."""
+
+    async def ready(self) -> str:
+        """Returns within a bounded time, with a warning for the user who mounts, or with ""."""
+
+    def problem(self) -> ClusterProblem | None:
+        """Its failure, for `aspen status`."""
+
+    def figures(self) -> Mapping[str, int]:
+        """As `TreeRecord.figures`."""
+
+
+class Monitor(Protocol):
+    """What a tree reports only on request, because that may take a walk over its rows."""
+
+    def warnings(self) -> Sequence[ClusterProblem]:
+        """What needs attention although the node is healthy, for `aspen status`: a few, however many rows."""
+
+    def series(self) -> Mapping[str, float]:
+        """Metrics whose names end in labels. They are not in the status, so their number has no bound."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TreeRecord:
+    """`name` is that of its directory in the mount, and of its part in findings and figures.
+
+    `make` gives the tree itself. Its class names its keyspaces (`Tree.keyspaces`), and `Tree.origin` marks
+    the changes that come through the mount.
+
+    `chunks`: for each keyspace whose rows name chunks, which ones. A transaction that names a chunk counts it
+    too (`chunks/core/references.py`): that brings it to a majority of the nodes before the commit, and keeps
+    it from being collected. `aspen check` compares the counts with what the rows name.
+
+    `essential`: prefixes of the keys that are written on a full disk too, because other nodes wait for them
+    before they can delete.
+
+    `commands`: sub-commands of `aspen`, as in `cli/aspen.py`: name -> (module, attribute, short help).
+    `control`: methods of the control socket. `routes`: of the HTTP addresses, made for the first client.
+    `begin`: work before anything is served. `run`: work beside the mount; it is cancelled after the unmount.
+    `end`: work that is left then. `startup`: work that the mount waits for, if this mount has any.
+    `check`: what is wrong in a state that stands still. `problems`: what is wrong with the tree on this node,
+    and what to do, for `aspen status`. `figures`: for `aspen status --verbose` and metrics.
+    `monitor`: warnings, and metrics with labels.
+    `events`: turns changes of its rows into events; the tree must come before cluster/ in the list.
+    """
+
+    name: str
+    make: Callable[[Resources], Tree]
+    chunks: Mapping[bytes, ChunksOf] = field(default_factory=dict)
+    essential: Callable[[], Sequence[bytes]] = tuple
+    commands: Mapping[str, tuple[str, str, str]] = field(default_factory=dict)
+    control: Callable[[Resources, Any], Mapping[str, Command]] | None = None
+    routes: Callable[[Resources, Any], Sequence[BaseRoute]] | None = None
+    begin: Callable[[Resources, Any], Awaitable[None]] | None = None
+    run: Callable[[Resources, Any], Awaitable[None]] | None = None
+    end: Callable[[Resources, Any], Awaitable[None]] | None = None
+    monitor: Callable[[Resources, Any], Monitor] | None = None
+    startup: Callable[[Resources, Any], Startup | None] | None = None
+    check: Callable[[Scannable], Iterable[Problem]] | None = None
+    problems: Callable[[Any], Sequence[ClusterProblem]] | None = None
+    events: Callable[[Resources, Any], EventDecoder] | None = None
+    figures: Callable[[Any], Mapping[str, int]] | None = None

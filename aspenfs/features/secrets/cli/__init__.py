@@ -1,0 +1,1 @@
+"""The commands `aspen secrets` and `aspen audit`."""

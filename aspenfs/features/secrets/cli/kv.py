@@ -1,0 +1,212 @@
+"""`aspen secrets get|put|ls|rm|undelete|destroy|history`: KV secrets, of version 1 or 2."""
+
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
+
+import click
+
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.cli.completion import SecretPath
+from aspenfs.console.output import Failure, print_json
+from aspenfs.console.table import print_table
+from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.features.secrets.cli.api import read_fields, show
+from aspenfs.features.secrets.cli.secrets import ask
+
+
+class Secret(NamedTuple):
+    """A path such as secret/app/db, split at the end of its KV mount."""
+
+    mount: str
+    name: str
+    has_versions: bool
+
+    @classmethod
+    def at(cls, settings: GlobalOptions, path: str) -> "Secret":
+        path = path.strip("/")
+        found = ask(settings, "read", f"sys/internal/ui/mounts/{path}")["data"]
+        mount = found["path"].rstrip("/")
+        if found["type"] != "kv":
+            raise Failure(
+                f"{mount} has no secrets with versions, it is {found['type']}",
+                advice=f"`aspen secrets read {path}` asks any path",
+            )
+        return cls(mount, path[len(mount) + 1 :], found["options"]["version"] != "1")
+
+    def api_path(self, kind: str) -> str:
+        """Returns the API path for `kind`, such as secret/data/app/db. KV version 1 has the same path for
+        every `kind`.
+        """
+        return f"{self.mount}/{kind}/{self.name}" if self.has_versions else f"{self.mount}/{self.name}"
+
+    def require_versions(self) -> None:
+        if not self.has_versions:
+            raise Failure(
+                f"{self.mount} is KV version 1, which keeps no versions",
+                advice="get, put, ls and rm work there, without options that name a version",
+            )
+
+
+_versions = click.option(
+    "--versions", "-v", multiple=True, type=int, metavar="NUMBER", help="Which; several times."
+)
+
+
+@click.command("get")
+@click.argument("path", type=SecretPath())
+@click.option("--version", type=int, default=0, help="Default: the newest.")
+@click.option("--field", metavar="NAME", help="Print this field alone, as it is.")
+@json_option
+@click.pass_obj
+def get(settings: GlobalOptions, path: str, version: int, field: str | None, as_json: bool) -> None:
+    """Print the secret at PATH, such as secret/app/db."""
+    missing = f"{path}: there is no version {version}" if version else f"{path}: no such secret"
+    secret = Secret.at(settings, path)
+    if version:
+        secret.require_versions()
+    wanted = {"version": version} if secret.has_versions else {}
+    data = ask(settings, "read", secret.api_path("data"), wanted, missing=missing)["data"]
+    if not secret.has_versions:
+        data = {"data": data, "metadata": None}
+    if data["data"] is None:
+        deleted = "destroyed" if data["metadata"]["destroyed"] else "deleted"
+        raise Failure(
+            f"{path}: version {data['metadata']['version']} is {deleted}",
+            advice=f"`aspen secrets history {path}` lists what there is",
+        )
+    if as_json and field is None:
+        print_json(data)
+    else:
+        show({"body": None, "auth": None, "data": data["data"]}, field, as_json)
+
+
+@click.command("put")
+@click.argument("path", type=SecretPath())
+@click.argument("fields", nargs=-1, required=True, metavar="NAME=VALUE...")
+@click.option(
+    "--cas", type=int, metavar="NUMBER", help="Only if this is the newest version; 0: only if there is none."
+)
+@json_option
+@click.pass_obj
+def put(settings: GlobalOptions, path: str, fields: Sequence[str], cas: int | None, as_json: bool) -> None:
+    """Write a new version of the secret at PATH; with KV version 1, replace its value.
+
+    NAME=VALUE sends VALUE, NAME=@FILE a file's text, NAME=- standard input; NAME alone is asked for without
+    showing what you type, so that nothing secret stands on the command line.
+    """
+    secret = Secret.at(settings, path)
+    if cas is not None:
+        secret.require_versions()
+    data = read_fields(fields)
+    if secret.has_versions:
+        data = {"data": data, "options": {} if cas is None else {"cas": cas}}
+    written = ask(settings, "update", secret.api_path("data"), data)["data"]
+    if as_json:
+        print_json(written or {})
+    elif written is not None:
+        click.echo(f"version {written['version']}")
+
+
+@click.command("ls")
+@click.argument("path", type=SecretPath())
+@json_option
+@click.pass_obj
+def ls(settings: GlobalOptions, path: str, as_json: bool) -> None:
+    """List the secrets below PATH."""
+    missing = f"there are no secrets below {path}"
+    keys = ask(settings, "list", Secret.at(settings, path).api_path("metadata"), missing=missing)["data"][
+        "keys"
+    ]
+    if as_json:
+        print_json(keys)
+    else:
+        click.echo("\n".join(keys))
+
+
+@click.command("rm")
+@click.argument("path", type=SecretPath())
+@_versions
+@click.option("--all", "everything", is_flag=True, help="The secret with all versions, for good.")
+@click.pass_obj
+def rm(settings: GlobalOptions, path: str, versions: Sequence[int], everything: bool) -> None:
+    """Delete the newest version of a secret, or those that you name; `undelete` brings them back.
+
+    With KV version 1, the secret is removed for good.
+    """
+    if everything and versions:
+        raise click.UsageError("--all removes every version for good: it does not go with --versions")
+    secret = Secret.at(settings, path)
+    if everything or not (secret.has_versions or versions):
+        ask(settings, "read", secret.api_path("metadata"), missing=f"{path}: no such secret")
+        ask(settings, "delete", secret.api_path("metadata"))
+    else:
+        _change(settings, "delete", path, versions)
+
+
+@click.command("undelete")
+@click.argument("path", type=SecretPath())
+@_versions
+@click.pass_obj
+def undelete(settings: GlobalOptions, path: str, versions: Sequence[int]) -> None:
+    """Bring deleted versions back; the newest one, if you name none."""
+    _change(settings, "undelete", path, versions)
+
+
+@click.command("destroy")
+@click.argument("path", type=SecretPath())
+@_versions
+@click.pass_obj
+def destroy(settings: GlobalOptions, path: str, versions: Sequence[int]) -> None:
+    """Remove the values of versions for good; name them."""
+    if not versions:
+        raise click.UsageError("name the versions: --versions NUMBER")
+    _change(settings, "destroy", path, versions)
+
+
+def _metadata(settings: GlobalOptions, path: str) -> Mapping[str, Any]:
+    secret = Secret.at(settings, path)
+    secret.require_versions()
+    found = ask(settings, "read", secret.api_path("metadata"), missing=f"{path}: no such secret")
+    return dict(found["data"])
+
+
+def _change(settings: GlobalOptions, kind: str, path: str, versions: Sequence[int]) -> None:
+    """Deletes, undeletes or destroys versions. It first checks that they exist, since the API reports success
+    either way.
+    """
+    metadata = _metadata(settings, path)
+    versions = versions or [metadata["current_version"]]
+    advice = f"nothing was changed; `aspen secrets history {path}` lists the versions"
+    for number in versions:
+        version = metadata["versions"].get(str(number))
+        if version is None:
+            raise Failure(f"{path}: there is no version {number}", advice=advice, name="NotFound")
+        if kind == "undelete" and version["destroyed"]:
+            raise Failure(f"{path}: version {number} is destroyed", advice=advice)
+    ask(settings, "update", Secret.at(settings, path).api_path(kind), {"versions": list(versions)})
+
+
+@click.command("history")
+@click.argument("path", type=SecretPath())
+@json_option
+@click.pass_obj
+def history(settings: GlobalOptions, path: str, as_json: bool) -> None:
+    """List the versions of a secret."""
+    data = _metadata(settings, path)
+    if as_json:
+        print_json(data)
+        return
+    rows = [
+        (number, version["created_time"], _state(version)) for number, version in data["versions"].items()
+    ]
+    print_table(("VERSION", "CREATED", "STATE"), rows)
+
+
+def _state(version: Mapping[str, Any]) -> str:
+    if version["destroyed"]:
+        return "destroyed"
+    when = version["deletion_time"]  # ahead, with delete_version_after
+    if not when:
+        return ""
+    return f"expires {when}" if datetime.fromisoformat(when) > datetime.now(UTC) else f"deleted {when}"

@@ -1,0 +1,261 @@
+"""`aspen secrets`: the command group, and the commands init, unseal, seal, rekey and status.
+
+The commands that read and write secrets are in `features/kv/cli/kv.py` and `api.py`.
+"""
+
+import os
+import stat
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from io import UnsupportedOperation
+from typing import Any, Final
+
+import click
+
+from aspenfs import errors
+from aspenfs.cli.aspen import GlobalOptions, LazyGroup
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.features.kv.cli.kv import json_option
+
+_KV, _API, _ACCESS = (
+    "aspenfs.features.secrets.cli.kv",
+    "aspenfs.features.secrets.cli.api",
+    "aspenfs.features.secrets.cli.access",
+)
+COMMANDS: Final = {
+    "init": (__name__, "init", "Make the keys, and show the shares that open them."),
+    "unseal": (__name__, "unseal", "Open the secrets on this host with shares."),
+    "seal": (__name__, "seal", "Close them on this host: forget every key."),
+    "rekey": (__name__, "rekey", "Make new shares in place of the former ones."),
+    "status": (__name__, "status", "Whether they are open here."),
+    "get": (_KV, "get", "Print a secret."),
+    "put": (_KV, "put", "Write a new version of a secret."),
+    "ls": (_KV, "ls", "List secrets."),
+    "rm": (_KV, "rm", "Delete versions; undelete brings them back."),
+    "undelete": (_KV, "undelete", "Bring deleted versions back."),
+    "destroy": (_KV, "destroy", "Remove versions for good."),
+    "history": (_KV, "history", "List the versions of a secret."),
+    "import": (
+        "aspenfs.features.secrets.cli.vault_import.command",
+        "import_",
+        "Take over what Vault or OpenBao has.",
+    ),
+    "keygen": (_ACCESS, "keygen", "Make an age identity; print its recipient."),
+    "sops": ("aspenfs.features.secrets.cli.sops", "sops", "Files encrypted with SOPS and age."),
+    "opener": (_ACCESS, "opener", "Who can open hosts at their start, without shares."),
+    "allow": (_ACCESS, "allow", "Let a user of this cluster's hosts read or write secrets."),
+    "guard": (_ACCESS, "guard", "Close a directory of kv/ to all whom no policy allows."),
+    "policy": (_ACCESS, "policy", "Policies: list, show, write, remove."),
+    "read": (_API, "read", "Ask any path of Vault's API."),
+    "write": (_API, "write", "Send fields to any path of Vault's API."),
+    "list": (_API, "list_", "List any path of Vault's API."),
+    "delete": (_API, "delete", "Delete any path of Vault's API."),
+}
+
+
+@click.group(
+    cls=LazyGroup,
+    table=COMMANDS,
+    epilog=f"""\b
+Try:
+  aspen secrets init                        once for the cluster: keep what it prints
+  aspen secrets unseal                      on each host, after each start
+  aspen secrets put secret/app/db user=app password=-
+  aspen secrets get secret/app/db
+  cat /mnt/aspen/secrets/secret/app/db      the same, as a file
+  aspen secrets allow www-data secret/app/  for root alone it was until now
+
+{EXIT_CODES_HELP}""",
+)
+def secrets() -> None:
+    """Values that only those may read whom a policy allows: sealed on disks and in backups."""
+
+
+def ask(
+    settings: GlobalOptions,
+    operation: str,
+    path: str,
+    data: Mapping[str, Any] | None = None,
+    *,
+    missing: str = "",
+) -> Mapping[str, Any]:
+    """Sends a request to the daemon, prints its warnings and returns the `SecretsResponse` as a dict.
+
+    Raises Failure for an error. `missing` is the message to use if `path` does not exist.
+    """
+    with failures(), settings.client() as client:
+        try:
+            response: Mapping[str, Any] = client.call(
+                "secrets.request", operation=operation, path=path, data=dict(data or {})
+            ).result
+        except errors.NotFound as error:  # mostly without a text, like Vault's 404
+            raise errors.NotFound(missing or str(error) or f"there is nothing at {path}") from None
+    if response["errors"]:
+        raise Failure("; ".join(response["errors"]))
+    for warning in response["warnings"]:
+        click.echo(f"aspen: {warning}", err=True)
+    return response
+
+
+@secrets.command("init")
+@click.option("--shares", default=5, show_default=True, help="How many shares there are.")
+@click.option("--threshold", default=3, show_default=True, help="How many of them open the secrets.")
+@click.option("--again", is_flag=True, help="Replace secrets that are still unused: their shares are lost.")
+@json_option
+@click.pass_obj
+def init(settings: GlobalOptions, shares: int, threshold: int, again: bool, as_json: bool) -> None:
+    """Make the keys of the cluster's secrets. The secrets are open on this host afterwards.
+
+    The shares are shown once, and kept nowhere. Give them to different people or places: after a restart,
+    any THRESHOLD of them open the secrets again. Without them the secrets are lost.
+    """
+    wanted = {"secret_shares": shares, "secret_threshold": threshold, **({"again": True} if again else {})}
+    try:
+        data = ask(settings, "update", "sys/init", wanted)["data"]
+    except Failure as failure:
+        if "already initialized" in failure.message and not again:
+            failure.advice = "if their shares never arrived: `aspen secrets init --again`"
+        raise
+    if as_json:
+        print_json(data)
+        return
+    _print_shares(data["keys_base64"])
+    if data["root_token"]:
+        click.echo(f"root token: {data['root_token']}")
+    click.echo(
+        f"\nKeep them in different places. After a restart, any {threshold} of the {shares} open the secrets:"
+        "\n`aspen secrets unseal`, on each host. Other hosts of the cluster need that now."
+    )
+
+
+@secrets.command("unseal")
+@click.option("--cluster", is_flag=True, help="On all members, not on this host alone.")
+@click.option("--reset", is_flag=True, help="Forget the shares that were given so far.")
+@json_option
+@click.pass_obj
+def unseal(settings: GlobalOptions, cluster: bool, reset: bool, as_json: bool) -> None:
+    """Open the secrets on this host. Asks for shares until there are enough.
+
+    Shares that are not typed are read from standard input, one a line. They are never taken from the
+    command line, which every user of the host can see.
+    """
+    status = ask(settings, "read", "sys/seal-status")["data"]
+    if reset:
+        status = ask(settings, "update", "sys/unseal", {"reset": True})["data"]
+    if not status["initialized"]:
+        raise Failure("there are no secrets yet", advice="make them: `aspen secrets init`")
+    given = 0
+    while (given < status["t"]) if cluster else status["sealed"]:
+        share = _next_share(given if cluster else status["progress"], status["t"])
+        if share is None:
+            break
+        given += 1
+        status = ask(settings, "update", "sys/unseal", {"key": share, "cluster": cluster})["data"]
+    if as_json:
+        print_json(status)
+        return
+    if status["sealed"]:
+        click.echo(f"{status['progress']} of {status['t']} shares: go on with `aspen secrets unseal`")
+    else:
+        click.echo("the secrets are open on this host")
+    for name, member in status.get("members", {}).items():
+        state = "sealed" if member["sealed"] else "open"
+        click.echo(f"{name}: {state}{': ' if member['cause'] else ''}{member['cause']}")
+
+
+def _next_share(given: int, needed: int) -> str | None:
+    if sys.stdin.isatty():
+        text: str = click.prompt(f"share {given + 1} of {needed}", hide_input=True, err=True)
+        return text
+    for line in sys.stdin:
+        if line.strip():
+            return line.strip().rpartition(" ")[2]  # as `init` prints it: "share 1: …"
+    return None
+
+
+@secrets.command("rekey")
+@click.option("--shares", default=5, show_default=True, help="How many new shares there are.")
+@click.option("--threshold", default=3, show_default=True, help="How many of them open the secrets.")
+@click.option("--undo", is_flag=True, help="After a rekey over HTTP whose answer was lost: go back.")
+@click.pass_obj
+def rekey(settings: GlobalOptions, shares: int, threshold: int, undo: bool) -> None:
+    """Make new shares. It takes the former ones, which open nothing afterwards but old backups.
+
+    They are read as `aspen secrets unseal` reads them, and stay valid until the new ones are printed.
+    """
+    if undo:
+        _undo_rekey(settings)
+        return
+    ask(settings, "delete", "sys/rekey/init")
+    wanted = {"secret_shares": shares, "secret_threshold": threshold, "require_verification": True}
+    status = ask(settings, "update", "sys/rekey/init", wanted)["data"]
+    while not status.get("complete"):
+        share = _next_share(status["progress"], status["required"])
+        if share is None:
+            ask(settings, "delete", "sys/rekey/init")  # the daemon forgets the shares given so far
+            raise Failure(f"{status['required']} shares are needed; nothing was changed")
+        status = ask(settings, "update", "sys/rekey/update", {"key": share, "nonce": status["nonce"]})["data"]
+    try:
+        _print_shares(status["keys_base64"])
+    except OSError as error:
+        raise Failure(
+            f"the new shares cannot be written: {error.strerror}",
+            advice="keep the former shares, and run the command again",
+        ) from None
+    if not status["verification_required"]:  # the daemon runs release 0.2.0 or older
+        return
+    try:
+        for share in status["keys_base64"][:threshold]:
+            ask(settings, "update", "sys/rekey/verify", {"key": share, "nonce": status["verification_nonce"]})
+    except Failure as failure:
+        failure.advice = "keep the former shares and the new ones: one of the sets opens the secrets"
+        raise
+
+
+def _undo_rekey(settings: GlobalOptions) -> None:
+    needed, given = ask(settings, "read", "sys/rekey/undo")["data"]["required"], list[str]()
+    while len(given) < needed:
+        share = _next_share(len(given), needed)
+        if share is None:
+            raise Failure(f"{needed} of the former shares are needed; nothing was changed")
+        given.append(share)
+    ask(settings, "update", "sys/rekey/undo", {"keys": given})
+    click.echo("the former shares open the secrets again")
+
+
+def _print_shares(shares: Sequence[str]) -> None:
+    """Prints key shares. If stdout is a file, syncs it to disk and warns if other users can read it."""
+    for number, share in enumerate(shares, 1):
+        click.echo(f"share {number}: {share}")
+    with suppress(UnsupportedOperation):  # a stream without a descriptor
+        if stat.S_ISREG(mode := os.fstat(sys.stdout.fileno()).st_mode):
+            os.fsync(sys.stdout.fileno())
+            if mode & 0o044:
+                click.echo("aspen: the file with the shares is readable by others: `chmod 600` it", err=True)
+
+
+@secrets.command("seal")
+@click.pass_obj
+def seal(settings: GlobalOptions) -> None:
+    """Close the secrets on this host: every key is forgotten, open files keep what they have read."""
+    ask(settings, "update", "sys/seal")
+    click.echo("the secrets are sealed on this host")
+
+
+@secrets.command("status")
+@json_option
+@click.pass_obj
+def status(settings: GlobalOptions, as_json: bool) -> None:
+    """Whether the secrets are open on this host. Exit code 1 if they are not."""
+    told = ask(settings, "read", "sys/seal-status")["data"]
+    if as_json:
+        print_json(told)
+    elif not told["initialized"]:
+        click.echo("there are no secrets yet: `aspen secrets init` makes them")
+    elif told["sealed"]:
+        click.echo(f"sealed: {told['progress']} of {told['t']} shares; open them with `aspen secrets unseal`")
+    else:
+        click.echo("open")
+    if told["sealed"]:
+        sys.exit(1)

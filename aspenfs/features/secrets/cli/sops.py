@@ -1,0 +1,434 @@
+"""`aspen secrets sops`: encrypts, decrypts and edits SOPS files, with the commands and options of sops(1).
+
+It needs no daemon. Keys are found in `sops_keys.py`, files are written and edited in `sops_files.py`, and the
+format is implemented in `features/secrets/core/sops/file.py` and its folder.
+"""
+
+import ast
+import contextlib
+import os
+import re
+import resource
+import sys
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from aspenfs import errors
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, flush, print_bytes
+from aspenfs.features.secrets.cli.sops_files import editor, private_directory, run_editor, write_file
+from aspenfs.features.secrets.cli.sops_keys import PLACES_HELP, identities, unwrap
+from aspenfs.features.secrets.core.sops import creation_rules, file, flat_metadata, formats
+from aspenfs.features.secrets.core.sops.metadata import MasterKey, SopsMetadata
+from aspenfs.features.secrets.core.sops.selection import RULES, EncryptionRule
+from aspenfs.host.system import SystemClock, SystemEntropy
+
+_ENTROPY, _CLOCK = SystemEntropy(), SystemClock()
+_BYTES_MAX: Final = 64 << 20  # of a file: it takes up to fifteen times as much memory
+_PART: Final = re.compile(r"""\[\s*("(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|[0-9]+)\s*\]""")
+
+Command = Callable[..., None]
+
+
+@click.group(
+    epilog=f"""\b
+Try:
+  aspen secrets sops encrypt -i --age age1… app.enc.yaml
+  aspen secrets sops edit app.enc.yaml
+  aspen secrets sops decrypt --extract '["db"]["password"]' app.enc.yaml
+  aspen secrets sops exec-env app.env 'printenv TOKEN'
+
+{PLACES_HELP}
+{EXIT_CODES_HELP}"""
+)
+def sops() -> None:
+    """SOPS files: values encrypted for age recipients, everything else as it was written."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
+
+
+# --- what commands have in common ---
+
+
+@dataclass(frozen=True, slots=True)
+class _File:
+    """An input file: its `name` as typed ('-' is stdin), and the `format` of its content."""
+
+    name: str
+    format: str
+
+    @classmethod
+    def of(cls, name: str, input_type: str | None, called: str | None = None) -> "_File":
+        if name == "-" and not (input_type or called):
+            raise click.UsageError("stdin has no name to tell its format from: use --input-type")
+        found = cls(name, input_type or formats.of_file(called or name))
+        former = formats.of_file((called or name).lower())  # release 0.2.0 encrypted app.YAML as YAML
+        if not input_type and former != found.format and name != "-" and os.path.isfile(name):
+            with failures():
+                return cls(name, former) if formats.is_encrypted_as(former, found.read()) else found
+        return found
+
+    def read(self) -> bytes:
+        with (
+            contextlib.nullcontext(sys.stdin.buffer) if self.name == "-" else open(self.name, "rb") as source
+        ):
+            data = source.read(_BYTES_MAX + 1)
+        if len(data) > _BYTES_MAX:
+            raise errors.TooLarge(f"{self.name}: more than {_BYTES_MAX >> 20} MiB")
+        return data
+
+    def open(self, keys: Sequence[str]) -> file.DecryptedSopsFile:
+        data, found = self.read(), identities(keys, os.environ)
+        with _named(self.name):
+            return file.open_file(data, self.format, found, unwrap)
+
+
+@contextlib.contextmanager
+def _named(name: str) -> Generator[None, None, None]:
+    """Prefixes the errors raised in the block with the file name `name`."""
+    try:
+        yield
+    except (errors.InvalidArgument, errors.AccessDenied, errors.NotSupported, errors.NotFound) as error:
+        raise type(error)(f"{name}: {error}") from None
+
+
+def _write(data: bytes, source: str, in_place: bool, output: str | None, mode: int) -> None:
+    """Writes `data` to `source` if `in_place`, to `output` if given, and otherwise to stdout."""
+    if in_place and output:
+        raise click.UsageError("--in-place and --output do not go together")
+    if in_place and source == "-":
+        raise click.UsageError("stdin can not be written in place")
+    if in_place or output:
+        write_file(Path(output or source), data, mode)
+        return
+    print_bytes([data])
+    flush()
+
+
+def _options(*options: Callable[[Command], Command]) -> Callable[[Command], Command]:
+    def add(command: Command) -> Command:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return add
+
+
+_TYPES = click.Choice(formats.NAMES)
+_input_type = click.option("--input-type", type=_TYPES, help="Its format, if its name does not tell.")
+_output_type = click.option(
+    "--output-type", type=_TYPES, help="The format to write. Default: that of the file."
+)
+_keys = click.option(
+    "-I", "--identity", "keys", metavar="FILE", multiple=True, help="A file with age identities."
+)
+_output = _options(
+    click.option("-i", "--in-place", is_flag=True, help="Replace the file."),
+    click.option("--output", metavar="FILE", help="Write into FILE instead of stdout."),
+)
+_called = click.option(
+    "--filename-override",
+    "called",
+    metavar="NAME",
+    help="Take this name for the format and the creation rules.",
+)
+_for_whom = _options(
+    click.option(
+        "-a",
+        "--age",
+        metavar="RECIPIENTS",
+        multiple=True,
+        envvar="SOPS_AGE_RECIPIENTS",
+        help="Who can open it: age1…, several with commas. Default: as .sops.yaml says.",
+    ),
+    click.option("--config", metavar="FILE", help="Creation rules. Default: the .sops.yaml next above."),
+    *(
+        click.option(f"--{rule.replace('_', '-')}", metavar="TEXT", help=f"Encrypt {words}.")
+        for rule, words in zip(
+            RULES,
+            (
+                "all but those below a name that ends so",
+                "those below a name that ends so",
+                "all but those below a name that matches",
+                "those below a name that matches",
+                "all but those below a comment that matches",
+                "those below a comment that matches",
+            ),
+            strict=True,
+        )
+    ),
+    click.option("--mac-only-encrypted", is_flag=True, help="Leave values in clear out of the MAC."),
+)
+
+
+# --- commands ---
+
+
+@sops.command("encrypt")
+@click.argument("name", metavar="[FILE]", default="-")
+@_for_whom
+@_input_type
+@_output_type
+@_called
+@_output
+def encrypt(
+    name: str,
+    input_type: str | None,
+    output_type: str | None,
+    called: str | None,
+    in_place: bool,
+    output: str | None,
+    **choices: Any,
+) -> None:
+    """Encrypt FILE, or stdin, and print it."""
+    with failures():
+        source = _File.of(name, input_type, called)
+        metadata = _metadata(called or name, **choices)
+        plain, format = source.read(), output_type or source.format
+        with _named(name):
+            if format != source.format:
+                sheet = formats.read_plain(source.format, plain)
+                plain = formats.write(format, formats.data(sheet, [slot.value for slot in sheet.slots]))
+            data = file.encrypt(plain, format, metadata, _ENTROPY, _CLOCK)
+        _write(data, name, in_place, output, 0o644)
+
+
+def _metadata(
+    name: str, age: Sequence[str], config: str | None, mac_only_encrypted: bool, **rules: str | None
+) -> SopsMetadata:
+    """Returns the recipients and the selection of values for a new file, from the options or else from the
+    creation rules.
+    """
+    groups = [creation_rules.age_group(",".join(age))] if age else []
+    chosen = {rule: text for rule, text in rules.items() if text}
+    found = Path(config) if config else _rules_above(Path(name))
+    if found is None and not groups:
+        raise Failure(
+            "nobody to encrypt for", advice=f"name recipients with --age, or in a {creation_rules.FILE}"
+        )
+    metadata = None
+    if found is not None:
+        path = os.path.relpath(os.path.abspath(name), found.parent.absolute())
+        with contextlib.suppress(*([errors.NotFound] if groups else [])), _named(str(found)):
+            metadata = creation_rules.for_file(path, found.read_bytes(), groups)
+    if metadata is None:
+        metadata = creation_rules.metadata(groups, EncryptionRule())
+    if chosen:
+        metadata = replace(metadata, selection=EncryptionRule.of(chosen))
+    if mac_only_encrypted:
+        metadata = replace(metadata, selection=replace(metadata.selection, mac_only_encrypted=True))
+    return metadata
+
+
+def _rules_above(name: Path) -> Path | None:
+    """Returns the nearest .sops.yaml above the file, or else above the working directory; None if there is
+    none.
+    """
+    for start in (name.absolute().parent, Path.cwd()):
+        for folder in (start, *start.parents):
+            if (folder / creation_rules.FILE).is_file():
+                return folder / creation_rules.FILE
+    return None
+
+
+@sops.command("decrypt")
+@click.argument("name", metavar="[FILE]", default="-")
+@click.option("--extract", metavar="PATH", help="""One value or branch: '["db"]["hosts"][0]'.""")
+@_keys
+@_input_type
+@_output_type
+@_called
+@_output
+def decrypt(
+    name: str,
+    extract: str | None,
+    keys: Sequence[str],
+    input_type: str | None,
+    output_type: str | None,
+    called: str | None,
+    in_place: bool,
+    output: str | None,
+) -> None:
+    """Print FILE, or stdin, in clear, once its MAC is verified."""
+    with failures():
+        source = _File.of(name, input_type, called)
+        opened = source.open(keys)
+        with _named(name):
+            format = output_type or source.format
+            if extract:
+                data = _extracted(opened.data, extract, format)
+            else:
+                data = opened.plain if format == source.format else formats.write(format, opened.data)
+        _write(data, name, in_place, output, 0o600)
+
+
+def _extracted(data: Any, path: str, format: str) -> bytes:
+    for part in _parts(path):
+        try:
+            data = data[part]
+        except (KeyError, IndexError, TypeError):
+            raise errors.NotFound(f"there is no {part!r} in it") from None
+    if isinstance(data, Mapping | list):
+        return formats.write(format, data)
+    return _shown(data).encode()
+
+
+def _shown(value: Any) -> str:
+    """Formats a scalar value as text."""
+    return value if isinstance(value, str) else "".join(text for _, text in flat_metadata.flatten(value))
+
+
+def _parts(path: str) -> Sequence[str | int]:
+    """Parses an --extract path such as ["a"][0] into its keys and indexes."""
+    try:
+        parts = [ast.literal_eval(text) for text in _PART.findall(path)]
+    except (ValueError, SyntaxError):
+        parts = []
+    if not parts or _PART.sub("", path).strip():
+        raise click.UsageError(
+            """--extract takes names in quotes and numbers, each in brackets: '["a"][0]'"""
+        )
+    return parts
+
+
+@sops.command("rotate")
+@click.argument("name", metavar="FILE")
+@click.option("--add-age", metavar="RECIPIENTS", help="Who can open it from now on, too.")
+@click.option("--rm-age", metavar="RECIPIENTS", help="Who can not any more.")
+@_keys
+@_input_type
+@_output
+def rotate(
+    name: str,
+    add_age: str | None,
+    rm_age: str | None,
+    keys: Sequence[str],
+    input_type: str | None,
+    in_place: bool,
+    output: str | None,
+) -> None:
+    """Encrypt FILE with a new data key, and choose who can open it."""
+    with failures():
+        opened = _File.of(name, input_type).open(keys)
+        with _named(name):
+            metadata = _with_recipients(opened.metadata, add_age or "", rm_age or "")
+            data = opened.rotated(metadata, _ENTROPY, _CLOCK)
+        _write(data, name, in_place, output, 0o644)
+
+
+def _with_recipients(metadata: SopsMetadata, added: str, removed: str) -> SopsMetadata:
+    gone = {key.recipient for key in creation_rules.age_group(removed)}
+    if missing := gone - {key.recipient for key in metadata.master_keys}:
+        raise errors.NotFound(f"it is not encrypted for {', '.join(sorted(missing))}")
+    groups = [[key for key in group if key.recipient not in gone] for group in metadata.groups]
+    if added and len(groups) > 1:
+        raise errors.NotSupported("it has several key groups: encrypt it anew to add somebody to one")
+    known = {key.recipient for key in groups[0]}
+    more: list[MasterKey] = [key for key in creation_rules.age_group(added) if key.recipient not in known]
+    return creation_rules.metadata([[*groups[0], *more], *groups[1:]], metadata.selection, metadata.threshold)
+
+
+@sops.command("exec-env", context_settings={"allow_interspersed_args": False})
+@click.argument("name", metavar="FILE")
+@click.argument("command", metavar="COMMAND...", nargs=-1, required=True, type=click.UNPROCESSED)
+@click.option("--pristine", is_flag=True, help="Without the variables that are there already.")
+@_keys
+@_input_type
+def exec_env(
+    name: str, command: Sequence[str], pristine: bool, keys: Sequence[str], input_type: str | None
+) -> None:
+    """Run COMMAND with the values of FILE as its environment. One word is given to the shell."""
+    with failures():
+        opened = _File.of(name, input_type).open(keys)
+        with _named(name):
+            variables = _variables(opened.data)
+        program = ["/bin/sh", "-c", *command] if len(command) == 1 else list(command)
+        flush()
+        os.execvpe(program[0], program, variables if pristine else {**os.environ, **variables})
+
+
+def _variables(data: Mapping[str, Any]) -> dict[str, str]:
+    variables = {}
+    for key, value in data.items():
+        name = key.strip().removeprefix("export ").strip()
+        if isinstance(value, Mapping | list):
+            raise errors.InvalidArgument(f"{key}: has several values: a variable has one")
+        text = _shown(value)
+        if not name or "=" in name or "\0" in name + text:
+            raise errors.InvalidArgument(f"{key!r}: no variable can have this name, or value")
+        variables[name] = text
+    return variables
+
+
+@sops.command("edit")
+@click.argument("name", metavar="FILE")
+@_keys
+@_for_whom
+@_input_type
+def edit(name: str, keys: Sequence[str], input_type: str | None, **choices: Any) -> None:
+    """Edit FILE in clear, in memory, and encrypt it again.
+
+    A new file is made as the options or .sops.yaml say."""
+    with failures():
+        source = _File.of(name, input_type)
+        if name == "-":
+            raise click.UsageError("stdin can not be edited")
+        former = source.read() if os.path.lexists(name) else None
+        if former is None:
+            metadata, plain = _metadata(name, **choices), b""
+        else:
+            found = identities(keys, os.environ)
+            with _named(name):
+                opened = file.open_file(former, source.format, found, unwrap)
+                plain = opened.plain
+
+        def encrypted(text: bytes) -> bytes:
+            if former is None:
+                return file.encrypt(text, source.format, metadata, _ENTROPY, _CLOCK)
+            return opened.changed(text, _ENTROPY, _CLOCK)
+
+        data = _edited(Path(name).name, plain, encrypted)
+        if data is None:
+            click.echo(f"{name}: nothing was changed", err=True)
+            return
+        _replace(source, former, data)
+
+
+def _edited(name: str, plain: bytes, encrypted: Callable[[bytes], bytes]) -> bytes | None:
+    """Lets the user edit `plain`, and returns `encrypted` of the result; None if the text is unchanged.
+
+    If the text cannot be encrypted, a user at a terminal may edit it again.
+    """
+    with private_directory(os.environ) as directory:
+        path = directory / name
+        path.touch(0o600)
+        path.write_bytes(plain)
+        while True:
+            run_editor(editor(os.environ), path)
+            text = path.read_bytes()
+            if text == plain:
+                return None
+            try:
+                return encrypted(text)
+            except errors.InvalidArgument as error:
+                click.echo(f"aspen: {name}: {error}", err=True)
+                if not (sys.stdin.isatty() and click.confirm("Edit it again?", default=True, err=True)):
+                    raise errors.InvalidArgument(f"{name}: nothing was written") from None
+
+
+def _replace(source: _File, former: bytes | None, data: bytes) -> None:
+    """Writes the edited file. If it has changed since `former` was read, writes NAME.edited instead and
+    raises Conflict.
+    """
+    now = source.read() if os.path.lexists(source.name) else None
+    if now != former:
+        beside = f"{source.name}.edited"
+        write_file(Path(beside), data, 0o644)
+        raise errors.Conflict(f"{source.name}: was changed meanwhile; your text is in {beside}, encrypted")
+    write_file(Path(source.name), data, 0o644)
+
+
+if __name__ == "__main__":
+    sops(prog_name="aspen secrets sops")

@@ -1,0 +1,84 @@
+"""Finds the keys that decrypt a SOPS file: age identities in the places that sops(1) uses, and gpg.
+
+Identities are read only when a file needs them. Passphrases are prompted for on the terminal.
+"""
+
+import os
+import shlex
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import click
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.age import file as age
+from aspenfs.features.secrets.core.age import keys
+from aspenfs.features.secrets.core.sops.metadata import MasterKey
+
+PLACES_HELP = """\b
+Identities come from all of these, unless --identity names files:
+  $SOPS_AGE_KEY                    the keys themselves
+  $SOPS_AGE_KEY_FILE               a file with keys, as age-keygen writes it
+  $SOPS_AGE_KEY_CMD                a command that prints keys
+  ~/.config/sops/age/keys.txt      or below $XDG_CONFIG_HOME
+"""
+
+
+def identities(files: Sequence[str], environment: Mapping[str, str]) -> Sequence[age.AgeIdentity]:
+    """Reads the age identities from `files`, or else from the places in `PLACES_HELP`.
+
+    Raises InvalidArgument, which names the invalid source.
+    """
+    if files:
+        return [each for name in files for each in _read(name, Path(name).read_bytes())]
+    found: list[age.AgeIdentity] = []
+    if text := environment.get("SOPS_AGE_KEY"):
+        found += _read("SOPS_AGE_KEY", text.encode())
+    if name := environment.get("SOPS_AGE_KEY_FILE"):
+        found += _read(name, Path(name).read_bytes())
+    if command := environment.get("SOPS_AGE_KEY_CMD"):
+        found += _read("SOPS_AGE_KEY_CMD", _printed(command))
+    default = _configuration(environment) / "sops/age/keys.txt"
+    if default.exists():
+        found += _read(str(default), default.read_bytes())
+    return found
+
+
+def _configuration(environment: Mapping[str, str]) -> Path:
+    return Path(environment.get("XDG_CONFIG_HOME") or Path.home() / ".config")
+
+
+def _read(place: str, data: bytes) -> Sequence[age.AgeIdentity]:
+    def ask() -> str:
+        text: str = click.prompt(f"Passphrase of {place}", hide_input=True, err=True)
+        return text
+
+    try:
+        return keys.read_identities(data, ask)
+    except (errors.InvalidArgument, errors.AccessDenied) as error:
+        raise type(error)(f"{place}: {error}") from None
+
+
+def _printed(command: str) -> bytes:
+    try:
+        done = subprocess.run(shlex.split(command), stdout=subprocess.PIPE, check=False)
+    except (OSError, ValueError) as error:
+        raise errors.InvalidArgument(f"SOPS_AGE_KEY_CMD: can not be run: {error}") from None
+    if done.returncode:
+        raise errors.InvalidArgument(f"SOPS_AGE_KEY_CMD: ended with exit code {done.returncode}")
+    return done.stdout
+
+
+def unwrap(key: MasterKey) -> bytes | None:
+    """Decrypts a PGP-encrypted data key with gpg. Returns None if that fails or `key` is of another kind."""
+    if key.kind != "pgp":
+        return None
+    program = os.environ.get("SOPS_GPG_EXEC") or "gpg"
+    try:
+        done = subprocess.run(
+            [program, "--quiet", "--decrypt"], input=key.wrapped.encode(), capture_output=True, check=False
+        )
+    except OSError:
+        return None  # it is not installed
+    return done.stdout if not done.returncode else None

@@ -1,0 +1,1 @@
+"""`aspen secrets import`: copies mounts, secrets, transit keys and policies from Vault or OpenBao."""

@@ -1,0 +1,384 @@
+"""`aspen secrets import`: finds what to import from Vault or OpenBao, and reports progress and a summary.
+
+`source.py` reads the source, `importer.py` copies each item, `policies.py` decides which policies are safe to
+import, and `left_behind.py` lists what is never imported.
+"""
+
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import closing
+from functools import cache, partial
+from itertools import islice
+from typing import Any, Final
+
+import click
+
+from aspenfs import errors
+from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.output import EXIT_REFUSED, Failure, failures, print_json
+from aspenfs.console.progress import ProgressReporter
+from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.features.secrets.cli.vault_import.importer import (
+    DIFFERS,
+    FAILED,
+    IMPORTED,
+    LEFT_OUT,
+    OUTCOMES,
+    UNCHANGED,
+    Importer,
+    ImportResult,
+    LocalSecrets,
+    MountPaths,
+    kind_of,
+)
+from aspenfs.features.secrets.cli.vault_import.left_behind import SENTINEL, left_behind
+from aspenfs.features.secrets.cli.vault_import.policies import (
+    DEFAULT,
+    PolicyPlan,
+    SourcePolicy,
+    names_mount,
+    reaches_by_wildcard,
+)
+from aspenfs.features.secrets.cli.vault_import.source import (
+    CONNECTIONS_MAX,
+    Refused,
+    SourceVault,
+    printable,
+    read_token,
+)
+
+_ADVICE: Final = "the token needs to read sys/mounts, sys/policies and the mounts; or name the mounts"
+_AT_ONCE: Final = 1_000  # given to the threads together: Ctrl-C waits for few
+_OWN: Final = ("system", "identity", "cubbyhole", "ns_system", "ns_identity", "ns_cubbyhole")  # of each Vault
+_ENDS: Final = (errors.Unreachable, errors.Sealed, errors.NoQuorum, errors.NoSpace)  # others: of one secret
+
+
+class ImportRun:
+    """One run of the import, with its results.
+
+    `notes` lists the items that need the user's attention, and `left_behind` what else was not imported.
+    `renames` maps mount paths of the source to local ones.
+    """
+
+    def __init__(
+        self,
+        there: SourceVault,
+        here: LocalSecrets,
+        taking: Importer,
+        reporter: ProgressReporter,
+        renames: Mapping[str, str],
+    ) -> None:
+        self._source, self._destination, self._importer, self._reporter = there, here, taking, reporter
+        self._renames, self._policies_here = renames, cache(here.policies)
+        self._rights: PolicyPlan | None = None
+        self.counts: dict[str, Counter[str]] = {}
+        self.notes: list[dict[str, str]] = []
+        self.left_behind: list[dict[str, str]] = []
+
+    def run(self, wanted: Sequence[str]) -> None:
+        """Imports the mounts in `wanted`, or all mounts and policies if it is empty.
+
+        The order is empty mounts, policies, then secrets, so a secret never arrives before the rules that
+        protect it.
+        """
+        mounts = dict(self._mounts(wanted))
+        if unknown := sorted(self._renames.keys() - mounts.keys()):
+            raise Failure(f"--rename: {unknown[0]} is not among the mounts that are imported")
+        if taken := sorted(mounts.keys() & self._renames.values()):
+            raise Failure(f"--rename: {taken[0]} is the path of another mount there")
+        theirs = {} if wanted else self._read_policies()
+        made = [path for path, mount in mounts.items() if self._make(path, mount, theirs)]
+        if not wanted:
+            remains = left_behind(self._source)
+            self.left_behind += [{"path": path, "reason": reason} for path, reason in remains.items()]
+            if any(path in remains for path in SENTINEL):
+                theirs = {name: _under_sentinel(name, policy) for name, policy in theirs.items()}
+            self._write_policies(theirs, mounts)
+        for path in made:
+            self._fill(MountPaths(path, self._renames.get(path, path)), kind_of(mounts[path]))
+
+    # --- mounts ---
+
+    def _make(self, path: str, mount: Mapping[str, Any], theirs: Mapping[str, SourcePolicy]) -> bool:
+        """Creates the local mount for a mount of the source, if its type is supported. Returns whether it can
+        be filled.
+        """
+        kind = kind_of(mount)
+        if kind == "keys":  # of another aspenfs
+            self.left_behind.append({"path": path, "reason": "the keys of kv/"})
+            return False
+        if kind not in ("kv-v1", "kv-v2", "transit"):
+            self._note("mounts", path, ImportResult(LEFT_OUT, f"of type {kind}"))
+            return False
+        taken = self._try(partial(self._take_mount, mount, theirs), path)
+        self._note("mounts", path, taken)
+        return taken.outcome != FAILED
+
+    def _take_mount(
+        self, mount: Mapping[str, Any], theirs: Mapping[str, SourcePolicy], path: str
+    ) -> ImportResult:
+        target = self._renames.get(path, path)
+        if target != path:
+            texts = self._policies_here()
+            wide = [name for name, text in texts.items() if reaches_by_wildcard(text, target)]
+            if wide and any(names_mount(text, path) for text in texts.values()):
+                return ImportResult(
+                    FAILED, f"the policy {wide[0]} here would reach {target}/ past the rules for {path}/"
+                )
+        # `init` makes secret/ as version 2, and older Vaults have it as version 1.
+        replaces = (
+            kind_of(mount) == "kv-v1"
+            and self._importer.is_unused(target)
+            and not any(
+                names_mount(text, target) and (name not in theirs or theirs[name].text != text)
+                for name, text in self._policies_here().items()
+            )
+        )
+        return self._importer.mount(target, mount, replaces=replaces)
+
+    def _fill(self, mount: MountPaths, kind: str) -> None:
+        taking, prefix = self._importer, f"{mount.there}/"
+        if kind == "transit":
+            self._note("settings", mount.there, self._try(partial(taking.transit_settings, mount)))
+            self._each("keys", prefix, self._source.names(f"{prefix}keys"), partial(taking.key, mount))
+        elif kind == "kv-v2":
+            self._note("settings", mount.there, self._try(partial(taking.settings, mount)))
+            take = partial(self._secret, mount, "data/", taking.secret)
+            self._each("secrets", prefix, self._walk(f"{prefix}metadata/"), take)
+        else:
+            self._each(
+                "secrets", prefix, self._walk(prefix), partial(self._secret, mount, "", taking.plain_secret)
+            )
+
+    def _secret(
+        self, mount: MountPaths, below: str, take: Callable[[MountPaths, str], ImportResult], name: str
+    ) -> ImportResult:
+        path = f"{mount.here}/{below}{name}"
+        policy = self._rights.exposing_policy(path) if self._rights and mount.here == mount.there else ""
+        if policy and not self._importer.has(mount, path):
+            return ImportResult(
+                FAILED, f"the policy {policy} differs, and would let more people read it here than there"
+            )
+        return take(mount, name)
+
+    # --- policies ---
+
+    def _read_policies(self) -> Mapping[str, SourcePolicy]:
+        def read(name: str) -> SourcePolicy | None:
+            try:
+                return SourcePolicy.read(str(self._source.object(f"sys/policies/acl/{name}")["policy"]))
+            except Refused as refused:
+                return SourcePolicy.unread(f"there: {refused}") if refused.status != 404 else None
+            except KeyError:
+                return SourcePolicy.unread("the answer has no text")
+
+        names = [name for name in self._source.names("sys/policies/acl") if name != "root"]
+        self._reporter.say("policies")
+        with ThreadPoolExecutor(CONNECTIONS_MAX) as pool:
+            found = zip(names, pool.map(read, names), strict=True)
+            return {name.strip().lower(): policy for name, policy in found if policy is not None}
+
+    def _write_policies(self, theirs: Mapping[str, SourcePolicy], mounts: Mapping[str, Any]) -> None:
+        unlike = {path: self._importer.obstacle(path, kind_of(mount)) for path, mount in mounts.items()}
+        for path, target in self._renames.items():
+            unlike |= {target: f"is the mount {path}/ there", path: f"is {target}/ here"}
+        self._rights = PolicyPlan(
+            theirs,
+            self._policies_here(),
+            cache(self._destination.holders),
+            {path: cause for path, cause in unlike.items() if cause},
+            overwrites=self._importer.overwrites,
+            is_from_aspenfs=any(kind_of(mount) == "keys" for mount in mounts.values()),
+        )
+        for name, result, text in self._rights.steps():
+            try:
+                if text is not None:
+                    self._importer.policy(name, text)
+            except (errors.InvalidArgument, errors.TooLarge) as error:  # the others may count on its rules
+                raise Failure(
+                    f"the policy {printable(name)} cannot be written: {error}",
+                    advice="no secret was imported; write that policy by hand, or name the mounts",
+                ) from None
+            self._note("policies", name, result)
+
+    # --- walking ---
+
+    def _mounts(self, wanted: Sequence[str]) -> Iterator[tuple[str, Any]]:
+        if wanted:
+            for name in wanted:
+                path = name.strip("/")
+                found = self._source.object(f"sys/internal/ui/mounts/{path}")
+                if str(found.get("path", "")).strip("/") != path:
+                    raise Failure(f"{path} is no mount there, but lies in {found.get('path')}")
+                yield path, found
+            return
+        for path, mount in sorted(self._source.object("sys/mounts").items()):
+            if isinstance(mount, dict) and mount.get("type") not in _OWN:
+                yield path.strip("/"), mount
+
+    def _walk(self, start: str) -> Iterator[str]:
+        """Yields the paths of all secrets below `start` in the source, relative to `start`."""
+        directories = [""]
+        while directories:
+            directory = directories.pop()
+            try:
+                names = self._source.names(start + directory)
+            except Refused as refused:
+                self._note("secrets", start + directory, ImportResult(FAILED, f"cannot be listed: {refused}"))
+                continue
+            for name in names:
+                if name.endswith("/"):
+                    directories.append(directory + name)
+                else:
+                    yield directory + name
+
+    def _each(
+        self,
+        kind: str,
+        prefix: str,
+        names: Sequence[str] | Iterator[str],
+        take: Callable[[str], ImportResult],
+    ) -> None:
+        """Calls `take` for each name in a thread pool, since each call waits for two servers, and records the
+        results.
+        """
+        done, waiting = 0, iter(names)
+        with ThreadPoolExecutor(CONNECTIONS_MAX) as pool:
+            while page := list(islice(waiting, _AT_ONCE)):
+                futures = {pool.submit(self._try, take, name): name for name in page}
+                try:
+                    for future in as_completed(futures):
+                        self._note(kind, prefix + futures[future], future.result())
+                        done += 1
+                        self._reporter.say(f"{kind} of {prefix}" if prefix else kind, detail=str(done))
+                except BaseException:
+                    pool.shutdown(cancel_futures=True)
+                    raise
+
+    def _try(self, take: Callable[..., ImportResult], *names: str) -> ImportResult:
+        """Calls `take`, and turns an error that affects only this item into a FAILED result, so that the
+        import continues.
+        """
+        try:
+            return take(*names)
+        except _ENDS:
+            raise
+        except Refused as refused:
+            return ImportResult(FAILED, f"there: {refused}")
+        except errors.AspenError as error:
+            return ImportResult(FAILED, str(error) or type(error).__name__)
+        except (KeyError, TypeError, ValueError, OverflowError, RecursionError) as error:
+            # Not its text, which may show a value.
+            return ImportResult(FAILED, f"the answer cannot be taken over ({type(error).__name__})")
+
+    def _note(self, kind: str, path: str, result: ImportResult) -> None:
+        self.counts.setdefault(kind, Counter())[result.outcome] += 1
+        if result.outcome not in (IMPORTED, UNCHANGED):
+            self.notes.append({"path": path, "outcome": result.outcome, "reason": result.reason})
+        if result.left_behind:
+            self.left_behind.append({"path": path, "reason": result.left_behind})
+
+    @property
+    def is_complete(self) -> bool:
+        return not any(count[outcome] for count in self.counts.values() for outcome in (DIFFERS, FAILED))
+
+
+def _under_sentinel(name: str, policy: SourcePolicy) -> SourcePolicy:
+    if name == DEFAULT or policy.refusal:
+        return policy
+    return policy._replace(refusal="Sentinel policies may restrict it there")
+
+
+def _renames(context: click.Context, option: click.Parameter, words: Sequence[str]) -> Mapping[str, str]:
+    pairs = [[part.strip("/") for part in word.split("=")] for word in words]
+    if any(len(pair) != 2 or not all(pair) for pair in pairs):
+        raise click.BadParameter("write MOUNT=NAME, such as keys=vault-keys")
+    if len({part for pair in pairs for part in pair}) < 2 * len(pairs):
+        raise click.BadParameter("a path comes twice")
+    return {pair[0]: pair[1] for pair in pairs}
+
+
+@click.command("import")
+@click.argument("address")
+@click.argument("mounts", nargs=-1, metavar="[MOUNT]...")
+@click.option(
+    "--token-file",
+    metavar="FILE",
+    help="With the token; - for standard input. Default: $VAULT_TOKEN, ~/.vault-token, or it is asked for.",
+)
+@click.option(
+    "--ca",
+    metavar="FILE",
+    type=click.Path(exists=True, dir_okay=False),
+    help="Certificates (PEM) that vouch for ADDRESS. Default: those of this host.",
+)
+@click.option(
+    "--rename",
+    "renames",
+    metavar="MOUNT=NAME",
+    multiple=True,
+    callback=_renames,
+    help="Import MOUNT under another path; several times.",
+)
+@click.option("--overwrite", is_flag=True, help="Replace what differs here.")
+@click.option("--dry-run", is_flag=True, help="Write nothing; say what would be done.")
+@json_option
+@click.pass_obj
+def import_(
+    settings: GlobalOptions,
+    address: str,
+    mounts: Sequence[str],
+    token_file: str | None,
+    ca: str | None,
+    renames: Mapping[str, str],
+    overwrite: bool,
+    dry_run: bool,
+    as_json: bool,
+) -> None:
+    """Take over what the Vault or OpenBao at ADDRESS has.
+
+    Secrets come with all their versions, their times and settings, transit keys that may be exported with all
+    versions, and policies as they are written. Nothing is changed there. With MOUNT only those mounts come,
+    and no policies. A policy that would give somebody more rights here than there does not come. The summary
+    lists all that is left behind.
+
+    It can be interrupted and started again: what is here already stays. What differs here is reported, and
+    replaced only with --overwrite. Exit code 1 if anything differs or failed.
+    """
+    with (
+        failures(),
+        ProgressReporter(quiet=as_json) as reporter,
+        closing(LocalSecrets(settings.client)) as here,
+    ):
+        there = SourceVault(address, read_token(token_file), ca)
+        taking = Importer(there, here, overwrites=overwrite, dry_run=dry_run)
+        run = ImportRun(there, here, taking, reporter, renames)
+        try:
+            run.run(mounts)
+        except Refused as refused:
+            raise Failure(f"{there.address}: {refused}", advice=_ADVICE) from None
+        except Failure as failure:  # made by a thread, which does not know of --json
+            raise Failure(failure.message, advice=failure.advice, name=failure.name) from None
+        except KeyboardInterrupt:
+            click.echo("aspen: interrupted; the same command goes on from here", err=True)
+            raise
+    if as_json:
+        print_json({"dry_run": dry_run, **run.counts, "notes": run.notes, "left_behind": run.left_behind})
+    else:
+        _show(run, dry_run)
+    if not run.is_complete:
+        sys.exit(EXIT_REFUSED)
+
+
+def _show(run: ImportRun, dry_run: bool) -> None:
+    for note in (*({"outcome": LEFT_OUT, **left} for left in run.left_behind), *run.notes):
+        click.echo(f"{note['outcome']:<11}  {printable(note['path'])}: {printable(note['reason'])}")
+    for kind, count in run.counts.items():
+        told = ", ".join(f"{count[outcome]} {outcome}" for outcome in OUTCOMES if count[outcome])
+        click.echo(f"{kind}: {told}")
+    if dry_run:
+        click.echo("nothing was written: --dry-run")
+    elif any(count[DIFFERS] for count in run.counts.values()):
+        click.echo("what differs was left as it is here; --overwrite replaces it")

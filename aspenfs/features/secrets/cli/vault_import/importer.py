@@ -1,0 +1,361 @@
+"""Imports single mounts, secrets and transit keys: compares both sides, and copies what is missing locally.
+
+Every decision depends only on the current state of both sides, so an import can stop anywhere and be
+restarted.
+"""
+
+import json
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.console.client import ControlClient
+from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVault
+from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.kv.rows import check_path
+from aspenfs.features.secrets.core.request import JSON
+from aspenfs.features.secrets.core.transit.backup import write_backup
+from aspenfs.features.secrets.core.transit.keys import KeyVersion, TransitKey
+from aspenfs.features.secrets.core.transit.vault_export import export_kind, read_export
+
+PART_BYTES_MAX: Final = 512 * 1024  # of values in one request here; a larger one comes alone
+PART_VERSIONS_MAX: Final = 50
+IMPORTED, OVERWRITTEN, UNCHANGED = "imported", "overwritten", "unchanged"
+DIFFERS, LEFT_OUT, FAILED = "differs", "left out", "failed"
+OUTCOMES: Final = (IMPORTED, OVERWRITTEN, UNCHANGED, DIFFERS, LEFT_OUT, FAILED)
+_DEFAULT_TTL_S: Final = 2_764_800  # 768 h, which Vault shows for a mount without a limit of its own
+
+
+class ImportResult(NamedTuple):
+    """The outcome of importing one item. `left_behind` describes any part of it that could not be
+    imported.
+    """
+
+    outcome: str
+    reason: str = ""
+    left_behind: str = ""
+
+
+class MountPaths(NamedTuple):
+    """The path of a mount in the source (`there`) and in the local secrets (`here`)."""
+
+    there: str
+    here: str
+
+
+def kind_of(mount: Mapping[str, Any]) -> str:
+    """Returns the type of a mount in a sys/mounts listing; for KV, `kv-v1` or `kv-v2`."""
+    if mount.get("type") not in ("kv", "generic"):
+        return str(mount.get("type"))
+    return "kv-v2" if str((mount.get("options") or {}).get("version")) == "2" else "kv-v1"
+
+
+class LocalSecrets:
+    """A thread-safe client of the local daemon's secrets. Each concurrent request has its own connection."""
+
+    def __init__(self, connect: Callable[[], ControlClient]) -> None:
+        self._connect = connect
+        self._idle: list[ControlClient] = []
+
+    def close(self) -> None:
+        for client in self._idle:
+            client.close()
+
+    def __call__(self, operation: str, path: str, data: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
+        """Sends a request and returns the `data` of its response. Raises AspenError if it fails."""
+        try:
+            client = self._idle.pop()
+        except IndexError:
+            client = self._connect()
+        try:
+            response = client.call(
+                "secrets.request", operation=operation, path=path, data=dict(data or {})
+            ).result
+        finally:
+            self._idle.append(client)
+        if response["errors"]:
+            raise errors.InvalidArgument("; ".join(response["errors"]))
+        return response["data"] or {}
+
+    def read(self, path: str) -> Mapping[str, Any]:
+        return self("read", path)
+
+    def find(self, path: str) -> Mapping[str, Any] | None:
+        try:
+            return self("read", path)
+        except errors.NotFound:
+            return None
+
+    def names(self, path: str, **data: Any) -> Sequence[str]:
+        try:
+            return list(self("list", path, data).get("keys") or ())
+        except errors.NotFound:
+            return []
+
+    def policies(self) -> Mapping[str, str]:
+        """Returns the texts of all local policies except `root`, by name."""
+        names = [name for name in self.names("sys/policies/acl") if name != "root"]
+        return {name: self.read(f"sys/policies/acl/{name}")["policy"] for name in names}
+
+    def holders(self) -> Mapping[str, str]:
+        """Returns, for each policy name in use, one user, role or token that holds it."""
+        found: dict[str, str] = {}
+        for accessor in self.names("auth/token/accessors"):
+            with suppress(errors.AccessDenied, errors.InvalidArgument, errors.NotFound):  # it has just ended
+                token = self("update", "auth/token/lookup-accessor", {"accessor": accessor})
+                found.update(dict.fromkeys(token["policies"], "a token"))
+        lists = [("auth/token/roles", "allowed_policies"), ("auth/unix/users", "policies")]
+        for path, method in self.read("sys/auth").items():
+            if method["type"] == "approle":
+                lists.append((f"auth/{path}role", "token_policies"))
+        for path, field in lists:
+            for name in self.names(path):
+                found.update(
+                    dict.fromkeys((self.find(f"{path}/{name}") or {}).get(field) or (), f"{path}/{name}")
+                )
+        return found
+
+
+class Importer:
+    """Copies items from the source to the local secrets.
+
+    With `overwrites`, local items that differ are replaced. With `dry_run`, nothing is written.
+    """
+
+    def __init__(self, there: SourceVault, here: LocalSecrets, *, overwrites: bool, dry_run: bool) -> None:
+        self._source, self._destination = there, here
+        self.overwrites, self._dry_run = overwrites, dry_run
+        self._mounts = here("read", "sys/mounts")
+        self._unmade: set[str] = set()  # mounts that a dry run would have created
+
+    def _decide(self, differs: str, write: Callable[[], object], *, absent: bool = False) -> ImportResult:
+        """Calls `write` if the item is absent, or if it differs and `overwrites` is set. Returns
+        the outcome.
+        """
+        if not absent and not differs:
+            return ImportResult(UNCHANGED)
+        if not absent and not self.overwrites:
+            return ImportResult(DIFFERS, differs)
+        if not self._dry_run:
+            write()
+        return ImportResult(IMPORTED if absent else OVERWRITTEN, differs)
+
+    # --- mounts ---
+
+    def obstacle(self, path: str, kind: str) -> str:
+        """Returns why a source mount of this `kind` conflicts with the local mounts at `path`; "" if it does
+        not.
+        """
+        for taken, known in self._mounts.items():
+            if taken == f"{path}/" and kind_of(known) != kind:
+                return f"is of type {kind_of(known)} here and {kind} there"
+            if taken != f"{path}/" and (taken.startswith(f"{path}/") or path.startswith(taken)):
+                return f"overlaps the mount {taken} here"
+        return ""
+
+    def is_unused(self, path: str) -> bool:
+        """Whether `path` is a local KV version 2 mount with neither secrets nor settings."""
+        return kind_of(self._mounts.get(f"{path}/", {})) == "kv-v2" and self._is_empty(path)
+
+    def _is_empty(self, path: str) -> bool:
+        has_settings = _settings(self._destination.read(f"{path}/config")) != _settings({})
+        return not has_settings and not self._destination.names(f"{path}/metadata", limit=1)
+
+    def mount(self, path: str, theirs: Mapping[str, Any], *, replaces: bool = False) -> ImportResult:
+        """Creates a local mount like the source's mount `theirs`. With `replaces`, it replaces an unused
+        mount at `path`.
+        """
+        kind, config = kind_of(theirs), theirs.get("config") or {}
+        if not replaces and (obstacle := self.obstacle(path, kind)):
+            return ImportResult(FAILED, f"it {obstacle}; --rename {path}=NAME imports it under another name")
+        if not replaces and f"{path}/" in self._mounts:
+            return ImportResult(UNCHANGED)
+        limits = {name: fields.duration_s(config, name) for name in ("default_lease_ttl", "max_lease_ttl")}
+        data = {
+            "type": kind,
+            "description": str(theirs.get("description") or ""),
+            "config": {name: limit for name, limit in limits.items() if limit not in (0, _DEFAULT_TTL_S)},
+        }
+        if self._dry_run:
+            self._unmade.add(path)
+        elif replaces:
+            self._replace(path, data)
+        else:
+            self._destination("update", f"sys/mounts/{path}", data)
+        shown = {"type": "kv", "options": {"version": kind[-1]}} if kind.startswith("kv-") else {"type": kind}
+        self._mounts = {**self._mounts, f"{path}/": shown}
+        return ImportResult(IMPORTED)
+
+    def _replace(self, path: str, data: Mapping[str, Any]) -> None:
+        """Replaces an unused mount. It is moved aside first, so that a secret written meanwhile is not
+        deleted with it.
+        """
+        aside = f"{path}-before-import"
+        self._destination("update", "sys/remount", {"from": path, "to": aside})
+        try:
+            if not self._is_empty(aside):
+                raise errors.Conflict("a secret was written to it here meanwhile")
+            self._destination("update", f"sys/mounts/{path}", data)
+        except errors.AspenError:
+            self._destination("update", "sys/remount", {"from": aside, "to": path})
+            raise
+        self._destination("delete", f"sys/mounts/{aside}")
+
+    def _is_new(self, mount: MountPaths) -> bool:
+        return mount.here in self._unmade
+
+    def settings(self, mount: MountPaths) -> ImportResult:
+        """Imports the settings of a KV version 2 mount."""
+        return self._configure(mount, "config", _settings, self._source.object(f"{mount.there}/config"))
+
+    def transit_settings(self, mount: MountPaths) -> ImportResult:
+        """Imports the settings of a transit mount. Older Vaults have none; if they are unreadable, they are
+        left out.
+        """
+        try:
+            theirs = self._source.read(f"{mount.there}/config/keys") or {}
+        except Refused as refused:
+            return ImportResult(LEFT_OUT, f"config/keys with disable_upsert; there: {refused}")
+        return self._configure(mount, "config/keys", _transit_settings, theirs)
+
+    def _configure(
+        self, mount: MountPaths, path: str, known: Callable[[JSON], JSON], found: JSON
+    ) -> ImportResult:
+        """Imports the settings `found` to `path` in the mount. `known` extracts the supported ones and fills
+        in defaults.
+        """
+        theirs, target = known(found), f"{mount.here}/{path}"
+        ours = known({} if self._is_new(mount) else self._destination("read", target))
+        differs = "its settings are others here" if ours != theirs else ""
+        is_unset = bool(differs) and ours == known({})
+        return self._decide(differs, lambda: self._destination("update", target, theirs), absent=is_unset)
+
+    # --- secrets ---
+
+    def has(self, mount: MountPaths, path: str) -> bool:
+        """Whether the local API path `path` can be read."""
+        return not self._is_new(mount) and self._destination.find(path) is not None
+
+    def secret(self, mount: MountPaths, path: str) -> ImportResult:
+        """Imports a KV version 2 secret with all its versions."""
+        metadata = self._source.object(f"{mount.there}/metadata/{check_path(path)}")
+        deleted = _deleted(metadata)
+        lost = f"the values of its deleted versions: {', '.join(deleted)}" if deleted else ""
+        if self._is_new(mount):
+            return ImportResult(IMPORTED, left_behind=lost)
+        request = {"metadata": metadata, "overwrite": self.overwrites, "dry_run": self._dry_run}
+        send = partial(self._destination, "update", f"{mount.here}/import/{path}")
+        answer = send(request)
+        differs, changed = "; ".join(answer["differs"]), answer["changed"]
+        if differs and not self.overwrites:
+            return ImportResult(DIFFERS, differs)
+        missing = answer["missing"]
+        if not self._dry_run:
+            for part in self._parts(mount.there, path, missing):
+                changed |= send({**request, "data": part})["changed"]
+        if differs:
+            return ImportResult(OVERWRITTEN, differs, lost)
+        return ImportResult(IMPORTED if changed or missing else UNCHANGED, left_behind=lost)
+
+    def _parts(self, mount: str, path: str, numbers: Sequence[int]) -> Iterator[Mapping[str, Any]]:
+        """Reads the values of versions from the source, and yields them in batches that fit into
+        one request.
+        """
+        part: dict[str, Any] = {}
+        size = 0
+        for number in numbers:
+            data = self._source.object(f"{mount}/data/{path}", version=number)["data"]
+            if data is None:
+                raise Refused(404, f"version {number} was deleted there meanwhile: import it again")
+            more = len(json.dumps(data))
+            if part and (size + more > PART_BYTES_MAX or len(part) == PART_VERSIONS_MAX):
+                yield part
+                part, size = {}, 0
+            part[str(number)] = data
+            size += more
+        if part:
+            yield part
+
+    def plain_secret(self, mount: MountPaths, path: str) -> ImportResult:
+        """Imports a KV version 1 secret."""
+        data, target = self._source.object(f"{mount.there}/{check_path(path)}"), f"{mount.here}/{path}"
+        found = None if self._is_new(mount) else self._destination.find(target)
+        differs = "its value is another one here" if found is not None and found != data else ""
+        return self._decide(differs, lambda: self._destination("update", target, data), absent=found is None)
+
+    # --- policies and keys ---
+
+    def policy(self, name: str, text: str) -> None:
+        if not self._dry_run:
+            self._destination("update", f"sys/policies/acl/{name}", {"policy": text})
+
+    def key(self, mount: MountPaths, name: str) -> ImportResult:
+        """Imports an exportable transit key with all its versions that may still decrypt."""
+        shown = self._source.object(f"{mount.there}/keys/{name}")
+        if not shown.get("exportable"):
+            return ImportResult(LEFT_OUT, "it may not be exported")
+        key, versions = read_export(*_export(self._source.object, mount.there, shown), time.time_ns())
+        ours = None if self._is_new(mount) else self._destination.find(f"{mount.here}/keys/{name}")
+        differs, is_older = "", False
+        if ours is not None and not ours["exportable"]:
+            differs = "it may not be exported here"
+        elif ours is not None:
+            own_key, own = read_export(*_export(self._destination.read, mount.here, ours), time.time_ns())
+            secrets, own_secrets = _secrets(versions), _secrets(own)
+            if own_secrets != secrets:
+                differs = "it has other versions here"
+                is_older = (
+                    own_key.latest_version < key.latest_version and own_secrets.items() <= secrets.items()
+                )
+            elif _comparable(own_key) != _comparable(key):
+                differs = "its settings are others here"
+
+        def restore() -> None:
+            data = {"backup": write_backup(key, versions), "force": ours is not None}
+            self._destination("update", f"{mount.here}/restore/{name}", data)
+
+        return self._decide(differs, restore, absent=ours is None or is_older)
+
+
+def _settings(data: Mapping[str, Any]) -> Mapping[str, Any]:
+    return {
+        "max_versions": fields.integer(data, "max_versions"),
+        "cas_required": fields.boolean(data, "cas_required"),
+        "delete_version_after": fields.duration_s(data, "delete_version_after"),
+    }
+
+
+def _transit_settings(data: JSON) -> JSON:
+    return {"disable_upsert": fields.boolean(data, "disable_upsert")}
+
+
+def _deleted(metadata: Mapping[str, Any]) -> Sequence[str]:
+    """Returns the numbers of the source's versions that are deleted but not destroyed; their values cannot be
+    read.
+    """
+    return [
+        str(number)
+        for number, version in (metadata.get("versions") or {}).items()
+        if 0 < fields.time_ns(version, "deletion_time") <= time.time_ns() and not version.get("destroyed")
+    ]
+
+
+def _secrets(versions: Mapping[int, KeyVersion]) -> Mapping[int, tuple[bytes, bytes]]:
+    return {number: (version.secret, version.hmac_key) for number, version in versions.items()}
+
+
+def _comparable(key: TransitKey) -> TransitKey:
+    """Returns a transit key without the fields that a restore may change, for comparison."""
+    return replace(key, rotated_ns=0, key_size=0)
+
+
+def _export(
+    read: Callable[[str], Mapping[str, Any]], mount: str, shown: Mapping[str, Any]
+) -> tuple[Mapping[str, Any], Mapping[str, Any], Mapping[str, Any]]:
+    name = shown["name"]
+    secrets = read(f"{mount}/export/{export_kind(shown)}/{name}")["keys"]
+    return shown, secrets, read(f"{mount}/export/hmac-key/{name}")["keys"]

@@ -1,0 +1,1 @@
+"""The records of the audit trail, and the hash chain that makes changes to them detectable."""

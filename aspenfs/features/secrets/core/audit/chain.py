@@ -1,0 +1,110 @@
+"""The hash chain of audit records, and its verification.
+
+Each line ends with the SHA-256 of the previous line's hash followed by the line itself without this field:
+
+    {"record":8,…,"revision":412,"chain":"<sha256(chain of record 7 + the line up to here)>"}
+
+So any changed byte, and any added or removed record, breaks the chain. Somebody with write access could
+recompute the whole chain, so its newest link is also kept in the replicated state (`TrailHead`).
+
+Each file begins with a record that repeats the previous hash, so a file can be verified on its own:
+
+    {"record":1001,"time":"…","file":"begins","after":"<chain of record 1000>","chain":"…"}
+"""
+
+import re
+from collections.abc import Iterable, Iterator
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+INITIAL_HASH: Final = bytes(32)  # the chain before the first record
+_LINE: Final = re.compile(
+    rb'(\{"record":([1-9]\d{0,18}),(?:"time":"[^"]*","file":"begins","after":"([0-9a-f]{64})")?[^\n]*)'
+    rb',"chain":"([0-9a-f]{64})"\}\n'
+)
+
+
+class ChainLink(NamedTuple):
+    """A position in the hash chain: the number of a record, and the hash up to and including it."""
+
+    record: int = 0
+    chain: bytes = INITIAL_HASH
+
+    def add(self, fields: str) -> "tuple[bytes, ChainLink]":
+        """Returns the next record's line and its link. `fields` are its other fields, as JSON
+        without braces.
+        """
+        record = self.record + 1
+        body = f'{{"record":{record},{fields}'.encode()
+        chain = sha256(self.chain + body).digest()
+        return b'%b,"chain":"%b"}\n' % (body, chain.hex().encode()), ChainLink(record, chain)
+
+    def begin_file(self, time: str) -> "tuple[bytes, ChainLink]":
+        return self.add(f'"time":"{time}","file":"begins","after":"{self.chain.hex()}"')
+
+
+def read_link(line: bytes) -> ChainLink | None:
+    """Returns the record number and hash that a line states, unverified; None if it is not a whole record."""
+    found = _LINE.fullmatch(line)
+    return ChainLink(int(found[2]), bytes.fromhex(found[4].decode())) if found is not None else None
+
+
+class ChainFinding(NamedTuple):
+    """A defect in an audit file. `line` counts from 1; 0 means the file as a whole."""
+
+    line: int
+    text: str
+
+
+class ChainVerifier:
+    """Verifies the files of one audit trail, which must be passed to `read` oldest first.
+
+    `heads` are links from a trusted source that the trail must contain.
+    """
+
+    def __init__(self, heads: Iterable[ChainLink] = ()) -> None:
+        self._heads = {head.record: head.chain for head in heads if head.record}
+        self.last: ChainLink | None = None  # after an unreadable line, its hash is empty
+        self.records = 0
+
+    def read(self, lines: Iterable[bytes]) -> Iterator[ChainFinding]:
+        """Yields the defects in the lines of one file, continuing after each one."""
+        for number, line in enumerate(lines, 1):
+            yield from (ChainFinding(number, text) for text in self._line(line, is_first=number == 1))
+
+    def _line(self, line: bytes, *, is_first: bool) -> Iterator[str]:
+        found, before = _LINE.fullmatch(line), self.last
+        if found is None:
+            yield "this is no record: the line was changed or cut"
+            self.last = ChainLink(before.record + 1, b"") if before is not None else None
+            return
+        link, begins_after = ChainLink(int(found[2]), bytes.fromhex(found[4].decode())), found[3]
+        self.records, self.last = self.records + 1, link
+        if is_first and begins_after is None:
+            yield "the beginning of the file is missing"
+        if before is not None and link.record != before.record + 1:
+            yield _gap(before.record, link.record)
+            before = None
+        if before is None and begins_after is not None:
+            before = ChainLink(link.record - 1, bytes.fromhex(begins_after.decode()))
+        if before is not None and before.chain and sha256(before.chain + found[1]).digest() != link.chain:
+            yield f"record {link.record} was changed, or the one before it"
+        elif self._heads.get(link.record, link.chain) != link.chain:
+            yield f"record {link.record} is not the one that the cluster knows: the trail was written anew"
+
+    def end(self) -> Iterator[ChainFinding]:
+        """Yields a defect if the trail ends before the newest trusted link. Call it after the last file."""
+        last = self.last.record if self.last is not None else 0
+        newest = max(self._heads, default=0)
+        if newest > last:
+            yield ChainFinding(0, f"the end is missing: {_records(last + 1, newest)} not there")
+
+
+def _gap(before: int, record: int) -> str:
+    if record <= before:
+        return f"record {record} comes behind record {before}"
+    return f"{_records(before + 1, record - 1)} missing"
+
+
+def _records(first: int, last: int) -> str:
+    return f"record {first} is" if first == last else f"records {first} to {last} are"

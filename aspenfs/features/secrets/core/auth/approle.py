@@ -1,0 +1,272 @@
+"""auth/approle: programs log in with a role ID and a secret ID. Paths, fields and messages are Vault's.
+
+The rows:
+
+    role/NAME       a role
+    id/DIGEST       the role's name, by the digest of its role ID
+    secret/…        see `secret_ids.py`
+"""
+
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.auth import addresses, names, role_fields
+from aspenfs.features.secrets.core.auth.digests import CredentialDigests
+from aspenfs.features.secrets.core.auth.secret_ids import SecretId, SecretIds, new_id
+from aspenfs.features.secrets.core.auth.token_rows import Token
+from aspenfs.features.secrets.core.mounts import Tuning
+from aspenfs.features.secrets.core.request import (
+    DONE,
+    JSON,
+    CallerIdentity,
+    SecretsOperation,
+    SecretsRequest,
+    SecretsResponse,
+)
+from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.seams import Clock, Entropy
+
+_WRITES: Final = (SecretsOperation.CREATE, SecretsOperation.UPDATE)
+_OLDER: Final = {
+    "policies": "token_policies",
+    "period": "token_period",
+    "bound_cidr_list": "secret_id_bound_cidrs",
+    "enable_local_secret_ids": "local_secret_ids",
+}
+_TYPES: Final = ("default", "service", "batch", "default-service", "default-batch")
+_ENTITY: Final = "approle:"  # before the name of a role; no user can have a name with ':'
+_REFUSED: Final = "invalid role or secret ID"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AppRole:
+    """A stored AppRole. The fields have Vault's names."""
+
+    name: str
+    role_id: str
+    bind_secret_id: bool = True
+    secret_id_bound_cidrs: Sequence[str] = ()
+    secret_id_num_uses: int = 0
+    secret_id_ttl: int = 0
+    local_secret_ids: bool = False
+    token_policies: Sequence[str] = ()
+    token_ttl: int = 0
+    token_max_ttl: int = 0
+    token_explicit_max_ttl: int = 0
+    token_period: int = 0
+    token_num_uses: int = 0
+    token_no_default_policy: bool = False
+    token_bound_cidrs: Sequence[str] = ()
+    token_type: str = "default"
+
+
+class AppRoles:
+    """The engine of an AppRole mount. `tuned` returns the mount's current limits."""
+
+    def __init__(
+        self, storage: EngineStorage, clock: Clock, entropy: Entropy, tuned: Callable[[], Tuning] = Tuning
+    ) -> None:
+        self._storage, self._entropy, self._tuned = storage, entropy, tuned
+        self._digests = CredentialDigests(storage, entropy)
+        self._secrets = SecretIds(storage, clock, entropy, self._digests, tuned)
+
+    async def terms(self, token: Token) -> JSON:
+        """Returns the token settings that the role of `token` grants now, for a renewal.
+
+        Raises InvalidArgument if the role has been deleted.
+        """
+        name = token.entity.removeprefix(_ENTITY)
+        role = await self._get(name)
+        if role is None:
+            raise errors.InvalidArgument(f'role "{name}" does not exist during renewal')
+        return _auth(role, SecretId(accessor=""), token.kind)
+
+    async def handle(self, request: SecretsRequest) -> SecretsResponse:
+        operation, data = request.operation, request.data
+        kind, _, rest = request.path.rstrip("/").partition("/")
+        name, _, below = rest.partition("/")
+        name = name.lower()
+        match kind, operation:
+            case "login", SecretsOperation.CREATE | SecretsOperation.UPDATE:
+                return await self._login(data, request.caller)
+            case "tidy", _:
+                await self._secrets.tidy()
+                return SecretsResponse(status=202, warnings=["Tidy operation successfully finished."])
+            case "role", SecretsOperation.LIST if not rest:
+                return names.listed(self._storage.names("role/"))
+            case "role", _ if not below:
+                return await self._role(name, operation, data)
+            case "role", _:
+                role = await self._get(name)
+                if role is None:
+                    raise errors.NotFound(f'role "{name}" does not exist')
+                if below.startswith(("secret-id", "custom-secret-id")) and below not in _FIELDS:
+                    return await self._secrets.handle(role.name, _limits(role), below, operation, data)
+                return await self._field(role, below.replace("-", "_"), operation, data)
+        raise errors.NotFound(f"no handler for this path: auth/approle/{request.path}")
+
+    async def exists(self, path: str) -> bool:
+        kind, _, rest = path.partition("/")
+        return kind != "role" or "/" in rest or self._storage.stat(f"role/{rest.lower()}") is not None
+
+    async def tidy(self, now_ns: int) -> None:
+        await self._secrets.tidy()
+
+    async def _get(self, name: str) -> AppRole | None:
+        entry = await self._storage.get(f"role/{name}")
+        return AppRole(**json.loads(entry.value)) if entry is not None else None
+
+    async def _put(self, role: AppRole, former: AppRole | None) -> SecretsResponse:
+        """Validates and stores a role. Raises InvalidArgument if its role ID is taken or its fields
+        contradict each other.
+        """
+        before = former or AppRole(name="", role_id="")
+        if not role.role_id:
+            raise errors.InvalidArgument("role_id: is empty; leave it out to get a random one")
+        if role.local_secret_ids and not before.local_secret_ids:
+            raise errors.InvalidArgument("local_secret_ids: is not supported by aspenfs; leave it out")
+        ttls = role.token_ttl, role.token_max_ttl
+        if role.token_ttl > role.token_max_ttl > 0 and ttls != (before.token_ttl, before.token_max_ttl):
+            raise errors.InvalidArgument("'token_ttl' cannot be greater than 'token_max_ttl'")
+        if not role.bind_secret_id and not role.secret_id_bound_cidrs and not role.token_bound_cidrs:
+            raise errors.InvalidArgument("at least one constraint should be enabled on the role")
+        if role.token_type not in _TYPES:
+            raise errors.InvalidArgument(f"token_type: {role.token_type!r} is not one of {', '.join(_TYPES)}")
+        if "batch" in role.token_type and (role.token_num_uses or role.token_period):
+            raise errors.InvalidArgument(
+                "token_type: batch tokens have neither token_num_uses nor token_period"
+            )
+        if "root" in role.token_policies:
+            raise errors.InvalidArgument("token_policies: auth methods cannot create root tokens")
+        changes: dict[str, bytes | None] = {f"role/{role.name}": json.dumps(asdict(role)).encode()}
+        expected = {}
+        if former is None or former.role_id != role.role_id:
+            place = f"id/{await self._digests.of(role.role_id)}"
+            changes[place], expected[place] = role.name.encode(), 0
+            if former is not None:
+                changes[f"id/{await self._digests.of(former.role_id)}"] = None
+        if former is None:  # the removal of a role of this name may have been interrupted
+            await self._secrets.remove_all(role.name)
+        try:
+            await self._storage.commit(changes, expected)
+        except errors.Conflict:
+            raise errors.InvalidArgument("role_id: another role has it already") from None
+        if role.token_max_ttl > self._tuned().max_s:
+            return SecretsResponse(
+                warnings=["token_max_ttl is greater than the mount's max_lease_ttl, which counts"]
+            )
+        return DONE
+
+    async def _role(self, name: str, operation: SecretsOperation, data: JSON) -> SecretsResponse:
+        role = await self._get(name)
+        if operation in _WRITES:
+            former = role
+            if role is None:
+                role = AppRole(name=names.checked(name, "role_name"), role_id=new_id(self._entropy))
+            return await self._put(role_fields.changed(role, data, _OLDER), former)
+        if operation is SecretsOperation.DELETE:
+            if role is not None:
+                place = f"id/{await self._digests.of(role.role_id)}"
+                await self._storage.commit({f"role/{name}": None, place: None})
+                await self._secrets.remove_all(name)
+            return DONE
+        if operation is not SecretsOperation.READ:
+            raise errors.NotSupported("unsupported operation")
+        if role is None:
+            raise errors.NotFound
+        values = asdict(role)
+        del values["name"], values["role_id"]
+        values["alias_metadata"] = {}
+        return SecretsResponse(
+            data=role_fields.shown(values, {"policies": "token_policies", "period": "token_period"})
+        )
+
+    async def _field(
+        self, role: AppRole, name: str, operation: SecretsOperation, data: JSON
+    ) -> SecretsResponse:
+        """Reads, writes or resets a single field of a role, for paths such as `role/NAME/token-ttl`."""
+        field = _OLDER.get(name, name)
+        if field == "name" or field not in AppRole.__slots__:
+            raise errors.NotFound(f"no handler for this path: a role has no {name}")
+        if operation is SecretsOperation.READ:
+            return SecretsResponse(data=dict.fromkeys((name, field), getattr(role, field)))
+        if operation is SecretsOperation.DELETE and field != "role_id":
+            default = AppRole(name="", role_id="")
+            return await self._put(replace(role, **{field: getattr(default, field)}), role)
+        if operation not in _WRITES:
+            raise errors.NotSupported("unsupported operation")
+        given = {key: data[key] for key in (name, field) if data.get(key) not in (None, "")}
+        if not given:
+            raise errors.InvalidArgument(f"missing {name}")
+        return await self._put(role_fields.changed(role, given, _OLDER), role)
+
+    async def _login(self, data: JSON, caller: CallerIdentity) -> SecretsResponse:
+        role_id = fields.text(data, "role_id", "").strip()
+        if not role_id:
+            raise errors.InvalidArgument("missing role_id")
+        entry = await self._storage.get(f"id/{await self._digests.of(role_id)}")
+        role = await self._get(entry.value.decode()) if entry is not None else None
+        if role is None:
+            raise errors.InvalidArgument(_REFUSED)
+        if not addresses.allow(role.secret_id_bound_cidrs, caller.remote):
+            raise errors.InvalidArgument(
+                f'source address "{caller.remote}" unauthorized by CIDR restrictions on the role'
+            )
+        kind = _kind(role, self._tuned())
+        secret = SecretId(accessor="")
+        if role.bind_secret_id:
+            shown = fields.text(data, "secret_id", "").strip()
+            if not shown:
+                raise errors.InvalidArgument("missing secret_id")
+            used = await self._secrets.use(role.name, shown, caller.remote)
+            if used is None:
+                raise errors.InvalidArgument(_REFUSED)
+            secret = used
+        return SecretsResponse(auth=_auth(role, secret, kind))
+
+
+_FIELDS: Final = ("secret-id-num-uses", "secret-id-ttl", "secret-id-bound-cidrs")
+
+
+def _limits(role: AppRole) -> SecretId:
+    """Returns the role's upper limits for its secret IDs, in the form of a `SecretId`."""
+    return SecretId(
+        accessor="",
+        uses=role.secret_id_num_uses,
+        ttl_s=role.secret_id_ttl,
+        cidrs=role.secret_id_bound_cidrs,
+        token_cidrs=role.token_bound_cidrs,
+    )
+
+
+def _kind(role: AppRole, tuning: Tuning) -> str:
+    """Returns "service" or "batch": the mount's type if it is fixed or the role has none, else the role's."""
+    follows_role = tuning.token_type.startswith("default-") and role.token_type != "default"
+    kind = (role.token_type if follows_role else tuning.token_type).removeprefix("default-")
+    if kind == "batch" and role.token_num_uses:
+        raise errors.InvalidArgument(
+            "this mount makes batch tokens, whose uses cannot be counted: remove the role's token_num_uses"
+        )
+    return kind
+
+
+def _auth(role: AppRole, secret: SecretId, kind: str) -> dict[str, Any]:
+    """Returns the description of a login's token, from which `Tokens.login` creates it."""
+    return {
+        "policies": role.token_policies,
+        "no_default_policy": role.token_no_default_policy,
+        "display_name": "approle",
+        "entity": _ENTITY + role.name,
+        "metadata": {**secret.metadata, "role_name": role.name},
+        "ttl": role.token_ttl,
+        "max_ttl": role.token_max_ttl,
+        "explicit_max_ttl": role.token_explicit_max_ttl,
+        "period": role.token_period,
+        "num_uses": role.token_num_uses,
+        "bound_cidrs": secret.token_cidrs or role.token_bound_cidrs,
+        "token_type": kind,
+    }

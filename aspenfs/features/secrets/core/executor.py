@@ -1,0 +1,20 @@
+"""Lets engines run slow computations without blocking the node's event loop.
+
+Generating a 4096-bit RSA key takes seconds, and an election starts after less than one. Engines are pure and
+use no threads themselves; the daemon passes them `trio.to_thread.run_sync` as their `Executor`.
+"""
+
+from collections.abc import Callable
+from typing import Protocol, TypeVar
+
+T = TypeVar("T")
+
+
+class Executor(Protocol):
+    async def __call__(self, function: Callable[[], T], /) -> T:
+        """Runs `function`, possibly in another thread, and returns its result or raises its error."""
+
+
+async def run_inline(function: Callable[[], T], /) -> T:
+    """Runs `function` in the calling task: the `Executor` for tests and wherever blocking is harmless."""
+    return function()

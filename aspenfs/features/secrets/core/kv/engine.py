@@ -1,0 +1,305 @@
+"""The paths of KV version 2, as in Vault: data, metadata, delete, undelete, destroy, subkeys and config.
+
+One path is specific to aspenfs: import/PATH copies a secret from another system with its version numbers and
+times.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.kv.imports import import_secret, read_versions
+from aspenfs.features.secrets.core.kv.rows import KvSettings, SecretMetadata, SecretValue, VersionMetadata
+from aspenfs.features.secrets.core.kv.versions import SecretVersion, VersionStore
+from aspenfs.features.secrets.core.request import (
+    DONE,
+    JSON,
+    CallerIdentity,
+    SecretsOperation,
+    SecretsRequest,
+    SecretsResponse,
+)
+from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields, RouteTable
+from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.seams import Clock
+
+CUSTOM_MAX: Final = 64  # fields of a secret's custom metadata,
+CUSTOM_NAME_MAX: Final = 128  # bytes of a name
+CUSTOM_VALUE_MAX: Final = 512  # and of a value
+DEPTH_MAX: Final = 100
+_SETTINGS: Final = Fields("max_versions cas_required delete_version_after")
+METADATA_FIELDS: Final = _SETTINGS | Fields("custom_metadata", exclude_deleted=False)
+_WRITE: Final = Fields("data", options=Fields("cas"), version=0)
+_LIST: Final = Fields("after limit", exclude_deleted=False)
+ROUTES: Final = RouteTable(
+    ApiRoute("config", read=NONE, update=_SETTINGS),
+    ApiRoute("data/{path*}", read=Fields("version"), create=_WRITE, update=_WRITE, patch=_WRITE, delete=NONE),
+    ApiRoute("metadata", list=_LIST),
+    ApiRoute(
+        "metadata/{path*}",
+        read=NONE,
+        delete=NONE,
+        list=_LIST,
+        create=METADATA_FIELDS,
+        update=METADATA_FIELDS,
+        patch=METADATA_FIELDS,
+    ),
+    *(ApiRoute(f"{kind}/{{path*}}", update=Fields("versions")) for kind in ("delete", "undelete", "destroy")),
+    ApiRoute("subkeys/{path*}", read=Fields("version depth")),
+    ApiRoute("import/{path*}", update=Fields("metadata data overwrite dry_run")),
+)
+
+
+class KvEngine:
+    """The engine of a KV version 2 mount. The file tree reads names and attributes directly from
+    `versions`.
+    """
+
+    def __init__(self, storage: EngineStorage, clock: Clock) -> None:
+        self.versions = VersionStore(storage, clock)
+
+    async def handle(self, request: SecretsRequest) -> SecretsResponse:
+        found = ROUTES.find(request.path, request.operation)
+        is_list = request.operation is SecretsOperation.LIST
+        if found is None or (is_list and SecretsOperation.LIST not in found.route.verbs):
+            if request.path.rstrip("/") == "data" and not is_list:
+                raise errors.InvalidArgument("the path of a secret is missing behind data/")
+            raise errors.NotFound(
+                "no handler for this path: KV version 2 has secrets at data/PATH and lists at metadata/PATH"
+            )
+        return await found.answer(request, self._handle)
+
+    async def _handle(self, request: SecretsRequest) -> SecretsResponse:
+        operation, data = request.operation, request.data
+        if request.path == "config":
+            return await self._config(operation, data)
+        kind, _, path = request.path.partition("/")
+        if kind == "metadata" and operation is SecretsOperation.LIST:
+            return self.versions.listed(path, data)
+        match kind, operation:
+            case "data", SecretsOperation.READ:
+                return await self._read(path, fields.integer(data, "version"))
+            case "data", SecretsOperation.CREATE | SecretsOperation.UPDATE:
+                written = _object(data, "data")
+                return _written(
+                    *await self.versions.write(path, lambda: SecretValue.of_fields(written), _cas(data))
+                )
+            case "data", SecretsOperation.PATCH:
+                return await self._patch(path, _object(data, "data"), _cas(data))
+            case "data", SecretsOperation.DELETE:
+                await self.versions.delete(path)
+            case "delete" | "undelete" | "destroy", SecretsOperation.CREATE | SecretsOperation.UPDATE:
+                change = {
+                    "delete": self.versions.delete,
+                    "undelete": self.versions.undelete,
+                    "destroy": self.versions.destroy,
+                }[kind]
+                await change(path, _numbers(data))
+            case "subkeys", SecretsOperation.READ:
+                return await self._subkeys(path, data)
+            case "import", SecretsOperation.CREATE | SecretsOperation.UPDATE:
+                return await self._import(path, data, request.caller)
+            case "metadata", SecretsOperation.READ:
+                metadata = await self.versions.metadata(path)
+                if metadata is None:
+                    raise errors.NotFound
+                return SecretsResponse(data=_show_metadata(metadata))
+            case "metadata", SecretsOperation.CREATE | SecretsOperation.UPDATE | SecretsOperation.PATCH:
+                patches = operation is SecretsOperation.PATCH
+                await self.versions.change_metadata(
+                    path, lambda metadata: _change_metadata(metadata, data, patches), create=not patches
+                )
+            case "metadata", SecretsOperation.DELETE:
+                await self.versions.remove(path)
+        return DONE
+
+    async def exists(self, path: str) -> bool:
+        kind, _, secret = path.partition("/")
+        if kind not in ("data", "metadata") or not secret:
+            return True
+        metadata = await self.versions.metadata(secret)
+        return metadata is not None and (kind == "metadata" or metadata.current > 0)
+
+    async def tidy(self, now_ns: int) -> None:
+        await self.versions.tidy(now_ns)
+
+    # --- one path each ---
+
+    async def _config(self, operation: SecretsOperation, data: JSON) -> SecretsResponse:
+        settings = await self.versions.settings()
+        if operation is SecretsOperation.READ:
+            return SecretsResponse(data=_show_settings(settings))
+        await self.versions.configure(_settings(data, settings))
+        return DONE
+
+    async def _read(self, path: str, number: int) -> SecretsResponse:
+        found = await self.versions.read(path, number)
+        if found is None:
+            raise errors.NotFound
+        if found.value is None:
+            return SecretsResponse(data={"data": None, "metadata": _show_found(found)}, status=404)
+        shown = {"data": found.value.fields(), "metadata": _show_found(found)}
+        return SecretsResponse(data=shown, version=found.number)
+
+    async def _patch(self, path: str, patch: JSON, cas: int | None) -> SecretsResponse:
+        def merge(found: SecretVersion) -> SecretValue:
+            assert found.value is not None
+            return SecretValue.of_fields(merged(found.value.fields(), patch))
+
+        return _written(*await self.versions.merge(path, merge, cas))
+
+    async def _subkeys(self, path: str, data: JSON) -> SecretsResponse:
+        found = await self.versions.read(path, fields.integer(data, "version"))
+        if found is None:
+            raise errors.NotFound
+        if found.value is None:
+            return SecretsResponse(data={"subkeys": None, "metadata": _show_found(found)}, status=404)
+        depth = fields.integer(data, "depth") or DEPTH_MAX
+        shown = {"subkeys": _skeleton(found.value.fields(), depth), "metadata": _show_found(found)}
+        return SecretsResponse(data=shown, version=found.number)
+
+    async def _import(self, path: str, data: JSON, caller: CallerIdentity) -> SecretsResponse:
+        """Handles import/PATH. Only root may use it, since it could forge a history.
+
+        The field `metadata` is Vault's response for metadata/PATH. `data` maps version numbers to their
+        values, for the versions that the previous response reported as missing.
+        """
+        if "root" not in caller.policies:
+            raise errors.AccessDenied("permission denied: only root imports versions")
+        given, now_ns = _object(data, "metadata"), self.versions.clock.time_ns()
+        theirs = SecretMetadata(now_ns, now_ns)
+        _change_metadata(theirs, given, patches=False)
+        read_versions(theirs, given)
+        written = _object(data, "data") if data.get("data") else {}
+        values = {
+            fields.integer({"data": number}, "data"): SecretValue.of_fields(_object(written, number))
+            for number in written
+        }
+        outcome = await import_secret(
+            self.versions,
+            path,
+            theirs,
+            values,
+            overwrites=fields.boolean(data, "overwrite"),
+            dry_run=fields.boolean(data, "dry_run"),
+        )
+        return SecretsResponse(data=outcome._asdict())
+
+
+def merged(target: Any, patch: Any) -> Any:
+    """Returns `target` with a JSON Merge Patch applied (RFC 7396 §2)."""
+    if not isinstance(patch, Mapping):
+        return patch
+    result = dict(target) if isinstance(target, Mapping) else {}
+    for name, value in patch.items():
+        if value is None:
+            result.pop(name, None)
+        else:
+            result[name] = merged(result.get(name), value)
+    return result
+
+
+def _skeleton(value: Any, depth: int) -> Any:
+    if not isinstance(value, Mapping) or not depth:
+        return None
+    return {name: _skeleton(item, depth - 1) for name, item in value.items()}
+
+
+# --- reading requests ---
+
+
+def _object(data: JSON, name: str) -> JSON:
+    value = data.get(name)
+    if not isinstance(value, Mapping):
+        raise errors.InvalidArgument(f"no {name} provided" if value is None else f"{name}: is not an object")
+    return value
+
+
+def _cas(data: JSON) -> int | None:
+    options = data.get("options") or {}
+    if not isinstance(options, Mapping):
+        raise errors.InvalidArgument("options: is not an object")
+    return fields.integer(options, "cas") if options.get("cas") is not None else None
+
+
+def _numbers(data: JSON) -> Sequence[int]:
+    numbers = [fields.integer({"versions": number}, "versions") for number in fields.texts(data, "versions")]
+    if not numbers:
+        raise errors.InvalidArgument("no version number provided")
+    return numbers
+
+
+def _settings(data: JSON, former: KvSettings) -> KvSettings:
+    settings = KvSettings(
+        fields.integer(data, "max_versions", former.max_versions),
+        fields.boolean(data, "cas_required", former.cas_required),
+        fields.duration_s(data, "delete_version_after", former.delete_after_s),
+    )
+    if settings.max_versions < 0:
+        raise errors.InvalidArgument(f"max_versions: {settings.max_versions} is less than 0")
+    return settings
+
+
+def _change_metadata(metadata: SecretMetadata, data: JSON, patches: bool) -> None:
+    metadata.settings = _settings(data, metadata.settings)
+    if "custom_metadata" not in data:
+        return
+    given = data["custom_metadata"]
+    if given is not None and not isinstance(given, Mapping):
+        raise errors.InvalidArgument("custom_metadata: is not an object of texts")
+    custom = merged(metadata.custom, given or {}) if patches and given is not None else dict(given or {})
+    for name, value in custom.items():
+        if not isinstance(value, str) or not name:
+            raise errors.InvalidArgument(f"custom_metadata: {name[:40]!r} is not a name with a text")
+        if len(name.encode()) > CUSTOM_NAME_MAX or len(value.encode()) > CUSTOM_VALUE_MAX:
+            raise errors.InvalidArgument(
+                f"custom_metadata: {name[:40]!r}: {CUSTOM_NAME_MAX} bytes with {CUSTOM_VALUE_MAX} may be"
+            )
+    if len(custom) > CUSTOM_MAX:
+        raise errors.InvalidArgument(f"custom_metadata: {len(custom)} fields; {CUSTOM_MAX} are possible")
+    metadata.custom = custom
+
+
+# --- showing answers ---
+
+
+def _show_version(version: VersionMetadata) -> dict[str, Any]:
+    return {
+        "created_time": fields.show_time(version.created_ns),
+        "deletion_time": fields.show_time(version.deletion_ns),
+        "destroyed": version.destroyed,
+    }
+
+
+def _show_found(found: SecretVersion) -> JSON:
+    return {
+        **_show_version(found.version),
+        "custom_metadata": found.metadata.custom or None,
+        "version": found.number,
+    }
+
+
+def _written(number: int, metadata: SecretMetadata) -> SecretsResponse:
+    written = SecretVersion(number, metadata.versions[number], metadata, None)
+    return SecretsResponse(data=_show_found(written), version=number)
+
+
+def _show_settings(settings: KvSettings) -> dict[str, Any]:
+    return {
+        "cas_required": settings.cas_required,
+        "delete_version_after": fields.show_duration(settings.delete_after_s),
+        "max_versions": settings.max_versions,
+    }
+
+
+def _show_metadata(metadata: SecretMetadata) -> JSON:
+    return {
+        **_show_settings(metadata.settings),
+        "created_time": fields.show_time(metadata.created_ns),
+        "updated_time": fields.show_time(metadata.updated_ns),
+        "current_version": metadata.current,
+        "oldest_version": metadata.oldest,
+        "custom_metadata": metadata.custom or None,
+        "versions": {str(number): _show_version(version) for number, version in metadata.versions.items()},
+    }

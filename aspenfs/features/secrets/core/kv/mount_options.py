@@ -1,0 +1,77 @@
+"""The option `version` of a KV mount: its validation, its upgrade, and the engine that it selects.
+
+A mount of type `kv` is version 1 if its option `version` is "1", and version 2 otherwise. Release 0.2.0 would
+serve a mount of version 1 as version 2, past the deny rules of its policies, so it needs a feature level.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.kv.engine import KvEngine
+from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
+from aspenfs.features.secrets.core.mounts import EngineMount
+from aspenfs.features.secrets.core.request import SecretsEngine
+from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.kv.levels import KV_VERSION_1
+from aspenfs.kv.store import Store
+from aspenfs.seams import Clock
+
+Options = Mapping[str, str]
+_ALIASES: Final = {"kv-v1": "1", "generic": "1", "kv-v2": "2"}
+
+
+def is_unversioned(mount: EngineMount) -> bool:
+    return mount.type == "kv" and mount.options.get("version") == "1"
+
+
+def kind_of(mount: EngineMount) -> str:
+    """Returns the type of a mount, or `kv-v1` for KV version 1."""
+    return "kv-v1" if is_unversioned(mount) else mount.type
+
+
+def engine(
+    mount: EngineMount, storage: EngineStorage, clock: Clock, default_ttl_s: Callable[[], int]
+) -> SecretsEngine:
+    if is_unversioned(mount):
+        return UnversionedEngine(storage, clock, default_ttl_s)
+    return KvEngine(storage, clock)
+
+
+async def settle(store: Store, kind: str, options: Options) -> tuple[str, Options]:
+    """Returns the type and the options to store for a new mount; types other than KV pass unchanged.
+
+    Raises InvalidArgument for invalid options, and UpgradeNeeded if a member does not support version 1.
+    """
+    if kind != "kv" and kind not in _ALIASES:
+        return kind, options
+    version = _version(options, _ALIASES.get(kind, "2"))
+    if version != _ALIASES.get(kind, version):
+        raise errors.InvalidArgument(f"options.version: {version} contradicts the type {kind}")
+    if version == "1":
+        await store.require_level(KV_VERSION_1)
+    return "kv", {**options, "version": version}
+
+
+def tuned(mount: EngineMount, options: Options) -> Options:
+    """Returns a mount's options after a tune request. Raises InvalidArgument for a downgrade or an
+    unsupported option.
+    """
+    if mount.type != "kv":
+        if options.items() - mount.options.items():
+            raise errors.InvalidArgument(f"options: a mount of type {mount.type} has none to be changed")
+        return mount.options
+    former = mount.options.get("version", "2")
+    version = _version(options, former)
+    if version < former:
+        raise errors.InvalidArgument("options.version: cannot downgrade mount from version 2")
+    return {**mount.options, **options, "version": version}
+
+
+def _version(options: Options, default: str) -> str:
+    if options.get("leased_passthrough", "false").lower() not in ("false", ""):
+        raise errors.InvalidArgument("options.leased_passthrough: is not supported by aspenfs; leave it out")
+    version = options.get("version") or default
+    if version not in ("1", "2"):
+        raise errors.InvalidArgument(f"options.version: KV has the versions 1 and 2, not {version[:40]!r}")
+    return version

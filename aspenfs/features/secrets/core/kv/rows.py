@@ -1,0 +1,234 @@
+"""The stored form of KV secrets.
+
+    config                     the mount's `KvSettings`, as JSON
+    m/<path>                   the `SecretMetadata` with the list of versions, as JSON
+    d/<path>/<number>          the value of a version: one byte for its kind, then the content of its file
+    x/<time>/<number>/<path>   an empty row for each version that expires, ordered by time
+
+A secret with the single field `value` is stored as raw bytes, so that programs can read it as a file. Any
+other secret is stored as JSON text.
+"""
+
+import base64
+import binascii
+import json
+import math
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from typing import Any, Final, NamedTuple, Self
+
+from aspenfs import errors
+
+CONFIG: Final = "config"
+METADATA: Final = "m/"
+VALUES: Final = "d/"
+EXPIRIES: Final = "x/"
+VERSIONS_DEFAULT: Final = 10
+RAW, FIELDS = 0, 1
+
+
+class StoredFields(dict[str, Any]):
+    """The fields of a secret as a dict, which also carries the exact bytes in `value`.
+
+    It lets files use the same requests as other clients, and policies see the fields, while a file's bytes
+    stay unchanged. `cas` passes a check-and-set to KV version 1, whose API has none.
+    """
+
+    value: "SecretValue"
+    cas: int | None = None
+
+
+class SecretValue(NamedTuple):
+    """The value of one version. `kind` is RAW or FIELDS, and `content` is the bytes that its file shows."""
+
+    kind: int
+    content: bytes
+
+    @classmethod
+    def of_fields(cls, data: Mapping[str, Any]) -> "SecretValue":
+        if isinstance(data, StoredFields):
+            return data.value
+        if data.keys() == {"value"} and isinstance(data["value"], str):
+            try:
+                return cls(RAW, data["value"].encode())
+            except UnicodeEncodeError:
+                pass  # half a surrogate pair: JSON has them, text does not
+        if data.keys() == {"value", "encoding"} and data["encoding"] == "base64":
+            decoded = _binary(data["value"])
+            if decoded is not None:
+                return cls(RAW, decoded)
+        try:
+            text = json.dumps(data, ensure_ascii=not _is_text(data))
+        except TypeError:
+            raise errors.InvalidArgument("the fields of a secret must be JSON") from None
+        return cls(FIELDS, text.encode() + b"\n")
+
+    @classmethod
+    def of_file(cls, content: bytes) -> "SecretValue":
+        """Returns the value for bytes written to a file, kept exactly: FIELDS for a JSON object, otherwise
+        RAW.
+        """
+        return cls(FIELDS if _is_object(content) else RAW, content)
+
+    def fields(self) -> StoredFields:
+        """Returns the fields that Vault's clients see. Binary content is given in base64, marked by the field
+        `encoding`.
+        """
+        found = StoredFields(self._parsed())
+        found.value = self
+        return found
+
+    def _parsed(self) -> dict[str, Any]:
+        if self.kind == FIELDS:
+            data: dict[str, Any] = json.loads(self.content)
+            return data
+        try:
+            return {"value": self.content.decode()}
+        except UnicodeDecodeError:
+            return {"value": base64.b64encode(self.content).decode(), "encoding": "base64"}
+
+
+def _is_object(content: bytes) -> bool:
+    if not content.lstrip().startswith(b"{"):
+        return False
+    try:
+        json.loads(content.decode(), object_pairs_hook=_once, parse_constant=_finite, parse_float=_finite)
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
+def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
+        raise ValueError("a field comes twice")
+    return fields
+
+
+def _finite(text: str) -> float:
+    """Parses a JSON float. Raises ValueError for NaN or an overflow such as 1e999, which a JSON response
+    cannot hold.
+    """
+    number = float(text)
+    if not math.isfinite(number):
+        raise ValueError("not a finite number")
+    return number
+
+
+def _is_text(data: object) -> bool:
+    try:
+        json.dumps(data, ensure_ascii=False).encode()
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+def _binary(value: object) -> bytes | None:
+    """Decodes `value` if it is canonical base64 of bytes that are not UTF-8, as `fields` produces; else
+    returns None.
+    """
+    if not isinstance(value, str):
+        return None
+    try:
+        decoded = base64.b64decode(value, validate=True)
+    except (binascii.Error, ValueError):
+        return None
+    try:
+        decoded.decode()
+    except UnicodeDecodeError:
+        return decoded if base64.b64encode(decoded).decode() == value else None
+    return None
+
+
+@dataclass(slots=True)
+class VersionMetadata:
+    """The times and the state of one version of a secret.
+
+    It counts as deleted from `deletion_ns` on; 0 means never. `destroyed` means that its value is permanently
+    gone.
+    """
+
+    created_ns: int
+    deletion_ns: int = 0
+    destroyed: bool = False
+
+    def is_readable(self, now_ns: int) -> bool:
+        return not self.destroyed and not self.is_deleted(now_ns)
+
+    def is_deleted(self, now_ns: int) -> bool:
+        return 0 < self.deletion_ns <= now_ns
+
+
+@dataclass(slots=True)
+class KvSettings:
+    """The version settings of a KV mount or of one secret. 0 means not set."""
+
+    max_versions: int = 0
+    cas_required: bool = False
+    delete_after_s: int = 0
+
+    def below(self, mount: "KvSettings") -> "KvSettings":
+        """Returns the effective settings of a secret that has these settings, in a mount with the settings
+        `mount`.
+        """
+        ends = [seconds for seconds in (self.delete_after_s, mount.delete_after_s) if seconds]
+        return KvSettings(
+            max(self.max_versions, mount.max_versions) or VERSIONS_DEFAULT,
+            self.cas_required or mount.cas_required,
+            min(ends, default=0),
+        )
+
+    def packed(self) -> bytes:
+        return json.dumps(asdict(self)).encode()
+
+    @classmethod
+    def unpacked(cls, packed: bytes) -> Self:
+        return cls(**json.loads(packed))
+
+
+@dataclass(slots=True)
+class SecretMetadata:
+    created_ns: int
+    updated_ns: int
+    current: int = 0  # the newest version, deleted or not; 0: there is none yet
+    settings: KvSettings = field(default_factory=KvSettings)
+    custom: dict[str, str] = field(default_factory=dict)
+    versions: dict[int, VersionMetadata] = field(default_factory=dict)
+
+    @property
+    def oldest(self) -> int:
+        return min(self.versions, default=0)
+
+    def packed(self) -> bytes:
+        return json.dumps(asdict(self), ensure_ascii=False).encode()
+
+    @classmethod
+    def unpacked(cls, packed: bytes) -> Self:
+        row = json.loads(packed)
+        settings, versions = KvSettings(**row.pop("settings")), row.pop("versions")
+        return cls(
+            **row,
+            settings=settings,
+            versions={int(number): VersionMetadata(**version) for number, version in versions.items()},
+        )
+
+
+def value_row(path: str, number: int) -> str:
+    return f"{VALUES}{path}/{number}"
+
+
+def expiry_row(path: str, number: int, time_ns: int) -> str:
+    return f"{EXPIRIES}{time_ns:020d}/{number}/{path}"
+
+
+def split_expiry(row: str) -> tuple[int, int, str]:
+    """Splits the name of an expiry row into (time in ns, version number, path)."""
+    _, time_ns, number, path = row.split("/", 3)
+    return int(time_ns), int(number), path
+
+
+def check_path(path: str) -> str:
+    """Returns `path`. Raises InvalidArgument if it has a NUL, or an empty, '.' or '..' segment."""
+    if not path or any(part in ("", ".", "..") for part in path.split("/")) or "\0" in path:
+        raise errors.InvalidArgument(f"not a path of a secret: {path[:80]!r}")
+    return path

@@ -1,0 +1,81 @@
+"""KV version 1: one value for each secret, at MOUNT/PATH itself.
+
+Its rows are those of version 2 with one version kept. So listings, files and events need no second form, and
+a mount becomes version 2 without a change of its rows.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.kv.rows import KvSettings, SecretValue, StoredFields
+from aspenfs.features.secrets.core.kv.versions import VersionStore
+from aspenfs.features.secrets.core.request import (
+    DONE,
+    JSON,
+    SecretLease,
+    SecretsOperation,
+    SecretsRequest,
+    SecretsResponse,
+)
+from aspenfs.features.secrets.core.schema import ANY, NONE, ApiRoute, Fields, RouteTable
+from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.seams import Clock
+
+_LIST: Final = Fields("after limit", read_snapshot_id="")
+ROUTES: Final = RouteTable(
+    ApiRoute("{path*}", read=Fields(read_snapshot_id=""), create=ANY, update=ANY, delete=NONE, list=_LIST),
+    ApiRoute("", read=NONE, list=_LIST),
+)
+
+
+class UnversionedEngine:
+    """The engine of a KV version 1 mount. `default_ttl_s` returns the mount's default lease TTL."""
+
+    def __init__(self, storage: EngineStorage, clock: Clock, default_ttl_s: Callable[[], int]) -> None:
+        self.versions, self._default_ttl_s = (
+            VersionStore(storage, clock, KvSettings(max_versions=1)),
+            default_ttl_s,
+        )
+
+    async def handle(self, request: SecretsRequest) -> SecretsResponse:
+        return await ROUTES.answer(request, self._handle)
+
+    async def _handle(self, request: SecretsRequest) -> SecretsResponse:
+        path, data = request.path, request.data
+        match request.operation:
+            case SecretsOperation.LIST:
+                return self.versions.listed(path, data)
+            case SecretsOperation.READ:
+                found = await self.versions.read(path) if path else None
+                if found is None or found.value is None:
+                    raise errors.NotFound
+                secret = found.value.fields()
+                return SecretsResponse(
+                    data=secret, version=found.number, lease=SecretLease(duration_s=self._ttl_s(secret))
+                )
+            case SecretsOperation.DELETE:
+                await self.versions.remove(path)
+                return DONE
+        if not data and not isinstance(data, StoredFields):  # a file may hold `{}`
+            raise errors.InvalidArgument("missing data fields")
+        cas = data.cas if isinstance(data, StoredFields) else None
+        number, _ = await self.versions.write(path, lambda: SecretValue.of_fields(data), cas)
+        return SecretsResponse(version=number)
+
+    def _ttl_s(self, secret: JSON) -> int:
+        """Returns the `lease_duration`, a hint for when clients should reread the secret. As in Vault,
+        nothing expires.
+        """
+        with suppress(errors.InvalidArgument):
+            if seconds := fields.duration_s(secret, "ttl" if "ttl" in secret else "lease"):
+                return seconds
+        return self._default_ttl_s()
+
+    async def exists(self, path: str) -> bool:
+        return not path or self.versions.has(path)
+
+    async def tidy(self, now_ns: int) -> None:
+        """Does nothing, since secrets of KV version 1 never expire."""

@@ -1,0 +1,322 @@
+"""Reads, writes and removes the versions of KV secrets. Policies are checked before this layer.
+
+Each change is one commit, which fails if the secret has changed since it was read and is then retried. So a
+check-and-set is correct across all nodes.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from aspenfs import errors, limits
+from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.kv.rows import (
+    CONFIG,
+    EXPIRIES,
+    METADATA,
+    KvSettings,
+    SecretMetadata,
+    SecretValue,
+    VersionMetadata,
+    check_path,
+    expiry_row,
+    split_expiry,
+    value_row,
+)
+from aspenfs.features.secrets.core.request import JSON, SecretsResponse
+from aspenfs.features.secrets.core.storage import EngineStorage, StorageEntry
+from aspenfs.lru import Lru
+from aspenfs.seams import Clock
+
+ATTEMPTS: Final = 100
+TIDIED_MAX: Final = 1_000  # versions by one call
+CAS_MISMATCH: Final = "check-and-set parameter did not match the current version"
+CAS_REQUIRED: Final = "check-and-set parameter required for this call"
+
+
+class SecretVersion(NamedTuple):
+    """One version of a secret with its metadata. `value` is None if the version is deleted or destroyed."""
+
+    number: int
+    version: VersionMetadata
+    metadata: SecretMetadata
+    value: SecretValue | None
+
+
+Changes = dict[str, bytes | None]
+
+
+class VersionStore:
+    """The secrets of one KV mount, with a cache of their metadata. `defaults` applies until settings are
+    stored.
+    """
+
+    def __init__(self, storage: EngineStorage, clock: Clock, defaults: KvSettings | None = None) -> None:
+        self.storage, self.clock, self._defaults = storage, clock, defaults or KvSettings()
+        # By path, with the revision of the row.
+        self._known: Lru[str, tuple[int, SecretMetadata]] = Lru.of_bytes(limits.SECRET_METADATA_BYTES_KEPT)
+        self._settings: tuple[int, KvSettings] = 0, KvSettings()
+
+    async def settings(self) -> KvSettings:
+        """Returns the settings of the mount."""
+        stat = self.storage.stat(CONFIG)
+        if stat is None:
+            return self._defaults
+        if stat.revision != self._settings[0]:
+            entry = await self.storage.get(CONFIG)
+            assert entry is not None
+            self._settings = entry.revision, KvSettings.unpacked(entry.value)
+        return self._settings[1]
+
+    async def configure(self, settings: KvSettings) -> None:
+        await self.storage.commit({CONFIG: settings.packed()})
+
+    async def metadata(self, path: str) -> SecretMetadata | None:
+        """Returns a secret's metadata, or None if there is no such secret. The object is cached and must not
+        be modified.
+        """
+        row = METADATA + check_path(path)
+        stat, known = self.storage.stat(row), self._known.get(path)
+        if stat is None:
+            return None
+        if known is not None and known[0] == stat.revision:
+            return known[1]
+        entry = await self.storage.get(row)
+        return self._keep(path, entry) if entry is not None else None
+
+    async def load(self, directory: str, names: Sequence[str]) -> None:
+        """Prefetches the metadata of many secrets in `directory`, with one request to the key process."""
+        paths = [f"{directory}/{name}" if directory else name for name in names]
+        missing = [path for path in paths if path not in self._known]
+        entries = await self.storage.get_many([METADATA + path for path in missing])
+        for path, entry in zip(missing, entries, strict=True):
+            if entry is not None:
+                self._keep(path, entry)
+
+    def _keep(self, path: str, entry: StorageEntry) -> SecretMetadata:
+        known = entry.revision, SecretMetadata.unpacked(entry.value)
+        return self._known.keep(path, known, 3 * len(entry.value))[1]  # objects are larger than their JSON
+
+    def has(self, path: str) -> bool:
+        """Whether there is a secret, deleted or not. Nothing is decrypted."""
+        return self.storage.stat(METADATA + check_path(path)) is not None
+
+    def listed(self, path: str, data: JSON) -> SecretsResponse:
+        """Returns the response to a LIST of a directory, paged by the fields `after` and `limit`. Raises
+        NotFound if it is empty.
+        """
+        prefix = METADATA + (path.strip("/") + "/" if path.strip("/") else "")
+        limit = fields.integer(data, "limit")
+        keys = self.storage.names(prefix, after=fields.text(data, "after", ""), limit=max(limit, 0))
+        if not keys:
+            raise errors.NotFound
+        return SecretsResponse(data={"keys": keys})
+
+    def size(self, path: str, number: int) -> int:
+        """Returns the size in bytes of a version's file, without decrypting it; 0 if its value is gone."""
+        stat = self.storage.stat(value_row(path, number))
+        return stat.size - 1 if stat is not None else 0
+
+    async def read(self, path: str, number: int = 0) -> SecretVersion | None:
+        """Returns version `number` of a secret, or the newest for 0. Returns None if there is no such
+        version.
+        """
+        metadata = await self.metadata(path)
+        if metadata is None or not metadata.current:
+            return None
+        number = number or metadata.current
+        version = metadata.versions.get(number)
+        if version is None:
+            return None
+        if not version.is_readable(self.clock.time_ns()):
+            return SecretVersion(number, version, metadata, None)
+        entry = await self.storage.get(value_row(path, number))
+        if entry is None:  # pruned or destroyed since
+            return SecretVersion(number, version, metadata, None)
+        return SecretVersion(number, version, metadata, SecretValue(entry.value[0], entry.value[1:]))
+
+    async def write(
+        self, path: str, make: Callable[[], SecretValue], cas: int | None = None
+    ) -> tuple[int, SecretMetadata]:
+        """Adds a version with the value that `make` returns, and prunes old ones. Returns its number and the
+        new metadata.
+
+        Raises InvalidArgument if `cas` is given and is not the newest version's number (0 for none), or is
+        required and missing.
+        """
+        mount = await self.settings()
+
+        def change(metadata: SecretMetadata) -> Changes:
+            holds = metadata.settings.below(mount)
+            if cas is None and holds.cas_required:
+                raise errors.InvalidArgument(CAS_REQUIRED)
+            if cas is not None and cas != metadata.current:
+                raise errors.InvalidArgument(CAS_MISMATCH)
+            now_ns = self.clock.time_ns()
+            number = metadata.current = metadata.current + 1
+            ends_ns = now_ns + holds.delete_after_s * 1_000_000_000 if holds.delete_after_s else 0
+            metadata.versions[number] = VersionMetadata(now_ns, ends_ns)
+            value = make()
+            changes: Changes = {value_row(path, number): bytes([value.kind]) + value.content}
+            if ends_ns:
+                changes[expiry_row(path, number, ends_ns)] = b""
+            for old in [old for old in metadata.versions if old <= number - holds.max_versions]:
+                changes |= without_value(path, old, metadata.versions.pop(old))
+            return changes
+
+        metadata = await self._change(path, change, create=True)
+        assert metadata is not None
+        return metadata.current, metadata
+
+    async def merge(
+        self, path: str, merge: Callable[[SecretVersion], SecretValue], cas: int | None
+    ) -> tuple[int, SecretMetadata]:
+        """Adds a version that `merge` computes from the newest one. Raises NotFound if that is missing or
+        deleted.
+        """
+        for _ in range(ATTEMPTS):
+            found = await self.read(path)
+            if found is None or found.value is None:
+                raise errors.NotFound
+            if cas is None and found.metadata.settings.below(await self.settings()).cas_required:
+                raise errors.InvalidArgument(CAS_REQUIRED)
+            if cas is not None and cas != found.number:
+                raise errors.InvalidArgument(CAS_MISMATCH)
+            value = merge(found)
+            try:
+                return await self.write(path, lambda value=value: value, found.number)  # type: ignore[misc]
+            except errors.InvalidArgument as refused:
+                if str(refused) != CAS_MISMATCH:
+                    raise
+        raise errors.Conflict(path)
+
+    async def delete(self, path: str, numbers: Sequence[int] = ()) -> None:
+        """Marks versions as deleted (default: the newest); `undelete` brings them back."""
+
+        def change(metadata: SecretMetadata) -> Changes:
+            now_ns = self.clock.time_ns()
+            for number in numbers or [metadata.current]:
+                version = metadata.versions.get(number)
+                if version is not None and version.is_readable(now_ns):
+                    version.deletion_ns = now_ns
+            return {}
+
+        await self._change(path, change)
+
+    async def undelete(self, path: str, numbers: Sequence[int]) -> None:
+        def change(metadata: SecretMetadata) -> Changes:
+            for number in numbers:
+                version = metadata.versions.get(number)
+                if version is not None and not version.destroyed:
+                    version.deletion_ns = 0
+            return {}
+
+        await self._change(path, change)
+
+    async def destroy(self, path: str, numbers: Sequence[int]) -> None:
+        """Permanently deletes the values of these versions, and marks them as destroyed in the metadata."""
+
+        def change(metadata: SecretMetadata) -> Changes:
+            changes: Changes = {}
+            for number in numbers:
+                version = metadata.versions.get(number)
+                if version is not None and not version.destroyed:
+                    changes |= without_value(path, number, version)
+                    version.destroyed = True
+            return changes
+
+        await self._change(path, change)
+
+    async def change_metadata(
+        self, path: str, change: Callable[[SecretMetadata], None], *, create: bool
+    ) -> None:
+        """Applies `change` to a secret's metadata. Raises NotFound if the secret is missing and `create` is
+        False.
+        """
+
+        def changed(metadata: SecretMetadata) -> Changes:
+            change(metadata)
+            return {}
+
+        if await self._change(path, changed, create=create) is None:
+            raise errors.NotFound
+
+    async def remove(self, path: str) -> None:
+        """Permanently deletes a secret with its metadata and all its versions."""
+        for _ in range(ATTEMPTS):
+            entry = await self.storage.get(METADATA + check_path(path))
+            if entry is None:
+                return
+            changes: Changes = {METADATA + path: None}
+            for number, version in SecretMetadata.unpacked(entry.value).versions.items():
+                changes |= without_value(path, number, version)
+            try:
+                await self.storage.commit(changes, {METADATA + path: entry.revision})
+                return
+            except errors.Conflict:
+                continue
+        raise errors.Conflict(path)
+
+    async def _change(
+        self,
+        path: str,
+        change: Callable[[SecretMetadata], Mapping[str, bytes | None]],
+        *,
+        create: bool = False,
+    ) -> SecretMetadata | None:
+        """Commits the metadata as `change` modifies it, with the other rows that `change` returns. Retries on
+        conflicts.
+
+        Returns the new metadata; None if the secret is missing and `create` is False.
+        """
+        row = METADATA + check_path(path)
+        for _ in range(ATTEMPTS):
+            entry, now_ns = await self.storage.get(row), self.clock.time_ns()
+            if entry is None and not create:
+                return None
+            metadata = (
+                SecretMetadata(now_ns, now_ns) if entry is None else SecretMetadata.unpacked(entry.value)
+            )
+            others = change(metadata)
+            metadata.updated_ns = now_ns
+            try:
+                await self.storage.commit(
+                    {row: metadata.packed(), **others}, {row: entry.revision if entry is not None else 0}
+                )
+                return metadata
+            except errors.Conflict:
+                continue
+        raise errors.Conflict(f"{path} changes all the time: try again")
+
+    async def tidy(self, now_ns: int) -> None:
+        """Destroys the versions whose `delete_version_after` has elapsed."""
+        due: list[tuple[str, int, int, str]] = []
+        for row in self.storage.walk(EXPIRIES):
+            ends_ns, number, path = split_expiry(row)
+            if ends_ns > now_ns or len(due) == TIDIED_MAX:
+                break
+            due.append((row, ends_ns, number, path))
+        for row, ends_ns, number, path in due:
+
+            def change(
+                metadata: SecretMetadata,
+                row: str = row,
+                ends_ns: int = ends_ns,
+                number: int = number,
+                path: str = path,
+            ) -> Changes:
+                version = metadata.versions.get(number)
+                if version is None or version.deletion_ns != ends_ns or version.destroyed:
+                    return {row: None}  # somebody has brought it back, or it went some other way
+                version.destroyed = True
+                return {row: None, **without_value(path, number, version)}
+
+            if await self._change(path, change) is None:
+                await self.storage.commit({row: None})
+
+
+def without_value(path: str, number: int, version: VersionMetadata) -> Changes:
+    """Returns the changes that delete a version's value row and its expiry row."""
+    changes: Changes = {value_row(path, number): None}
+    if version.deletion_ns > version.created_ns:
+        changes[expiry_row(path, number, version.deletion_ns)] = None
+    return changes

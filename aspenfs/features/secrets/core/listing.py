@@ -1,0 +1,33 @@
+"""Lists keys of the store like a directory, with '/' as the separator."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import prefix_end
+
+
+def names_below(store: Store, parent: bytes, after: str, limit: int) -> list[str]:
+    """Returns the sorted names directly below the prefix `parent` that come after `after`.
+
+    Directories end with '/'. A `limit` of 0 means all. Names that are not UTF-8 are omitted. It reads one key
+    for each name, however many keys lie below it.
+    """
+    return list(islice(_names(store, parent, after.encode()), limit or None))
+
+
+def _names(store: Store, parent: bytes, after: bytes) -> Iterator[str]:
+    end = prefix_end(parent)
+    rows = store.scan(_behind(parent + after) if after else parent, end)
+    while (row := next(rows, None)) is not None:
+        name, slash, _ = row[0][len(parent) :].partition(b"/")
+        with suppress(UnicodeDecodeError):
+            yield (name + slash).decode()
+        if slash:
+            rows = store.scan(_behind(parent + name + slash), end)
+
+
+def _behind(key: bytes) -> bytes:
+    """Returns the key at which to resume a scan after `key`, skipping its content if it is a directory."""
+    return prefix_end(key) if key.endswith(b"/") else key + b"\0"

@@ -1,0 +1,116 @@
+"""Name constraints (RFC 5280 §4.2.1.10): builds the extension for a new issuer, and enforces it on issuance.
+
+Verifiers would reject a certificate that violates its issuer's constraints, so it is never issued.
+"""
+
+import ipaddress
+from collections.abc import Callable, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from cryptography import x509
+
+from aspenfs import errors
+from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.pki import names, sans
+
+_NAME = Callable[[str], x509.GeneralName]
+_KINDS: Final[Mapping[str, _NAME]] = {
+    "dns_domains": lambda text: x509.DNSName(names.ascii_name(text)),
+    "ip_ranges": lambda text: x509.IPAddress(sans.networks([text], "ip_ranges")[0]),
+    "email_addresses": x509.RFC822Name,
+    "uri_domains": x509.UniformResourceIdentifier,
+}
+FIELDS: Final = tuple(f"{side}_{kind}" for side in ("permitted", "excluded") for kind in _KINDS)
+
+
+def from_request(data: Mapping[str, Any]) -> x509.NameConstraints | None:
+    """Builds name constraints from the `permitted_*` and `excluded_*` fields of a request. Returns None if
+    all are empty.
+    """
+    permitted, excluded = (_side(data, side) for side in ("permitted", "excluded"))
+    return x509.NameConstraints(permitted, excluded) if permitted or excluded else None
+
+
+def _side(data: Mapping[str, Any], side: str) -> list[x509.GeneralName] | None:
+    found = []
+    for kind, make in _KINDS.items():
+        for text in fields.texts(data, f"{side}_{kind}"):
+            if not text:
+                continue
+            try:
+                found.append(make(text))
+            except ValueError as error:
+                raise errors.InvalidArgument(f"{side}_{kind}: {text!r:.60}: {error}") from None
+    return found or None
+
+
+def from_certificate(certificate: x509.Certificate) -> x509.NameConstraints | None:
+    try:
+        return certificate.extensions.get_extension_for_class(x509.NameConstraints).value
+    except x509.ExtensionNotFound:
+        return None
+
+
+def check(general: x509.SubjectAlternativeName | None, constraints: Sequence[x509.NameConstraints]) -> None:
+    """Raises InvalidArgument if a subject alternative name violates one of `constraints`."""
+    for name in general or ():
+        for constraint in constraints:
+            same = [one for one in constraint.permitted_subtrees or () if type(one) is type(name)]
+            forbidden = [one for one in constraint.excluded_subtrees or () if type(one) is type(name)]
+            if (same and not any(_is_within(name, one) for one in same)) or any(
+                _is_within(name, one) or _may_overlap(name, one) for one in forbidden
+            ):
+                raise errors.InvalidArgument(
+                    f"{names.for_message(str(name.value))} is outside of the name constraints of the issuer"
+                )
+
+
+def _is_within(name: x509.GeneralName, subtree: x509.GeneralName) -> bool:
+    match name, subtree:
+        case x509.DNSName(), x509.DNSName():
+            return _is_below(name.value.removeprefix("*."), subtree.value)
+        case x509.IPAddress(), x509.IPAddress():
+            assert isinstance(subtree.value, ipaddress.IPv4Network | ipaddress.IPv6Network)
+            return name.value in subtree.value
+        case x509.RFC822Name(), x509.RFC822Name():
+            wanted, address = subtree.value.lower(), name.value.lower()
+            if "@" in wanted:
+                return wanted == address
+            return _is_host(address.rpartition("@")[2], wanted)
+        case x509.UniformResourceIdentifier(), x509.UniformResourceIdentifier():
+            return _is_host(_host(name.value), subtree.value.lower())
+    return False
+
+
+def _may_overlap(name: x509.GeneralName, subtree: x509.GeneralName) -> bool:
+    """Whether `name` is a wildcard that matches the domain of `subtree`, or cannot be compared with it."""
+    match name, subtree:
+        case x509.DNSName(), x509.DNSName():
+            pattern, domain = name.value.lower(), subtree.value.lower()
+            return pattern.count(".") == domain.count(".") and fnmatchcase(domain, pattern)
+        case x509.UniformResourceIdentifier(), x509.UniformResourceIdentifier():
+            return not _host(name.value)
+        case x509.OtherName(), x509.OtherName():
+            return name.type_id == subtree.type_id
+    return False
+
+
+def _is_below(host: str, domain: str) -> bool:
+    host, domain = host.lower(), domain.lower().lstrip(".")
+    return not domain or host == domain or host.endswith("." + domain)
+
+
+def _is_host(host: str, wanted: str) -> bool:
+    """Matches the host of an email address or URI: exactly, or as any subdomain if `wanted` begins with a
+    dot.
+    """
+    return host.endswith(wanted) if wanted.startswith(".") else host == wanted
+
+
+def _host(uri: str) -> str:
+    try:
+        return (urlsplit(uri).hostname or "").lower()
+    except ValueError:
+        return ""

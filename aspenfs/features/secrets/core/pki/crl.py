@@ -1,0 +1,201 @@
+"""Builds complete and delta certificate revocation lists (RFC 5280 §5).
+
+CRLs are not stored. The head row (`revocation.py`) has the current CRL's number and times, and the number
+determines which revocations it includes. Each node builds the CRL from the head and the keys of the
+revocation rows, and caches it until the head changes. Signatures are deterministic, so all nodes serve the
+same bytes.
+"""
+
+import functools
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from typing import Any, Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.pki import config, der, keys, lifetime
+from aspenfs.features.secrets.core.pki.authority import PkiAuthority, key_identifier, signer_id
+from aspenfs.features.secrets.core.pki.certificates import extension
+from aspenfs.features.secrets.core.pki.mount import BuiltCrl, EncodedCrlEntries, PkiMount, retry_on_conflict
+from aspenfs.features.secrets.core.pki.revocation import CrlEdition, CrlHead, generation_path
+from aspenfs.features.secrets.core.pki.state import CrlConfig, Issuer
+
+_UTC_TIME_UNTIL: Final = 2050  # RFC 5280 §5.1.2.4
+_PAGE: Final = 5_000  # entries that are encoded in one go: some 20 ms
+_NO_ENTRIES: Final = EncodedCrlEntries()
+
+
+async def get(mount: PkiMount, authority: PkiAuthority, issuer: Issuer, *, delta: bool = False) -> bytes:
+    """Returns the issuer's current CRL in DER. Without `enable_delta`, the delta CRL is always empty."""
+    certificate = authority.certificate(issuer)
+    signer = signer_id(certificate.subject, key_identifier(certificate))
+    head, revision = await current(mount, authority.state.crl, signer)
+    assert head.complete is not None
+    edition = head.delta if delta and head.delta is not None else head.complete
+    made_of = revision, authority.revision
+    built = mount.crls.get((signer, delta))
+    if built is None or built.made_of != made_of:
+        if edition.is_empty:
+            entries = _NO_ENTRIES
+        elif delta:
+            entries = await _extend_entries(mount, signer, EncodedCrlEntries(head.complete.number), edition)
+        else:
+            known = built.entries if built is not None else _NO_ENTRIES
+            known = known if known.swept == head.swept else EncodedCrlEntries(swept=head.swept)
+            entries = await _extend_entries(mount, signer, known, edition)
+        base = head.complete if delta else None
+        sign = functools.partial(_sign_crl, authority, issuer, edition, base, entries.der)
+        built = BuiltCrl(made_of, entries, await mount.signing(authority.private_key(issuer), sign))
+        mount.crls[signer, delta] = built
+    return built.der
+
+
+async def current(mount: PkiMount, settings: CrlConfig, signer: str, rotate: str = "") -> tuple[CrlHead, int]:
+    """Returns the CRL head of `signer` and its revision, after committing a new head if a new CRL is due.
+
+    `rotate` ("complete" or "delta") forces a new CRL of that kind.
+    """
+    path = f"crl/{signer}"
+
+    async def attempt() -> tuple[CrlHead, int]:
+        entry = await mount.storage.get(path)
+        head, revision = (CrlHead.unpacked(entry.value), entry.revision) if entry else (CrlHead(), 0)
+        new = _next_head(head, settings, mount.now_s(), functools.partial(_has_new, mount, signer), rotate)
+        if new == head:
+            return head, revision
+        try:
+            return new, await mount.storage.commit({path: new.packed()}, {path: revision})
+        except errors.ClusterError:
+            # Nothing can be revoked without a quorum, so an unexpired CRL is still complete.
+            if head.complete is None or head.complete.next_s <= mount.now_s() or rotate:
+                raise
+            return head, revision
+
+    return await retry_on_conflict(attempt)
+
+
+def _has_new(mount: PkiMount, signer: str, since: CrlEdition) -> bool:
+    """Returns whether a certificate was revoked after the CRL `since` was made."""
+    prefix = f"crl/{signer}/"
+    return next(mount.storage.walk(prefix, after=f"{prefix}{since.number:08x}"), None) is not None
+
+
+async def _extend_entries(
+    mount: PkiMount, signer: str, known: EncodedCrlEntries, edition: CrlEdition
+) -> EncodedCrlEntries:
+    """Returns the encoded entries of `edition`, by appending to the cached entries `known`.
+
+    Finished generations never grow, so only new entries are encoded. Full pages are encoded off the event
+    loop.
+    """
+    prefix, end = f"crl/{signer}/", generation_path(signer, edition.number)
+    found, names = [known.der], []
+    for path in mount.storage.walk(prefix, after=f"{prefix}{known.until:08x}"):
+        if path >= end:
+            break
+        names.append(path[len(end) :])
+        if len(names) == _PAGE:
+            found.append(await mount.work(functools.partial(_encode_entries, names)))
+            names = []
+    found.append(_encode_entries(names))
+    return EncodedCrlEntries(edition.number, known.swept, b"".join(found))
+
+
+def _next_head(
+    head: CrlHead, settings: CrlConfig, now_s: int, has_new: Callable[[CrlEdition], bool], rotate: str
+) -> CrlHead:
+    """Returns the successor of `head` if a new complete or delta CRL is due, otherwise `head` itself."""
+    complete, delta = head.complete, head.delta
+    if complete is None or rotate == "complete" or complete.is_empty != settings.disable:
+        return renewed(head, settings, now_s)
+    grace_s = _grace_s(settings)
+    is_stale = not settings.auto_rebuild and not settings.disable and has_new(complete)
+    if is_stale or now_s >= complete.next_s - grace_s:
+        return renewed(head, settings, now_s)
+    if not settings.enable_delta:
+        return head._replace(delta=None)
+    interval_s = config.seconds(settings, "delta_rebuild_interval")
+    if (
+        delta is None
+        or rotate == "delta"
+        or now_s >= delta.next_s - grace_s
+        or (now_s >= delta.this_s + interval_s and has_new(delta))
+    ):
+        return renewed(head, settings, now_s)._replace(complete=complete)
+    return head
+
+
+def renewed(head: CrlHead, settings: CrlConfig, now_s: int) -> CrlHead:
+    """Returns a head with a new complete CRL, which includes all revocations up to the generation
+    of `head`.
+    """
+    number = head.generation + 1
+    new = CrlEdition(number, now_s, now_s + config.seconds(settings, "expiry"), settings.disable)
+    return CrlHead(number, new, new if settings.enable_delta else None, head.swept)
+
+
+def _grace_s(settings: CrlConfig) -> int:
+    """Returns how many seconds before its expiry a CRL is replaced."""
+    return min(config.seconds(settings, "auto_rebuild_grace_period"), config.seconds(settings, "expiry") // 2)
+
+
+# --- encoding ---
+
+
+def _sign_crl(
+    authority: PkiAuthority, issuer: Issuer, edition: CrlEdition, base: CrlEdition | None, entries: bytes
+) -> bytes:
+    key, certificate = authority.private_key(issuer), authority.certificate(issuer)
+    algorithm = keys.signing_hash(key, 0)
+    identifier = x509.AuthorityKeyIdentifier(key_identifier(certificate), None, None)
+    extensions: list[x509.Extension[Any]] = [extension(identifier), extension(x509.CRLNumber(edition.number))]
+    if base is not None:
+        extensions.append(extension(x509.DeltaCRLIndicator(base.number), critical=True))
+    else:
+        extensions += [one for one in authority.extensions(issuer) if one.oid == x509.FreshestCRL.oid]
+    empty = x509.CertificateRevocationListBuilder(
+        certificate.subject, lifetime.naive(edition.this_s), lifetime.naive(edition.next_s), extensions
+    ).sign(
+        key,
+        algorithm,
+        rsa_padding=keys.rsa_padding(key, algorithm, False),
+        ecdsa_deterministic=True if isinstance(key, ec.EllipticCurvePrivateKey) else None,
+    )
+    return _with_entries(empty, entries, key) if entries else empty.public_bytes(Encoding.DER)
+
+
+def _with_entries(empty: x509.CertificateRevocationList, entries: bytes, key: keys.PrivateKey) -> bytes:
+    """Inserts DER `entries` into an empty CRL and signs it again: five times faster than `cryptography`'s
+    builder.
+    """
+    *before, extensions = (whole for whole, _ in der.children(der.content_of(empty.tbs_certlist_bytes)))
+    listed = der.element(der.SEQUENCE, entries)
+    to_sign = der.element(der.SEQUENCE, b"".join([*before, listed, extensions]))
+    _, algorithm, _ = der.children(der.content_of(empty.public_bytes(Encoding.DER)))
+    signature = der.element(der.BIT_STRING, b"\0" + keys.sign(key, to_sign))
+    return der.element(der.SEQUENCE, to_sign + algorithm[0] + signature)
+
+
+def _encode_entries(names: Sequence[str]) -> bytes:
+    """Encodes revokedCertificates (RFC 5280 §5.1.2.6) from SERIAL.TIME names, as `RevocationRecord.entry`
+    makes them.
+    """
+    return b"".join(_entry(*name.split(".")) for name in names)
+
+
+def _entry(serial: str, moment: str) -> bytes:
+    number = bytes.fromhex(serial)
+    if number[0] & 0x80:
+        number = b"\0" + number
+    return der.element(der.SEQUENCE, der.element(der.INTEGER, number) + _time(moment))
+
+
+@functools.lru_cache(maxsize=4096)
+def _time(moment: str) -> bytes:
+    found: datetime = lifetime.utc(int(moment, 16))
+    if found.year < _UTC_TIME_UNTIL:
+        return der.element(der.UTC_TIME, found.strftime("%y%m%d%H%M%SZ").encode())
+    return der.element(der.GENERALIZED_TIME, found.strftime("%Y%m%d%H%M%SZ").encode())

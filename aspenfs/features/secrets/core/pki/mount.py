@@ -1,0 +1,198 @@
+"""The storage, clock and caches that all handlers of one PKI mount share.
+
+Rows that the parts of the engine keep:
+
+    ca                          issuers, keys, settings (`state.py`)
+    role/NAME                   `roles.py`
+    cert/SERIAL                 a certificate, in DER
+    expiry/TIME.SERIAL          finds what has expired without reading the rest (`tidy.py`)
+    revoked/SERIAL, crl/...     `revocation.py`
+    tidy                        `tidy.py`
+
+Parsed rows are cached by revision. Each request checks the revision, since another node may have changed the
+row.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.executor import Executor
+from aspenfs.features.secrets.core.mounts import Tuning
+from aspenfs.features.secrets.core.pki import keys, roles, state
+from aspenfs.features.secrets.core.pki.authority import PkiAuthority, expiry_s
+from aspenfs.features.secrets.core.pki.keys import KeyKind, PrivateKey
+from aspenfs.features.secrets.core.pki.roles import PkiRole
+from aspenfs.features.secrets.core.pki.state import PkiState
+from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.lru import Lru
+from aspenfs.seams import Clock, Entropy
+
+T = TypeVar("T")
+TRIES: Final = 100  # attempts at a change that conflicts with concurrent ones
+_ROLES_MAX: Final = 256  # parsed roles in the cache
+Rows = Mapping[str, bytes | None]
+
+
+class EncodedCrlEntries(NamedTuple):
+    """The DER entries of a CRL for all generations before `until`. Valid while the head's `swept` equals this
+    one.
+    """
+
+    until: int = 0
+    swept: int = 0
+    der: bytes = b""
+
+
+class BuiltCrl(NamedTuple):
+    """A cached CRL in DER. `made_of` has the revisions of the head and the authority that it was
+    built from.
+    """
+
+    made_of: tuple[int, int]
+    entries: EncodedCrlEntries
+    der: bytes
+
+
+class PkiMount:
+    def __init__(
+        self,
+        storage: EngineStorage,
+        clock: Clock,
+        entropy: Entropy,
+        work: Executor,
+        tuned: Callable[[], Tuning],
+    ) -> None:
+        self.storage, self.clock, self.entropy = storage, clock, entropy
+        self.work, self.tuned = work, tuned
+        self._authority = PkiAuthority(PkiState(), 0)
+        self._roles: Lru[str, tuple[int, PkiRole]] = Lru(_ROLES_MAX)
+        self.crls: dict[tuple[str, bool], BuiltCrl] = {}
+
+    def forget(self) -> None:
+        """Drops the cached issuers and private keys from memory."""
+        self._authority = PkiAuthority(PkiState(), 0)
+
+    def now_s(self) -> int:
+        return self.clock.time_ns() // 1_000_000_000
+
+    def new_id(self) -> str:
+        """Returns a random UUID (RFC 9562 §5.4)."""
+        number = int.from_bytes(self.entropy.random_bytes(16), "big")
+        text = f"{number & ~(0xF << 76) & ~(0x3 << 62) | 0x4 << 76 | 0x2 << 62:032x}"
+        return "-".join((text[:8], text[8:12], text[12:16], text[16:20], text[20:]))
+
+    def new_serial(self) -> int:
+        """Returns a serial number of 159 random bits: RFC 5280 §4.1.2.2 allows 20 bytes, including the sign
+        bit.
+        """
+        return int.from_bytes(self.entropy.random_bytes(20), "big") >> 1 or self.new_serial()
+
+    async def make_key(self, wanted: KeyKind) -> PrivateKey:
+        if wanted.type == "rsa":
+            return await self.work(lambda: keys.new_key(wanted))
+        return keys.new_key(wanted)
+
+    async def signing(self, key: PrivateKey, sign: Callable[[], T]) -> T:
+        """Calls `sign` and returns its result: off the event loop if `key` is RSA, which takes up
+        to 20 ms.
+        """
+        return await self.work(sign) if isinstance(key, RSAPrivateKey) else sign()
+
+    # --- reading ---
+
+    async def authority(self) -> PkiAuthority:
+        """Returns the mount's current issuers and keys. They are parsed again only if their row has
+        changed.
+        """
+        stat = self.storage.stat(state.ROW)
+        if stat is None:
+            return PkiAuthority(PkiState(), 0)
+        if stat.revision != self._authority.revision:
+            entry = await self.storage.get(state.ROW)
+            if entry is None:
+                return PkiAuthority(PkiState(), 0)
+            self._authority = PkiAuthority(PkiState.unpacked(entry.value), entry.revision)
+        return self._authority
+
+    async def role(self, name: str) -> PkiRole | None:
+        path = f"role/{name}"
+        stat, kept = self.storage.stat(path), self._roles.get(name)
+        if stat is None or (kept is not None and kept[0] == stat.revision):
+            return kept[1] if stat is not None and kept is not None else None
+        entry = await self.storage.get(path)
+        if entry is None:
+            return None
+        return self._roles.keep(name, (entry.revision, roles.unpacked(entry.value)))[1]
+
+    # --- writing ---
+
+    async def change(
+        self, decide: Callable[[PkiAuthority], tuple[PkiState, T]], rows: Rows | None = None
+    ) -> T:
+        """Commits a new state together with `rows`, and retries on a conflict with a concurrent change.
+
+        `decide` maps the current authority to (new state, result), and may run several times. Returns the
+        result.
+        """
+
+        async def attempt() -> T:
+            authority = await self.authority()
+            new, result = decide(authority)
+            changes = {state.ROW: new.packed(), **(rows or {})}
+            await self.storage.commit(changes, {state.ROW: authority.revision})
+            return result
+
+        return await retry_on_conflict(attempt)
+
+    async def signed(
+        self, key: PrivateKey, sign: Callable[[int], x509.Certificate], *, store: bool = True
+    ) -> x509.Certificate:
+        """Calls `sign` with a new serial number, and returns the certificate.
+
+        With `store`, the certificate is also committed, on condition that no other one has that serial
+        number.
+        """
+
+        async def attempt() -> x509.Certificate:
+            certificate = await self.signing(key, partial(sign, self.new_serial()))
+            if store:
+                path = f"cert/{serial_path(certificate.serial_number)}"
+                await self.storage.commit(certificate_rows(certificate), {path: 0})
+            return certificate
+
+        return await retry_on_conflict(attempt)
+
+
+async def retry_on_conflict(attempt: Callable[[], Awaitable[T]]) -> T:
+    """Runs `attempt`, and retries it on Conflict, up to `TRIES` times in all."""
+    for _ in range(TRIES - 1):
+        try:
+            return await attempt()
+        except errors.Conflict:
+            continue
+    return await attempt()
+
+
+def certificate_rows(certificate: x509.Certificate) -> dict[str, bytes | None]:
+    serial = serial_path(certificate.serial_number)
+    return {
+        f"cert/{serial}": certificate.public_bytes(Encoding.DER),
+        f"expiry/{expiry_s(certificate):010x}.{serial}": b"",
+    }
+
+
+def serial_path(serial: int) -> str:
+    """Formats a serial number for storage paths: hexadecimal, in whole bytes."""
+    return serial.to_bytes(max(1, (serial.bit_length() + 7) // 8), "big").hex()
+
+
+def serial_text(serial: int | str) -> str:
+    """Formats a serial number for display, as in 3f:0a:92."""
+    path = serial if isinstance(serial, str) else serial_path(serial)
+    return ":".join(path[at : at + 2] for at in range(0, len(path), 2))

@@ -1,0 +1,150 @@
+"""Parses certificates, CSRs and private keys from user input, and writes PEM as Vault's clients expect it.
+
+What comes in may be PEM with text around it, several blocks, any line ends, a byte order mark, `\\n` written
+out, or DER in base64. What cannot be read raises InvalidArgument with the field's name and the cause.
+"""
+
+import base64
+import binascii
+import re
+from typing import Final, NamedTuple
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.pki import keys
+
+TEXT_CHARS_MAX: Final = 1 << 20
+BLOCKS_MAX: Final = 100
+_BEGIN: Final = "-----BEGIN "
+_DASHES: Final = "-----"
+_BLANK: Final = re.compile(r"\\[nr]|\s+")
+_CERTIFICATES: Final = frozenset(("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE", ""))
+_REQUESTS: Final = frozenset(("CERTIFICATE REQUEST", "NEW CERTIFICATE REQUEST", ""))
+_UNREADABLE: Final = (
+    ValueError,
+    TypeError,
+    UnsupportedAlgorithm,
+    x509.InvalidVersion,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+)
+
+
+class PemBlock(NamedTuple):
+    """One PEM block. `label` is the text after BEGIN, or "" for DER that came as bare base64."""
+
+    label: str
+    der: bytes
+
+
+def blocks(text: str, field: str) -> list[PemBlock]:
+    """Returns all PEM blocks of `text` in order; there is at least one. `field` names the input in error
+    messages.
+    """
+    if len(text) > TEXT_CHARS_MAX:
+        raise errors.InvalidArgument(f"{field}: {len(text)} characters; {TEXT_CHARS_MAX} are possible")
+    if _BEGIN not in text:
+        return [PemBlock("", _decoded(text.lstrip("\ufeff"), f"{field}: is neither PEM nor DER in base64"))]
+    found: list[PemBlock] = []
+    start = text.find(_BEGIN)
+    while start >= 0:
+        label, dashes, _ = text[start + len(_BEGIN) : start + 100].partition(_DASHES)
+        body = start + len(_BEGIN) + len(label) + len(_DASHES)
+        end = text.find(f"{_DASHES}END {label}{_DASHES}", body) if dashes else -1
+        if end < 0:
+            raise errors.InvalidArgument(f"{field}: a PEM block that begins has no end")
+        if len(found) == BLOCKS_MAX:
+            raise errors.InvalidArgument(f"{field}: more than {BLOCKS_MAX} PEM blocks")
+        found.append(PemBlock(label, _decoded(_body(text[body:end]), f"{field}: the {label} is not base64")))
+        start = text.find(_BEGIN, end)
+    return found
+
+
+def _body(text: str) -> str:
+    """Strips the RFC 1421 headers that old tools write into a PEM block."""
+    return "\n".join(line for line in text.splitlines() if ":" not in line) if ":" in text else text
+
+
+def _decoded(text: str, message: str) -> bytes:
+    try:
+        der = base64.b64decode(_BLANK.sub("", text), validate=True)
+    except (binascii.Error, ValueError):
+        der = b""
+    if not der:
+        raise errors.InvalidArgument(message)
+    return der
+
+
+def certificates(text: str, field: str) -> list[x509.Certificate]:
+    """Returns the certificates of a PEM bundle in order, and ignores its other blocks."""
+    found = [block.der for block in blocks(text, field) if block.label in _CERTIFICATES]
+    if not found:
+        raise errors.InvalidArgument(f"{field}: holds no certificate")
+    return [certificate_of(der, field) for der in found]
+
+
+def certificate_of(der: bytes, field: str) -> x509.Certificate:
+    """Parses a DER certificate. Reads every field that is used later, because `cryptography` parses
+    lazily.
+    """
+    try:
+        certificate = x509.load_der_x509_certificate(der)
+        _touch(certificate.subject, certificate.issuer, certificate.extensions, certificate.public_key())
+        _touch(certificate.not_valid_after_utc, certificate.serial_number)
+    except _UNREADABLE as error:
+        raise errors.InvalidArgument(f"{field}: certificate could not be parsed: {error}") from None
+    return certificate
+
+
+def is_issuer(certificate: x509.Certificate) -> bool:
+    try:
+        return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+    except x509.ExtensionNotFound:
+        return False
+
+
+def request(text: str, field: str = "csr") -> x509.CertificateSigningRequest:
+    """Parses the single CSR in `text` and verifies its signature, which proves that the sender has
+    the key.
+    """
+    found = [block.der for block in blocks(text, field) if block.label in _REQUESTS]
+    if len(found) != 1:
+        raise errors.InvalidArgument(
+            f"{field}: holds {len(found) or 'no'} certificate requests; one is needed"
+        )
+    try:
+        csr = x509.load_der_x509_csr(found[0])
+        _touch(csr.subject, csr.extensions, csr.public_key())
+        signed = csr.is_signature_valid
+    except _UNREADABLE as error:
+        raise errors.InvalidArgument(f"certificate request could not be parsed: {error}") from None
+    if not signed:
+        raise errors.InvalidArgument("request signature invalid")
+    return csr
+
+
+def private_key(der: bytes, field: str) -> keys.PrivateKey:
+    """Parses and validates a DER private key, which takes up to 5 s for RSA. Raises InvalidArgument."""
+    try:
+        return keys.load_and_validate(der)
+    except TypeError:
+        raise errors.InvalidArgument(f"{field}: the private key is encrypted; decrypt it first") from None
+    except _UNREADABLE:
+        raise errors.InvalidArgument(f"{field}: the private key could not be parsed") from None
+
+
+def _touch(*_: object) -> None:
+    """Does nothing. Evaluating the arguments makes `cryptography` parse those attributes."""
+
+
+def pem(label: str, der: bytes) -> str:
+    """Encodes `der` as a PEM block without a trailing newline, as Vault does."""
+    lines = base64.b64encode(der).decode()
+    body = "\n".join(lines[at : at + 64] for at in range(0, len(lines), 64))
+    return f"-----BEGIN {label}-----\n{body}\n-----END {label}-----"
+
+
+def certificate_pem(der: bytes) -> str:
+    return pem("CERTIFICATE", der)

@@ -1,0 +1,68 @@
+"""Handlers that list, read, write and delete roles."""
+
+from aspenfs import errors
+from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.pki import roles
+from aspenfs.features.secrets.core.pki.authority import PkiAuthority
+from aspenfs.features.secrets.core.pki.issuers import is_name
+from aspenfs.features.secrets.core.pki.mount import PkiMount, retry_on_conflict
+from aspenfs.features.secrets.core.pki.roles import PkiRole
+from aspenfs.features.secrets.core.request import DONE, SecretsRequest, SecretsResponse
+from aspenfs.features.secrets.core.unused_fields import unused
+
+
+async def list_roles(mount: PkiMount, request: SecretsRequest) -> SecretsResponse:
+    after, limit = fields.text(request.data, "after", ""), max(0, fields.integer(request.data, "limit"))
+    found = mount.storage.names("role/", after=after, limit=limit)
+    if not found:
+        raise errors.NotFound
+    return SecretsResponse(data={"keys": found})
+
+
+async def read_role(mount: PkiMount, request: SecretsRequest, name: str) -> SecretsResponse:
+    role = await mount.role(name)
+    if role is None:
+        raise errors.NotFound
+    return SecretsResponse(data=role.shown())
+
+
+async def write_role(mount: PkiMount, request: SecretsRequest, name: str) -> SecretsResponse:
+    """Creates or replaces a role. Omitted fields get their defaults, even if the role existed."""
+    if not is_name(name):
+        raise errors.InvalidArgument(f"{name!r:.80} can not be the name of a role")
+    role = roles.read(request.data, PkiRole())
+    await mount.storage.commit({f"role/{name}": roles.packed(role)})
+    return SecretsResponse(data=role.shown(), warnings=_warnings(request, role, await mount.authority()))
+
+
+async def patch_role(mount: PkiMount, request: SecretsRequest, name: str) -> SecretsResponse:
+    """Updates a role. Omitted fields keep their values."""
+    path = f"role/{name}"
+
+    async def attempt() -> PkiRole:
+        entry = await mount.storage.get(path)
+        if entry is None:
+            raise errors.NotFound(f"unknown role: {name}")
+        role = roles.read(request.data, roles.unpacked(entry.value))
+        await mount.storage.commit({path: roles.packed(role)}, {path: entry.revision})
+        return role
+
+    role = await retry_on_conflict(attempt)
+    return SecretsResponse(data=role.shown(), warnings=_warnings(request, role, await mount.authority()))
+
+
+def _warnings(request: SecretsRequest, role: PkiRole, authority: PkiAuthority) -> list[str]:
+    """Returns warnings about ignored fields and an `issuer_ref` that matches no issuer."""
+    found = unused(request.data, "backend", "the path names the mount")
+    if fields.boolean(request.data, "generate_lease") and role.no_store:
+        found.append("generate_lease was ignored, since no_store is set")
+    try:
+        authority.issuer(role.issuer_ref)
+    except errors.NotFound as error:
+        found.append(f"issuer_ref: {error}")
+    return found
+
+
+async def delete_role(mount: PkiMount, request: SecretsRequest, name: str) -> SecretsResponse:
+    await mount.storage.commit({f"role/{name}": None})
+    return DONE

@@ -1,0 +1,104 @@
+"""The engine at keys/: access to the keys of `kv/`, controlled by policies.
+
+The values stay unencrypted, as `kv/` and `aspen kv` see them. So a directory of `kv/` can be closed to
+everybody but root and then opened by policy (`aspen secrets guard`). Policies name the key app/db as
+`keys/app/db`.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from aspenfs import errors, limits
+from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, StoredFields
+from aspenfs.features.secrets.core.listing import names_below
+from aspenfs.features.secrets.core.request import (
+    DONE,
+    JSON,
+    SecretsOperation,
+    SecretsRequest,
+    SecretsResponse,
+)
+from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields, RouteTable
+from aspenfs.kv.keys import KEYS
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Record, delete, put
+
+_WRITE: Final = Fields("value encoding")
+ROUTES: Final = RouteTable(
+    ApiRoute("{key*}", read=NONE, create=_WRITE, update=_WRITE, delete=NONE, list=NONE),
+    ApiRoute("", read=NONE, update=_WRITE, list=NONE),
+)
+
+
+class PlainKeys:
+    """The `SecretsEngine` that reads and writes the unencrypted keys of `kv/`."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    def get(self, path: str) -> Record | None:
+        return self._store.get(KEYS + path.encode())
+
+    def names(self, path: str, after: str = "", limit: int = 0) -> Sequence[str]:
+        """Returns the names directly below `path`; directories end with '/'. Names that are not UTF-8 are
+        omitted.
+        """
+        parent = KEYS + (path.encode() + b"/" if path else b"")
+        return names_below(self._store, parent, after, limit)
+
+    async def write(self, path: str, value: bytes) -> None:
+        if not path:
+            raise errors.InvalidArgument("a key needs a name")
+        if len(value) > limits.VALUE_BYTES_MAX:
+            raise errors.TooLarge(f"{path}: {len(value)} bytes; {limits.VALUE_BYTES_MAX} are possible")
+        await self._change(put(KEYS + path.encode(), value))
+
+    async def delete(self, path: str) -> None:
+        await self._change(delete(KEYS + path.encode()))
+
+    async def _change(self, operation: tuple[object, ...]) -> None:
+        result = await self._store.txn([], [operation])
+        await self._store.committed(result.revision)
+
+    # --- Engine ---
+
+    async def handle(self, request: SecretsRequest) -> SecretsResponse:
+        return await ROUTES.answer(request, self._handle)
+
+    async def _handle(self, request: SecretsRequest) -> SecretsResponse:
+        path = request.path.rstrip("/")
+        match request.operation:
+            case SecretsOperation.LIST:
+                names = self.names(path)
+                if not names:
+                    raise errors.NotFound
+                return SecretsResponse(data={"keys": names})
+            case SecretsOperation.READ:
+                record = self.get(path)
+                if record is None:
+                    raise errors.NotFound
+                return SecretsResponse(data=SecretValue(RAW, record.value).fields())
+            case SecretsOperation.CREATE | SecretsOperation.UPDATE:
+                await self.write(path, _value_in(request.data))
+            case SecretsOperation.DELETE:
+                await self.delete(path)
+        return DONE
+
+    async def exists(self, path: str) -> bool:
+        return self.get(path) is not None
+
+    async def tidy(self, now_ns: int) -> None:
+        pass
+
+
+def _value_in(data: JSON) -> bytes:
+    """Returns the value that a write request carries. Binary values come in base64, marked by the field
+    `encoding`.
+    """
+    if isinstance(data, StoredFields):
+        return data.value.content
+    encoding = fields.text(data, "encoding", "")
+    if encoding not in ("", "base64"):
+        raise errors.InvalidArgument("encoding: can only be base64")
+    return fields.decoded(data, "value") if encoding else fields.text(data, "value").encode()

@@ -1,0 +1,127 @@
+"""The request and response types between the engines and all their interfaces.
+
+Files, `aspen secrets` and the HTTP API all build a `SecretsRequest`, and an engine returns a
+`SecretsResponse`. Both are shaped like Vault's API. Engines raise `aspenfs.errors`; the HTTP layer turns the
+class into a status and the text into Vault's error body:
+
+    InvalidArgument 400    AccessDenied 403    NotFound 404    NotSupported 405    Sealed 503
+    TooLarge 413           Conflict 409 (the client may retry)
+
+Where Vault reports an error with another status, or with data, the engine returns such a response instead.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Any, Final, Protocol
+
+JSON = Mapping[str, Any]
+NO_DATA: Final[JSON] = {}
+
+
+class SecretsOperation(StrEnum):
+    """The verb of a request. The values are the capabilities of Vault's policies."""
+
+    CREATE = "create"  # a write where nothing is yet: the router asks `SecretsEngine.exists`
+    READ = "read"
+    UPDATE = "update"
+    PATCH = "patch"
+    DELETE = "delete"
+    LIST = "list"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CallerIdentity:
+    """The caller of a request, after authentication.
+
+    `name` is for audit records and messages: "uid 1000", "token <accessor>". `entity` names the same person
+    or program across auth methods, for policy templates and audit. `token` is the accessor of the caller's
+    token, if any, and `metadata` is that token's. `shown` is the token as it was presented, for paths that
+    take it as an argument or return it. `remote` is the address of a network client.
+    """
+
+    name: str
+    policies: Sequence[str] = ()
+    entity: str = ""
+    token: str = ""
+    uid: int | None = None
+    gid: int | None = None
+    pid: int | None = None
+    metadata: Mapping[str, str] = field(default_factory=dict)
+    shown: str = field(default="", repr=False)
+    remote: str = ""
+
+
+ROOT: Final = CallerIdentity(name="root", policies=("root",))
+
+
+@dataclass(frozen=True, slots=True)
+class SecretsRequest:
+    """A request to one engine.
+
+    `path` is relative to the engine's mount and has no '/' at its ends, except that a LIST may end with one.
+    `data` is the JSON body, or the query if there is no body. A body that is not JSON, such as an OCSP
+    request, is `{"body": bytes}`.
+    """
+
+    operation: SecretsOperation
+    path: str
+    data: JSON = field(default_factory=dict)
+    caller: CallerIdentity = ROOT
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SecretLease:
+    """The secret lease of a response. When it ends, `data` is written to the path `revoke` of the same mount.
+
+    `id` identifies it in sys/leases.
+    """
+
+    duration_s: int
+    renewable: bool = False
+    revoke: str = ""
+    data: JSON = field(default_factory=dict)
+    id: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SecretsResponse:
+    """An engine's response, in the shape of Vault's API.
+
+    `data` is None if there is no content (204). `body` is sent verbatim instead of JSON. `auth` describes the
+    token that a login created. `errors` makes it an error with its own `status`. `wrap_info` describes the
+    wrapping token that replaces the real response. `version` is that of the secret read or written, for the
+    audit trail.
+    """
+
+    data: JSON | None = None
+    status: int = 0  # 0: 200 with data, 204 without
+    warnings: Sequence[str] = ()
+    errors: Sequence[str] = ()
+    body: bytes | None = None
+    content_type: str = "application/json"
+    auth: JSON | None = None
+    lease: SecretLease | None = None
+    wrap_info: JSON | None = None
+    version: int = 0
+    mount_type: str = field(default="", compare=False)  # set by `Core`
+
+
+DONE: Final = SecretsResponse()
+
+
+class SecretsEngine(Protocol):
+    """The interface of a mounted engine. Each request must see the current rows, since other nodes may change
+    them.
+    """
+
+    async def handle(self, request: SecretsRequest) -> SecretsResponse:
+        """Executes a request that has already passed the policy check."""
+
+    async def exists(self, path: str) -> bool:
+        """Whether a write to `path` would change an existing object (UPDATE) rather than create one
+        (CREATE).
+        """
+
+    async def tidy(self, now_ns: int) -> None:
+        """Removes expired objects. Called about once a minute, on one unsealed node of the cluster."""

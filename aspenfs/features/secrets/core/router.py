@@ -1,0 +1,323 @@
+"""Routes requests from all interfaces: authenticates the caller, checks policies, calls the engine, audits.
+
+    files, CLI, HTTP ──► SecretsCore.request ──► identity ──► policy ──► engine ──► audit ──► response
+
+The engines are created in `unsealed.py`. The routes of sys/ and auth/ are listed in `routes.py` and handled
+in `system/` and `auth/`. The keys are managed in `seal/`.
+"""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.secrets.core import routes
+from aspenfs.features.secrets.core.audit.records import Audit, AuditRecord, AuditScope, NoAudit, unrecorded
+from aspenfs.features.secrets.core.auth.policy import Acl
+from aspenfs.features.secrets.core.executor import Executor, run_inline
+from aspenfs.features.secrets.core.request import (
+    JSON,
+    NO_DATA,
+    CallerIdentity,
+    SecretsOperation,
+    SecretsRequest,
+    SecretsResponse,
+)
+from aspenfs.features.secrets.core.revision_cache import RevisionCache
+from aspenfs.features.secrets.core.seal.cluster_unseal import ClusterUnseal
+from aspenfs.features.secrets.core.seal.state import KeyHolderClient, Seal
+from aspenfs.features.secrets.core.system.engine import SystemEngine
+from aspenfs.features.secrets.core.system.status import ALONE, NodeDescription, SystemStatus
+from aspenfs.features.secrets.core.target import RequestTarget
+from aspenfs.features.secrets.core.unsealed import UnsealedCore
+from aspenfs.kv.store import Store
+from aspenfs.seams import Clock, Entropy
+
+_SEALED: Final = {route.path: route for route in routes.SEALED}
+
+
+class CallerCredentials(NamedTuple):
+    """What a caller presents: a token, or the ids that the kernel reports for a local process."""
+
+    token: str | None = None
+    uid: int | None = None
+    gid: int | None = None
+    pid: int | None = None
+    remote: str = ""
+
+
+class SecretsCore:
+    """The entry point of the secrets engine on one node.
+
+    `host` returns the node's name, for user rules that apply to some hosts only. `owner` is the uid that runs
+    the daemon; it is treated as root.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        keys: KeyHolderClient,
+        clock: Clock,
+        entropy: Entropy,
+        host: Callable[[], str] = str,
+        members: Callable[[Seal], ClusterUnseal | None] = lambda _: None,
+        work: Executor = run_inline,
+        owner: int = 0,
+        audit: Audit | None = None,
+        node: NodeDescription = ALONE,
+    ) -> None:
+        self.store, self.clock, self.entropy, self.host, self.work = store, clock, entropy, host, work
+        self.owner, self.audit = owner, audit or NoAudit()
+        self.seal = Seal(store, keys, clock, entropy)
+        self.members = members(self.seal)
+        self.status = SystemStatus(self.seal, clock, node)
+        self._authorizers: RevisionCache[CallerCredentials, Authorizer] = RevisionCache(store)
+        self._opened: tuple[bytes, UnsealedCore] | None = None
+
+    def opened(self) -> UnsealedCore:
+        """Returns the engines and stores that need the keys. Raises Sealed if the node is sealed."""
+        if not self.seal.keys.term:  # init needs them before the node counts as open
+            raise self.seal.refusal()
+        realm = self.seal.needed().realm
+        if self._opened is None or self._opened[0] != realm:
+            opened = UnsealedCore(
+                self.store, self.seal, self.clock, self.entropy, self.work, realm, self._system()
+            )
+            self._opened = realm, opened
+        return self._opened[1]
+
+    def _system(self) -> SystemEngine:
+        return SystemEngine(
+            self.store,
+            self.seal,
+            self.status,
+            self.entropy,
+            self.audit,
+            self.members,
+            self.opened,
+            self.close,
+        )
+
+    async def close(self) -> None:
+        """Seals this node and drops everything that the engines have cached, including private keys."""
+        self._opened = None
+        await self.seal.seal()
+
+    async def request(
+        self,
+        caller: CallerCredentials,
+        operation: SecretsOperation,
+        path: str,
+        data: JSON,
+        *,
+        wrap_ttl_s: int = 0,
+        barrier: bool = True,
+    ) -> SecretsResponse:
+        """Authenticates, authorizes, executes and audits one request. Raises the errors listed in
+        `request.py`.
+
+        `path` includes the mount: "secret/data/app". Pass `barrier=False` if the store is known to be up to
+        date.
+        """
+        path = clean(path)
+        if path not in _SEALED:
+            if barrier:
+                await self.store.barrier()  # to see revocations made on other nodes
+            await self.seal.prepare()
+            shown = (await self.opened().path_hashes.load())(path)
+        elif operation is SecretsOperation.READ:
+            return await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
+        else:
+            shown = path
+        with self._entry(caller, operation, shown) as entry:
+            if path in _SEALED:
+                response = await self._answer_sealed(caller, operation, path, data, wrap_ttl_s)
+            else:
+                response = await self._answer(entry, caller, operation, path, data, wrap_ttl_s)
+            entry.answered(response)
+            return response
+
+    def _entry(
+        self, who: CallerCredentials | CallerIdentity, operation: SecretsOperation, shown: str
+    ) -> AuditScope:
+        access = AuditRecord(operation, shown, uid=who.uid, gid=who.gid, pid=who.pid, remote=who.remote)
+        return AuditScope(self.audit, lambda: self.store.revision, access)
+
+    async def _answer_sealed(
+        self, caller: CallerCredentials, operation: SecretsOperation, path: str, data: JSON, wrap_ttl_s: int
+    ) -> SecretsResponse:
+        is_root = caller.token is None and caller.uid in (0, self.owner)
+        request = SecretsRequest(operation, path.removeprefix("sys/"), data, anonymous_identity(caller))
+        handler = partial(self._system().handle_sealed, is_host_root=is_root)
+        return _unwrapped(await _SEALED[path].fields(operation).answer(request, handler), wrap_ttl_s)
+
+    async def _answer(
+        self,
+        entry: AuditScope,
+        caller: CallerCredentials,
+        operation: SecretsOperation,
+        path: str,
+        data: JSON,
+        wrap_ttl_s: int,
+    ) -> SecretsResponse:
+        opened = self.opened()
+        target = RequestTarget(opened.mounts, await opened.mounts.find(path), path, operation)
+        if target.is_open:
+            identity = anonymous_identity(caller)
+        else:
+            identity = await self._identify(opened, caller, is_use=not target.is_preflight)
+            entry.add(token=identity.token)
+            if operation is SecretsOperation.UPDATE and await target.creates():
+                operation = SecretsOperation.CREATE
+            target.check(await opened.policies.acl(identity), operation, data, wrap_ttl_s)
+        response = await target.handle(operation, data, identity)
+        mount = target.mount.path
+        if response.auth is not None and "client_token" not in response.auth:
+            response = await opened.tokens.login(response, path)
+        response = await opened.leases.begin(response, mount, path, identity)
+        if not target.can_be_wrapped:
+            return _unwrapped(response, wrap_ttl_s)
+        covered = await opened.wrapping.cover(response, wrap_ttl_s, path)
+        warnings = response.warnings if covered is response else [*response.warnings, *covered.warnings]
+        return replace(covered, warnings=warnings, mount_type=target.mount_type)
+
+    async def _identify(
+        self, opened: UnsealedCore, caller: CallerCredentials, *, is_use: bool = True
+    ) -> CallerIdentity:
+        if caller.token is not None:
+            return await opened.tokens.authenticate(caller.token, caller.remote, is_use=is_use)
+        if caller.uid is None or caller.gid is None:
+            raise errors.AccessDenied("permission denied: show a token")
+        uid = 0 if caller.uid == self.owner else caller.uid
+        return await opened.users.identify(uid, caller.gid, caller.pid, self.host())
+
+    async def authorizer(self, caller: CallerCredentials) -> "Authorizer":
+        """Authenticates a caller once for many paths. The result is cached until the store changes.
+
+        Raises Sealed if the node is sealed.
+        """
+        if not self.seal.is_open:
+            self._authorizers.clear()
+            raise self.seal.refusal()
+        known, revision = self._authorizers.get(caller), self.store.revision
+        if known is not None:
+            return known
+        await self.seal.prepare()
+        opened = self.opened()
+        identity, hashed = await self._identify(opened, caller), await opened.path_hashes.load()
+        authorizer = Authorizer(
+            identity,
+            await opened.policies.acl(identity),
+            lambda operation, path: self._entry(identity, operation, hashed(path)),
+            partial(self.request, caller, barrier=False),  # the VFS has waited for the store
+        )
+        return self._authorizers.keep(caller, authorizer, revision)
+
+    async def admit(self, caller: CallerCredentials, path: str) -> "Authorizer":
+        """Authenticates a caller for one request to another tree. Raises Sealed or AccessDenied.
+
+        Nothing is cached, because a token can expire without any change of the store. The audit trail records
+        the attempt as a read of `path`.
+        """
+        await self.seal.prepare()
+        opened = self.opened()
+        with self._entry(caller, SecretsOperation.READ, (await opened.path_hashes.load())(path)) as entry:
+            identity = await self._identify(opened, caller)
+            entry.add(token=identity.token)
+            return Authorizer(identity, await opened.policies.acl(identity))
+
+
+def _unwrapped(response: SecretsResponse, wrap_ttl_s: int) -> SecretsResponse:
+    """Returns a response that cannot be wrapped, adding a warning if the caller requested wrapping."""
+    if not wrap_ttl_s:
+        return response
+    return replace(response, warnings=[*response.warnings, "answers of this path cannot be wrapped"])
+
+
+def anonymous_identity(caller: CallerCredentials) -> CallerIdentity:
+    """Returns the identity for paths that need no authentication. The token is not checked."""
+    return CallerIdentity(
+        name="anybody",
+        uid=caller.uid,
+        gid=caller.gid,
+        pid=caller.pid,
+        shown=caller.token or "",
+        remote=caller.remote,
+    )
+
+
+async def _refuse(operation: SecretsOperation, path: str, data: JSON) -> SecretsResponse:
+    raise errors.AccessDenied(f"permission denied: {operation.value} on {path}")
+
+
+class Authorizer:
+    """An authenticated caller with its policies, for code that checks many paths.
+
+    Files use `request` for each access to a value. The other checks serve what precedes it: attributes,
+    listings, and opening a file that has no content yet. `with record(operation, path)` audits the enclosed
+    work.
+    """
+
+    def __init__(
+        self,
+        identity: CallerIdentity,
+        acl: Acl,
+        entry: Callable[[SecretsOperation, str], AuditScope] = unrecorded,
+        send: Callable[[SecretsOperation, str, JSON], Awaitable[SecretsResponse]] = _refuse,
+    ) -> None:
+        self.identity, self._acl, self.record, self._send = identity, acl, entry, send
+
+    async def request(self, operation: SecretsOperation, path: str, data: JSON = NO_DATA) -> SecretsResponse:
+        """Sends a request through `SecretsCore.request` as this caller, so its current policies apply."""
+        return await self._send(operation, path, data)
+
+    def may(self, operation: SecretsOperation, path: str, data: JSON | None = None) -> bool:
+        return self._acl.allows(operation, path, _as_known(operation, data))
+
+    def may_reach(self, path: str) -> bool:
+        """Whether the policies allow any operation at `path` or below it."""
+        return self._acl.reaches(path)
+
+    def may_create_below(self, path: str) -> bool:
+        return self._acl.creates_below(path)
+
+    def hide(self, path: str) -> errors.NotFound:
+        """Returns the NotFound to raise for a secret that the caller may not see. Audits it as
+        AccessDenied.
+        """
+        with self.record(SecretsOperation.READ, path) as entry:
+            entry.add(result=errors.AccessDenied.__name__)
+        return errors.NotFound(path)
+
+    async def check(self, operation: SecretsOperation, path: str) -> None:
+        """Raises AccessDenied unless the operation is allowed. Writes an audit record in either case."""
+        with self.record(operation, path):
+            self._acl.check(operation, path, _as_known(operation, None))
+
+    def require(self, operation: SecretsOperation, path: str) -> None:
+        """Raises AccessDenied unless the operation is allowed. Only a refusal is audited."""
+        if not self.may(operation, path):
+            with self.record(operation, path):
+                self._acl.check(operation, path, _as_known(operation, None))
+
+
+def _as_known(operation: SecretsOperation, data: JSON | None) -> JSON | None:
+    """Returns the fields to check against a policy. Without `data`: None (not known yet) for a write, else no
+    fields.
+    """
+    return (
+        NO_DATA
+        if data is None and operation not in (SecretsOperation.CREATE, SecretsOperation.UPDATE)
+        else data
+    )
+
+
+def clean(path: str) -> str:
+    """Strips '/' from both ends of a path. Raises InvalidArgument for a NUL or an empty, '.' or
+    '..' segment.
+    """
+    path = path.strip("/")
+    if "\0" in path or any(part in ("", ".", "..") for part in path.split("/")):
+        raise errors.InvalidArgument(f"not a path: {path[:80]!r}")
+    return path

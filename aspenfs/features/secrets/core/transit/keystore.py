@@ -1,0 +1,327 @@
+"""Reads, caches and changes transit keys without losing the concurrent changes of other nodes.
+
+Each change is conditional on the revision of the key's row, and is decided again after a conflict. A cached
+key is used only while its row has the same revision, so it is never stale.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice, takewhile
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.executor import Executor
+from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.features.secrets.core.transit.keys import (
+    ID_BYTES,
+    KEYS,
+    PENDING_PURGES,
+    ROTATIONS,
+    VERSION_MAX,
+    VERSIONS,
+    KeyVersion,
+    PendingPurge,
+    TransitKey,
+    check_name,
+    rows_of,
+    version_row,
+)
+from aspenfs.features.secrets.core.transit.keytypes import HMAC_KEY_BYTES, KeyType
+from aspenfs.lru import Lru
+from aspenfs.seams import Clock, Entropy
+
+ATTEMPTS: Final = 32  # at a change that conflicts with concurrent ones
+KEYS_KEPT_MAX: Final = 1_024  # parsed keys in the LRU cache
+VERSIONS_KEPT_MAX: Final = 20_000  # of all keys, some 10 MB
+ROWS_AT_ONCE: Final = 100  # limits.TXN_OPS_MAX, with room for the rows of the key
+BYTES_AT_ONCE: Final = 512 * 1024
+RESTORE_NS_MAX: Final = 3_600 * 10**9  # how long a restore may take
+GENERATION_US_MAX: Final = 2_000  # slower keys are generated off the event loop
+
+Rows = Mapping[str, bytes | None]
+
+
+@dataclass(slots=True)
+class StoredKey:
+    """A key at `revision`, with a cache of the versions that have been read so far."""
+
+    key: TransitKey
+    revision: int
+    versions: dict[int, KeyVersion] = field(default_factory=dict)
+
+
+class KeyStore:
+    def __init__(self, storage: EngineStorage, clock: Clock, entropy: Entropy, work: Executor) -> None:
+        self.storage, self._clock, self._entropy, self._work = storage, clock, entropy, work
+        self._kept: Lru[str, StoredKey] = Lru(VERSIONS_KEPT_MAX)
+
+    # --- reading ---
+
+    async def find(self, name: str) -> StoredKey | None:
+        check_name(name)
+        path = KEYS + name
+        try:
+            stat = self.storage.stat(path)
+        except errors.Sealed:
+            self._kept.clear()  # no keys in memory that nobody may use
+            raise
+        kept = self._kept.get(name)
+        if stat is None:
+            self._kept.drop(name)
+            return None
+        if kept is not None and kept.revision == stat.revision:
+            return kept
+        entry = await self.storage.get(path)
+        if entry is None:
+            return None
+        found = StoredKey(TransitKey.unpacked(name, entry.value), entry.revision)
+        if kept is not None and kept.key.id == found.key.id:
+            found.versions = {
+                number: version
+                for number, version in kept.versions.items()
+                if number >= found.key.oldest_version
+            }
+        return self._keep(found)
+
+    def _keep(self, found: StoredKey) -> StoredKey:
+        """Caches a key. Its size is its number of versions, with a minimum that limits the cache to
+        `KEYS_KEPT_MAX` keys.
+        """
+        size = max(len(found.versions), -(-VERSIONS_KEPT_MAX // KEYS_KEPT_MAX))
+        return self._kept.keep(found.key.name, found, size)
+
+    async def versions(self, found: StoredKey, numbers: Iterable[int]) -> Mapping[int, KeyVersion]:
+        """Returns the versions among `numbers` that exist and that the key's policy allows."""
+        wanted = {
+            number for number in numbers if found.key.oldest_version <= number <= found.key.latest_version
+        }
+        result = {number: found.versions[number] for number in wanted if number in found.versions}
+        missing = sorted(wanted - result.keys())
+        if not missing:
+            return result
+        result.update(await self._read(found.key, missing))
+        found.versions.update(result)
+        if self._kept.get(found.key.name) is found:
+            self._keep(found)
+        return result
+
+    async def all_versions(self, key: TransitKey) -> Mapping[int, KeyVersion]:
+        """Returns all untrimmed versions of a key, including those that its policy currently forbids."""
+        return await self._read(key, range(max(key.min_available_version, 1), key.latest_version + 1))
+
+    async def _read(self, key: TransitKey, numbers: Sequence[int]) -> Mapping[int, KeyVersion]:
+        result: dict[int, KeyVersion] = {}
+        for begin in range(0, len(numbers), ROWS_AT_ONCE):
+            page = numbers[begin : begin + ROWS_AT_ONCE]
+            paths = [version_row(key.id, number) for number in page]
+            for number, path, entry in zip(page, paths, await self.storage.get_many(paths), strict=True):
+                if entry is not None:  # otherwise it was trimmed in this moment
+                    result[number] = KeyVersion.unpacked(path, entry.value)
+        return result
+
+    async def version(self, found: StoredKey, number: int) -> KeyVersion:
+        version = (await self.versions(found, [number])).get(number)
+        if version is None:
+            raise errors.InvalidArgument("no such key version")
+        return version
+
+    # --- changing ---
+
+    async def create(self, key: TransitKey, secret: bytes = b"") -> bool:
+        """Creates a key with its first version. Returns False, and changes nothing, if the name is taken.
+
+        `secret` is the key material of an imported key; by default it is generated.
+        """
+        if await self.find(key.name) is not None:  # before seconds go into another RSA key
+            return False
+        version = await self._new_version(key, secret)
+        key = replace(key, id=self._entropy.random_bytes(ID_BYTES).hex(), rotated_ns=version.created_ns)
+        rows = {**rows_of(key), version_row(key.id, 1): version.packed()}
+        try:
+            await self.storage.commit(rows, {KEYS + key.name: 0})
+        except errors.Conflict:
+            return False
+        return True
+
+    async def change(self, name: str, decide: Callable[[TransitKey], TransitKey], absent: str) -> TransitKey:
+        """Replaces a key by `decide(key)`, which is called again after a conflict. Returns the new key.
+
+        Raises InvalidArgument with the message `absent` if there is no such key.
+        """
+        return await self._change(name, lambda key: (decide(key), {}), absent)
+
+    async def rotate(
+        self,
+        name: str,
+        absent: str,
+        is_due: Callable[[TransitKey], bool] = lambda key: True,
+        secret: bytes = b"",
+    ) -> None:
+        """Adds a version to a key, unless `is_due`, which is checked again before the commit, returns False.
+
+        `secret` is the key material of an imported version; by default it is generated.
+        """
+        found = await self.find(name)
+        if found is None:
+            raise errors.InvalidArgument(absent)
+        if not is_due(found.key):
+            return
+        if not found.key.may_rotate and not secret:
+            raise errors.InvalidArgument(f"imported key {name} does not allow rotation within Vault")
+        version = await self._new_version(found.key, secret)
+
+        def decide(key: TransitKey) -> tuple[TransitKey, Rows]:
+            if key.id != found.key.id:
+                raise errors.Conflict(f"key {name} was made again meanwhile")
+            if not is_due(key):
+                return key, {}
+            number = key.latest_version + 1
+            if number > VERSION_MAX:
+                raise errors.InvalidArgument(f"key {name} has {VERSION_MAX} versions, more may not be")
+            turned = replace(key, latest_version=number, rotated_ns=version.created_ns, imported=bool(secret))
+            return turned, {version_row(key.id, number): version.packed()}
+
+        await self._change(name, decide, absent)
+
+    async def trim(self, name: str, decide: Callable[[TransitKey], TransitKey], absent: str) -> TransitKey:
+        """Changes a key like `change`, then removes the versions before its new `min_available_version`."""
+
+        def with_remains(key: TransitKey) -> tuple[TransitKey, Rows]:
+            trimmed = decide(key)
+            return trimmed, {PENDING_PURGES + key.id: PendingPurge(trimmed.min_available_version).packed()}
+
+        key = await self._change(name, with_remains, absent)
+        await self._purge(key.id)
+        return key
+
+    async def remove(self, name: str, check: Callable[[TransitKey], None], absent: str) -> None:
+        """Deletes a key and all its versions permanently. `check` is called first, and may raise to
+        refuse.
+        """
+        for _ in range(ATTEMPTS):
+            found = await self.find(name)
+            if found is None:
+                raise errors.InvalidArgument(absent)
+            check(found.key)
+            rows = {KEYS + name: None, ROTATIONS + name: None, **_purge_marker(found.key)}
+            if await self._commits(rows, {KEYS + name: found.revision}):
+                await self._purge(found.key.id)
+                return
+        raise _contention_error(name)
+
+    async def restore(
+        self, key: TransitKey, versions: Sequence[tuple[int, KeyVersion]], *, force: bool
+    ) -> bool:
+        """Stores a key with the versions from its backup. Returns False if the name is taken and `force` is
+        not set.
+
+        The versions are written first, under a new id; writing the key's row then makes them visible.
+        """
+        check_name(key.name)
+        key = replace(key, id=self._entropy.random_bytes(ID_BYTES).hex())
+        remains = PendingPurge(key.latest_version + 1, self._clock.time_ns() + RESTORE_NS_MAX)
+        revision = await self.storage.commit(
+            {PENDING_PURGES + key.id: remains.packed()}, {PENDING_PURGES + key.id: 0}
+        )
+        for page in _pages(key.id, versions):
+            await self.storage.commit(page)
+        for _ in range(ATTEMPTS):
+            former = await self.find(key.name)
+            if former is not None and not force:
+                await self._purge(key.id)
+                return False
+            rows = {**rows_of(key, former.key if former else None), PENDING_PURGES + key.id: None}
+            if former is not None:
+                rows.update(_purge_marker(former.key))
+            expected = {KEYS + key.name: former.revision if former else 0, PENDING_PURGES + key.id: revision}
+            if await self._commits(rows, expected):
+                if former is not None:
+                    await self._purge(former.key.id)
+                return True
+        # `finish_removals` may have removed the note before the last versions were written.
+        await self.storage.commit(_purge_marker(key))
+        await self._purge(key.id)
+        raise _contention_error(key.name)
+
+    async def finish_removals(self, now_ns: int) -> None:
+        """Removes the versions left behind by a node that stopped during a trim, a deletion or a restore."""
+        for key_id in self.storage.names(PENDING_PURGES):
+            path = PENDING_PURGES + key_id
+            entry = await self.storage.get(path)
+            if entry is None:
+                continue
+            remains = PendingPurge.unpacked(path, entry.value)
+            if remains.from_ns > now_ns:
+                continue
+            # Written anew, so that a restore that still goes on cannot succeed any more.
+            if await self._commits({path: PendingPurge(remains.below).packed()}, {path: entry.revision}):
+                await self._purge(key_id)
+
+    async def _change(
+        self, name: str, decide: Callable[[TransitKey], tuple[TransitKey, Rows]], absent: str
+    ) -> TransitKey:
+        for _ in range(ATTEMPTS):
+            found = await self.find(name)
+            if found is None:
+                raise errors.InvalidArgument(absent)
+            key, rows = decide(found.key)
+            if key == found.key:
+                return key
+            if await self._commits({**rows_of(key, found.key), **rows}, {KEYS + name: found.revision}):
+                return key
+        raise _contention_error(name)
+
+    async def _commits(self, rows: Rows, expected: Mapping[str, int]) -> bool:
+        try:
+            await self.storage.commit(rows, expected)
+        except errors.Conflict:
+            return False
+        return True
+
+    async def _purge(self, key_id: str) -> None:
+        """Removes the versions that the key's `PendingPurge` row names, then that row itself."""
+        path = PENDING_PURGES + key_id
+        entry = await self.storage.get(path)
+        if entry is None:
+            return
+        end = version_row(key_id, PendingPurge.unpacked(path, entry.value).below)
+        while page := list(
+            islice(takewhile(lambda row: row < end, self.storage.walk(f"{VERSIONS}{key_id}/")), ROWS_AT_ONCE)
+        ):
+            await self.storage.commit(dict.fromkeys(page))
+        await self._commits({path: None}, {path: entry.revision})
+
+    async def _new_version(self, key: TransitKey, secret: bytes) -> KeyVersion:
+        secret = secret or await self._generate(key.key_type, key.key_size)
+        hmac_key = secret if key.type == "hmac" else self._entropy.random_bytes(HMAC_KEY_BYTES)
+        return KeyVersion(self._clock.time_ns(), secret, hmac_key)
+
+    async def _generate(self, key_type: KeyType, size: int) -> bytes:
+        if size:
+            return self._entropy.random_bytes(size)
+        if key_type.generation_us > GENERATION_US_MAX:
+            return await self._work(lambda: key_type.generate(self._entropy))
+        return key_type.generate(self._entropy)
+
+
+def _purge_marker(key: TransitKey) -> Rows:
+    """Returns the row that marks all versions of `key` for removal."""
+    return {PENDING_PURGES + key.id: PendingPurge(key.latest_version + 1).packed()}
+
+
+def _pages(key_id: str, versions: Sequence[tuple[int, KeyVersion]]) -> Iterable[Rows]:
+    """Yields the rows of `versions` in groups that each fit into one commit."""
+    page: dict[str, bytes | None] = {}
+    size = 0
+    for number, version in versions:
+        row = version.packed()
+        if page and (len(page) == ROWS_AT_ONCE or size + len(row) > BYTES_AT_ONCE):
+            yield page
+            page, size = {}, 0
+        page[version_row(key_id, number)] = row
+        size += len(row)
+    yield page
+
+
+def _contention_error(name: str) -> errors.Conflict:
+    return errors.Conflict(f"key {name} changes all the time: try again")

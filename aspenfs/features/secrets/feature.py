@@ -1,0 +1,192 @@
+"""The feature secrets/: encrypted values with access controlled by policies. Connects its parts to the
+daemon.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from aspenfs import errors
+from aspenfs.features.record import Monitor, Startup, TreeRecord
+
+if TYPE_CHECKING:
+    from starlette.routing import BaseRoute
+
+    from aspenfs.cluster.members.overview import ClusterProblem
+    from aspenfs.control.command import Call, Command
+    from aspenfs.events.core.decoder import EventDecoder
+    from aspenfs.features.resources import Resources
+    from aspenfs.features.secrets.service.audit.trail import AuditTrail
+    from aspenfs.features.secrets.tree.tree import SecretsTree
+
+log = logging.getLogger(__name__)
+
+LOOK_S: Final = 10  # between two looks whether anything is due
+
+
+def _make(resources: Resources) -> SecretsTree:
+    import trio
+
+    from aspenfs.cluster.consensus.majority_probe import MajorityProbe
+    from aspenfs.features.secrets.core.audit.records import TrailHeads
+    from aspenfs.features.secrets.core.router import SecretsCore
+    from aspenfs.features.secrets.core.seal.cluster_unseal import ClusterUnseal
+    from aspenfs.features.secrets.core.seal.state import Seal
+    from aspenfs.features.secrets.core.system.status import NodeDescription
+    from aspenfs.features.secrets.service.audit.trail import DIRECTORY, AuditTrail
+    from aspenfs.features.secrets.service.keyholder.client import KeyProcess
+    from aspenfs.features.secrets.tree.kv import KvSecretsView
+    from aspenfs.features.secrets.tree.kv_history import MetadataView, VersionsView
+    from aspenfs.features.secrets.tree.pki import PkiView
+    from aspenfs.features.secrets.tree.plain_keys import PlainKeysView
+    from aspenfs.features.secrets.tree.transit import TransitView
+    from aspenfs.features.secrets.tree.tree import SecretsTree
+    from aspenfs.host.system import SystemEntropy
+
+    def members(seal: Seal) -> ClusterUnseal | None:
+        return ClusterUnseal(seal, resources.peers, others) if resources.peers is not None else None
+
+    def others() -> Mapping[int, str]:
+        own = resources.store.node_id
+        return {node: name for node, name in resources.node_names().items() if node != own}
+
+    trail = AuditTrail(resources.directory / DIRECTORY, resources.clock, TrailHeads(resources.store))
+    name, _, cluster_id = resources.cluster.rpartition("/")
+    probe = MajorityProbe(resources.store, lambda: resources.view().leader)
+    node = NodeDescription(resources.release, name, cluster_id, probe)
+    core = SecretsCore(
+        resources.store,
+        KeyProcess(),
+        resources.clock,
+        SystemEntropy(),
+        lambda: resources.node_names().get(resources.store.node_id, ""),
+        members,
+        trio.to_thread.run_sync,
+        resources.uid,
+        trail,
+        node,
+    )
+    areas = {
+        ("", "kv"): KvSecretsView,
+        ("", "kv-v1"): KvSecretsView,
+        ("", "transit"): TransitView,
+        ("", "pki"): PkiView,
+        ("", "keys"): PlainKeysView,
+        (".versions", "kv"): VersionsView,
+        (".metadata", "kv"): MetadataView,
+    }
+    return SecretsTree(core, areas, resources.usage)
+
+
+def _control(resources: Resources, tree: SecretsTree) -> Mapping[str, Command]:
+    from aspenfs.control.command import Command
+    from aspenfs.features.secrets.service.rpc import audit_commands, secrets_commands
+
+    check = Command(partial(_check, tree))
+    return {**secrets_commands(tree.core), **audit_commands(_trail(tree)), "secrets.check": check}
+
+
+async def _check(tree: SecretsTree, call: Call) -> Mapping[str, int]:
+    """Verifies all sealed rows, and sends findings in the format of `check`. Returns the totals, or {} if
+    there are no secrets.
+
+    Raises Sealed if the node is sealed.
+    """
+    from aspenfs.features.secrets.core.check import check_rows
+
+    try:
+        if tree.core.seal.config is None:
+            return {}
+        count = await check_rows(tree.core, lambda *found: call.item(["secrets", *found, False, False]))
+    except (errors.Corrupt, errors.Diverged) as error:  # the state itself is not served
+        await call.item(["secrets", "", f"not checked: {error}", False, False])
+        return {}
+    return {"sealed_rows": count}
+
+
+def _figures(tree: SecretsTree) -> Mapping[str, int]:
+    from aspenfs.features.secrets.service.monitor import figures
+
+    return figures(tree.core.seal)
+
+
+def _monitor(resources: Resources, tree: SecretsTree) -> Monitor:
+    from aspenfs.features.secrets.service.monitor import SecretsMonitor
+
+    return SecretsMonitor(tree.core.seal)
+
+
+def _trail(tree: SecretsTree) -> AuditTrail:
+    from aspenfs.features.secrets.service.audit.trail import AuditTrail
+
+    assert isinstance(tree.core.audit, AuditTrail)
+    return tree.core.audit
+
+
+def _problems(tree: SecretsTree) -> Sequence[ClusterProblem]:
+    problem = _trail(tree).problem()
+    return [problem] if problem is not None else []
+
+
+def _startup(resources: Resources, tree: SecretsTree) -> Startup | None:
+    from aspenfs.features.secrets.service.keyholder.auto_unseal import AutoUnseal
+
+    return None if resources.unseal is None else AutoUnseal(tree.core, resources.store, resources.unseal)
+
+
+async def _run(resources: Resources, tree: SecretsTree) -> None:
+    """Runs the audit trail's tasks and the periodic maintenance. Seals the node when it is cancelled."""
+    import trio
+
+    from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
+
+    upkeep = SecretsMaintenance(tree.core)
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_trail(tree).run)
+            while True:
+                await trio.sleep(LOOK_S)
+                try:
+                    await upkeep.take_turn()
+                except errors.AspenError as error:
+                    log.warning("secrets: left to the next turn: %s", error)
+    finally:
+        with trio.CancelScope(shield=True):
+            await tree.core.seal.seal()
+
+
+def _routes(resources: Resources, tree: SecretsTree) -> Sequence[BaseRoute]:
+    from aspenfs.features.secrets.web import vault
+
+    return vault.routes(tree.core)
+
+
+def _events(resources: Resources, tree: SecretsTree) -> EventDecoder:
+    from aspenfs.features.secrets.service.events import decoder
+
+    return decoder(tree.core)
+
+
+TREE: Final = TreeRecord(
+    name="secrets",
+    make=_make,
+    events=_events,
+    commands={
+        "secrets": (
+            "aspenfs.features.secrets.cli.secrets",
+            "secrets",
+            "Secrets: init, unseal, get, put, status.",
+        ),
+        "audit": ("aspenfs.features.secrets.cli.audit", "audit", "Who has read and written secrets here."),
+    },
+    control=_control,
+    startup=_startup,
+    run=_run,
+    problems=_problems,
+    figures=_figures,
+    monitor=_monitor,
+    routes=_routes,
+)

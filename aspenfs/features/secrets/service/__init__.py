@@ -1,0 +1,1 @@
+"""The processes, background tasks, events and control methods of the secrets engine."""

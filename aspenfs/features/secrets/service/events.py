@@ -1,0 +1,60 @@
+"""The events of secrets/: names and versions of KV secrets, derived from the keys of their rows.
+
+The journal holds no byte of a sealed value. The mount table is sealed too, so a sealed node reports the same
+events with the mount's accessor in place of its path.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.events.core.decoder import EventDecoder
+from aspenfs.events.core.envelope import StreamEvent, subject_of
+from aspenfs.features.secrets.core.kv.rows import METADATA, VALUES
+from aspenfs.features.secrets.core.mounts import STORAGE_BYTES, EngineMount
+from aspenfs.features.secrets.core.router import SecretsCore
+from aspenfs.features.secrets.core.storage import ENTRIES
+from aspenfs.kv.journal import Change, JournalEntry
+
+_PATH_AT: Final = len(ENTRIES) + STORAGE_BYTES
+
+
+def decoder(core: SecretsCore) -> EventDecoder:
+    async def decode(entry: JournalEntry) -> list[StreamEvent]:
+        events = []
+        for change in entry.changes:
+            row = change.key[_PATH_AT:].decode()
+            if not row.startswith(METADATA):  # which every change of a secret rewrites
+                continue
+            storage, path = change.key[len(ENTRIES) : _PATH_AT].hex(), row.removeprefix(METADATA)
+            mount, accessor = await _mount_path(core, storage), EngineMount("", "kv", storage).accessor
+            subject = subject_of(f"secrets/{mount or accessor}/{path}".encode())
+            below = () if mount else ("secrets/",)  # one event too many does less harm than a missed one
+            for action, more in _actions(change, path, entry.changes):
+                data = {"mount": mount, "accessor": accessor, "path": path, **more}
+                events.append(StreamEvent(f"secrets.{action}", subject, data, below=below))
+        return events
+
+    return EventDecoder((ENTRIES,), ("secrets.",), ("secrets/",), decode)
+
+
+async def _mount_path(core: SecretsCore, storage: str) -> str | None:
+    try:
+        table = await core.opened().mounts.table()
+    except errors.Sealed:
+        return None
+    return next((mount.path for mount in table.values() if mount.storage == storage), None)
+
+
+def _actions(metadata: Change, path: str, changes: Sequence[Change]) -> Iterator[tuple[str, dict[str, Any]]]:
+    if metadata.new is None:
+        yield "delete", {}
+        return
+    start = metadata.key[:_PATH_AT] + f"{VALUES}{path}/".encode()
+    versions = [(number, one) for one in changes if (number := one.key.removeprefix(start)).isdigit()]
+    actions = [
+        ("destroy" if change.new is None else "write", {"version": int(number)})
+        for number, change in versions
+        if change.new is None or change.old is None  # otherwise it was only sealed again
+    ]
+    yield from actions or [("metadata", {})]

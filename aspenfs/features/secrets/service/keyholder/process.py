@@ -1,0 +1,109 @@
+"""The key process. It runs as `python -m` of this module, with a socket as its standard input.
+
+Before it accepts a key, it locks its memory against swapping, and forbids core dumps and inspection by other
+processes. It exits with the daemon, and writes nothing but responses.
+"""
+
+import ctypes
+import os
+import resource
+import signal
+import socket
+import sys
+from pathlib import Path
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.seal.keyholder import KeyHolder
+from aspenfs.features.secrets.service.keyholder import frames
+from aspenfs.features.secrets.service.keyholder.files import FileKeyHolder
+from aspenfs.host.system import SystemEntropy
+
+_PR_SET_PDEATHSIG, _PR_SET_DUMPABLE = 1, 4
+_MCL_CURRENT, _MCL_FUTURE = 1, 2
+METHODS: Final = frozenset(
+    (
+        "found",
+        "share_anew",
+        "offer_share",
+        "forget_shares",
+        "seal",
+        "load",
+        "rotated",
+        "without",
+        "terms",
+        "derive",
+        "derive_by",
+        "check_set",
+        "wrap_root",
+        "prove",
+        "give_up",
+        "open_by_file",
+        "found_by_file",
+    )
+)
+
+
+def protect(parent: int) -> None:
+    """Protects this process's memory from dumps and swapping, and ties its life to the process `parent`.
+
+    Raises NotPermitted, with advice, if dumps cannot be disabled, or the host has swap and the memory cannot
+    be locked.
+    """
+    libc = ctypes.CDLL(None, use_errno=True)
+    libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:
+        sys.exit(1)  # the parent has died already, so no death signal will come
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    if libc.prctl(_PR_SET_DUMPABLE, 0):
+        raise errors.NotPermitted("prctl(PR_SET_DUMPABLE) failed: the keys could be dumped")
+    if libc.mlockall(_MCL_CURRENT | _MCL_FUTURE) and _has_swap():
+        raise errors.NotPermitted(
+            "the keys of the secrets could be swapped to a disk: run the daemon as root, or allow it to lock "
+            "64 MB (ulimit -l 65536, LimitMEMLOCK=64M), or turn swap off"
+        )
+
+
+def _has_swap() -> bool:
+    return len(Path("/proc/swaps").read_text().splitlines()) > 1
+
+
+class KeyServer:
+    def __init__(self, connection: socket.socket, holder: KeyHolder) -> None:
+        self._connection, self._holder = connection, holder
+
+    def serve(self) -> None:
+        """Handles requests one at a time until the daemon closes the socket."""
+        while header := self._received(frames.LENGTH_BYTES):
+            method, arguments = frames.unpacked(self._received(frames.length(header)))
+            self._connection.sendall(frames.packed(self.answer(method, arguments)))
+
+    def _received(self, size: int) -> bytes:
+        return self._connection.recv(size, socket.MSG_WAITALL)
+
+    def answer(self, method: str, arguments: Any) -> Any:
+        error, message, result = "", "", None
+        try:
+            assert method in METHODS
+            result = getattr(self._holder, method)(*arguments)
+        except errors.AspenError as raised:
+            error, message = type(raised).__name__, str(raised)
+        return [error, message, result, self._holder.term, self._holder.progress]
+
+
+def main() -> None:
+    connection = socket.socket(fileno=os.dup(0))
+    server = KeyServer(connection, FileKeyHolder(SystemEntropy()))
+    error = message = ""
+    try:
+        protect(int(sys.argv[1]))
+    except errors.AspenError as raised:
+        error, message = type(raised).__name__, str(raised)
+    connection.sendall(frames.packed([error, message, None, 0, 0]))
+    if not error:
+        server.serve()
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # of the terminal: the daemon says when it ends
+    main()

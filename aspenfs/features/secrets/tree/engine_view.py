@@ -1,0 +1,139 @@
+"""The interface between `SecretsTree` and the views that show engines as files.
+
+A view shows one mounted engine, or sys/. Its methods take a path relative to the view ("" for its root) and
+an `Authorizer`, which checks the caller's policies and sends its requests. They raise `aspenfs.errors`.
+"""
+
+import os
+import re
+import stat
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.request import SecretsEngine, SecretsOperation
+from aspenfs.features.secrets.core.router import Authorizer
+from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.seams import Clock
+from aspenfs.vfs.tree import OpenFile
+
+
+class ViewContext(NamedTuple):
+    """The inputs of an `EngineView`: the path of its mount, the engine, the engine's storage and a clock."""
+
+    mount: str
+    engine: SecretsEngine
+    storage: EngineStorage
+    clock: Clock
+
+
+# Takes the name to resume after ("" at the start) and a limit. Returns a page of names, and the name to
+# resume after, or None at the end.
+NamePager = Callable[[str, int], tuple[Sequence[str], str | None]]
+
+
+def fixed_names(names: Iterable[str]) -> NamePager:
+    """Returns a `NamePager` that gives all `names` in one page, for small directories."""
+    listed = list(names)
+    return lambda after, limit: (listed, None)
+
+
+class ViewStat(NamedTuple):
+    """The attributes that a view reports for a path. `mode` includes the file type; the owner is always the
+    caller.
+    """
+
+    mode: int
+    size: int = 0
+    time_ns: int = 0
+
+
+def directory(*, listed: bool) -> ViewStat:
+    """Returns the attributes of a directory. Without `listed`, the caller may traverse it but not list it."""
+    return ViewStat(stat.S_IFDIR | (0o700 if listed else 0o300))
+
+
+def value_file(size: int, time_ns: int, *, reads: bool, writes: bool) -> ViewStat:
+    """Returns the attributes of a file with a value. Only a caller who may read it sees its size and time."""
+    mode = stat.S_IFREG | (0o400 if reads else 0) | (0o200 if writes else 0)
+    return ViewStat(mode, size, time_ns) if reads else ViewStat(mode)
+
+
+def truncate_flags(who: Authorizer, path: str, size: int) -> int:
+    """Returns the open(2) flags that implement truncate(2) to `size`. Emptying needs no permission to read
+    `path`.
+    """
+    return os.O_RDWR if size or who.may(SecretsOperation.READ, path) else os.O_WRONLY | os.O_TRUNC
+
+
+class EngineView(ABC):
+    """Shows one mounted engine as a directory tree. By default, nothing can be created, changed or
+    removed.
+    """
+
+    @abstractmethod
+    async def find(self, who: Authorizer, path: str) -> ViewStat:
+        """Returns the attributes of `path`. Raises NotFound if it does not exist or the policies hide it."""
+
+    @abstractmethod
+    async def names(self, who: Authorizer, path: str) -> NamePager:
+        """Returns a function that lists the directory `path` page by page."""
+
+    async def prepare(self, path: str, names: Sequence[str]) -> None:  # noqa: B027 – most need nothing
+        """Prefetches in one batch the rows that `find` will need for `names` in the directory `path`."""
+
+    @abstractmethod
+    async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+        """Opens an existing file with the `flags` of open(2)."""
+
+    async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+        raise errors.AccessDenied(path)
+
+    async def make_directory(self, who: Authorizer, path: str) -> None:
+        raise errors.AccessDenied(path)
+
+    async def remove(self, who: Authorizer, path: str) -> None:
+        raise errors.AccessDenied(path)
+
+    async def remove_directory(self, who: Authorizer, path: str) -> None:
+        raise errors.AccessDenied(path)
+
+    async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
+        raise errors.NotSupported("what lies here has no other name")
+
+    async def truncate(self, who: Authorizer, path: str, size: int) -> None:
+        raise errors.AccessDenied(path)
+
+
+class FrozenFile(OpenFile):
+    """A read-only open file with the content from the time it was opened; later writes do not affect it."""
+
+    direct_io = True  # no page of it in the kernel's cache
+    keep_cache = False
+
+    def __init__(self, content: bytes) -> None:
+        self._content = content
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return self._content[offset : offset + size]
+
+
+def same_process(thread: int, other: int) -> bool:
+    """Whether two thread ids belong to the same process. Different ids match only while /proc shows both
+    threads.
+    """
+    return thread == other or _process_of(thread) == _process_of(other) != 0
+
+
+def _process_of(thread: int) -> int:
+    try:
+        status = Path(f"/proc/{thread}/status").read_bytes()
+    except OSError:
+        return 0
+    found = re.search(rb"^Tgid:\s*(\d+)$", status, re.MULTILINE)
+    return int(found[1]) if found is not None else 0
+
+
+VALUE_NAME: Final = "%value"  # the secret `a` where `a` is also a directory, as in kv/

@@ -1,0 +1,376 @@
+"""KV secrets as files: reading returns the newest version, and writing creates a new one.
+
+Values are read, written and deleted through `SecretsCore`, which authorizes and audits them like any client's
+requests. Names and attributes come directly from the engine's rows, filtered by the policies.
+
+Written bytes become a version only when the process that opened the file closes it. So the output of several
+child processes into one shell redirection becomes one version.
+"""
+
+import json
+import os
+import stat
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.kv.engine import KvEngine
+from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue
+from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
+from aspenfs.features.secrets.core.request import SecretsOperation
+from aspenfs.features.secrets.core.router import Authorizer
+from aspenfs.features.secrets.core.storage import VALUE_BYTES_MAX
+from aspenfs.features.secrets.tree.engine_view import (
+    VALUE_NAME,
+    EngineView,
+    FrozenFile,
+    NamePager,
+    ViewContext,
+    ViewStat,
+    directory,
+    fixed_names,
+    same_process,
+    truncate_flags,
+    value_file,
+)
+from aspenfs.vfs.buffer import Buffer, BufferedFile
+from aspenfs.vfs.tree import OpenFile
+
+EMPTY_MAX: Final = 10_000  # directories, until the next mount
+FIELDS_END: Final = ".d"  # a.d/user is the field `user` of the secret `a`
+SECRET_BYTES_MAX: Final = VALUE_BYTES_MAX - 1
+
+
+class KvSecretsView(EngineView):
+    """Shows one KV mount, of version 1 or 2, as a directory tree with a file for each secret."""
+
+    def __init__(self, place: ViewContext) -> None:
+        assert isinstance(place.engine, KvEngine | UnversionedEngine)
+        self._mount, self._versions = place.mount, place.engine.versions
+        self._is_versioned = isinstance(place.engine, KvEngine)
+        self._empty: set[str] = set()  # directories that were made here and have nothing in them yet
+        self._writers: dict[str, list[SecretWriter]] = {}  # open files, by secret
+        self._new: dict[str, SecretWriter] = {}  # secrets that were made here and have no version yet
+
+    def _data(self, secret: str) -> str:
+        """Returns the API path of a secret, which is the path that policies name."""
+        return f"{self._mount}/data/{secret}" if self._is_versioned else f"{self._mount}/{secret}"
+
+    def _directory(self, path: str) -> str:
+        """Returns the API path that lists a directory."""
+        top = f"{self._mount}/metadata" if self._is_versioned else self._mount
+        return f"{top}/{path}".rstrip("/") + "/"
+
+    # --- requests ---
+
+    async def _read(self, who: Authorizer, secret: str) -> tuple[SecretValue, int]:
+        """Returns the newest value of a secret and its version number. Raises NotFound if it is missing or
+        deleted.
+        """
+        response = await who.request(SecretsOperation.READ, self._data(secret))
+        assert response.data is not None
+        found = response.data["data"] if self._is_versioned else response.data
+        if found is None:
+            raise errors.NotFound(secret)
+        return SecretValue.of_fields(found), response.version
+
+    async def write(self, who: Authorizer, secret: str, value: SecretValue, seen: int | None) -> int:
+        """Writes a new version and returns its number. Raises Conflict unless `seen` is None or the newest
+        version's number.
+        """
+        fields = value.fields()
+        fields.cas = seen
+        options = {} if seen is None else {"options": {"cas": seen}}
+        data = {"data": fields, **options} if self._is_versioned else fields
+        try:
+            return (await who.request(SecretsOperation.UPDATE, self._data(secret), data)).version
+        except (errors.InvalidArgument, errors.AccessDenied):  # the latter if it may only be created
+            if seen in (None, await self._newest(secret)):
+                raise
+            raise errors.Conflict(f"{secret} has got another version since it was opened") from None
+
+    async def _newest(self, secret: str) -> int:
+        """Returns the number of the newest version, deleted or not; 0 if there is none."""
+        metadata = await self._versions.metadata(secret)
+        return metadata.current if metadata is not None else 0
+
+    # --- looking ---
+
+    def _has_below(self, path: str) -> bool:
+        return not path or bool(self._versions.storage.names(f"{METADATA}{path}/", limit=1))
+
+    async def prepare(self, path: str, names: Sequence[str]) -> None:
+        await self._versions.load(path, names)
+
+    async def find(self, who: Authorizer, path: str) -> ViewStat:
+        field = await self._field(path)
+        if field is not None:
+            secret, name, fields = field
+            if not who.may(SecretsOperation.READ, self._data(secret)):
+                raise who.hide(self._data(secret))
+            return directory(listed=True) if not name else ViewStat(stat.S_IFREG | 0o400, len(fields[name]))
+        if path in self._empty or self._has_below(path):
+            if path and not who.may_reach(self._data(path)) and not who.may_reach(self._directory(path)):
+                raise who.hide(self._data(path))
+            return directory(listed=who.may(SecretsOperation.LIST, self._directory(path)))
+        secret = secret_of(path)
+        reads, writes = (
+            who.may(one, self._data(secret)) for one in (SecretsOperation.READ, SecretsOperation.UPDATE)
+        )
+        # The capability `create` alone shows a secret while its creator has it open.
+        is_own = any(writer.uid == who.identity.uid for writer in self._writers.get(secret, ()))
+        if not (
+            reads or writes or is_own or who.may(SecretsOperation.LIST, self._directory(_parent(secret)))
+        ):
+            raise who.hide(self._data(secret))
+        metadata, now_ns = await self._versions.metadata(secret), self._versions.clock.time_ns()
+        newest = metadata.versions.get(metadata.current) if metadata is not None else None
+        if metadata is not None and newest is not None and newest.is_readable(now_ns):
+            size = self._versions.size(secret, metadata.current)
+            return value_file(size, newest.created_ns, reads=reads, writes=writes)
+        if (new := self._new.get(secret)) is None:
+            raise errors.NotFound(path)
+        return ViewStat(stat.S_IFREG | 0o600, len(new.buffer) if new.uid == who.identity.uid else 0, now_ns)
+
+    async def _field(self, path: str) -> tuple[str, str, Mapping[str, bytes]] | None:
+        """Resolves the path a.d/NAME to the secret `a`, NAME ("" for a.d itself) and the contents of all its
+        fields.
+
+        Returns None for any other path, and if real secrets exist below a.d/.
+        """
+        secret, mark, name = (
+            path.rpartition(FIELDS_END + "/")
+            if not path.endswith(FIELDS_END)
+            else (path.removesuffix(FIELDS_END), FIELDS_END, "")
+        )
+        if not mark or not secret or "/" in name or self._has_below(secret + FIELDS_END):
+            return None
+        found = await self._versions.read(secret)
+        if found is None or found.value is None:
+            return None
+        fields = _files_of(found.value)
+        return (secret, name, fields) if not name or name in fields else None
+
+    async def names(self, who: Authorizer, path: str) -> NamePager:
+        field = await self._field(path)
+        if field is not None:
+            who.require(SecretsOperation.READ, self._data(field[0]))
+            return fixed_names(sorted(field[2]))
+        who.require(SecretsOperation.LIST, self._directory(path))
+        return partial(self._listed, path)
+
+    def _listed(self, path: str, after: str, limit: int) -> tuple[Sequence[str], str | None]:
+        below = f"{path}/" if path else ""
+        names = self._versions.storage.names(METADATA + below, after=after, limit=limit)
+        # What is also a directory is listed as that alone.
+        shown = [
+            name.rstrip("/") for name in names if name.endswith("/") or not self._has_below(below + name)
+        ]
+        if not after:
+            if path and self._versions.storage.stat(METADATA + path) is not None:
+                shown = [VALUE_NAME, *shown]
+            made = {name[len(below) :] for name in (*self._empty, *self._new) if _parent(name) == below}
+            shown = [*(made - {name.rstrip("/") for name in names}), *shown]
+        return shown, names[-1] if len(names) == limit else None
+
+    # --- open files ---
+
+    async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+        secret, access = secret_of(path), flags & os.O_ACCMODE
+        field = await self._field(path)
+        if field is not None:
+            if access != os.O_RDONLY:
+                raise errors.AccessDenied("a field is read-only: write the whole secret")
+            files = _files_of((await self._read(who, field[0]))[0])
+            if field[1] not in files:
+                raise errors.NotFound(path)
+            return FrozenFile(files[field[1]])
+        path, writes = self._data(secret), access != os.O_RDONLY
+        # Whoever keeps a part of the value could find out its length, and test guesses against a policy.
+        reads = access != os.O_WRONLY or not (flags & os.O_TRUNC or secret in self._new)
+        if reads:
+            who.require(SecretsOperation.READ, path)
+        if writes:
+            who.require(SecretsOperation.UPDATE, path)
+        for writer in list(self._writers.get(secret, ())):
+            await writer.commit_if_emptied()
+            if not writes and (content := writer.unsettled) is not None:
+                await who.check(SecretsOperation.READ, path)
+                return FrozenFile(content)
+        if not reads or secret in self._new:
+            await who.check(SecretsOperation.READ if reads else SecretsOperation.UPDATE, path)
+            return SecretWriter(self, secret, who, b"", None) if writes else FrozenFile(b"")
+        value, number = await self._read(who, secret)
+        if not writes:
+            return FrozenFile(value.content)
+        if flags & os.O_TRUNC:
+            return SecretWriter(self, secret, who, b"", None)
+        return SecretWriter(self, secret, who, value.content, number)
+
+    async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+        """Opens a new secret for writing. It is stored when the file is closed; until then only this node
+        shows it.
+        """
+        secret = secret_of(path)
+        if secret == path and self._has_below(path):
+            raise errors.IsADirectory(path)
+        newest = await self._newest(secret)  # as by Vault's API, one that was deleted is changed and not made
+        await who.check(SecretsOperation.UPDATE if newest else SecretsOperation.CREATE, self._data(secret))
+        overwrites = not flags & os.O_EXCL and who.may(SecretsOperation.UPDATE, self._data(secret))
+        writer = SecretWriter(self, secret, who, b"", None if overwrites else newest)
+        self._new[secret] = writer
+        self._empty.discard(_parent(secret).rstrip("/"))
+        return writer
+
+    async def truncate(self, who: Authorizer, path: str, size: int) -> None:
+        """Resizes the user's newest open file of this secret, since ftruncate(2) arrives without a file
+        handle.
+
+        Without an open file, it writes a resized version at once.
+        """
+        for open_writer in reversed(self._writers.get(secret_of(path), ())):
+            if open_writer.uid == who.identity.uid:
+                open_writer.resize(size)
+                return
+        writer = await self.open(who, path, truncate_flags(who, self._data(secret_of(path)), size))
+        assert isinstance(writer, SecretWriter)
+        try:
+            writer.resize(size)
+        finally:
+            await writer.release()
+
+    def opened(self, secret: str, writer: "SecretWriter") -> None:
+        self._writers.setdefault(secret, []).append(writer)
+
+    def closed(self, secret: str, writer: "SecretWriter") -> None:
+        self.forget_new(secret)
+        self._writers[secret].remove(writer)
+        if not self._writers[secret]:
+            del self._writers[secret]
+
+    def forget_new(self, secret: str) -> None:
+        """Stops showing a secret as newly created, because it now has a version or its file was closed."""
+        self._new.pop(secret, None)
+
+    # --- names ---
+
+    async def make_directory(self, who: Authorizer, path: str) -> None:
+        if not who.may_create_below(self._data(path)):
+            await who.check(SecretsOperation.CREATE, self._data(path))
+        if len(self._empty) >= EMPTY_MAX:
+            raise errors.NoSpace(f"{EMPTY_MAX} directories of secrets are empty: write something into them")
+        self._empty.add(path)
+
+    async def remove_directory(self, who: Authorizer, path: str) -> None:
+        if self._has_below(path):
+            raise errors.DirectoryNotEmpty(path)
+        if path not in self._empty:
+            raise errors.NotFound(path)
+        if not who.may(SecretsOperation.CREATE, self._data(path)) and not who.may_create_below(
+            self._data(path)
+        ):
+            who.require(SecretsOperation.DELETE, self._data(path))
+        self._empty.discard(path)
+
+    async def remove(self, who: Authorizer, path: str) -> None:
+        if await self._field(path) is not None:
+            raise errors.AccessDenied("a field is read-only: write the whole secret")
+        await who.request(SecretsOperation.DELETE, self._data(secret_of(path)))
+
+    async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
+        """Writes the secret's value as a new version of the target, then deletes the source. Editors save
+        files this way.
+        """
+        if flags:
+            raise errors.InvalidArgument("flags of renameat2(2)")
+        secret, target = secret_of(path), secret_of(new_path)
+        if self._has_below(path) or self._has_below(new_path):
+            raise errors.NotSupported("directories of secrets cannot be renamed")
+        who.require(SecretsOperation.DELETE, self._data(secret))
+        value, _ = await self._read(who, secret)
+        await self.write(who, target, value, None)
+        await who.request(SecretsOperation.DELETE, self._data(secret))
+
+
+class SecretWriter(BufferedFile):
+    """A secret that is open for writing.
+
+    `seen` is the version from which the content was read. If another version has been written since, storing
+    raises Conflict instead of overwriting it. With None, the write is unconditional.
+    """
+
+    def __init__(
+        self, area: KvSecretsView, secret: str, who: Authorizer, content: bytes, seen: int | None
+    ) -> None:
+        super().__init__(Buffer(content, SECRET_BYTES_MAX, f"a secret has {SECRET_BYTES_MAX} bytes at most"))
+        self._area, self._secret, self._who, self._seen = area, secret, who, seen
+        self.uid = who.identity.uid
+        area.opened(secret, self)
+        self._closing = self._committing = False
+        self._emptied = not content  # which is a change by itself, if nothing follows
+
+    async def store(self, content: bytes) -> None:
+        """Writes `content` as a new version. Raises Conflict if `seen` is outdated; only this file's changes
+        are then lost.
+        """
+        self._emptied, self._committing = False, True
+        try:
+            number = await self._area.write(self._who, self._secret, SecretValue.of_file(content), self._seen)
+        finally:
+            self._committing = False
+        if self._seen is not None:
+            self._seen = number
+        self._area.forget_new(self._secret)
+
+    async def flush(self, thread: int = 0) -> None:
+        if same_process(thread, self._who.identity.pid or 0):
+            self._closing = True
+            await self.commit()
+
+    @property
+    def unsettled(self) -> bytes | None:
+        """The content that `release` is committing after close(2) has returned, for concurrent readers;
+        otherwise None.
+        """
+        is_unsettled = self._closing and self._committing and self._seen is None and self.buffer.is_whole
+        return self.buffer.whole() if is_unsettled else None
+
+    async def commit_if_emptied(self) -> None:
+        """Stores an empty version if this file was truncated and closed without a write. Called when the
+        secret is opened again.
+
+        `flush` cannot decide this, because a shell closes a copy of the descriptor before it writes.
+        """
+        if self._closing and self._emptied:
+            self._is_changed = True
+            await self.commit()
+
+    async def release(self) -> None:
+        self._is_changed |= self._emptied
+        try:
+            await self.commit()
+        finally:
+            self._area.closed(self._secret, self)
+
+
+def _files_of(value: SecretValue) -> Mapping[str, bytes]:
+    return {name: _content(field) for name, field in value.fields().items() if _is_name(name)}
+
+
+def _content(value: object) -> bytes:
+    """Returns the content of a field's file: a string as it is, any other value as JSON."""
+    return value.encode(errors="surrogatepass") if isinstance(value, str) else json.dumps(value).encode()
+
+
+def _is_name(field: str) -> bool:
+    return bool(field) and field not in (".", "..") and "/" not in field and "\0" not in field
+
+
+def secret_of(path: str) -> str:
+    """Returns the path of the secret that a file represents, by removing a final `/%value`."""
+    return path.removesuffix(f"/{VALUE_NAME}")
+
+
+def _parent(secret: str) -> str:
+    return secret.rpartition("/")[0] + "/" if "/" in secret else ""

@@ -1,0 +1,169 @@
+"""The older versions and the metadata of KV secrets, as files.
+
+.versions/<mount>/<path>/3    one version; removing the file deletes the version
+.metadata/<mount>/<path>      settings, custom metadata and the list of versions, as writable JSON
+"""
+
+import json
+import os
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.kv.engine import METADATA_FIELDS, KvEngine
+from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue
+from aspenfs.features.secrets.core.request import SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.features.secrets.core.router import Authorizer
+from aspenfs.features.secrets.tree.engine_view import (
+    EngineView,
+    FrozenFile,
+    NamePager,
+    ViewContext,
+    ViewStat,
+    directory,
+    value_file,
+)
+from aspenfs.features.secrets.tree.request_files import SubmissionFile
+from aspenfs.vfs.tree import OpenFile
+
+_SHOWN_ONLY: Final = ("created_time", "updated_time", "current_version", "oldest_version", "versions")
+
+
+class _HistoryView(EngineView):
+    """The base of the .versions and .metadata views, which both mirror the directories of a KV mount."""
+
+    def __init__(self, place: ViewContext) -> None:
+        assert isinstance(place.engine, KvEngine)
+        self.mount, self.engine, self.versions = place.mount, place.engine, place.engine.versions
+
+    def is_directory(self, path: str) -> bool:
+        return not path or bool(self.versions.storage.names(f"{METADATA}{path}/", limit=1))
+
+    async def prepare(self, path: str, names: Sequence[str]) -> None:
+        await self.versions.load(path, names)
+
+    def listed_at(self, path: str) -> str:
+        return f"{self.mount}/metadata/{path}".rstrip("/") + "/"
+
+    def directory(self, who: Authorizer, path: str) -> ViewStat:
+        if path and not who.may_reach(self.listed_at(path)):
+            raise errors.NotFound(path)
+        return directory(listed=who.may(SecretsOperation.LIST, self.listed_at(path)))
+
+    def names_in(self, path: str, after: str, limit: int) -> tuple[Sequence[str], str | None]:
+        below = f"{path}/" if path else ""
+        names = self.versions.storage.names(METADATA + below, after=after, limit=limit)
+        # A secret that is also a directory is listed as the directory, which may be on a later page.
+        shown = [
+            name.rstrip("/") for name in names if name.endswith("/") or not self.is_directory(below + name)
+        ]
+        return shown, names[-1] if len(names) == limit else None
+
+
+class VersionsView(_HistoryView):
+    """Shows each secret as a directory with one read-only file for each version number."""
+
+    async def find(self, who: Authorizer, path: str) -> ViewStat:
+        secret, _, number = path.rpartition("/")
+        if number.isdecimal() and secret:
+            found = await self.versions.metadata(secret)
+            version = found.versions.get(int(number)) if found is not None else None
+            if version is not None and version.is_readable(self.versions.clock.time_ns()):
+                data = f"{self.mount}/data/{secret}"
+                reads = who.may(SecretsOperation.READ, data, {"version": int(number)})
+                deletes = who.may(SecretsOperation.UPDATE, f"{self.mount}/delete/{secret}")
+                if not (reads or deletes or who.may(SecretsOperation.LIST, self.listed_at(secret))):
+                    raise who.hide(data)
+                size = self.versions.size(secret, int(number))
+                return value_file(size, version.created_ns, reads=reads, writes=False)
+        if self.is_directory(path) or await self.versions.metadata(path) is not None:
+            return self.directory(who, path)
+        raise errors.NotFound(path)
+
+    async def names(self, who: Authorizer, path: str) -> NamePager:
+        who.require(SecretsOperation.LIST, self.listed_at(path))
+        metadata = await self.versions.metadata(path) if path else None
+        numbers = [str(number) for number in metadata.versions] if metadata is not None else []
+
+        def listed(after: str, limit: int) -> tuple[Sequence[str], str | None]:
+            names, behind = self.names_in(path, after, limit)
+            return [*(() if after else numbers), *names], behind
+
+        return listed
+
+    async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+        if flags & os.O_ACCMODE != os.O_RDONLY:
+            raise errors.AccessDenied("a version is read-only")
+        secret, _, number = path.rpartition("/")
+        found = await who.request(
+            SecretsOperation.READ, f"{self.mount}/data/{secret}", {"version": int(number)}
+        )
+        if found.data is None or found.data["data"] is None:
+            raise errors.NotFound(path)
+        return FrozenFile(SecretValue.of_fields(found.data["data"]).content)
+
+    async def remove(self, who: Authorizer, path: str) -> None:
+        secret, _, number = path.rpartition("/")
+        await who.request(SecretsOperation.UPDATE, f"{self.mount}/delete/{secret}", {"versions": [number]})
+
+
+class MetadataView(_HistoryView):
+    """Shows each secret's metadata as a JSON file. A secret with other secrets below it appears only as a
+    directory.
+    """
+
+    async def find(self, who: Authorizer, path: str) -> ViewStat:
+        if self.is_directory(path):
+            return self.directory(who, path)
+        policy_path = f"{self.mount}/metadata/{path}"
+        reads, writes = (
+            who.may(SecretsOperation.READ, policy_path),
+            who.may(SecretsOperation.UPDATE, policy_path),
+        )
+        metadata = await self.versions.metadata(path)
+        if metadata is None or not (reads or writes):
+            raise errors.NotFound(path)
+        shown = await self.engine.handle(SecretsRequest(SecretsOperation.READ, f"metadata/{path}"))
+        return value_file(len(_text(shown)), metadata.updated_ns, reads=reads, writes=writes)
+
+    async def names(self, who: Authorizer, path: str) -> NamePager:
+        who.require(SecretsOperation.LIST, self.listed_at(path))
+        return partial(self.names_in, path)
+
+    async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+        policy_path = f"{self.mount}/metadata/{path}"
+        if flags & os.O_ACCMODE == os.O_RDONLY:
+            return FrozenFile(_text(await who.request(SecretsOperation.READ, policy_path)))
+        await who.check(SecretsOperation.UPDATE, policy_path)
+        return SubmissionFile(partial(self._change_settings, who, path))
+
+    async def truncate(self, who: Authorizer, path: str, size: int) -> None:
+        """Does nothing, so that a shell's `>`, which truncates first, works."""
+
+    async def remove(self, who: Authorizer, path: str) -> None:
+        """Permanently deletes the secret with all its versions."""
+        await who.request(SecretsOperation.DELETE, f"{self.mount}/metadata/{path}")
+
+    async def _change_settings(self, who: Authorizer, path: str, text: bytes) -> None:
+        """Applies the JSON written to a metadata file. Unknown fields are refused, since a write cannot
+        return a warning.
+        """
+        data = {name: value for name, value in _object(text).items() if name not in _SHOWN_ONLY}
+        if unknown := [name for name in data if name not in METADATA_FIELDS]:
+            raise errors.InvalidArgument(f"{unknown[0][:80]!r} is no setting of a secret")
+        await who.request(SecretsOperation.UPDATE, f"{self.mount}/metadata/{path}", data)
+
+
+def _text(shown: SecretsResponse) -> bytes:
+    return json.dumps(shown.data, indent=2, ensure_ascii=False).encode() + b"\n"
+
+
+def _object(text: bytes) -> Mapping[str, Any]:
+    try:
+        data = json.loads(text.decode("utf-8-sig"))
+    except (ValueError, RecursionError) as error:
+        raise errors.InvalidArgument(f"not JSON: {error}") from None
+    if not isinstance(data, dict):
+        raise errors.InvalidArgument("not a JSON object")
+    return data

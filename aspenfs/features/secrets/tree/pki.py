@@ -1,0 +1,214 @@
+"""A PKI mount as files.
+
+    <mount>/ca.pem chain.pem crl.pem crl.der    readable by everybody
+    <mount>/roles/<role>/www.example.com/       mkdir(1) issues a certificate, rmdir(1) revokes it:
+        cert.pem key.pem chain.pem full.pem expires
+    <mount>/roles/<role>/csr/NAME.csr           a CSR written to this file is signed into NAME.pem
+
+A certificate issued this way is visible only to the uid that requested it, on every host, until that user
+removes it. The private key is stored, encrypted, since programs reread it when they start.
+"""
+
+import json
+import os
+import stat
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.secrets.core import fields
+from aspenfs.features.secrets.core.request import SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.features.secrets.core.router import Authorizer
+from aspenfs.features.secrets.tree.engine_view import (
+    EngineView,
+    FrozenFile,
+    NamePager,
+    ViewContext,
+    ViewStat,
+    directory,
+    fixed_names,
+)
+from aspenfs.features.secrets.tree.request_files import SubmissionFile
+from aspenfs.vfs.tree import OpenFile
+
+ISSUED: Final = "files/"  # rows: files/<uid>/<role>/<name>
+PUBLIC: Final = {"ca.pem": "ca/pem", "chain.pem": "ca_chain", "crl.der": "crl", "crl.pem": "crl/pem"}
+REQUESTS: Final = "csr"
+_FILES: Final = ("cert.pem", "chain.pem", "expires", "full.pem", "key.pem")
+
+
+class PkiView(EngineView):
+    """Shows one PKI mount as files and directories that issue, sign and revoke certificates."""
+
+    def __init__(self, place: ViewContext) -> None:
+        self._mount, self._engine, self._storage, self._clock = place
+
+    async def _ask(
+        self, who: Authorizer, operation: SecretsOperation, path: str, data: Mapping[str, Any]
+    ) -> SecretsResponse:
+        response = await who.request(operation, f"{self._mount}/{path}", data)
+        assert not response.errors  # only the paths of single issuers and keys return errors; others raise
+        return response
+
+    def _row(self, who: Authorizer, role: str, name: str = "") -> str:
+        return f"{ISSUED}{who.identity.uid}/{role}/{name}"
+
+    # --- looking ---
+
+    async def find(self, who: Authorizer, path: str) -> ViewStat:
+        match path.split("/"):
+            case [""]:
+                return directory(listed=True)
+            case [name] if name in PUBLIC:
+                shown = await self._engine.handle(SecretsRequest(SecretsOperation.READ, PUBLIC[name]))
+                return ViewStat(stat.S_IFREG | 0o444, len(_public(name, shown)))
+            case ["roles"]:
+                return directory(listed=who.may(SecretsOperation.LIST, f"{self._mount}/roles/"))
+            case ["roles", role] if self._may_use(who, role) and self._storage.stat(f"role/{role}"):
+                return directory(listed=True)
+            case ["roles", role, "csr"] if self._may_use(who, role):
+                return directory(listed=True)
+            case ["roles", role, "csr", file] if file.endswith(".csr") and self._may_use(who, role):
+                return ViewStat(stat.S_IFREG | 0o200)  # it takes a request, and keeps none
+            case ["roles", role, "csr", file] if file.endswith(".pem"):
+                issued = await self._issued(who, role, file.removesuffix(".pem"), "signed/")
+                return ViewStat(stat.S_IFREG | 0o400, len(_file(issued, "full.pem")), issued["time_ns"])
+            case ["roles", role, name]:
+                await self._issued(who, role, name)
+                return directory(listed=True)
+            case ["roles", role, name, file] if file in _FILES:
+                issued = await self._issued(who, role, name)
+                return ViewStat(stat.S_IFREG | 0o400, len(_file(issued, file)), issued["time_ns"])
+        raise errors.NotFound(path)
+
+    def _may_use(self, who: Authorizer, role: str) -> bool:
+        return any(
+            who.may(SecretsOperation.UPDATE, f"{self._mount}/{kind}/{role}") for kind in ("issue", "sign")
+        )
+
+    async def _issued(self, who: Authorizer, role: str, name: str, kind: str = "") -> dict[str, Any]:
+        entry = await self._storage.get(self._row(who, role, kind + name))
+        if entry is None:
+            raise errors.NotFound(name)
+        issued: dict[str, Any] = json.loads(entry.value)
+        return issued
+
+    async def names(self, who: Authorizer, path: str) -> NamePager:
+        match path.split("/"):
+            case [""]:
+                return fixed_names([*PUBLIC, "roles"])
+            case ["roles"]:
+                try:
+                    return fixed_names(
+                        ((await self._ask(who, SecretsOperation.LIST, "roles", {})).data or {})["keys"]
+                    )
+                except errors.NotFound:
+                    return fixed_names(())
+            case ["roles", role]:
+                return partial(self._listed, self._row(who, role), [REQUESTS], "")
+            case ["roles", role, "csr"]:
+                return partial(self._listed, self._row(who, role, "signed/"), [], ".pem")
+        return fixed_names(_FILES)
+
+    def _listed(
+        self, prefix: str, first: Sequence[str], end: str, after: str, limit: int
+    ) -> tuple[Sequence[str], str | None]:
+        names = self._storage.names(prefix, after=after, limit=limit)
+        shown = [name + end for name in names if not name.endswith("/")]
+        return [*(() if after else first), *shown], names[-1] if len(names) == limit else None
+
+    # --- issuing ---
+
+    async def make_directory(self, who: Authorizer, path: str) -> None:
+        match path.split("/"):
+            case ["roles", role, name]:
+                row = self._row(who, role, name)
+                if self._storage.stat(row) is not None or name == REQUESTS:
+                    raise errors.AlreadyExists(path)
+                made = await self._ask(who, SecretsOperation.UPDATE, f"issue/{role}", {"common_name": name})
+                await self._keep(row, made)
+            case _:
+                raise errors.AccessDenied(path)
+
+    async def _keep(self, row: str, response: SecretsResponse) -> None:
+        data = response.data or {}
+        kept = {
+            "certificate": data["certificate"],
+            "chain": data.get("ca_chain") or [data.get("issuing_ca", "")],
+            "key": data.get("private_key", ""),
+            "expiration": data["expiration"],
+            "time_ns": self._clock.time_ns(),
+        }
+        await self._storage.commit({row: json.dumps(kept).encode()})
+
+    async def remove_directory(self, who: Authorizer, path: str) -> None:
+        match path.split("/"):
+            case ["roles", role, name]:
+                issued = await self._issued(who, role, name)
+                await self._ask(
+                    who, SecretsOperation.UPDATE, "revoke", {"certificate": issued["certificate"]}
+                )
+                await self._storage.commit({self._row(who, role, name): None})
+            case _:
+                raise errors.AccessDenied(path)
+
+    async def remove(self, who: Authorizer, path: str) -> None:
+        match path.split("/"):
+            case ["roles", role, "csr", file] if file.endswith(".pem"):
+                await self._storage.commit(
+                    {self._row(who, role, "signed/" + file.removesuffix(".pem")): None}
+                )
+            case _:
+                raise errors.AccessDenied(f"{path}: rmdir(1) its directory revokes the certificate")
+
+    async def truncate(self, who: Authorizer, path: str, size: int) -> None:
+        """Does nothing, so that a shell's `>`, which truncates first, works."""
+
+    # --- open files ---
+
+    async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+        if flags & os.O_ACCMODE != os.O_RDONLY:
+            return await self.create(who, path, flags)
+        match path.split("/"):
+            case [name] if name in PUBLIC:
+                return FrozenFile(
+                    _public(name, await self._ask(who, SecretsOperation.READ, PUBLIC[name], {}))
+                )
+            case ["roles", role, "csr", file]:
+                return FrozenFile(
+                    _file(await self._issued(who, role, file.removesuffix(".pem"), "signed/"), "full.pem")
+                )
+            case ["roles", role, name, file]:
+                with who.record(SecretsOperation.READ, f"{self._mount}/{path}"):  # its owner needs no policy
+                    return FrozenFile(_file(await self._issued(who, role, name), file))
+        raise errors.AccessDenied(path)
+
+    async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+        match path.split("/"):
+            case ["roles", role, "csr", file] if file.endswith(".csr"):
+                return SubmissionFile(partial(self.sign, who, role, file.removesuffix(".csr")))
+        raise errors.AccessDenied(f"{path}: only csr/NAME.csr can be written")
+
+    async def sign(self, who: Authorizer, role: str, name: str, request: bytes) -> None:
+        data = {"csr": request.decode(errors="replace")}
+        signed = await self._ask(who, SecretsOperation.UPDATE, f"sign/{role}", data)
+        await self._keep(self._row(who, role, f"signed/{name}"), signed)
+
+
+def _public(name: str, response: SecretsResponse) -> bytes:
+    body = response.body or b""
+    return body + b"\n" if name.endswith(".pem") and body and not body.endswith(b"\n") else body
+
+
+def _file(issued: Mapping[str, Any], name: str) -> bytes:
+    chain = "".join(f"{part.strip()}\n" for part in issued["chain"] if part.strip())
+    certificate = issued["certificate"].strip() + "\n"
+    texts = {
+        "cert.pem": certificate,
+        "chain.pem": chain,
+        "expires": fields.show_time(issued["expiration"] * 1_000_000_000) + "\n",
+        "full.pem": certificate + chain,
+        "key.pem": issued["key"].strip() + "\n",
+    }
+    return str(texts[name]).encode()

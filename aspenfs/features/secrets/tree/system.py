@@ -1,0 +1,77 @@
+"""secrets/sys/: files to read the seal status of this node and to unseal it.
+
+seal      the status that `aspen secrets status` reports, as JSON
+unseal    takes key shares
+"""
+
+import json
+import os
+import stat
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.router import Authorizer, SecretsCore
+from aspenfs.features.secrets.core.system.rekey import read_share
+from aspenfs.features.secrets.tree.engine_view import (
+    EngineView,
+    FrozenFile,
+    NamePager,
+    ViewStat,
+    directory,
+    fixed_names,
+)
+from aspenfs.vfs.tree import OpenFile
+
+_MODES: Final = {"seal": 0o444, "unseal": 0o200}
+_SHARE_BYTES_MAX: Final = 4096
+
+
+class SystemView(EngineView):
+    """Shows secrets/sys/. It is the only view that works while the node is sealed."""
+
+    def __init__(self, core: SecretsCore) -> None:
+        self._core = core
+
+    def _status(self) -> bytes:
+        return json.dumps(self._core.seal.status(), indent=2).encode() + b"\n"
+
+    async def find(self, who: Authorizer, path: str) -> ViewStat:
+        if not path:
+            return directory(listed=True)
+        if path not in _MODES:
+            raise errors.NotFound(path)
+        return ViewStat(stat.S_IFREG | _MODES[path], len(self._status()) if path == "seal" else 0)
+
+    async def names(self, who: Authorizer, path: str) -> NamePager:
+        return fixed_names(_MODES)
+
+    async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+        if path == "seal" and flags & os.O_ACCMODE == os.O_RDONLY:
+            return FrozenFile(self._status())
+        if path == "unseal" and flags & os.O_ACCMODE == os.O_WRONLY:
+            return UnsealFile(self._core)
+        raise errors.AccessDenied(path)
+
+    async def truncate(self, who: Authorizer, path: str, size: int) -> None:
+        """Does nothing, so that a shell's `>`, which truncates first, works."""
+
+
+class UnsealFile(OpenFile):
+    """The open file secrets/sys/unseal. It submits each line as a key share; write(2) fails if the shares are
+    refused.
+    """
+
+    direct_io = True
+
+    def __init__(self, core: SecretsCore) -> None:
+        self._core = core
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        if len(data) > _SHARE_BYTES_MAX:
+            raise errors.InvalidArgument("a share is much shorter")
+        for line in data.decode(errors="replace").split("\n"):
+            if line.strip():
+                await self._core.seal.unseal(read_share(line))
+        return len(data)

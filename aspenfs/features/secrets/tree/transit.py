@@ -1,0 +1,169 @@
+"""A transit mount as files: write a request to an open file, then read the result from the same descriptor.
+
+    <mount>/<key>/encrypt    any bytes                          ->  vault:v1:…
+                  decrypt    vault:v1:…                         ->  the bytes
+                  rewrap     vault:v1:…                         ->  the same with the newest key version
+                  sign       any bytes                          ->  vault:v1:…
+                  verify     the signature, a newline, bytes    ->  valid or invalid
+                  hmac       any bytes                          ->  vault:v1:…
+                  datakey    nothing                            ->  a new key, plain and encrypted, as JSON
+                  key        the key's properties and public keys, as JSON
+
+mkdir creates a key of the default type; other types need `aspen secrets write`.
+"""
+
+import base64
+import json
+import os
+import stat
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.request import SecretsOperation
+from aspenfs.features.secrets.core.router import Authorizer
+from aspenfs.features.secrets.tree.engine_view import (
+    EngineView,
+    FrozenFile,
+    NamePager,
+    ViewContext,
+    ViewStat,
+    directory,
+    fixed_names,
+)
+from aspenfs.features.secrets.tree.request_files import ExchangeFile
+from aspenfs.vfs.tree import OpenFile
+
+_INFO: Final = "key"
+_PATHS: Final = {
+    "decrypt": "decrypt/{}",
+    "encrypt": "encrypt/{}",
+    "hmac": "hmac/{}",
+    "rewrap": "rewrap/{}",
+    "sign": "sign/{}",
+    "verify": "verify/{}",
+    "datakey": "datakey/plaintext/{}",
+}
+
+
+class TransitView(EngineView):
+    """Shows one transit mount: a directory for each key, with a file for each operation."""
+
+    def __init__(self, place: ViewContext) -> None:
+        self._mount, self._engine = place.mount, place.engine
+
+    async def _ask(
+        self, who: Authorizer, operation: SecretsOperation, path: str, data: Mapping[str, Any]
+    ) -> Any:
+        response = await who.request(operation, f"{self._mount}/{path}", data)
+        assert not response.errors  # only backup and restore return errors; other paths raise
+        return response.data
+
+    async def find(self, who: Authorizer, path: str) -> ViewStat:
+        key, _, name = path.partition("/")
+        if not key:
+            return directory(listed=who.may(SecretsOperation.LIST, f"{self._mount}/keys/"))
+        possible = [
+            who.may(SecretsOperation.UPDATE, f"{self._mount}/{form.format(key)}") for form in _PATHS.values()
+        ]
+        if not any(possible) and not who.may(SecretsOperation.READ, f"{self._mount}/keys/{key}"):
+            raise errors.NotFound(path)
+        if not await self._engine.exists(f"encrypt/{key}"):
+            raise errors.NotFound(path)
+        if not name:
+            return directory(listed=True)
+        if name == _INFO:
+            reads = who.may(SecretsOperation.READ, f"{self._mount}/keys/{key}")
+            return ViewStat(stat.S_IFREG | (0o400 if reads else 0))
+        if name not in _PATHS:
+            raise errors.NotFound(path)
+        may = who.may(SecretsOperation.UPDATE, f"{self._mount}/{_PATHS[name].format(key)}")
+        return ViewStat(stat.S_IFREG | (0o600 if may else 0))
+
+    async def names(self, who: Authorizer, path: str) -> NamePager:
+        if path:
+            return fixed_names(sorted([*_PATHS, _INFO]))
+        try:
+            return fixed_names((await self._ask(who, SecretsOperation.LIST, "keys", {}))["keys"])
+        except errors.NotFound:
+            return fixed_names(())
+
+    async def make_directory(self, who: Authorizer, path: str) -> None:
+        if "/" in path:
+            raise errors.AccessDenied(path)
+        if await self._engine.exists(f"encrypt/{path}"):
+            raise errors.AlreadyExists(path)
+        await self._ask(who, SecretsOperation.UPDATE, f"keys/{path}", {})
+
+    async def remove_directory(self, who: Authorizer, path: str) -> None:
+        await self._ask(who, SecretsOperation.DELETE, f"keys/{path}", {})
+
+    async def truncate(self, who: Authorizer, path: str, size: int) -> None:
+        """Does nothing, so that a shell's `>`, which truncates first, works."""
+
+    async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+        key, _, name = path.partition("/")
+        if name == _INFO:
+            known = await self._ask(who, SecretsOperation.READ, f"keys/{key}", {})
+            return FrozenFile(json.dumps(known, indent=2).encode() + b"\n")
+        if flags & os.O_ACCMODE == os.O_WRONLY:
+            raise errors.InvalidArgument("the answer comes by the same open file: open it for reading, too")
+        ask = partial(self._ask, who, SecretsOperation.UPDATE, _PATHS[name].format(key))
+        return ExchangeFile(partial(_ANSWERS[name], ask))
+
+
+Ask = Callable[[Mapping[str, Any]], Awaitable[Any]]
+
+
+async def _encrypt(ask: Ask, request: bytes) -> bytes:
+    return _line((await ask({"plaintext": _encoded(request)}))["ciphertext"])
+
+
+async def _decrypt(ask: Ask, request: bytes) -> bytes:
+    return base64.b64decode((await ask({"ciphertext": _text(request)}))["plaintext"])
+
+
+async def _rewrap(ask: Ask, request: bytes) -> bytes:
+    return _line((await ask({"ciphertext": _text(request)}))["ciphertext"])
+
+
+async def _sign(ask: Ask, request: bytes) -> bytes:
+    return _line((await ask({"input": _encoded(request)}))["signature"])
+
+
+async def _hmac(ask: Ask, request: bytes) -> bytes:
+    return _line((await ask({"input": _encoded(request)}))["hmac"])
+
+
+async def _verify(ask: Ask, request: bytes) -> bytes:
+    signature, _, signed = request.partition(b"\n")
+    answer = await ask({"signature": _text(signature), "input": _encoded(signed)})
+    return b"valid\n" if answer["valid"] is True else b"invalid\n"
+
+
+async def _data_key(ask: Ask, request: bytes) -> bytes:
+    return json.dumps(await ask({})).encode() + b"\n"
+
+
+_ANSWERS: Final = {
+    "decrypt": _decrypt,
+    "encrypt": _encrypt,
+    "hmac": _hmac,
+    "rewrap": _rewrap,
+    "sign": _sign,
+    "verify": _verify,
+    "datakey": _data_key,
+}
+
+
+def _encoded(data: bytes) -> str:
+    return base64.b64encode(data).decode()
+
+
+def _line(text: str) -> bytes:
+    return text.encode() + b"\n"
+
+
+def _text(data: bytes) -> str:
+    return data.decode(errors="replace").strip()

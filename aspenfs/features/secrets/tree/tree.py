@@ -1,0 +1,306 @@
+"""The directory secrets/ of the FUSE mount.
+
+    secrets/<mount>/…              the files of a mounted engine
+    secrets/.versions/<mount>/…    older versions of KV secrets
+    secrets/.metadata/<mount>/…    their settings and history
+    secrets/sys/…                  the seal status of this node
+
+The kernel caches no content and no names, and attributes only briefly. Each open(2) checks the policies of
+the calling user again. While this node is sealed, everything except sys/ fails with ENOKEY.
+"""
+
+import stat
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.auth.policy import Acl
+from aspenfs.features.secrets.core.kv.mount_options import kind_of
+from aspenfs.features.secrets.core.request import CallerIdentity
+from aspenfs.features.secrets.core.revision_cache import RevisionCache
+from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials, SecretsCore
+from aspenfs.features.secrets.tree import engine_view as areas
+from aspenfs.features.secrets.tree.engine_view import EngineView, ViewStat, directory
+from aspenfs.features.secrets.tree.inodes import ROOT, SecretInodes, UserPath
+from aspenfs.features.secrets.tree.system import SystemView
+from aspenfs.kv.types import Event
+from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
+
+SYSTEM: Final = "sys"
+KEYSPACE: Final = b"s/"
+NOBODY: Final = Authorizer(CallerIdentity(name="anybody"), Acl([]))
+ViewFactory = Callable[[areas.ViewContext], EngineView]
+
+
+class SecretsTree(Tree):
+    """The tree secrets/: maps inodes to paths and users, and passes each operation to the path's
+    `EngineView`.
+
+    `makes` holds the view factories by (parent directory, mount type). The directory is "" for secrets/
+    itself, and the type of KV version 1 is `kv-v1`.
+    """
+
+    name = "secrets"
+    root = ROOT
+    entry_timeout_s = 0.0
+    attr_timeout_s = 0.05  # the kernel looks at a directory's mode right after its name
+    writable = True
+    keyspaces = (KEYSPACE,)
+
+    def __init__(
+        self, core: SecretsCore, makes: Mapping[tuple[str, str], ViewFactory], usage: Callable[[], Usage]
+    ) -> None:
+        self.core, self._makes, self._usage = core, makes, usage
+        self._nodes = SecretInodes()
+        self._groups = {beside for beside, _ in makes if beside}
+        # By directory above, storage, path and type of a mount.
+        self._areas: dict[tuple[str, ...], EngineView] = {}
+        self._routes: RevisionCache[str, tuple[EngineView, str]] = RevisionCache(core.store)
+        self._system = SystemView(core)
+        self._listings: dict[int, areas.NamePager] = {}  # of directories that are read
+        self._changed_ns = core.clock.time_ns()  # anything below secrets/
+
+    # --- paths ---
+
+    def _place(self, ino: int) -> UserPath:
+        place = self._nodes.place(ino)
+        if place is None:
+            raise errors.Stale(f"inode {ino} is forgotten")
+        return place
+
+    def _child(self, parent: int, name: bytes, caller: Caller | None) -> UserPath:
+        """Returns the child `name` with the caller's ids, since the parent's inode may be inherited from
+        another user.
+        """
+        above = self._place(parent)
+        uid, gid = (caller.uid, caller.gid) if caller is not None else above[1:]
+        return UserPath(_below(above.path, name), uid, gid)
+
+    async def _at(self, place: UserPath, pid: int = 0) -> tuple[EngineView, Authorizer, str]:
+        """Returns the view for a path, the user's `Authorizer`, and the path relative to the view."""
+        area, below = await self._area(place.path)
+        if area is self._system:
+            return area, NOBODY, below
+        return (
+            area,
+            await self.core.authorizer(CallerCredentials(uid=place.uid, gid=place.gid, pid=pid)),
+            below,
+        )
+
+    async def _area(self, path: str) -> tuple[EngineView, str]:
+        """Returns the view for `path` and the path relative to it. Raises Sealed, or NotFound if no mount
+        contains it.
+        """
+        if path.split("/", 1)[0] == SYSTEM:
+            return self._system, path[len(SYSTEM) + 1 :]
+        if not self.core.seal.is_open:
+            self._routes.clear()
+            self._areas.clear()  # with engines that may have keys
+            raise errors.Sealed
+        known, revision = self._routes.get(path), self.core.store.revision
+        if known is not None:
+            return known
+        opened = self.core.opened()
+        beside, _, rest = path.partition("/")
+        beside, rest = (beside, rest) if beside in self._groups else ("", path)
+        found = await opened.mounts.find(rest)
+        if found is None or (beside, kind_of(found[0])) not in self._makes:
+            raise errors.NotFound(path)
+        mount, below = found
+        key = beside, mount.storage, mount.path, kind_of(mount)  # sys/remount and tuning change the last two
+        area = self._areas.get(key)
+        if area is None:
+            area = self._makes[beside, kind_of(mount)](
+                areas.ViewContext(
+                    mount.path,
+                    opened.mounts.engine(mount),
+                    opened.storage(bytes.fromhex(mount.storage)),
+                    self.core.clock,
+                )
+            )
+            self._areas[key] = area
+        return self._routes.keep(path, (area, below), revision)
+
+    def _is_above_mounts(self, path: str) -> bool:
+        """Whether `path` is a parent directory of a mount, such as secrets/team for the mount team/kv."""
+        return any(name.startswith(f"{path}/") for name in self._mounts())
+
+    def _mounts(self) -> Sequence[str]:
+        if not self.core.seal.is_open:
+            return ()
+        known = self.core.opened().mounts.known
+        return [
+            f"{beside}/{mount.path}" if beside else mount.path
+            for beside, kind in self._makes
+            for mount in known
+            if kind_of(mount) == kind
+        ]
+
+    async def _find(self, place: UserPath, pid: int = 0) -> ViewStat:
+        if not place.path:
+            return directory(listed=True)
+        try:
+            area, who, below = await self._at(place, pid)
+        except errors.NotFound:
+            if self._is_above_mounts(place.path):
+                return directory(listed=True)
+            raise
+        return await area.find(who, below)
+
+    def _attr(self, place: UserPath, found: ViewStat) -> Attr:
+        is_directory = stat.S_ISDIR(found.mode)
+        times = (found.time_ns or self._changed_ns,) * 3
+        mode = found.mode | 0o055 if not place.path else found.mode  # everybody may enter secrets/
+        return Attr(
+            self._nodes.number(place),
+            mode,
+            2 if is_directory else 1,
+            place.uid,
+            place.gid,
+            0,
+            found.size,
+            -(-found.size // 512),
+            *times,
+        )
+
+    # --- looking ---
+
+    async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
+        place = self._child(parent, name, caller)
+        return self._attr(place, await self._find(place, _pid(caller)))
+
+    async def lookup(self, parent: int, name: bytes) -> Attr:
+        return await self.lookup_by(parent, name, None)
+
+    async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
+        """Looks up many names in one directory, resolving the view and the user's policies only once."""
+        above = self._place(ino)
+        if not above.path or self._is_above_mounts(above.path):
+            return await super().lookup_all(ino, names)
+        area, who, below = await self._at(above)
+        await area.prepare(below, [name.decode() for name in names])
+        found: list[Attr | None] = []
+        for name in names:
+            try:
+                shown = await area.find(who, _below(below, name))
+                found.append(self._attr(self._child(ino, name, None), shown))
+            except errors.NotFound:
+                found.append(None)
+        return found
+
+    async def getattr(self, ino: int) -> Attr:
+        place = self._place(ino)
+        return self._attr(place, await self._find(place))
+
+    async def prepare_listing(self, ino: int) -> None:
+        place = self._place(ino)
+        if self.core.seal.is_open:
+            await self.core.opened().mounts.table()
+        if place.path and not self._is_above_mounts(place.path):
+            area, who, below = await self._at(place)
+            self._listings[ino] = await area.names(who, below)
+
+    def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        path = self._place(ino).path
+        if not path or self._is_above_mounts(path):
+            start = f"{path}/" if path else ""
+            names = {name[len(start) :].split("/")[0] for name in self._mounts() if name.startswith(start)}
+            return [name.encode() for name in sorted(names | ({SYSTEM} if not path else set()))], None
+        if ino not in self._listings:  # `Directories.names_held` prepares none; the kernel keeps no name here
+            raise errors.Stale(f"no listing of {path} was begun")
+        shown, behind = self._listings[ino](behind or "", limit)
+        return [name.encode() for name in shown], behind
+
+    def parent_of(self, ino: int) -> int:
+        place = self._place(ino)
+        return self._nodes.number(place._replace(path=place.path.rpartition("/")[0]))
+
+    async def statfs(self) -> Usage:
+        return self._usage()
+
+    # --- open files ---
+
+    async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        # Use the opener's ids, not those of the lookup: root may have come through another user's inode.
+        place = self._place(ino)._replace(uid=caller.uid, gid=caller.gid)
+        area, who, below = await self._at(place, caller.pid)
+        return await area.open(who, below, flags)
+
+    async def create(
+        self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
+    ) -> tuple[Attr, OpenFile]:
+        place = self._child(parent, name, caller)
+        area, who, below = await self._at(place, caller.pid)
+        file = await area.create(who, below, flags)
+        return self._attr(place, await area.find(who, below)), file
+
+    async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
+        place = self._place(ino)
+        attr = self._attr(place, await self._find(place))
+        if wanted.uid not in (None, attr.uid) or wanted.gid not in (None, attr.gid):
+            raise errors.NotPermitted("policies say who may read a secret, not its owner")
+        if wanted.mode is not None and wanted.mode & 0o077:
+            raise errors.NotPermitted("policies say who may read a secret, not its mode")
+        if wanted.size is not None:
+            asked = place._replace(uid=caller.uid, gid=caller.gid)
+            area, who, below = await self._at(asked, caller.pid)
+            await area.truncate(who, below, wanted.size)
+            return await self.getattr(ino)
+        return attr  # its times are those of its newest version
+
+    # --- names ---
+
+    async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
+        place = self._child(parent, name, caller)
+        area, who, below = await self._at(place, caller.pid)
+        await area.make_directory(who, below)
+        return await self.lookup_by(parent, name, caller)
+
+    async def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
+        area, who, below = await self._at(self._child(parent, name, caller), _pid(caller))
+        await area.remove(who, below)
+
+    async def rmdir_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
+        area, who, below = await self._at(self._child(parent, name, caller), _pid(caller))
+        await area.remove_directory(who, below)
+
+    async def rename(
+        self,
+        parent: int,
+        name: bytes,
+        new_parent: int,
+        new_name: bytes,
+        flags: int,
+        caller: Caller | None = None,
+    ) -> None:
+        old, new = self._child(parent, name, caller), self._child(new_parent, new_name, caller)
+        area, who, below = await self._at(old, _pid(caller))
+        target, new_below = await self._area(new.path)
+        if target is not area:
+            raise errors.CrossTree("a rename cannot cross mounts of engines")
+        await area.rename(who, below, new_below, flags)
+
+    # --- life ---
+
+    def forgotten(self, ino: int) -> None:
+        self._nodes.forget(ino)
+        self._listings.pop(ino, None)
+
+    def invalidations(self, event: Event) -> Iterable[Invalidation]:
+        """Advances the directories' times, which makes the kernel drop its cached listings. Nothing else
+        needs invalidation.
+        """
+        self._changed_ns = self.core.clock.time_ns()
+        return ()
+
+
+def _pid(caller: Caller | None) -> int:
+    return caller.pid if caller is not None else 0
+
+
+def _below(path: str, name: bytes) -> str:
+    try:
+        decoded = name.decode()
+    except UnicodeDecodeError:
+        raise errors.InvalidArgument(f"the name of a secret is UTF-8: {name!r}") from None
+    return f"{path}/{decoded}" if path else decoded

@@ -1,0 +1,53 @@
+"""Filters that all templates may use."""
+
+import time
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Final
+from urllib.parse import quote, urlencode
+
+from markupsafe import Markup
+
+from aspenfs.features.site.web import markup
+
+_UNITS: Final = (("day", 86400), ("hour", 3600), ("minute", 60))
+_RECENT_S: Final = 30 * 86400
+
+
+def counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun if count == 1 else noun + 's'}"
+
+
+def ago(when: float | str) -> Markup:
+    """Formats a time, in seconds since 1970 or RFC 3339, as an element like "3 hours ago" with the exact
+    title.
+    """
+    moment = datetime.fromisoformat(when) if isinstance(when, str) else datetime.fromtimestamp(when, UTC)
+    age_s = int(time.time() - moment.timestamp())
+    words = f"on {moment:%Y-%m-%d}"
+    if -60 < age_s < _RECENT_S:
+        words = next((f"{counted(age_s // s, unit)} ago" for unit, s in _UNITS if age_s >= s), "just now")
+    return Markup('<time datetime="{0}" title="{0}">{1}</time>').format(f"{moment:%Y-%m-%d %H:%M:%SZ}", words)
+
+
+def text(name: bytes | str) -> str:
+    """Decodes a name for display; bytes that are not UTF-8 become \\xNN."""
+    return name.decode(errors="backslashreplace") if isinstance(name, bytes) else name
+
+
+def changed(query: Mapping[str, str], **fields: object) -> str:
+    """Returns a relative URL with `fields` replaced in the query. Paging is reset unless `fields` set it."""
+    return "?" + urlencode(
+        {name: value for name, value in {**query, "page": "", "before": "", **fields}.items() if value}
+    )
+
+
+FILTERS: Final = {
+    "ago": ago,
+    "changed": changed,
+    "counted": counted,
+    "highlight": markup.highlight,
+    "markdown": markup.markdown,
+    "quote": quote,
+    "text": text,
+}

@@ -1,0 +1,240 @@
+"""Renders users' text as HTML: highlighted code, and Markdown without raw HTML.
+
+Both can take unbounded time on unlucky input. Each page has a budget of CPU time for them; what exceeds it is
+shown as plain text. The budget uses a signal, so this code runs only in the main thread of a rendering
+process.
+"""
+
+import re
+import signal
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import cache, lru_cache
+from html import escape
+from typing import Any, Final, NamedTuple, TypeVar
+from urllib.parse import urljoin
+
+from markdown_it import MarkdownIt
+from markdown_it.token import Token
+from markupsafe import Markup
+from pygments import lexers, token
+from pygments.util import ClassNotFound
+
+BUDGET_S: Final = 2.0
+_GROWTH_MAX: Final = 20  # of Markdown as HTML: each use of a reference repeats its whole address
+_CLASSES: Final = (
+    (token.Comment.Preproc, "k"), (token.Comment, "c"), (token.Keyword, "k"), (token.Operator.Word, "k"),
+    (token.String, "s"), (token.Number, "n"), (token.Name.Builtin, "n"), (token.Name.Constant, "n"),
+    (token.Name.Attribute, "n"), (token.Name.Function, "f"), (token.Name.Class, "f"),
+    (token.Name.Decorator, "f"), (token.Name.Tag, "t"), (token.Generic.Inserted, "t"),
+    (token.Generic.Deleted, "k"), (token.Generic.Heading, "n"), (token.Generic.Subheading, "n"),
+    (token.Generic.Prompt, "c"),
+)  # fmt: skip
+# They could mislead a reviewer: control characters, and marks that reorder text or have no width.
+_HIDDEN: Final = re.compile("[\0-\x08\x0b\r-\x1f\x7f\u200b\u2028-\u202e\u2066-\u2069\ufeff]")
+_SCHEME: Final = re.compile(r"([^/?#]*):")
+_TASKS: Final = {"[ ] ": "☐ ", "[x] ": "☑ ", "[X] ": "☑ "}
+_ANCHOR: Final = "text-"  # before the ids of headings, which must not take those of the page
+
+T = TypeVar("T")
+_too_slow: Final = deque[int](maxlen=256)  # hashes of texts that are not tried again
+
+
+class _Spent(BaseException):
+    """Raised when the CPU budget runs out. As a BaseException it passes a library's `except Exception`."""
+
+
+class CpuBudget:
+    """The CPU time that one page may spend on highlighting and Markdown."""
+
+    def __init__(self, seconds: float = BUDGET_S) -> None:
+        self._whole_s = self._left_s = seconds
+        self._is_running = False
+
+    def run(self, text: str, work: Callable[[], T]) -> T | None:
+        """Returns the result of `work`, which processes `text`; None if time or memory ran out, or a lexer
+        failed.
+        """
+        if self._left_s <= 0 or hash(text) in _too_slow:
+            return None
+        began_s, result = time.process_time(), None
+        had_enough = self._left_s > self._whole_s / 2
+        signal.signal(signal.SIGPROF, self._interrupt)
+        with suppress(_Spent, Exception):
+            try:
+                self._is_running = True
+                signal.setitimer(signal.ITIMER_PROF, self._left_s, 0.1)
+                result = work()
+            finally:
+                self._is_running = False
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        self._left_s -= time.process_time() - began_s
+        if result is None and had_enough:
+            _too_slow.append(hash(text))
+        return result
+
+    def _interrupt(self, *_: object) -> None:
+        if self._is_running:
+            self._left_s = 0
+            raise _Spent
+
+
+# --- code ---
+
+
+def highlight(code: str, name: str, budget: CpuBudget) -> Sequence[Markup]:
+    """Returns highlighted HTML for each line of `code`, as git counts lines. The file `name` selects the
+    language.
+    """
+    code = code.replace("\r\n", "\n")
+    if code and not code.endswith("\n"):
+        code += "\n"
+    html = budget.run(code, lambda: _coloured(code, _lexer_of(name.rpartition("/")[2]))) or escape(code)
+    html = _HIDDEN.sub(lambda found: f"<mark>U+{ord(found[0]):04X}</mark>", html)
+    return [Markup(line) for line in html.split("\n")[:-1]]
+
+
+@lru_cache(1024)
+def _lexer_of(name: str) -> Any:
+    return lexers.find_lexer_class_for_filename(name)
+
+
+@cache
+def _class_of(kind: Any) -> str:
+    return next((name for above, name in _CLASSES if kind in above), "")
+
+
+@lru_cache(32)
+def _coloured(code: str, lexer: Any) -> str:
+    """Returns `code` as HTML in which no element spans lines; "" without a lexer, or if the lexer alters the
+    text.
+    """
+    pieces = list(lexer().get_tokens_unprocessed(code)) if lexer else []
+    if "".join(text for _, _, text in pieces) != code:
+        return ""
+    return "".join(_spans(escape(text), _class_of(kind)) for _, kind, text in pieces)
+
+
+def _spans(html: str, name: str) -> str:
+    if not name:
+        return html
+    return "\n".join(line and f'<span class="{name}">{line}</span>' for line in html.split("\n"))
+
+
+# --- Markdown ---
+
+
+class LinkBases(NamedTuple):
+    """The URL prefixes against which relative links in Markdown are resolved.
+
+    `pages` and `images` lead to the root of the files, and `source` is the quoted path of the text below that
+    root. `numbers` is the prefix for references such as #12.
+    """
+
+    pages: str = ""
+    images: str = ""
+    source: str = ""
+    numbers: str = ""
+
+
+class _Parser(MarkdownIt):
+    def validateLink(self, url: str) -> bool:
+        scheme = _SCHEME.match(url)
+        return scheme is None or scheme[1].lower() in ("http", "https", "mailto")
+
+
+def markdown(text: str, budget: CpuBudget, **links: str) -> Markup:
+    """Renders Markdown, or plain text if the budget runs out. `links` are the fields of `LinkBases`."""
+    html = budget.run(text, lambda: _markdown(text, LinkBases(**links)))
+    return Markup('<pre class="wrap">{}</pre>').format(text) if html is None else Markup(html)
+
+
+@cache
+def _parser(breaks: bool) -> MarkdownIt:
+    options = {"html": False, "breaks": breaks, "highlight": _fenced}
+    return _Parser("commonmark", options).enable(["table", "strikethrough"])
+
+
+def _fenced(code: str, language: str, _: str) -> str:
+    try:
+        return _coloured(code, lexers.find_lexer_class_by_name(language))
+    except ClassNotFound:
+        return ""
+
+
+@lru_cache(64)
+def _markdown(text: str, links: LinkBases) -> str | None:
+    parser = _parser(not links.source)  # in a comment, a new line is meant as one
+    blocks, headings = parser.parse(text), Counter[str]()
+    for at, block in enumerate(blocks):
+        if block.type == "heading_open":
+            slug = re.sub(r"[^\w-]", "", blocks[at + 1].content.lower().replace(" ", "-"))
+            block.attrSet("id", _ANCHOR + slug + (f"-{headings[slug]}" if headings[slug] else ""))
+            headings[slug] += 1
+        if style := block.attrs.pop("style", ""):  # of a table's cell; the CSP allows no inline styles
+            block.attrSet("class", str(style).removeprefix("text-align:"))
+        if block.children:
+            first = block.children[0]
+            if (
+                blocks[at - 2].type == "list_item_open"
+                and block.content[:4] in _TASKS
+                and first.type == "text"
+            ):
+                first.content = _TASKS[block.content[:4]] + first.content[4:]
+            block.children = list(_linked(block.children, links))
+    html = str(parser.renderer.render(blocks, parser.options, {}))
+    return html if len(html) <= _GROWTH_MAX * len(text) + 4096 else None
+
+
+def _linked(inlines: Sequence[Token], links: LinkBases) -> Iterator[Token]:
+    depth = 0  # of links
+    for one in inlines:
+        if one.tag == "a":
+            depth += one.nesting
+        if one.type == "link_open":
+            one.attrs.update(href=_resolve(str(one.attrs["href"]), links.pages, links), rel="nofollow")
+        if one.type == "image":
+            address = str(one.attrs["src"])
+            if _is_absolute(address):  # loading it would report each reader to that site
+                words = one.content or address
+                yield from [_words(words)] if depth else _link(address, words)
+                continue
+            one.attrs["src"] = _resolve(address, links.images, links)
+        if one.type == "text" and not depth:
+            yield from _bare_links(one.content, links)
+        else:
+            yield one
+
+
+def _bare_links(text: str, links: LinkBases) -> Iterator[Token]:
+    for at, part in enumerate(re.split(r"(\bhttps?://[^\s<>]*[\w/=]|(?<![\w&])#[0-9]{1,9}\b)", text)):
+        if at % 2 and not part.startswith("#"):
+            yield from _link(part, part)
+        elif at % 2 and links.numbers:
+            yield from _link(links.numbers + part[1:], part)
+        else:
+            yield _words(part)
+
+
+def _words(text: str) -> Token:
+    return Token("text", "", 0, content=text)
+
+
+def _link(address: str, text: str) -> list[Token]:
+    opening = Token("link_open", "a", 1, attrs={"href": address, "rel": "nofollow"})
+    return [opening, _words(text), Token("link_close", "a", -1)]
+
+
+def _is_absolute(address: str) -> bool:
+    return address.startswith("//") or _SCHEME.match(address) is not None
+
+
+def _resolve(address: str, root: str, links: LinkBases) -> str:
+    if _is_absolute(address) or not links.source:
+        return address
+    path, _, fragment = address.partition("#")
+    if fragment:
+        fragment = "#" + ("" if re.fullmatch(r"L\d+", fragment) else _ANCHOR) + fragment
+    return (path and f"{root}/{urljoin('/' + links.source, path).lstrip('/')}") + fragment

@@ -1,0 +1,61 @@
+"""A process that renders pages for the daemon (`renderers.py`). Its arguments are packages with templates."""
+
+import importlib
+import os
+import pickle
+import resource
+import select
+import struct
+import sys
+import traceback
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+import jinja2
+
+from aspenfs.features.site.web.markup import CpuBudget
+from aspenfs.limits import MIB
+
+IDLE_S: Final = 600  # then the host gets its memory back
+MEMORY_BYTES_MAX: Final = 1024 * MIB
+PAGE_BYTES_MAX: Final = 32 * MIB  # the daemon holds a page until its client has read it
+_TOO_LARGE: Final = b"<!doctype html><p>This page is too large to show. Read it in the mount, or in a clone."
+_HEAD: Final = struct.Struct(">?I")
+
+
+def environment(packages: Sequence[str]) -> jinja2.Environment:
+    made = jinja2.Environment(
+        loader=jinja2.ChoiceLoader([jinja2.PackageLoader(package) for package in packages]),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        auto_reload=False,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    for package in packages:
+        made.filters.update(importlib.import_module(f"{package}.filters").FILTERS)
+    return made
+
+
+def main() -> None:
+    os.nice(5)
+    with suppress(ValueError):  # the limit is lower already
+        resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    templates = environment(sys.argv[1:])
+    with suppress(EOFError, BrokenPipeError, pickle.UnpicklingError):  # the daemon has ended
+        while select.select([sys.stdin], [], [], IDLE_S)[0]:
+            name, values = pickle.load(sys.stdin.buffer)
+            try:
+                succeeded, text = True, templates.get_template(name).render(values, budget=CpuBudget())
+            except Exception:
+                succeeded, text = False, traceback.format_exc()
+            answer = text.encode(errors="replace")
+            if len(answer) > PAGE_BYTES_MAX:
+                answer = _TOO_LARGE
+            sys.stdout.buffer.write(_HEAD.pack(succeeded, len(answer)) + answer)
+            sys.stdout.buffer.flush()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,56 @@
+"""The session cookie of a signed-in browser: its token, encrypted with a key from the cluster's keyring.
+
+Browsers send a cookie to every port of a host, and a token may give access to secrets. Once encrypted, it is
+valid only for the pages. Every unsealed node can decrypt it, so nothing is stored, and sessions survive
+restarts.
+"""
+
+import base64
+import hmac
+import struct
+from typing import Final
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from aspenfs.features.secrets.core.seal.keyring import SALT_BYTES, RowKeys
+from aspenfs.seams import Clock, Entropy
+
+SESSION_S: Final = 7 * 24 * 3600  # unless the token ends earlier
+_HEAD: Final = struct.Struct(f">I{SALT_BYTES}sQ")  # term, salt, end in seconds since 1970
+_PURPOSE: Final = b"aspenfs pages session 1"
+_NONCE: Final = bytes(12)  # each key seals one text
+
+
+class SessionCookies:
+    def __init__(self, keys: RowKeys, clock: Clock, entropy: Entropy) -> None:
+        self._keys, self._clock, self._entropy = keys, clock, entropy
+
+    async def seal(self, token: str) -> str:
+        """Encrypts a token into a cookie value. Raises Sealed if this node is sealed."""
+        term, salt = self._keys.term, self._entropy.random_bytes(SALT_BYTES)
+        head = _HEAD.pack(term, salt, self._clock.time_ns() // 10**9 + SESSION_S)
+        sealed = (await self._cipher(term, salt)).encrypt(_NONCE, token.encode(), head)
+        return base64.urlsafe_b64encode(head + sealed).decode().rstrip("=")
+
+    async def open(self, cookie: str) -> str | None:
+        """Returns the token in a cookie, or None if the cookie has expired or was not made with the current
+        key.
+
+        Raises Sealed if this node is sealed.
+        """
+        try:
+            data = base64.urlsafe_b64decode(cookie + "==")
+            term, salt, end_s = _HEAD.unpack_from(data)
+            await self._keys.refresh()
+            if term != self._keys.term:
+                return None
+            token = (await self._cipher(term, salt)).decrypt(_NONCE, data[_HEAD.size :], data[: _HEAD.size])
+        except (ValueError, struct.error, InvalidTag):
+            return None
+        return token.decode() if self._clock.time_ns() < end_s * 10**9 else None
+
+    async def _cipher(self, term: int, salt: bytes) -> AESGCM:
+        # A fixed salt, so that made-up cookies do not push the keys of rows out of their cache.
+        (key,) = await self._keys.derive([(term, bytes(SALT_BYTES))])
+        return AESGCM(hmac.digest(key, _PURPOSE + salt, "sha256"))

@@ -1,0 +1,166 @@
+"""The request for a web page, with its path, query and form, and the page that a handler returns.
+
+Visitors are authenticated in `site.py` and in each section.
+"""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+from urllib.parse import parse_qsl, unquote_to_bytes
+
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+
+from aspenfs import errors
+from aspenfs.limits import HTTP_QUERY_FIELDS_MAX
+from aspenfs.web.connection import HttpPeer
+from aspenfs.web.worker import client_of
+
+PAGES_MAX: Final = 2000  # of one list: a late page costs as much as all pages before it
+_STATUS: Final = (
+    ((errors.InvalidArgument, errors.NameTooLong, errors.IsADirectory), 400),
+    ((errors.AccessDenied,), 401),
+    ((errors.NotPermitted, errors.ReadOnly), 403),
+    ((errors.NotFound,), 404),
+    ((errors.Conflict, errors.Stale, errors.AlreadyExists), 409),
+    ((errors.TooLarge, errors.TxnTooLarge), 413),
+    ((errors.NotSupported, errors.UpgradeNeeded), 501),
+    ((errors.NoSpace,), 507),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class WebPage:
+    """A template with its values and an HTTP status. The values go to another process, so they must be plain
+    data.
+    """
+
+    template: str
+    values: Mapping[str, Any]
+    status: int = 200
+
+    def refused(self, error: errors.AspenError) -> "WebPage":
+        """Returns the same page with an error message and status. Its template refills the form with the
+        input.
+        """
+        return WebPage(self.template, {**self.values, "refusal": str(error)}, status_of(error))
+
+
+@dataclass(slots=True)
+class Visit:
+    """One request for a page. It is filled in step by step, so an error page can show what is known by then.
+
+    `token` is not verified yet; `name` is its holder, for display. `form` is set only after the origin check.
+    """
+
+    request: Request
+    query: Mapping[str, str] = field(default_factory=dict)
+    form: dict[str, str] = field(default_factory=dict)
+    token: str | None = None
+    name: str = ""
+
+    @property
+    def path(self) -> bytes:
+        """The decoded URL path without slashes at its ends. It is bytes, because file names need not be
+        UTF-8.
+        """
+        return unquote_to_bytes(self.request.scope["raw_path"]).strip(b"/")
+
+    @property
+    def address(self) -> str:
+        """The URL path and query, as the browser sent them."""
+        scope = self.request.scope
+        return local_address(
+            b"?".join(filter(None, (scope["raw_path"], scope["query_string"]))).decode("latin-1")
+        )
+
+    @property
+    def is_post(self) -> bool:
+        return self.request.method == "POST"
+
+    @property
+    def is_secure(self) -> bool:
+        """Whether the browser uses HTTPS, to this node or to a proxy. A forged header harms only
+        its sender.
+        """
+        return "https" in (self.request.scope["scheme"], self.request.headers.get("x-forwarded-proto"))
+
+    @property
+    def origin(self) -> str:
+        return f"{'https' if self.is_secure else 'http'}://{self.request.headers.get('host', 'localhost')}"
+
+    @property
+    def peer(self) -> HttpPeer:
+        """The client's remote address, without the credentials of a unix socket.
+
+        Otherwise a browser behind a tunnel would act as the socket's user for any site whose name resolves to
+        the tunnel.
+        """
+        return HttpPeer(remote=client_of(self.request.scope).peer.remote)
+
+    @property
+    def page_number(self) -> int:
+        """The query parameter `page`, counted from 1. Raises InvalidArgument if it is out of range."""
+        found = number(self.query, "page", 1)
+        if not 1 <= found <= PAGES_MAX:
+            raise errors.InvalidArgument(f"page: a number from 1 to {PAGES_MAX}")
+        return found
+
+    def check_origin(self) -> None:
+        """Raises NotPermitted unless the browser reports that a page of this origin sent the request.
+
+        Browsers set both headers themselves, and no page can change them. SameSite alone would trust other
+        ports and sibling hosts.
+        """
+        headers = self.request.headers
+        site = headers.get("sec-fetch-site")
+        if not (site == "same-origin" if site else headers.get("origin") == self.origin):
+            raise errors.NotPermitted(
+                "this form did not come from a page of this site, so nothing was changed: "
+                "open the page here and send it again"
+            )
+
+
+def read_fields(encoded: bytes) -> dict[str, str]:
+    """Parses a query string or form body, converting CRLF to LF. Raises InvalidArgument if it is
+    malformed.
+    """
+    try:
+        pairs = parse_qsl(
+            encoded.decode(), keep_blank_values=True, errors="strict", max_num_fields=HTTP_QUERY_FIELDS_MAX
+        )
+    except ValueError:
+        raise errors.InvalidArgument(
+            f"the query or form is not UTF-8, or has more than {HTTP_QUERY_FIELDS_MAX} fields"
+        ) from None
+    return {name: value.replace("\r\n", "\n") for name, value in pairs}
+
+
+def number(fields: Mapping[str, str], name: str, default: int | None = None) -> int:
+    """Returns a field as an integer. Raises InvalidArgument if it is no number, or is missing without a
+    default.
+    """
+    text = fields.get(name) or str(default)
+    if not re.fullmatch(r"[0-9]{1,18}", text):
+        raise errors.InvalidArgument(f"{name}: a number is needed")
+    return int(text)
+
+
+def local_address(address: str) -> str:
+    """Returns `address` if it stays on this site, else "/". Browsers read // and /\\ as the start of another
+    host.
+    """
+    return address if re.fullmatch(r"/(?![/\\])[!-~]{0,8000}", address) else "/"
+
+
+def redirect(address: str) -> Response:
+    return RedirectResponse(local_address(address), 303)
+
+
+def no_page() -> errors.NotFound:
+    return errors.NotFound("there is no page at this address")
+
+
+def status_of(error: errors.AspenError) -> int:
+    return next((status for kinds, status in _STATUS if isinstance(error, kinds)), 503)

@@ -1,0 +1,1 @@
+"""The feature cluster/: the node's status, its metrics and the stream of events, as files."""

@@ -1,0 +1,1 @@
+"""The background tasks and control methods of the event stream."""

@@ -1,0 +1,95 @@
+"""Sets up the daemon's event stream, runs its maintenance, and serves `events.watch` on the control
+socket.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.control.command import Call, Command, ItemSubscription
+from aspenfs.events.core import cluster_events, journal_reader
+from aspenfs.events.core.envelope import StreamPosition
+from aspenfs.events.core.maintenance import JournalMaintenance
+from aspenfs.events.core.selection import EventSelection
+from aspenfs.events.core.stream import EventStream
+from aspenfs.events.service.idle_watchers import IdleWatchers
+from aspenfs.events.service.watch_source import EventSource, item
+from aspenfs.features import records
+from aspenfs.features.resources import Resources
+from aspenfs.host.periodic import repeat
+
+_TURN_S: Final = 0.5
+_HURRIED_TURN_S: Final = 0.05
+_NUMBER_MAX: Final = 2**63 - 1
+
+
+def make(resources: Resources) -> EventStream:
+    """Creates the event stream, with the decoders of the other trees. Those trees must have been
+    made before.
+    """
+    decoders = [one.events(resources, resources.trees[one.name]) for one in records() if one.events]
+    return EventStream(
+        resources.store,
+        resources.clock,
+        resources.cluster,
+        [*decoders, cluster_events.DECODER],
+        trio.lowlevel.checkpoint,
+        resources.view,
+    )
+
+
+async def run(stream: EventStream) -> None:
+    upkeep = JournalMaintenance(stream)
+
+    async def turn() -> float | None:
+        return _HURRIED_TURN_S if await upkeep.take_turn() else None
+
+    await repeat(_TURN_S, turn)
+
+
+def figures(stream: EventStream) -> Mapping[str, int]:
+    try:
+        return {"journal_bytes": journal_reader.size_bytes(stream.store), "watchers": stream.guest_count}
+    except errors.AspenError:  # the status is needed most when the state cannot be read
+        return {}
+
+
+def commands(stream: EventStream) -> Mapping[str, Command]:
+    idle = IdleWatchers(stream)
+
+    async def watch(call: Call) -> ItemSubscription:
+        selection, start = _selection(call.params), _position(call.params.get("position"))
+        now = await stream.join()
+        try:
+            position = start or now
+            if position.revision < (oldest := journal_reader.oldest(stream.store)):
+                raise errors.Compacted(oldest)
+            if position.revision > now.revision:
+                raise errors.FutureRevision(f"revision {position.revision}; the newest is {now.revision - 1}")
+            await call.item(item(position))
+        except BaseException:
+            stream.leave()
+            raise
+        return ItemSubscription(
+            EventSource(stream, idle, selection, now.revision - 1), position, stream.leave
+        )
+
+    return {"events.watch": Command(watch, lasting=True)}
+
+
+def _selection(params: Mapping[str, Any]) -> EventSelection:
+    types, prefix = params.get("types", []), params.get("prefix", "")
+    if not isinstance(types, list) or not all(isinstance(text, str) for text in (prefix, *types)):
+        raise errors.InvalidArgument("types must be a list of texts, and prefix a text")
+    return EventSelection(types, prefix)
+
+
+def _position(given: Sequence[Any] | None) -> StreamPosition | None:
+    match given:
+        case None:
+            return None
+        case [int(revision), int(ordinal)] if min(given) >= 0 and max(given) <= _NUMBER_MAX:
+            return StreamPosition(revision, ordinal)
+    raise errors.InvalidArgument(f"position must be [revision, ordinal], each 0 to {_NUMBER_MAX}")

@@ -1,0 +1,53 @@
+"""The endless file cluster/stream: every event since it was opened, as one line of JSON each."""
+
+import json
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.events.core.envelope import StreamPosition
+from aspenfs.events.core.selection import EventSelection
+from aspenfs.events.core.stream import EventStream
+from aspenfs.vfs.tree import OpenFile
+
+WATCHERS_MAX: Final = 256  # on one node; each holds one page of events at most
+_ALL: Final = EventSelection()
+
+
+async def open_stream(stream: EventStream) -> OpenFile:
+    if stream.guest_count >= WATCHERS_MAX:
+        raise errors.Overloaded(f"this node has {WATCHERS_MAX} watchers of events already")
+    return _StreamFile(stream, await stream.join())
+
+
+class _StreamFile(OpenFile):
+    direct_io = True
+    keep_cache = False
+    endless = True
+
+    def __init__(self, stream: EventStream, position: StreamPosition) -> None:
+        self._stream, self._position = stream, position
+        self._lines = bytearray()
+
+    async def prepare_read(self) -> bool:
+        while not self._lines:
+            position = self._position
+            page = await self._stream.read(position, _ALL, gaps=True)
+            if position != self._position:
+                continue  # another thread that has this file open was faster
+            if page.following == position:
+                return False
+            self._position = page.following
+            self._lines += "".join(json.dumps(event.envelope()) + "\n" for event in page.events).encode()
+        return True
+
+    async def wait_readable(self) -> None:
+        while not await self.prepare_read():
+            await self._stream.wait(self._position)
+
+    async def read(self, offset: int, size: int) -> bytes:
+        data = bytes(self._lines[:size])
+        del self._lines[:size]
+        return data
+
+    async def release(self) -> None:
+        self._stream.leave()

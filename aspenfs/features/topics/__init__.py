@@ -1,0 +1,1 @@
+"""The feature topics/: ordered messages, and consumer groups that share them."""

@@ -1,0 +1,147 @@
+"""Splits the input of `aspen topic publish` into records, and turns these into messages.
+
+A payload keeps every byte unless the input is text: with --text, or in UTF-16 or UTF-32.
+"""
+
+import codecs
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.features.topics.cli.messages import note
+from aspenfs.features.topics.core import model, text_encoding
+from aspenfs.limits import MIB
+
+_START_BYTES: Final = 16  # suffice to tell the encoding
+
+
+class InputRecord(NamedTuple):
+    """One line, NUL-ended record or argument of the input. `unit` and `number` identify it in an error, as in
+    "line 7".
+    """
+
+    content: bytes
+    unit: str
+    number: int
+
+    def failure(self, cause: str, advice: str = "", name: str = "Refused") -> Failure:
+        return Failure(f"{self.unit} {self.number}: {cause}", advice=advice, name=name)
+
+
+class MessageFormat(NamedTuple):
+    """Turns input records into messages. With a `separator`, each record begins with its own key; otherwise
+    all get `key`.
+    """
+
+    key: bytes
+    separator: bytes
+    headers: Mapping[str, bytes]
+
+    def messages(self, records: Iterable[InputRecord]) -> Iterator[model.TopicMessage]:
+        for record in records:
+            if (parts := self._split(record)) is not None:
+                message = model.TopicMessage(parts[1], parts[0], self.headers)
+                if len(message.key) > model.KEY_BYTES_MAX or len(message.payload) > model.PAYLOAD_BYTES_MAX:
+                    try:
+                        model.check_message(message)
+                    except errors.TooLarge as error:
+                        raise record.failure(str(error), name="TooLarge") from None
+                yield message
+
+    def _split(self, record: InputRecord) -> tuple[bytes, bytes] | None:
+        if not self.separator:
+            return self.key, record.content
+        try:
+            found = text_encoding.keyed(record.content, self.separator)
+            if found is not None or record.unit != "message":  # an empty argument is an unset variable
+                return found
+        except ValueError:
+            pass
+        raise record.failure(
+            f"no {os.fsdecode(self.separator)!r} ends the key: {escape_bytes(record.content, limit=60)}",
+            "a tab is written $'\\t' in bash" if self.separator == b"\\t" else "",
+        )
+
+
+def null_ended(descriptor: int) -> Iterator[list[InputRecord]]:
+    """Yields the NUL-ended records of a stream, as many at a time as have arrived. The last one
+    needs no NUL.
+    """
+    return _records(((data, True) for data in _pieces(descriptor, b"")), b"\0", "record")
+
+
+def lines(descriptor: int, *, is_text: bool, has_keys: bool) -> Iterator[list[InputRecord]]:
+    """Yields the lines of a stream, as many at a time as have arrived. The last one needs no newline."""
+    start = b""
+    while len(start) < _START_BYTES and not _shows_encoding(start) and (data := os.read(descriptor, MIB)):
+        start += data
+    apparent = text_encoding.apparent_encoding(start)
+    codec = text_encoding.marked_encoding(start) or (apparent if is_text or has_keys else "")
+    pieces = _pieces(descriptor, start) if start else iter([b""])
+    if codec or is_text:
+        for found in _records(map(text_encoding.Recoder(codec).recode, pieces), b"\n", "line"):
+            yield _text_lines(found)
+        return
+    oddity, last = "the input looks like UTF-16, and is published as bytes" if apparent else "", None
+    for found in _records(((data, True) for data in pieces), b"\n", "line"):
+        if last is None and (oddity := oddity or _oddity(found[0].content, has_keys=has_keys)):
+            note(f"{oddity}; --text reads the input as text")
+        last = found[-1]
+        yield found
+    if last is not None and not (last.content or oddity or has_keys):
+        note(f"line {last.number} is empty, and became an empty message; --text skips such lines")
+
+
+def _shows_encoding(start: bytes) -> bool:
+    """Returns whether `start` suffices to detect the encoding, so that a short typed line need not wait for
+    the next one.
+    """
+    return b"\n" in start and (b"\0" not in start or len(start) % 2 == 0)
+
+
+def _oddity(first: bytes, *, has_keys: bool) -> str:
+    if first.startswith(codecs.BOM_UTF8) and not has_keys:
+        return "line 1 begins with a byte order mark, which stays in its payload"
+    return "line 1 has a carriage return, which stays in its payload" if b"\r" in first else ""
+
+
+def _text_lines(found: list[InputRecord]) -> list[InputRecord]:
+    cleaned = [one._replace(content=one.content.removeprefix(codecs.BOM_UTF8)) for one in found]
+    for one in cleaned:
+        if b"\0" in one.content:
+            raise one.failure("a NUL byte is no text", "save the input as UTF-8, or publish it with --file")
+    return [one for one in cleaned if one.content.strip()]
+
+
+def _pieces(descriptor: int, start: bytes) -> Iterator[bytes]:
+    """Yields `start`, then the rest of the stream in pieces, then b"" to mark the end."""
+    if start:
+        yield start
+    while data := os.read(descriptor, MIB):
+        yield data
+    yield b""
+
+
+def _records(pieces: Iterable[tuple[bytes, bool]], end: bytes, unit: str) -> Iterator[list[InputRecord]]:
+    """Splits pieces of input into records at `end`, and yields the complete ones in lists.
+
+    Each piece comes with a flag, which is False if the input after it could not be decoded.
+    """
+    rest, count = bytearray(), 0
+    for data, is_valid in pieces:
+        rest += data
+        if end in data:
+            *whole, last = bytes(rest).split(end)
+            yield [InputRecord(content, unit, number) for number, content in enumerate(whole, count + 1)]
+            rest, count = bytearray(last), count + len(whole)
+        if not is_valid:
+            raise InputRecord(b"", unit, count + 1).failure(
+                "the input begins as UTF-16 or UTF-32, but is cut off or damaged here",
+                "save it again as UTF-8, or publish it whole with --file",
+            )
+        if len(rest) > model.PAYLOAD_BYTES_MAX:
+            raise InputRecord(b"", unit, count + 1).failure(str(model.too_large()), name="TooLarge")
+    if rest:
+        yield [InputRecord(bytes(rest), unit, count + 1)]

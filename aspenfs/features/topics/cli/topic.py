@@ -1,0 +1,441 @@
+"""The commands of `aspen topic`, with their help texts and tables.
+
+`input.py` reads standard input, `messages.py` sends requests and prints messages, `workers.py` consumes in a
+group, and `options.py` has the shared options.
+"""
+
+import os
+from collections.abc import Iterable, Sequence
+from typing import IO, TYPE_CHECKING, Any
+
+import click
+
+from aspenfs.console import output
+from aspenfs.console.client import ControlResponse
+from aspenfs.console.output import Failure, failures, print_json
+from aspenfs.console.table import aligned, print_table
+from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.features.topics.cli import input, messages, options
+from aspenfs.features.topics.cli import workers as topic_workers
+from aspenfs.features.topics.cli.input import InputRecord
+from aspenfs.features.topics.cli.messages import TopicClient
+from aspenfs.features.topics.core import model
+
+if TYPE_CHECKING:
+    from aspenfs.cli.aspen import GlobalOptions
+
+
+@click.group(
+    epilog="""\b
+Try:
+  aspen topic create jobs --max-age 7d
+  seq 10 | aspen topic publish jobs
+  aspen topic consume jobs --group squares --exec 'n=$(cat); echo $((n * n))'
+  aspen topic groups jobs
+"""
+)
+def topic() -> None:
+    """Ordered messages, and groups of consumers that share the work on them."""
+
+
+def _call(settings: "GlobalOptions", method: str, **params: Any) -> ControlResponse:
+    with failures(), settings.client() as client:
+        return client.call(f"topic.{method}", **params)
+
+
+def _change(settings: "GlobalOptions", as_json: bool, method: str, **params: Any) -> None:
+    _call(settings, method, **options.given(params))
+    if as_json:
+        print_json(options.given(params))
+
+
+def _table(found: Sequence[dict[str, Any]], columns: str, as_json: bool, empty: str = "") -> None:
+    def cell(name: str, value: Any) -> str:
+        if name == "timeout_ms":
+            return options.TIME.shown(value)
+        return (
+            output.format_size(value)
+            if name == "bytes"
+            else str(len(value) if isinstance(value, list) else value)
+        )
+
+    if as_json:
+        for one in found:
+            print_json(one)
+    else:
+        rows = [[cell(name, one[name]) or "-" for name in columns.split()] for one in found]
+        print_table(columns.replace("_ms", "").upper().split(), rows, empty=empty)
+
+
+# --- topics ---
+
+
+@topic.command()
+@click.option(
+    "--partitions",
+    type=click.IntRange(1, model.PARTITIONS_MAX),
+    default=1,
+    metavar="N",
+    help="So many members of a partitioned group can work at once. Default: 1.",
+)
+@options.topic_settings
+@options.of_topic
+def create(settings: "GlobalOptions", name: str, as_json: bool, **chosen: Any) -> None:
+    """Make a topic. Without a limit it keeps every message."""
+    _change(settings, as_json, "create", topic=name, **chosen)
+
+
+@topic.command("set")
+@options.topic_settings
+@options.of_topic
+def set_(settings: "GlobalOptions", name: str, as_json: bool, **chosen: Any) -> None:
+    """Change the retention of a topic, or who may use it."""
+    if not options.given(chosen):
+        raise click.UsageError("give at least one setting")
+    _change(settings, as_json, "configure", topic=name, **chosen)
+
+
+@topic.command()
+@click.option("--yes", is_flag=True, help="Delete it although it has messages.")
+@options.of_topic
+def delete(settings: "GlobalOptions", name: str, as_json: bool, yes: bool) -> None:
+    """Delete a topic with its messages and groups. Dead-letter topics stay."""
+    if not yes and (count := _call(settings, "show", topic=name).result["messages"]):
+        raise Failure(f"topic {name} is not empty (messages: {count})", advice="--yes deletes them for good")
+    _change(settings, as_json, "delete", topic=name)
+
+
+@topic.command("list")
+@json_option
+@click.pass_obj
+def list_(settings: "GlobalOptions", as_json: bool) -> None:
+    """Show all topics."""
+    empty = "no topics: `aspen topic create NAME` makes one"
+    _table(_call(settings, "list").items, "topic partitions messages bytes groups", as_json, empty)
+
+
+@topic.command()
+@options.of_topic
+def show(settings: "GlobalOptions", name: str, as_json: bool) -> None:
+    """Show the settings and partitions of a topic."""
+    found = _call(settings, "show", topic=name).result
+    if as_json:
+        print_json(found)
+        return
+    facts = [
+        ("max age", options.TIME.shown(found["max_age_ms"]) if found["max_age_ms"] else "no limit"),
+        ("max messages", str(found["max_messages"] or "no limit")),
+        ("max bytes", options.SIZE.shown(found["max_bytes"]) if found["max_bytes"] else "no limit"),
+        ("publishers", options.shown_users(found["publishers"])),
+        ("consumers", options.shown_users(found["consumers"])),
+        ("groups", ", ".join(found["groups"]) or "none"),
+    ]
+    click.echo("\n".join(aligned(facts)) + "\n")
+    partitions = [{"partition": index, **one} for index, one in enumerate(found["partitions"])]
+    _table(partitions, "partition first end bytes", as_json)
+
+
+# --- messages ---
+
+
+@topic.command()
+@click.argument("name", metavar="TOPIC")
+@click.argument("texts", metavar="[MESSAGE]...", nargs=-1)
+@click.option("--file", type=click.File("rb"), help="One message, of up to 64 MiB; - is standard input.")
+@click.option("-0", "--null", is_flag=True, help="Records on standard input end in NUL, not in a newline.")
+@click.option(
+    "--text",
+    "is_text",
+    is_flag=True,
+    help="Drop carriage returns, byte order marks and blank lines of the input.",
+)
+@click.option("--key", default="", help="Messages with the same key keep their order.")
+@click.option("--key-separator", "separator", default="", help="Each record is a key, this, and the payload.")
+@click.option(
+    "--header", "pairs", multiple=True, metavar="NAME=VALUE", help="Of each message; several times."
+)
+@click.option("--producer", metavar="NAME", help="Skip the messages that this producer has published before.")
+@click.option(
+    "--sequence",
+    type=options.NumberType(1 << 63),
+    metavar="N",
+    help="The producer's number of the first. Default: 0.",
+)
+@json_option
+@click.pass_obj
+def publish(
+    settings: "GlobalOptions",
+    name: str,
+    texts: tuple[str, ...],
+    file: IO[bytes] | None,
+    null: bool,
+    key: str,
+    separator: str,
+    pairs: tuple[str, ...],
+    producer: str | None,
+    sequence: int | None,
+    is_text: bool,
+    as_json: bool,
+) -> None:
+    """Publish each MESSAGE, a file, or each line of standard input.
+
+    A line loses only its newline, unless the input is UTF-16 or --text is given.
+
+    The messages are committed when the command ends. With --producer, an interrupted command can be run again
+    on the same input: no message is published twice.
+    """
+    _exclusive({"MESSAGE": texts, "--file": file is not None, "--null": null, "--text": is_text})
+    _exclusive({"--key": key, "--key-separator": separator})
+    _needs("--producer", producer, {"--sequence": sequence is not None})
+    if not all("=" in pair for pair in pairs):
+        raise click.UsageError("--header takes NAME=VALUE")
+    headers = {pair.partition("=")[0]: os.fsencode(pair.partition("=")[2]) for pair in pairs}
+    identity, done, skipped = os.fsencode(producer) if producer else os.urandom(16), 0, 0
+    form = input.MessageFormat(os.fsencode(key), os.fsencode(separator), headers)
+    try:
+        with failures(), settings.client() as client:
+            link = TopicClient(client, name)
+            link.call("show")  # a wrong name is reported before any input is read
+            for records in _input(texts, file, null=null, is_text=is_text, has_keys=bool(separator)):
+                for batch in model.batches(form.messages(records)):
+                    answer = link.publish(batch, identity, (sequence or 0) + done)
+                    done, skipped = done + len(batch), skipped + answer["repeated"]
+                    for index, place in enumerate(answer["places"] if as_json else ()):
+                        partition, offset = place or (None, None)
+                        print_json(
+                            {"partition": partition, "offset": offset, "repeated": index < answer["repeated"]}
+                        )
+                    output.flush()
+    except Failure as failure:
+        if done:
+            failure.advice = f"the first {done} messages are published; {failure.advice}".removesuffix("; ")
+        raise
+    if skipped and producer and not as_json:
+        messages.note(f"skipped {skipped} of {done} messages: this producer has used their numbers before")
+
+
+def _input(
+    texts: Sequence[str], file: IO[bytes] | None, *, null: bool, is_text: bool, has_keys: bool
+) -> Iterable[list[InputRecord]]:
+    if file is not None:
+        return [[InputRecord(file.read(model.PAYLOAD_BYTES_MAX + 1), "message", 1)]]
+    if texts:
+        return [[InputRecord(os.fsencode(text), "message", number) for number, text in enumerate(texts, 1)]]
+    if os.isatty(0):
+        messages.note("each line is a message; end with Ctrl-D")
+    return input.null_ended(0) if null else input.lines(0, is_text=is_text, has_keys=has_keys)
+
+
+def _exclusive(chosen: dict[str, object]) -> None:
+    if len(names := [name for name, value in chosen.items() if value]) > 1:
+        raise click.UsageError(f"{' and '.join(names)} exclude each other")
+
+
+def _needs(needed: str, present: object, chosen: dict[str, object]) -> None:
+    for name, value in chosen.items():
+        if value and not present:
+            raise click.UsageError(f"{name} needs {needed}")
+
+
+@topic.command()
+@click.option(
+    "-g", "--group", metavar="GROUP", help="Share the messages with this group; made if it is missing."
+)
+@click.option("--exec", "command", metavar="COMMAND", help="Run this shell command for each message.")
+@click.option(
+    "--workers",
+    type=click.IntRange(1, topic_workers.WORKERS_MAX),
+    default=1,
+    metavar="N",
+    help="Run so many commands at once.",
+)
+@click.option(
+    "--retry-delay",
+    type=options.TIME,
+    default="1s",
+    show_default=True,
+    help="After a failed command; doubles with each failure, six times at most.",
+)
+@click.option(
+    "--name", "member", metavar="NAME", help="In a partitioned group: replace the member of this name."
+)
+@click.option("-f", "--follow", is_flag=True, help="Wait for new messages, for ever.")
+@click.option("-n", "--count", type=click.IntRange(1), metavar="N", help="End after so many messages.")
+@click.option("--partition", type=options.NUMBER, metavar="N", help="Without a group: only this partition.")
+@click.option("--offset", type=options.NUMBER, metavar="N", help="Without a group: begin here.")
+@click.option("--from-end", is_flag=True, help="Without a group: begin with the next new message.")
+@options.forms
+@options.of_topic
+def consume(
+    settings: "GlobalOptions",
+    name: str,
+    group: str | None,
+    command: str | None,
+    workers: int,
+    retry_delay: int,
+    member: str | None,
+    follow: bool,
+    count: int | None,
+    partition: int | None,
+    offset: int | None,
+    from_end: bool,
+    **form: bool,
+) -> None:
+    """Print messages, or run a command for each.
+
+    Without --group it reads the topic and changes nothing. With --group a message is acknowledged once it is
+    printed, or once COMMAND has ended with 0; without --follow it ends when the group has no lag. Messages
+    that retention removed first are reported on standard error.
+
+    With --follow it outlasts outages and restarts of the daemon, however long. Without, it gives up when one
+    lasts longer than `aspen --timeout`.
+
+    COMMAND gets the payload on standard input, and ASPEN_TOPIC, ASPEN_GROUP, ASPEN_PARTITION, ASPEN_OFFSET,
+    ASPEN_KEY, ASPEN_ATTEMPT, ASPEN_TOKEN and ASPEN_HEADER_<NAME>. SIGTERM lets running commands finish.
+    When the consumer ends or is killed, every process that its commands have started is ended too.
+    """
+    if command is not None and not command.strip():
+        raise click.UsageError("--exec is empty, and would acknowledge every message")
+    _needs("--group", group, {"--exec": command, "--name": member})
+    _needs("--exec", command, {"--workers": workers > 1})
+    _needs("--follow", follow, {"--from-end": from_end})
+    _exclusive({"--group": group, "--offset": offset is not None, "--from-end": from_end})
+    _exclusive({"--group": group, "--partition": partition is not None})
+    _exclusive({"--workers": workers > 1, "--count": count})
+    print_message = messages.printer(**form)
+    with failures(), settings.client() as client:
+        if group is not None:
+            job = topic_workers.ConsumeJob(
+                name, group, command, print_message, retry_delay, count or 0, follow
+            )
+            topic_workers.work(job, workers, member, settings.client)
+            return
+        link = TopicClient(client, name, lambda: follow)
+        found = link.call("show").result
+        starts = [
+            one["end" if from_end else "first"] if offset is None else offset for one in found["partitions"]
+        ]
+        if partition is not None and partition >= len(starts):
+            raise Failure(f"topic {name} has the partitions 0 to {len(starts) - 1}", name="NotFound")
+        offsets = [start if partition in (None, index) else None for index, start in enumerate(starts)]
+        for message in link.read(found, offsets, follow=follow, count=count or 0):
+            print_message(link, message)
+
+
+# --- groups ---
+
+
+def _no_groups(name: str) -> str:
+    return f"no groups: `aspen topic group create {name} NAME` makes one"
+
+
+@topic.command()
+@options.of_topic
+def groups(settings: "GlobalOptions", name: str, as_json: bool) -> None:
+    """Show the groups of a topic."""
+    found = _call(settings, "groups", topic=name).items
+    _table(found, "group mode timeout_ms members leased lag dead skipped", as_json, _no_groups(name))
+
+
+@topic.command()
+@click.argument("name", metavar="TOPIC")
+@click.argument("group", required=False)
+@json_option
+@click.pass_obj
+def lag(settings: "GlobalOptions", name: str, group: str | None, as_json: bool) -> None:
+    """Show how far each group is in each partition."""
+    rows = []
+    for one in _call(settings, "groups", topic=name, **options.given({"group": group})).items:
+        rows += [
+            {"group": one["group"], "partition": index, **lane}
+            for index, lane in enumerate(one["partitions"])
+        ]
+        if one["redriven"] and not as_json:
+            messages.note(f"group {one['group']} also has redriven messages left: {one['redriven']}")
+    _table(rows, "group partition committed end lag owner", as_json, _no_groups(name))
+
+
+@topic.command()
+@options.forms
+@options.of_group
+def dead(settings: "GlobalOptions", name: str, group: str, **form: bool) -> None:
+    """Print the dead letters of a group that wait for a redrive."""
+    print_message = messages.printer(**form)
+    (found,) = _call(settings, "groups", topic=name, group=group).items
+    if found["dead"]:
+        with failures(), settings.client() as client:
+            link = TopicClient(client, model.dead_topic(name, found["group"]))
+            for message in link.read(link.call("show").result, [found["dead_from"]], follow=False):
+                print_message(link, message)
+
+
+@topic.command()
+@options.of_group
+def redrive(settings: "GlobalOptions", name: str, group: str, as_json: bool) -> None:
+    """Deliver the dead letters of a group to that group again."""
+    count = _call(settings, "redrive", topic=name, group=group).result
+    click.echo(output.to_json({"redriven": count}) if as_json else f"redriven: {count}")
+
+
+@topic.group("group")
+def group_() -> None:
+    """One group of consumers: create, set, seek, delete."""
+
+
+@group_.command("create")
+@click.option(
+    "--mode",
+    type=click.Choice([model.COMPETING, model.PARTITIONED]),
+    help="Any consumer gets any message (default), or each partition has one owner.",
+)
+@click.option("--from-end", is_flag=True, help="Leave out the messages that the topic has now.")
+@options.group_settings
+@options.of_group
+def create_group(settings: "GlobalOptions", name: str, as_json: bool, **chosen: Any) -> None:
+    """Make a group."""
+    _change(settings, as_json, "create_group", topic=name, **chosen)
+
+
+@group_.command("set")
+@options.group_settings
+@options.of_group
+def set_group(settings: "GlobalOptions", name: str, group: str, as_json: bool, **chosen: Any) -> None:
+    """Change the settings of a group."""
+    if not options.given(chosen):
+        raise click.UsageError("give at least one setting")
+    _change(settings, as_json, "configure_group", topic=name, group=group, **chosen)
+
+
+@group_.command("seek")
+@click.option("--to-start", is_flag=True, help="To the oldest message that the topic has.")
+@click.option("--to-end", is_flag=True, help="Past the newest message.")
+@click.option("--offset", type=options.NUMBER, metavar="N", help="The offset of the next message to deliver.")
+@click.option("--partition", type=options.NUMBER, metavar="N", help="Only this partition. Default: all.")
+@options.of_group
+def seek_group(
+    settings: "GlobalOptions",
+    name: str,
+    group: str,
+    as_json: bool,
+    to_start: bool,
+    to_end: bool,
+    offset: int | None,
+    partition: int | None,
+) -> None:
+    """Move a group's offset, to skip messages or to get them again.
+
+    Consumers may go on running. What they hold of a moved partition can no longer be acknowledged.
+    `aspen topic lag` shows the offsets.
+    """
+    if to_start + to_end + (offset is not None) != 1:
+        raise click.UsageError("give one of --to-start, --to-end and --offset")
+    to = model.START if to_start else model.END if to_end else offset
+    moves = _call(settings, "seek", topic=name, group=group, to=to, **options.given({"partition": partition}))
+    _table(moves.result, "partition from to", as_json)
+
+
+@group_.command("delete")
+@options.of_group
+def delete_group(settings: "GlobalOptions", name: str, group: str, as_json: bool) -> None:
+    """Delete a group and its offsets. Its dead-letter topic stays."""
+    _change(settings, as_json, "delete_group", topic=name, group=group)

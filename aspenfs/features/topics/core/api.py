@@ -1,0 +1,459 @@
+"""`Topics`, the interface for all operations on topics and groups, on any node.
+
+It checks arguments, stores large payloads as chunks, and waits for messages. A change is committed when its
+call returns. Access is checked by the tree (`TopicSettings.allows`); the effects of requests are in
+`requests.py`.
+"""
+
+import re
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.topics.core import model, rows
+from aspenfs.features.topics.core.batching_client import BatchingClient
+from aspenfs.features.topics.core.catalog import TopicCatalog, page
+from aspenfs.features.topics.core.group import ConsumerGroup, Receipt
+from aspenfs.features.topics.core.long_poll import LongPolls
+from aspenfs.features.topics.core.model import (
+    GroupSettings,
+    MessageDelivery,
+    StoredMessage,
+    TopicMessage,
+    TopicSettings,
+    check_number,
+)
+from aspenfs.features.topics.core.ports import Done, TopicChunks, TopicHost
+from aspenfs.features.topics.core.sequencer import Sequencer
+from aspenfs.features.topics.core.waitlist import WaitingConsumer
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import EQUAL, compare_mod_revision, put
+from aspenfs.limits import CHUNK_BYTES_MAX
+from aspenfs.seams import Clock, Entropy
+
+LEVEL: Final = 2  # release 0.1.0 has no sequencer, and does not know that these rows name chunks
+_UPLOAD_MS: Final = 3_600_000  # an upload that no message names is kept for so long
+_PRODUCER_BYTES_MAX: Final = 256
+_ID: Final = re.compile("([0-9]{1,3})-([0-9]{1,18})-([0-9]{1,18})")
+
+
+class Topics(TopicCatalog):
+    def __init__(
+        self, store: Store, chunks: TopicChunks, clock: Clock, entropy: Entropy, host: TopicHost
+    ) -> None:
+        super().__init__(store, host)
+        self._chunks, self._clock, self._entropy = chunks, clock, entropy
+        self.sequencer = Sequencer(store, chunks, clock, host)
+        self.batching_client = BatchingClient(store.node_id, self.sequencer, clock, entropy, host)
+        self._consumers = LongPolls(self, self.batching_client, self.sequencer.waitlist, clock)
+
+    async def _require(self, topic: str) -> None:
+        """Raises NotFound if the topic does not exist. It writes nothing, so a cluster without topics gets no
+        topic rows.
+        """
+        if self.store.get(rows.topic_key(topic)) is None:
+            await self.store.barrier()
+            self.topic(topic)
+
+    async def _ask(self, request: str, topic: str, *arguments: Any, size: int = 0) -> Any:
+        await self._require(topic)
+        return await self.batching_client.ask(request, topic, *arguments, size=size)
+
+    async def _ask_group(self, request: str, topic: str, group: str, *arguments: Any, size: int = 0) -> Any:
+        model.check_name("group", group)
+        return await self._ask(request, topic, group, *arguments, size=size)
+
+    # --- topics and groups; local reads see these changes when the call returns ---
+
+    async def create(self, topic: str, partitions: int = 1, **settings: Any) -> None:
+        model.check_name("topic", topic)
+        if topic.endswith(model.DEAD_SUFFIX):
+            raise errors.InvalidArgument(
+                f"names that end in {model.DEAD_SUFFIX} are for dead letters: use another"
+            )
+        check_number("partitions", partitions, 1, model.PARTITIONS_MAX)
+        model.check_settings(settings, TopicSettings._fields)
+        await self.store.require_level(LEVEL)
+        await self.batching_client.ask("create", topic, partitions, settings)
+        await self.store.barrier()
+
+    async def configure(self, topic: str, **settings: Any) -> None:
+        model.check_settings(settings, TopicSettings._fields)
+        await self._ask("configure", topic, settings)
+        await self.store.barrier()
+
+    async def delete(self, topic: str) -> None:
+        """Deletes a topic with its messages and groups. The groups' dead-letter topics stay."""
+        await self._ask("delete", topic)
+        await self.store.barrier()
+
+    async def create_group(self, topic: str, group: str, from_end: bool = False, **settings: Any) -> None:
+        model.check_group_name(topic, group)
+        model.check_settings(settings, GroupSettings._fields)
+        await self._ask("create_group", topic, group, bool(from_end), settings)
+        await self.store.barrier()
+
+    async def configure_group(self, topic: str, group: str, **settings: Any) -> None:
+        model.check_settings(settings, GroupSettings._fields)
+        await self._ask_group("configure_group", topic, group, settings)
+        await self.store.barrier()
+
+    async def delete_group(self, topic: str, group: str) -> None:
+        await self._ask_group("delete_group", topic, group)
+        await self.store.barrier()
+
+    async def seek(self, topic: str, group: str, to: int | str, partition: int | None = None) -> Any:
+        """Moves a group to an offset, START or END, in one partition or in all. Running deliveries end.
+
+        Returns {partition, from, to} for each partition that was moved.
+        """
+        if to not in (model.START, model.END):
+            check_number(f"a position other than {model.START} and {model.END}", to)
+        if partition is not None:
+            check_number("partition", partition)
+        moves = await self._ask_group("seek", topic, group, to, partition)
+        await self.store.barrier()
+        return [dict(zip(("partition", "from", "to"), move, strict=True)) for move in moves]
+
+    # --- publishing ---
+
+    async def publish(
+        self, topic: str, messages: Sequence[TopicMessage], producer: bytes = b"", sequence: int = 0
+    ) -> Sequence[tuple[int, int] | None]:
+        """Appends all of the messages or none. Returns the (partition, offset) of each. `model.batches`
+        splits longer lists.
+
+        The messages of a `producer` are numbered from `sequence`. One whose number is not above the
+        producer's last is a duplicate, and is not appended again. Its result is its original place if it was
+        in the producer's last batch, else None.
+        """
+        return (await self.publish_counted(topic, messages, producer, sequence))[0]
+
+    async def publish_counted(
+        self, topic: str, messages: Sequence[TopicMessage], producer: bytes, sequence: int
+    ) -> tuple[Sequence[tuple[int, int] | None], int]:
+        """Publishes like `publish`, and also returns how many of the first messages were duplicates."""
+        size = _check_batch(messages, producer, sequence)
+        if size > model.INLINE_BYTES_MAX:
+            messages = [await self._by_chunk(topic, message) for message in messages]
+        places, repeated = await self._ask("publish", topic, messages, producer, sequence, size=size)
+        return places, repeated
+
+    def start_publish(
+        self,
+        done: Done,
+        topic: str,
+        messages: Sequence[TopicMessage],
+        producer: bytes = b"",
+        sequence: int = 0,
+    ) -> bool:
+        """Starts `publish_counted` without a task; `done` gets the outcome.
+
+        Returns False, without effect, if the request may need an upload or a barrier.
+        """
+        size = _check_batch(messages, producer, sequence)
+        if size > model.INLINE_BYTES_MAX or self.store.get(rows.topic_key(topic)) is None:
+            return False
+        self.batching_client.post(("publish", topic, messages, producer, sequence), size, done)
+        return True
+
+    async def _by_chunk(self, topic: str, message: TopicMessage) -> TopicMessage:
+        if len(message.payload) <= model.INLINE_BYTES_MAX:
+            return message
+        upload = b""
+        for offset in range(0, len(message.payload), CHUNK_BYTES_MAX):
+            upload = await self.upload(
+                topic, message.payload[offset : offset + CHUNK_BYTES_MAX], upload, offset
+            )
+        return message._replace(payload=b"", upload=upload)
+
+    async def upload(self, topic: str, data: bytes, upload: bytes = b"", offset: int = 0) -> bytes:
+        """Stores the next MiB of a large payload, or its last part.
+
+        Returns the upload's id, to pass with the next part and finally in `TopicMessage.upload`.
+        """
+        check_number("offset", offset)
+        if type(data) is not bytes or not 0 < len(data) <= CHUNK_BYTES_MAX or offset % CHUNK_BYTES_MAX:
+            raise errors.InvalidArgument(f"each part of an upload but the last has {CHUNK_BYTES_MAX} bytes")
+        if type(upload) is not bytes or len(upload) != (16 if offset else 0):
+            raise errors.InvalidArgument("each part of an upload but the first names the id of the upload")
+        if offset + len(data) > model.PAYLOAD_BYTES_MAX:
+            raise model.too_large()
+        await self._require(topic)
+        upload = upload or self._entropy.random_bytes(16)
+        key, digest = rows.UPLOAD + upload, self._chunks.put(data)
+        head = rows.UPLOAD_HEAD.pack(0, offset + len(data))
+        try:
+            while True:
+                await self.store.barrier()
+                row = self.store.get(key)
+                value = row.value if row else rows.UPLOAD_HEAD.pack(0, 0)
+                if value.startswith(head) and value.endswith(digest):
+                    await self.store.committed(self.store.revision)
+                    return upload
+                if rows.UPLOAD_HEAD.unpack_from(value) != (0, offset):
+                    raise errors.NotFound("no upload ends at that offset: publish the message again")
+                same = compare_mod_revision(key, EQUAL, row.mod_revision if row else 0)
+                mark = put(rows.UNUSED + upload, rows.pack(self.sequencer.time.now_ms() + _UPLOAD_MS))
+                await self._chunks.txn(
+                    [same], [put(key, head + value[len(head) :] + digest), mark], {digest: 1}
+                )
+        finally:
+            self._chunks.release([digest])
+
+    async def parts(self, upload: bytes) -> AsyncIterator[bytes]:
+        """Yields an uploaded payload chunk by chunk. Raises NotFound if retention has removed it."""
+        row = self.store.get(rows.UPLOAD + upload)
+        if row is None:
+            raise errors.NotFound("the message was removed while it was read")
+        _, size = rows.UPLOAD_HEAD.unpack_from(row.value)
+        for index, digest in enumerate(rows.digests(row.value)):
+            yield await self._chunks.read(digest, 0, min(CHUNK_BYTES_MAX, size - index * CHUNK_BYTES_MAX))
+
+    async def payload(self, message: StoredMessage) -> bytes:
+        return (
+            b"".join([part async for part in self.parts(message.upload)])
+            if message.upload
+            else message.inline
+        )
+
+    # --- consuming ---
+
+    async def join(self, topic: str, group: str, name: str) -> int:
+        """Adds a member to a partitioned group. Returns its number, for `receive`, `heartbeat` and
+        `leave`.
+        """
+        model.check_name("member", name)
+        return int(await self._ask_group("join", topic, group, name))
+
+    async def heartbeat(self, topic: str, group: str, member: int) -> int:
+        """Renews a member's session, and returns the group's generation. Raises Stale if the member is
+        fenced.
+        """
+        check_number("member", member)
+        return int(await self._ask_group("heartbeat", topic, group, member))
+
+    async def leave(self, topic: str, group: str, member: int) -> None:
+        check_number("member", member)
+        await self._ask_group("leave", topic, group, member)
+
+    async def receive(
+        self, topic: str, group: str, limit: int = 1, wait_s: float = 0, member: int = 0
+    ) -> list[MessageDelivery]:
+        """Returns up to `limit` messages, fewer if they are large, or none if none arrives within `wait_s`.
+
+        By calling, the `member` of a partitioned group declares that it works on no message: it gets its
+        unacknowledged messages again, and gives up the partitions that were reassigned. Raises Stale if the
+        member is fenced.
+        """
+        check_number("limit", limit, 1, model.BATCH_MESSAGES_MAX)
+        check_number("member", member)
+        deadline_ns = self._clock.monotonic_ns() + int(wait_s * 1e9)
+        await self.store.barrier()
+        with self._consumers.call():
+            found = None
+            while found is None:
+                if self.group(topic, group)[0].is_partitioned:
+                    found = await self._receive_partitioned(topic, group, limit, member, deadline_ns)
+                else:
+                    found = await self._receive_competing(topic, group, limit, deadline_ns)
+            return found
+
+    async def _wait(self, topic: str, group: str, deadline_ns: int) -> bool:
+        """Waits for a change of the topic or group. Returns False at once if the deadline has passed."""
+        left_ns = deadline_ns - self._clock.monotonic_ns()
+        if left_ns > 0:
+            await self.changed(topic, left_ns / 1e9, group)
+        return left_ns > 0
+
+    async def _receive_partitioned(
+        self, topic: str, group: str, limit: int, member: int, deadline_ns: int
+    ) -> list[MessageDelivery] | None:
+        """Makes one attempt to receive from a partitioned group. Returns None if the caller should
+        try again.
+        """
+        if not member:
+            raise errors.InvalidArgument(
+                f"group {group} is partitioned: join it, as `aspen topic consume` does"
+            )
+        state, lanes = self.group(topic, group)
+        state.member(member)
+        if state.owed(member):
+            await self._ask("release", topic, group, member)
+            await self.store.barrier()
+            return None
+        if found := self._owned(state, lanes, member, limit):
+            # A node alone shows messages before they are durable.
+            await self.store.committed(self.store.revision)
+            self._hold(topic, group, member, found)
+            return found
+        return None if await self._wait(topic, group, deadline_ns) else []
+
+    def _hold(self, topic: str, group: str, member: int, found: Sequence[MessageDelivery]) -> None:
+        """Records what a member has received, so that its death counts as a failure of those messages.
+
+        The member does not wait for this commit, which precedes that of its verdict. If the request fails,
+        one delivery is not counted.
+        """
+        lasts = {one.id.partition("-")[0]: one.id for one in found}
+        request = "hold", topic, group, member, list(map(_receipt, lasts.values()))
+        with suppress(errors.Overloaded):
+            self.batching_client.post(request, 24 * len(lasts), lambda _: None)
+
+    def _owned(
+        self, state: ConsumerGroup, spans: Sequence[rows.MessageSpan], member: int, limit: int
+    ) -> list[MessageDelivery]:
+        """Returns the next messages of a member's lanes, from the lanes with the oldest messages first, so
+        that none starves.
+
+        A message that has failed before is returned alone, so that no other is blamed if the member dies.
+        """
+        heads = [
+            (head.log_ms, head.offset, index)
+            for index, lane in enumerate(state.lanes)
+            if lane.owner == member and not lane.due_ms
+            for head in page(rows.messages(self.store, spans[index], lane.next), 1)
+        ]
+        found: list[MessageDelivery] = []
+        size = 0
+        for _, offset, index in sorted(heads)[:limit]:
+            lane = state.lanes[index]
+            if lane.failures and found:
+                break
+            for message in page(rows.messages(self.store, spans[index], offset), limit - len(found)):
+                failures = lane.failures if message.offset == lane.next else 0
+                found.append(_delivery(Receipt(index, message.offset, lane.token), failures + 1, message))
+                size += model.weight(message)
+                if failures or size > model.BATCH_BYTES_MAX:
+                    return found
+        return found
+
+    async def _receive_competing(
+        self, topic: str, group: str, limit: int, deadline_ns: int
+    ) -> list[MessageDelivery] | None:
+        """Makes one attempt to receive from a competing group. Returns None if the caller should
+        try again.
+        """
+        waiter = WaitingConsumer(
+            int.from_bytes(self._entropy.random_bytes(8), "big") or 1, topic, group, limit
+        )
+        try:
+            found = await self._await_deliveries(waiter, deadline_ns)
+            if found:
+                # A node alone shows deliveries before they are durable.
+                await self.store.committed(self.store.revision)
+        except BaseException:
+            self._consumers.abandon(waiter)
+            raise
+        self._consumers.finish(waiter, is_served=bool(found))
+        return found
+
+    async def _await_deliveries(
+        self, waiter: WaitingConsumer, deadline_ns: int
+    ) -> list[MessageDelivery] | None:
+        """Waits until messages are in flight for `waiter`, and returns them; after the deadline it returns an
+        empty list.
+
+        Returns None if the group was replaced by a partitioned one, or if retention has removed those
+        messages.
+        """
+        _, topic, group, limit = waiter
+        while True:
+            state, lanes = self.group(topic, group)
+            if state.is_partitioned:
+                return None
+            if leased := state.in_flight_for(waiter.id):
+                return self._read_in_flight(leased, lanes) or None
+            if state.can_deliver([lane.end for lane in lanes]):
+                await self._ask("lease", topic, group, limit, waiter.id)
+                if not self.group(topic, group)[0].in_flight_for(waiter.id):
+                    await self.store.barrier()
+                if self.group(topic, group)[0] != state:
+                    continue
+            self._consumers.enlist(waiter, deadline_ns)
+            if not await self._wait(topic, group, deadline_ns):
+                return []
+
+    def _read_in_flight(
+        self, leased: Sequence[tuple[Receipt, int]], spans: Sequence[rows.MessageSpan]
+    ) -> list[MessageDelivery]:
+        found = []
+        readers: dict[tuple[int, int], Iterator[StoredMessage]] = {}  # by the place that each reads next
+        for receipt, attempt in leased:
+            lane, offset, _ = receipt
+            if offset >= spans[lane].first:
+                reader = readers.pop((lane, offset), None) or rows.messages(self.store, spans[lane], offset)
+                if (message := next(reader, None)) is None:
+                    raise rows.damaged(f"offset {offset} of partition {spans[lane].partition} is missing")
+                found.append(_delivery(receipt, attempt, message))
+                readers[lane, offset + 1] = reader
+        return found
+
+    async def ack(self, topic: str, group: str, ids: Sequence[str]) -> list[str]:
+        """Acknowledges messages. Returns the ids that were refused: too late, fenced, or already acknowledged
+        or rejected.
+        """
+        return await self._decide(topic, group, "ack", ids, 0)
+
+    async def nack(self, topic: str, group: str, ids: Sequence[str], delay_ms: int = 0) -> list[str]:
+        """Rejects messages, which are delivered again after the delay or become dead letters. Returns the
+        refused ids.
+        """
+        check_number("delay_ms", delay_ms, 0, model.DELAY_MS_MAX)
+        return await self._decide(topic, group, "nack", ids, delay_ms)
+
+    async def extend(self, topic: str, group: str, ids: Sequence[str]) -> list[str]:
+        """Restarts the ack deadline of messages, or their owner's session. Returns the refused ids."""
+        return await self._decide(topic, group, "extend", ids, 0)
+
+    async def _decide(
+        self, topic: str, group: str, verdict: str, ids: Sequence[str], delay_ms: int
+    ) -> list[str]:
+        if not isinstance(ids, list | tuple) or len(ids) > model.BATCH_MESSAGES_MAX:
+            raise errors.InvalidArgument(f"ids is a list of at most {model.BATCH_MESSAGES_MAX}")
+        receipts = list(map(_receipt, ids))
+        taken = await self._ask_group("decide", topic, group, verdict, receipts, delay_ms, size=24 * len(ids))
+        return [one for one, is_taken in zip(ids, taken, strict=True) if not is_taken]
+
+    async def report_gap(self, topic: str, group: str) -> int:
+        """Returns the count of `gap` and resets it. The caller must pass it on to its consumer, because no
+        other caller gets it.
+        """
+        if self.gap(topic, group):
+            with suppress(errors.NotSupported):  # by a leader with release 0.2.0; a later one reports the gap
+                count = int(await self._ask_group("report_gap", topic, group))
+                await self.store.barrier()
+                return count
+        return 0
+
+    async def redrive(self, topic: str, group: str) -> int:
+        """Delivers a group's dead letters again, to that group only. Returns their number."""
+        return int(await self._ask_group("redrive", topic, group))
+
+
+def _check_batch(messages: Sequence[TopicMessage], producer: bytes, sequence: int) -> int:
+    """Checks a batch to be published, and returns its weight. Raises InvalidArgument or TooLarge."""
+    check_number("sequence", sequence, 0, 1 << 63)
+    if type(producer) is not bytes or len(producer) > _PRODUCER_BYTES_MAX:
+        raise errors.InvalidArgument(f"the name of a producer is up to {_PRODUCER_BYTES_MAX} bytes")
+    for message in messages:
+        model.check_message(message)
+    size = sum(map(model.weight, messages))
+    if len(messages) > model.BATCH_MESSAGES_MAX or size > model.BATCH_BYTES_MAX:
+        raise errors.TooLarge(
+            f"a batch has at most {model.BATCH_MESSAGES_MAX} messages "
+            f"and {model.BATCH_BYTES_MAX} bytes: split it"
+        )
+    return size
+
+
+def _delivery(receipt: Receipt, attempt: int, message: StoredMessage) -> MessageDelivery:
+    return MessageDelivery("-".join(map(str, receipt)), attempt, message, receipt.token)
+
+
+def _receipt(text: object) -> Receipt:
+    found = _ID.fullmatch(text) if isinstance(text, str) else None
+    if found is None:
+        raise errors.InvalidArgument(f"{text!r:.60} is not the id of a delivery, which looks like 0-17-42")
+    return Receipt(*map(int, found.groups()))

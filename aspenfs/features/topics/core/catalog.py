@@ -1,0 +1,178 @@
+"""Reads topics, groups and messages from this node's state, and waits for them to change.
+
+Reads are local; `await store.barrier()` before them makes them current. The returned topics and groups are
+shared between callers, and must not be changed.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from itertools import islice
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.topics.core import model, rows
+from aspenfs.features.topics.core.group import ConsumerGroup
+from aspenfs.features.topics.core.model import StoredMessage, TopicState
+from aspenfs.features.topics.core.ports import TopicHost
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Event
+from aspenfs.kv.watch import Signal
+
+_LOOK_AGAIN_S: Final = 2.0  # a state transfer replaces the state without calling observers
+
+# All consumers of a group wake at one change and read the same two rows.
+_topic_of = lru_cache(32)(rows.unpack_topic)
+_group_of = lru_cache(16)(rows.unpack_group)
+
+
+def page(messages: Iterable[StoredMessage], limit: int) -> list[StoredMessage]:
+    """Returns the first `limit` messages, or fewer once they exceed the size of a batch."""
+    found, size = [], 0
+    for message in islice(messages, limit):
+        found.append(message)
+        size += model.weight(message)
+        if size > model.BATCH_BYTES_MAX:
+            break
+    return found
+
+
+class TopicCatalog:
+    def __init__(self, store: Store, host: TopicHost) -> None:
+        self.store, self.host = store, host
+        self._waiting: dict[bytes, dict[Signal, None]] = {}  # by the key of a row
+        store.observe(self._wake, (rows.KEYSPACE,))
+
+    def _names(self, prefix: bytes) -> list[str]:
+        return [key[len(prefix) :].decode() for key, _ in rows.under(self.store, prefix)]
+
+    def names(self) -> list[str]:
+        return self._names(rows.TOPIC)
+
+    def group_names(self, topic: str) -> list[str]:
+        return self._names(rows.group_key(self.topic(topic).id))
+
+    def find(self, topic: str) -> TopicState | None:
+        row = self.store.get(rows.topic_key(topic))
+        return _topic_of(row.value) if row else None
+
+    def topic(self, topic: str) -> TopicState:
+        found = self.find(topic)
+        if found is None:
+            raise rows.no_topic(topic)
+        return found
+
+    def group(self, topic: str, group: str) -> tuple[ConsumerGroup, Sequence[rows.MessageSpan]]:
+        """Returns a group's state and the range of messages in each of its lanes. Raises NotFound."""
+        found = self.topic(topic)
+        row = self.store.get(rows.group_key(found.id, group))
+        if row is None:
+            raise rows.no_group(topic, group)
+        state = _group_of(row.value)
+        dead = self.find(model.dead_topic(topic, group)) if state.redriven else None
+        return state, rows.lanes(found, state, dead)
+
+    def gap(self, topic: str, group: str) -> int:
+        """Returns how many unacknowledged messages of a group retention has removed since that was last
+        reported to a consumer.
+        """
+        state, spans = self.group(topic, group)
+        if not (missed := state.missed([span.first for span in spans])):
+            return 0
+        notes = self.store.get(rows.notes_key(rows.group_key(spans[0].topic_id, group)))
+        return max(0, missed - rows.unpack_notes(notes.value if notes else None)[0])
+
+    def read(self, topic: str, partition: int, offset: int, limit: int = 1) -> list[StoredMessage]:
+        """Returns up to `limit` messages of a partition from `offset` on, or from the oldest if retention has
+        removed that one.
+        """
+        spans = rows.spans(self.topic(topic))
+        if not 0 <= partition < len(spans):
+            raise errors.NotFound(f"topic {topic} has the partitions 0 to {len(spans) - 1}")
+        return page(rows.messages(self.store, spans[partition], offset), limit)
+
+    def describe(self, topic: str) -> dict[str, Any]:
+        found = self.topic(topic)
+        return {
+            "topic": topic,
+            "id": found.id,
+            "messages": sum(one.end - one.first for one in found.partitions),
+            "bytes": sum(one.size for one in found.partitions),
+            **found.settings._asdict(),
+            "partitions": [
+                {"first": one.first, "end": one.end, "bytes": one.size} for one in found.partitions
+            ],
+            "groups": self.group_names(topic),
+        }
+
+    def describe_group(self, topic: str, group: str) -> dict[str, Any]:
+        """Returns a group's settings and progress as plain data.
+
+        `lag` counts the messages that are neither acknowledged nor dead letters, including redriven ones.
+        """
+        state, spans = self.group(topic, group)
+        pending = Counter(lane for lane, _ in state.pending)
+        lanes: list[dict[str, Any]] = [
+            {
+                "committed": committed,
+                "end": span.end,
+                "lag": span.end - max(lane.next, span.first) + pending[index],
+                "owner": state.members[lane.owner].name if lane.owner in state.members else "",
+            }
+            for index, (lane, span, committed) in enumerate(
+                zip(state.lanes, spans, state.committed(), strict=True)
+            )
+        ]
+        dead = self.find(model.dead_topic(topic, group))
+        dead_from = max(dead.partitions[0].first if dead else 0, state.redriven)
+        return {
+            "topic": topic,
+            "group": group,
+            **state.settings._asdict(),
+            "lag": sum(lane["lag"] for lane in lanes),
+            "leased": sum(bool(one.token) for one in state.pending.values()),
+            "dead": dead.partitions[0].end - dead_from if dead else 0,
+            "dead_from": dead_from,
+            "redriven": lanes[-1]["lag"],
+            "skipped": state.skipped,
+            "generation": state.generation,
+            "rebalancing": any(lane.owner != lane.target for lane in state.lanes),
+            "members": [member.name for member in state.members.values()],
+            "partitions": lanes[:-1],
+        }
+
+    def figures(self) -> dict[str, int]:
+        total = dict.fromkeys(("count", "messages", "bytes", "groups", "lag", "dead", "skipped"), 0)
+        for topic in map(self.describe, self.names()):
+            total["count"] += 1
+            total["messages"] += topic["messages"]
+            total["bytes"] += topic["bytes"]
+            for name in topic["groups"]:
+                group = self.describe_group(topic["topic"], name)
+                total["groups"] += 1
+                for figure in ("lag", "dead", "skipped"):
+                    total[figure] += group[figure]
+        return total
+
+    async def changed(self, topic: str, timeout_s: float, group: str = "") -> None:
+        """Waits until the topic, or the given group of it, changes. It may return earlier, so the caller must
+        check again.
+        """
+        keys, signal = [rows.topic_key(topic)], self.host.event()
+        if group:
+            keys.append(rows.group_key(self.topic(topic).id, group))
+        for key in keys:
+            self._waiting.setdefault(key, {})[signal] = None
+        try:
+            await self.host.wait(signal, min(timeout_s, _LOOK_AGAIN_S))
+        finally:
+            for key in keys:
+                del self._waiting[key][signal]
+                if not self._waiting[key]:
+                    del self._waiting[key]
+
+    def _wake(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        if self._waiting:
+            for event in events:
+                for signal in self._waiting.get(event.key, ()):
+                    signal.set()

@@ -1,0 +1,430 @@
+"""The state of a consumer group and every rule that changes it. Pure: log time is an argument.
+
+A group reads *lanes*: one for each partition of its topic, and a last one for redriven dead letters. In a
+competing group each delivered message is *in flight* until its own ack deadline. In a partitioned group each
+lane has one owner, which acknowledges in order.
+
+A group reads no rows: it sees messages only through a `Keys` function.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.topics.core.model import (
+    BATCH_BYTES_MAX,
+    MEMBERS_MAX,
+    NUMBER_MAX,
+    PARTITIONED,
+    PENDING_MAX,
+    GroupSettings,
+)
+
+NEVER: Final = NUMBER_MAX
+
+# (lane, offset) -> for each message from there on, the hash of its key (0 if it has none) and its weight.
+Keys = Callable[[int, int], Iterator[tuple[int, int]]]
+
+
+class Receipt(NamedTuple):
+    """The parts of a delivery's id, by which a consumer acknowledges the message."""
+
+    lane: int
+    offset: int
+    token: int
+
+
+@dataclass(slots=True)
+class Lane:
+    """A group's progress in one partition, or in its redriven dead letters.
+
+    Messages below `next` are done or pending. The other fields are for partitioned groups.
+    """
+
+    next: int
+    owner: int = 0  # a member; 0: none
+    target: int = 0  # the member that gets the lane when the owner releases it
+    token: int = 0
+    failures: int = 0  # of the message at `next`
+    due_ms: int = 0  # it is not delivered earlier
+    held: int = 0  # the owner has received the messages below this offset, under `token`
+
+
+class PendingMessage(NamedTuple):
+    """A message that a group has taken from its lane, and that is neither acknowledged nor a dead letter yet.
+
+    With a `token` it is in flight, and `due_ms` is its ack deadline. Without, it may be delivered from
+    `due_ms` on.
+    """
+
+    key: int
+    deliveries: int = 0
+    token: int = 0
+    due_ms: int = 0
+    waiter: int = 0  # the id of the call of `receive` that it is delivered to
+
+
+class GroupMember(NamedTuple):
+    name: str
+    deadline_ms: int
+
+
+def assign(former: Sequence[int], members: Iterable[int]) -> list[int]:
+    """Assigns partitions to members, given each partition's `former` member. Returns the new member of each.
+
+    The members' shares differ by one at most, and as few partitions as possible move.
+    """
+    held = Counter(former)
+    ranked = sorted(members, key=lambda member: (-held[member], member))
+    if not ranked:
+        return [0] * len(former)
+    share, larger = divmod(len(former), len(ranked))
+    room = Counter({member: share + (rank < larger) for rank, member in enumerate(ranked)})
+    kept = []
+    for member in former:
+        kept.append(member if room[member] > 0 else 0)
+        room[member] -= 1
+    free = room.elements()
+    return [member or next(free) for member in kept]
+
+
+@dataclass(slots=True)
+class ConsumerGroup:
+    """The state of a consumer group.
+
+    Call `advance` before any other change. `pending` is in the order of offsets within each lane.
+    """
+
+    settings: GroupSettings
+    lanes: list[Lane]
+    token: int = 0  # the last one given out; the number of a member is a token too
+    generation: int = 0  # counts changes of the members
+    redriven: int = 0  # the end of the last lane, an offset in the dead-letter topic
+    skipped: int = 0  # messages that retention removed before they were acknowledged
+    turn: int = 0  # the lane that the next new message is taken from
+    members: dict[int, GroupMember] = field(default_factory=dict)
+    pending: dict[tuple[int, int], PendingMessage] = field(default_factory=dict)  # by (lane, offset)
+    reported: int = 0  # the part of `skipped` that was reported to a consumer
+
+    @property
+    def is_partitioned(self) -> bool:
+        return self.settings.mode == PARTITIONED
+
+    def committed(self) -> list[int]:
+        """Returns for each lane the offset below which every message is done."""
+        offsets = [lane.next for lane in self.lanes]
+        for lane, offset in self.pending:
+            offsets[lane] = min(offsets[lane], offset)
+        return offsets
+
+    def _new_token(self) -> int:
+        self.token += 1
+        return self.token
+
+    def _fence(self, lane: Lane) -> None:
+        """Gives a lane a new token, which invalidates the ids of its current deliveries."""
+        lane.token, lane.held = self._new_token(), 0
+
+    # --- time and retention ---
+
+    def advance(self, now_ms: int, firsts: Sequence[int]) -> None:
+        """Expires the ack deadlines, delays and sessions that are over at `now_ms`.
+
+        It also skips the messages that retention has removed: `firsts` is the oldest remaining offset of each
+        lane.
+        """
+        for lane, first in zip(self.lanes, firsts, strict=True):
+            if lane.next < first:
+                self.skipped += first - lane.next
+                lane.next, lane.failures, lane.due_ms = first, 0, 0
+            elif lane.due_ms <= now_ms:
+                lane.due_ms = 0
+        for place, one in list(self.pending.items()):
+            if one.token and one.due_ms > now_ms:
+                continue  # its consumer has it, whatever retention did
+            if place[1] < firsts[place[0]]:
+                del self.pending[place]
+                self.skipped += 1
+            elif 0 < one.due_ms <= now_ms:
+                self.pending[place] = PendingMessage(one.key, one.deliveries)
+        silent = [number for number, member in self.members.items() if member.deadline_ms <= now_ms]
+        for number in silent:
+            self._fail_held(number)
+        self.leave(*silent)
+
+    def missed(self, firsts: Sequence[int]) -> int:
+        """Counts the unacknowledged messages that retention has removed, even if `advance` has not
+        run yet.
+        """
+        unread = sum(max(0, first - lane.next) for lane, first in zip(self.lanes, firsts, strict=True))
+        waiting = sum(offset < firsts[lane] and not one.token for (lane, offset), one in self.pending.items())
+        return self.skipped + unread + waiting
+
+    def due_ms(self, firsts: Sequence[int]) -> int:
+        """Returns the log time at which the group next needs `advance`, or has dead letters to move."""
+        if (
+            self.exhausted()
+            or any(lane.next < first for lane, first in zip(self.lanes, firsts, strict=True))
+            or any(offset < firsts[lane] and not one.token for (lane, offset), one in self.pending.items())
+        ):
+            return 0
+        times = [member.deadline_ms for member in self.members.values()]
+        times += [lane.due_ms for lane in self.lanes] + [one.due_ms for one in self.pending.values()]
+        return min(filter(None, times), default=NEVER)
+
+    # --- members of a partitioned group ---
+
+    def join(self, name: str, now_ms: int) -> int:
+        """Adds a member and returns its number. It fences a member of the same name, and inherits that one's
+        lanes.
+        """
+        if not self.is_partitioned:
+            raise errors.InvalidArgument("a competing group has no members: receive without joining")
+        former = next((number for number, member in self.members.items() if member.name == name), None)
+        if former is None and len(self.members) >= MEMBERS_MAX:
+            raise errors.Overloaded(f"a group has at most {MEMBERS_MAX} members")
+        number = self._new_token()
+        if former is not None:
+            self._fail_held(former)
+            del self.members[former]
+            for lane in self.lanes:
+                if lane.target == former:
+                    lane.target = number
+        self.members[number] = GroupMember(name, now_ms + self.settings.timeout_ms)
+        self._rebalance()
+        return number
+
+    def member(self, number: int) -> GroupMember:
+        if number not in self.members:
+            raise errors.Stale(
+                "this member is fenced: its session ended, or another took its name; join again"
+            )
+        return self.members[number]
+
+    def heartbeat(self, number: int, now_ms: int) -> None:
+        self.members[number] = GroupMember(self.member(number).name, now_ms + self.settings.timeout_ms)
+
+    def leave(self, *numbers: int) -> None:
+        if [self.members.pop(number) for number in numbers if number in self.members]:
+            self._rebalance()
+
+    def hold(self, number: int, lasts: Iterable[Receipt]) -> None:
+        """Records the messages that a member has received: in each lane of `lasts`, those up to
+        that receipt.
+        """
+        ends = {(one.lane, one.token): one.offset + 1 for one in lasts}
+        for index, lane in enumerate(self.lanes):
+            if lane.owner == number:
+                lane.held = ends.get((index, lane.token), 0)
+
+    def _fail_held(self, number: int) -> None:
+        """Counts a failure for the first message that a dead member held in each lane."""
+        for index, lane in enumerate(self.lanes):
+            if lane.owner == number and lane.held > lane.next:
+                self.nack(Receipt(index, lane.next, lane.token), 0)
+
+    def owed(self, number: int) -> list[Lane]:
+        """Returns the lanes that a member still owns although a rebalance has assigned them to another
+        member.
+        """
+        return [lane for lane in self.lanes if lane.owner == number != lane.target]
+
+    def release(self, number: int) -> None:
+        """Hands a member's reassigned lanes to their new owners.
+
+        The member must be working on no message; otherwise two members could work on the same one.
+        """
+        for lane in self.owed(number):
+            lane.owner = lane.target
+            self._fence(lane)
+
+    def _rebalance(self) -> None:
+        self.generation += 1
+        targets = assign([lane.target for lane in self.lanes[:-1]], self.members)
+        for lane, target in zip(self.lanes, [*targets, targets[0]], strict=True):
+            lane.target = target
+            if lane.owner not in self.members:
+                lane.owner = target
+                self._fence(lane)
+
+    # --- deliveries in a competing group ---
+
+    def _is_exhausted(self, one: PendingMessage) -> bool:
+        return not one.token and (self.is_partitioned or 0 < self.settings.max_deliveries <= one.deliveries)
+
+    def _ready(self) -> Iterator[tuple[int, int]]:
+        """Yields the (lane, offset) of pending messages that can be delivered now: no earlier one with the
+        same key is pending.
+        """
+        seen = set()
+        for place, one in self.pending.items():
+            if not one.due_ms and one.key not in seen and not self._is_exhausted(one):
+                yield place
+            if one.key:
+                seen.add(one.key)
+
+    def _ready_batch(self, limit: int, keys: Keys) -> tuple[list[tuple[int, int]], int]:
+        """Returns the first messages of `_ready` that fit into one batch, and their total weight."""
+        places, size = [], 0
+        readers: dict[tuple[int, int], Iterator[tuple[int, int]]] = {}  # by the place that each reads next
+        for lane, offset in islice(self._ready(), limit):
+            reader = readers.pop((lane, offset), None) or keys(lane, offset)
+            readers[lane, offset + 1] = reader
+            places.append((lane, offset))
+            with suppress(StopIteration, errors.Corrupt):  # a lost message fails one consumer, not the group
+                size += next(reader)[1]
+            if size > BATCH_BYTES_MAX:
+                break
+        return places, size
+
+    def can_deliver(self, ends: Sequence[int]) -> bool:
+        """Returns whether `lease` would change anything, given the end offset of each lane."""
+        has_new = any(lane.next < end for lane, end in zip(self.lanes, ends, strict=True))
+        return (has_new and len(self.pending) < PENDING_MAX) or any(self._ready())
+
+    def lease(self, limit: int, now_ms: int, keys: Keys, waiter: int = 0) -> list[tuple[Receipt, int]]:
+        """Puts up to `limit` messages in flight, pending ones first. Returns the receipt and delivery count
+        of each.
+
+        It stops after reading BATCH_BYTES_MAX, even if all of those messages wait for an earlier one with
+        their key.
+        """
+        places, size = self._ready_batch(limit, keys)
+        seen = {one.key for one in self.pending.values()}
+        unread = {number: keys(number, lane.next) for number, lane in enumerate(self.lanes)}
+        while unread and len(places) < limit and size <= BATCH_BYTES_MAX and len(self.pending) < PENDING_MAX:
+            number, self.turn = self.turn, (self.turn + 1) % len(self.lanes)
+            found = next(unread[number], None) if number in unread else None
+            if found is None:
+                unread.pop(number, None)
+                continue
+            key, weight = found
+            size += weight
+            place = number, self.lanes[number].next
+            self.lanes[number].next += 1
+            self.pending[place] = PendingMessage(key)
+            if not key or key not in seen:
+                places.append(place)
+            seen.add(key)
+        leased, due_ms = [], now_ms + self.settings.timeout_ms
+        for place in places:
+            key, deliveries, *_ = self.pending[place]
+            token = self._new_token()
+            self.pending[place] = PendingMessage(key, deliveries + 1, token, due_ms, waiter)
+            leased.append((Receipt(*place, token), deliveries + 1))
+        return leased
+
+    def in_flight_for(self, waiter: int) -> list[tuple[Receipt, int]]:
+        """Returns the receipt and delivery count of each message that is in flight for a waiting consumer."""
+        return [
+            (Receipt(*place, one.token), one.deliveries)
+            for place, one in self.pending.items()
+            if one.waiter == waiter and one.token
+        ]
+
+    def give_back(self, waiter: int) -> None:
+        """Requeues the messages in flight for `waiter`, which never reached the consumer. These deliveries do
+        not count.
+        """
+        for receipt, deliveries in self.in_flight_for(waiter):
+            self.pending[receipt[:2]] = PendingMessage(self.pending[receipt[:2]].key, deliveries - 1)
+
+    def can_deliver_ahead(self) -> bool:
+        """Returns whether the next deliveries would be first attempts that are not also the last.
+
+        Only those go to a waiting consumer whose node may have failed, so that this failure alone makes no
+        dead letter.
+        """
+        return self.settings.max_deliveries != 1 and not any(
+            self.pending[place].deliveries for place in self._ready()
+        )
+
+    # --- verdicts: False, and no change, unless the receipt is valid ---
+
+    def is_valid(self, receipt: Receipt) -> bool:
+        number, offset, token = receipt
+        if self.is_partitioned:
+            lane = self.lanes[number]
+            return bool(lane.owner) and (lane.next, lane.token) == (offset, token)
+        return (number, offset) in self.pending and self.pending[number, offset].token == token != 0
+
+    def ack(self, receipt: Receipt) -> bool:
+        if not self.is_valid(receipt):
+            return False
+        if self.is_partitioned:
+            lane = self.lanes[receipt.lane]
+            lane.next, lane.failures = lane.next + 1, 0
+        else:
+            del self.pending[receipt[:2]]
+        return True
+
+    def nack(self, receipt: Receipt, due_ms: int) -> bool:
+        """Schedules a message for redelivery at `due_ms` (0: at once), unless it has no attempts left.
+
+        Returns False, without a change, if the receipt is not valid.
+        """
+        if not self.is_valid(receipt):
+            return False
+        place = receipt[:2]
+        if not self.is_partitioned:
+            self.pending[place] = self.pending[place]._replace(token=0, due_ms=due_ms)
+            return True
+        lane = self.lanes[receipt.lane]
+        lane.failures, lane.due_ms = lane.failures + 1, due_ms
+        self._fence(lane)
+        if 0 < self.settings.max_deliveries <= lane.failures:
+            self.pending[place] = PendingMessage(0, lane.failures)
+            lane.next, lane.failures, lane.due_ms = lane.next + 1, 0, 0
+        return True
+
+    def extend(self, receipt: Receipt, now_ms: int) -> bool:
+        """Restarts a message's ack deadline, or its owner's session. Returns False if the receipt is not
+        valid.
+        """
+        if not self.is_valid(receipt):
+            return False
+        place = receipt[:2]
+        if self.is_partitioned:
+            self.heartbeat(self.lanes[receipt.lane].owner, now_ms)
+        else:
+            self.pending[place] = self.pending[place]._replace(due_ms=now_ms + self.settings.timeout_ms)
+        return True
+
+    def seek(self, number: int, offset: int) -> None:
+        """Makes `offset` the next message of a lane, and ends the lane's deliveries, delays and failures."""
+        lane = self.lanes[number]
+        lane.next, lane.failures, lane.due_ms = offset, 0, 0
+        self._fence(lane)
+        self.pending = {
+            place: one
+            for place, one in self.pending.items()
+            if place[0] != number or (place[1] < offset and self._is_exhausted(one))
+        }
+
+    # --- dead letters ---
+
+    def exhausted(self) -> list[tuple[int, int]]:
+        """Returns the (lane, offset) of messages whose last allowed delivery has failed.
+
+        They stay pending until `take_dead_letter`.
+        """
+        return [place for place, one in self.pending.items() if self._is_exhausted(one)]
+
+    def take_dead_letter(self, place: tuple[int, int]) -> int:
+        """Removes an exhausted message from the group, and returns its delivery count.
+
+        The caller must copy it to the dead-letter topic in the same transaction.
+        """
+        return self.pending.pop(place).deliveries
+
+    def redrive(self, first: int, end: int) -> int:
+        """Makes the dead letters in [first, end) deliverable. Returns how many of them were not deliverable
+        before.
+        """
+        count = max(0, end - max(first, self.redriven))
+        self.redriven = max(self.redriven, end)
+        return count

@@ -1,0 +1,97 @@
+"""The leader's periodic work on topics: retention, expiry of deadlines and sessions, and dead letters.
+
+A deadline takes effect by a transaction, so all nodes agree on it, and waiting consumers wake by the change.
+A topic is read again only when one of its rows has changed or its next deadline has come.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.features.topics.core import retention, rows
+from aspenfs.features.topics.core.api import Topics
+from aspenfs.features.topics.core.group import NEVER
+from aspenfs.kv.types import Event
+
+_TURN_S: Final = 0.2
+_IDLE_S: Final = 2.0  # between turns in a cluster that never had a topic
+_STAMP_MS: Final = 60_000  # while a deadline is ahead, log time is written so often: a restart loses no more
+
+
+class TopicMaintenance:
+    def __init__(self, topics: Topics, failed: Callable[[errors.AspenError], object]) -> None:
+        """Starts observing the rows of topics. `failed` is called with the error of a request, which is
+        retried in the next round.
+        """
+        self._topics, self._store, self._failed = topics, topics.store, failed
+        self._due_ms: dict[str, int] | None = None  # by topic; None while this node does not lead
+        self._names: dict[bytes, str] = {}  # of topics, by the prefix of their groups' keys
+        self._first_row = topics.host.event()
+        self._store.observe(self._note, (rows.KEYSPACE,))
+
+    def _note(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        self._first_row.set()
+        if self._due_ms is None:
+            return
+        for key, _, _ in events:
+            if key.startswith(rows.TOPIC):
+                self._due_ms[key[len(rows.TOPIC) :].decode()] = 0
+            elif name := self._names.get(key[: len(rows.GROUP) + 8]):
+                self._due_ms[name] = 0
+
+    async def run(self) -> None:
+        host = self._topics.host
+        while True:
+            try:
+                if self._store.get(rows.CLOCK) is None:
+                    self._first_row = host.event()
+                    await host.wait(self._first_row, _IDLE_S)
+                elif await self.turn():
+                    continue
+            except errors.AspenError as error:
+                self._failed(error)
+            await host.wait(host.event(), _TURN_S)
+
+    async def turn(self) -> bool:
+        """Sends the requests that are due. Returns whether more may be due at once."""
+        topics, store = self._topics, self._store
+        leads = topics.host.leader() == store.node_id
+        topics.sequencer.time.tick(has_leader=bool(topics.host.leader()))
+        now_ms = topics.sequencer.time.now_ms(leads=leads)
+        if not leads:
+            self._due_ms = None
+            self._names.clear()
+            return False
+        if self._due_ms is None:
+            self._due_ms = dict.fromkeys(topics.names(), 0)
+        due: list[tuple[Any, ...]] = [("trim", key) for key, _ in rows.under(store, rows.DELETED)]
+        for name in [name for name, due_ms in self._due_ms.items() if due_ms <= now_ms]:
+            del self._due_ms[name]
+            with suppress(errors.NotFound, errors.Corrupt):  # deleted; or damaged, and the others go on
+                chores = list(self._scheduled_requests(name))
+                self._due_ms[name] = min(due_ms for due_ms, _ in chores)
+                due += [request for due_ms, request in chores if due_ms <= now_ms]
+        if len(self._names) > len(self._due_ms):
+            self._names = {prefix: name for prefix, name in self._names.items() if name in self._due_ms}
+        sweep_ms = retention.sweep_due_ms(store)
+        if min([sweep_ms, *self._due_ms.values()]) < NEVER:
+            sweep_ms = min(sweep_ms, topics.sequencer.time.written_ms() + _STAMP_MS)
+        if sweep_ms <= now_ms or retention.has_old_producers(store, now_ms):
+            due.append(("sweep",))
+        more = False
+        for request in due:
+            try:
+                more |= bool(await topics.batching_client.ask(*request))
+            except (errors.NotFound, errors.Corrupt, errors.NoSpace) as error:
+                self._failed(error)
+        return more
+
+    def _scheduled_requests(self, name: str) -> Iterator[tuple[int, tuple[Any, ...]]]:
+        """Yields the maintenance requests for a topic, each as (log time at which it is due, request)."""
+        topic = self._topics.topic(name)
+        self._names[rows.group_key(topic.id)] = name
+        yield retention.trim_due_ms(self._store, topic), ("trim", rows.topic_key(name))
+        for group in self._topics.group_names(name):
+            state, lanes = self._topics.group(name, group)
+            yield state.due_ms([lane.first for lane in lanes]), ("tend", name, group)

@@ -1,0 +1,231 @@
+"""The value types of topics (messages, settings, names), their limits, and every check that needs no state.
+
+The `aspen` command imports this file, so it must stay quick to import.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Literal, NamedTuple
+
+from aspenfs import errors
+from aspenfs.limits import KIB, MIB, NAME_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX
+
+TOPICS_MAX: Final = 1_024  # without those for dead letters; a new leader reads them all
+PARTITIONS_MAX: Final = 100  # one transaction can write to all of them
+GROUPS_MAX: Final = 256  # of one topic
+MEMBERS_MAX: Final = 256  # of one group, which is one row
+PENDING_MAX: Final = 1_000  # unacknowledged messages that the row of a group tracks
+USERS_MAX: Final = 64  # entries in a list of publishers or consumers
+KEY_BYTES_MAX: Final = 1 * KIB
+HEADERS_MAX: Final = 32
+HEADER_BYTES_MAX: Final = 16 * KIB  # all names and values of one message
+INLINE_BYTES_MAX: Final = 256 * KIB  # a larger payload is stored as chunks
+PAYLOAD_BYTES_MAX: Final = 64 * MIB  # one transaction can release all of its chunks
+BATCH_MESSAGES_MAX: Final = 1_000
+BATCH_BYTES_MAX: Final = 900 * KIB  # by `weight`; the rest of a transaction is for the other rows
+SEGMENT_BYTES: Final = 64 * KIB  # of messages in one row, which is decoded to read any of them
+DELAY_MS_MAX: Final = 7 * 86_400_000  # of timeouts and delays
+NUMBER_MAX: Final = (1 << 62) - 1
+DEAD_SUFFIX: Final = ".dead"
+COMPETING, PARTITIONED = "competing", "partitioned"
+START, END = "start", "end"  # where a group can be moved, besides an offset
+
+assert BATCH_BYTES_MAX + 128 * KIB < TXN_BYTES_MAX
+assert PARTITIONS_MAX + BATCH_BYTES_MAX // SEGMENT_BYTES + 12 <= TXN_OPS_MAX
+
+_NAMES: Final = {
+    "topic": (r"\w[\w.-]{0,127}", "1 to 128 letters, digits, '_', '-' and '.'"),
+    "group": (r"\w[\w-]{0,63}", "1 to 64 letters, digits, '_' and '-'"),
+    "member": (r"\w[\w.-]{0,95}", "1 to 96 letters, digits, '_', '-' and '.'"),
+    "header": (r"\w[\w.-]{0,127}", "1 to 128 letters, digits, '_', '-' and '.'"),
+}
+
+
+class TopicMessage(NamedTuple):
+    """A message as a producer publishes it. A large one has no `payload`, but the id from `Topics.upload` in
+    `upload`.
+    """
+
+    payload: bytes
+    key: bytes = b""
+    headers: Mapping[str, bytes] = {}
+    upload: bytes = b""
+
+
+class StoredMessage(NamedTuple):
+    """A message as stored in its partition. `Topics.payload` returns its `size` bytes, from `inline` or
+    `upload`.
+    """
+
+    partition: int
+    offset: int
+    time_ns: int  # the leader's wall clock, for people
+    log_ms: int  # log time, for retention
+    inline: bytes
+    key: bytes
+    headers: Mapping[str, bytes]
+    upload: bytes
+    size: int
+
+
+class MessageDelivery(NamedTuple):
+    """A message handed to a consumer. `token` is greater for each later holder of that message."""
+
+    id: str
+    attempt: int
+    message: StoredMessage
+    token: int
+
+
+class TopicSettings(NamedTuple):
+    """The retention limits and access lists of a topic.
+
+    The limits hold for each partition; 0 means no limit. Users are `uid:N`, `gid:N` or `all`.
+    """
+
+    max_age_ms: int = 0
+    max_messages: int = 0
+    max_bytes: int = 0
+    publishers: Sequence[str] = ()
+    consumers: Sequence[str] = ()
+
+    def allows(self, act: Literal["publish", "consume"], uid: int, in_group: Callable[[int], bool]) -> bool:
+        """Returns whether a user of the mount is on the list for `act`. Root and the daemon's user need not
+        be listed.
+        """
+        return any(
+            user in ("all", f"uid:{uid}") or (user.startswith("gid:") and in_group(int(user[4:])))
+            for user in (self.publishers if act == "publish" else self.consumers)
+        )
+
+
+class GroupSettings(NamedTuple):
+    """The settings of a consumer group.
+
+    `timeout_ms` is the time to acknowledge a message in a competing group, and the length of a member's
+    session in a partitioned one. With `max_deliveries` 0, no message becomes a dead letter.
+    """
+
+    mode: str = COMPETING
+    timeout_ms: int = 30_000
+    max_deliveries: int = 5
+
+
+@dataclass(slots=True)
+class Partition:
+    """The extent of a partition: it holds the offsets [first, end), with `size` bytes of payload."""
+
+    first: int = 0
+    end: int = 0
+    size: int = 0
+
+
+@dataclass(slots=True)
+class TopicState:
+    id: int  # never used again in this cluster
+    settings: TopicSettings
+    partitions: list[Partition]
+    turn: int = 0  # the partition of the next message without a key
+
+
+def dead_topic(topic: str, group: str) -> str:
+    return f"{topic}.{group}{DEAD_SUFFIX}"
+
+
+def weight(message: TopicMessage | StoredMessage) -> int:
+    """Returns the bytes that a message counts against BATCH_BYTES_MAX: at least its size in a row."""
+    size = len(message.payload if isinstance(message, TopicMessage) else message.inline)
+    total = 48 + len(message.key) + (INLINE_BYTES_MAX if message.upload else min(size, INLINE_BYTES_MAX))
+    for name, value in message.headers.items():
+        total += 8 + len(name) + len(value)
+    return total
+
+
+def batches(messages: Iterable[TopicMessage]) -> Iterator[list[TopicMessage]]:
+    """Splits messages, in order, into lists that can each be published in one request."""
+    batch: list[TopicMessage] = []
+    size = 0
+    for message in messages:
+        more = weight(message)
+        if batch and (len(batch) == BATCH_MESSAGES_MAX or size + more > BATCH_BYTES_MAX):
+            yield batch
+            batch, size = [], 0
+        batch.append(message)
+        size += more
+    if batch:
+        yield batch
+
+
+def check_name(kind: str, name: object) -> None:
+    pattern, rule = _NAMES[kind]
+    if not isinstance(name, str) or not re.fullmatch(pattern, name, re.ASCII):
+        raise errors.InvalidArgument(
+            f"{name!r:.140} cannot name a {kind}: use {rule}, and begin with a letter or digit"
+        )
+
+
+def check_group_name(topic: str, group: str) -> None:
+    check_name("group", group)
+    if len(dead_topic(topic, group)) > NAME_BYTES_MAX:
+        raise errors.NameTooLong(
+            "the group's dead-letter topic would have too long a name: use a shorter one"
+        )
+
+
+def check_number(what: str, number: object, least: int = 0, most: int = NUMBER_MAX) -> None:
+    if type(number) is not int or not least <= number <= most:
+        raise errors.InvalidArgument(
+            f"{what} must be a whole number from {least} to {most}, not {number!r:.40}"
+        )
+
+
+def check_message(message: TopicMessage) -> None:
+    payload, key, headers, upload = message
+    if not (type(payload) is type(key) is type(upload) is bytes and isinstance(headers, dict)):
+        raise errors.InvalidArgument("payload and key of a message are bytes, and its headers are a map")
+    if upload and (payload or len(upload) != 16):
+        raise errors.InvalidArgument("a message has either a payload or the id of an upload")
+    if len(payload) > PAYLOAD_BYTES_MAX:
+        raise too_large()
+    if len(key) > KEY_BYTES_MAX:
+        raise errors.TooLarge(f"a key of {len(key)} bytes; the most is {KEY_BYTES_MAX}")
+    size = 0
+    for name, value in headers.items():
+        check_name("header", name)
+        if type(value) is not bytes:
+            raise errors.InvalidArgument(f"the value of header {name} must be bytes")
+        size += len(name) + len(value)
+    if len(headers) > HEADERS_MAX or size > HEADER_BYTES_MAX:
+        raise errors.TooLarge(
+            f"a message has at most {HEADERS_MAX} headers, of {HEADER_BYTES_MAX} bytes in all"
+        )
+
+
+def too_large() -> errors.TooLarge:
+    return errors.TooLarge(
+        f"a payload has at most {PAYLOAD_BYTES_MAX // MIB} MiB: put it into files/ and publish its path"
+    )
+
+
+def check_settings(changes: Mapping[str, Any], known: Sequence[str]) -> None:
+    """Raises InvalidArgument for an unknown or invalid setting. `known` is the fields of `TopicSettings` or
+    `GroupSettings`.
+    """
+    for name, value in changes.items():
+        if name not in known:
+            raise errors.InvalidArgument(f"no setting {name!r:.40}; there are {', '.join(known)}")
+        if name in ("publishers", "consumers"):
+            if not isinstance(value, list | tuple) or len(value) > USERS_MAX or not all(map(_is_user, value)):
+                raise errors.InvalidArgument(f"{name} is a list of up to {USERS_MAX} of uid:N, gid:N and all")
+        elif name == "mode":
+            if value not in (COMPETING, PARTITIONED):
+                raise errors.InvalidArgument(f"the mode of a group is {COMPETING} or {PARTITIONED}")
+        elif name == "timeout_ms":
+            check_number(name, value, 100, DELAY_MS_MAX)
+        else:
+            check_number(name, value)
+
+
+def _is_user(user: object) -> bool:
+    return isinstance(user, str) and bool(re.fullmatch("all|[ug]id:(0|[1-9][0-9]{0,9})", user))

@@ -1,0 +1,169 @@
+"""The sequencer's next transaction, while requests are evaluated on it.
+
+Topics and groups are decoded once, changed in place, and written back if they differ. New messages of one
+partition share rows, and only their keys can be read before the commit. Nothing awaits while a transaction is
+built.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any
+
+from aspenfs import errors
+from aspenfs.features.topics.core import rows
+from aspenfs.features.topics.core.group import ConsumerGroup
+from aspenfs.features.topics.core.model import SEGMENT_BYTES, TopicMessage, TopicState, weight
+from aspenfs.kv.types import (
+    EQUAL,
+    Compare,
+    Operation,
+    RowReader,
+    compare_mod_revision,
+    delete,
+    delete_range,
+    put,
+)
+
+
+class PendingTxn:
+    def __init__(self, state: RowReader, now_ms: int, time_ns: int, no_space: str = "") -> None:
+        """Begins an empty transaction on `state`.
+
+        `now_ms` is log time and `time_ns` the wall clock. `no_space` is the store's error message if the disk
+        is full.
+        """
+        self.state, self._time_ns, self._no_space = state, time_ns, no_space
+        self.published: set[str] = set()  # names of topics
+        self.served: set[int] = set()  # ids of waiting consumers that have or had messages in flight
+        clock = state.get(rows.CLOCK)
+        written_ms, token = rows.unpack(clock.value) if clock else (0, 0)
+        self._token: int = token
+        self.now_ms: int = max(now_ms, written_ms)
+        self.chunks: dict[bytes, int] = defaultdict(int)  # changes of their reference counts
+        self._relied_on = {rows.CLOCK: clock.mod_revision if clock else 0}
+        self._read: dict[bytes, bytes | None] = {}
+        self._rows: dict[bytes, bytes | TopicState | ConsumerGroup | None] = {}
+        self._ranges: list[Operation] = []
+        self._appended: dict[tuple[int, int], list[tuple[int, int, tuple[Any, ...]]]] = {}
+
+    def new_token(self) -> int:
+        """Returns a number greater than every topic id and every group's token so far."""
+        self._note_tokens()
+        self._token += 1
+        return self._token
+
+    def _note_tokens(self) -> None:
+        self._token = max(
+            [self._token, *(one.token for one in self._rows.values() if isinstance(one, ConsumerGroup))]
+        )
+
+    def _row(self, key: bytes) -> Any:
+        if key not in self._rows:
+            record = self.state.get(key)
+            self._rows[key] = self._read[key] = record.value if record else None
+            if key.startswith(rows.UPLOAD):  # any node writes these, without the sequencer
+                self._relied_on[key] = record.mod_revision if record else 0
+        return self._rows[key]
+
+    def get(self, key: bytes) -> bytes | None:
+        value: bytes | None = self._row(key)
+        return value
+
+    def topic(self, key: bytes) -> TopicState | None:
+        found: bytes | TopicState | None = self._row(key)
+        if isinstance(found, bytes):
+            found = self._rows[key] = rows.unpack_topic(found)
+        return found
+
+    def group(self, key: bytes) -> ConsumerGroup | None:
+        found: bytes | ConsumerGroup | None = self._row(key)
+        if isinstance(found, bytes):
+            found = self._rows[key] = rows.unpack_group(found)
+            found.reported, held = rows.unpack_notes(self.get(rows.notes_key(key)))
+            for index, lane in enumerate(found.lanes):
+                lane.held = held.get((index, lane.token), 0)
+        return found
+
+    def keys(self, prefix: bytes) -> list[bytes]:
+        found = {key for key, _ in rows.under(self.state, prefix)}
+        found.update(key for key in self._rows if key.startswith(prefix))
+        return sorted(key for key in found if self._rows.get(key, b"") is not None)
+
+    def set(self, key: bytes, value: bytes | TopicState | ConsumerGroup | None) -> None:
+        """Sets the value of a row; None deletes the row."""
+        if isinstance(self._row(key), ConsumerGroup):
+            self._note_tokens()
+        self._rows[key] = value
+
+    def drop(self, start: bytes, end: bytes) -> None:
+        """Deletes a range of rows, after all other changes. No later request in this transaction may read the
+        range.
+        """
+        self._ranges.append(delete_range(start, end))
+
+    def require_space(self) -> None:
+        """Raises NoSpace if the disk has no room for messages."""
+        if self._no_space:
+            raise errors.NoSpace(self._no_space)
+
+    def message_keys(self, span: rows.MessageSpan, offset: int) -> Iterator[tuple[bytes, int]]:
+        """Yields the key and weight of each message of `span` from `offset` on, including those appended in
+        this transaction.
+        """
+        appended = self._appended.get(span[:2], [])
+        stored_end = min(appended[0][0], span.end) if appended else span.end
+        for message in rows.messages(self.state, span._replace(end=stored_end), offset):
+            offset += 1
+            yield message.key, weight(message)
+        if offset >= stored_end:  # otherwise a row is missing
+            for _, size, (_, key, *_) in appended[offset - stored_end : span.end - stored_end]:
+                yield key, size
+
+    def append(self, topic: TopicState, index: int, message: TopicMessage) -> int:
+        """Appends a message to the partition `index`. Returns its offset."""
+        size = self.reference_upload(message.upload, 1) if message.upload else len(message.payload)
+        partition = topic.partitions[index]
+        entry = partition.end, weight(message), (*message, size)
+        self._appended.setdefault((topic.id, index), []).append(entry)
+        partition.end += 1
+        partition.size += size
+        return partition.end - 1
+
+    def reference_upload(self, upload: bytes, delta: int) -> int:
+        """Adds `delta` to the number of messages that refer to an upload. Returns the upload's size."""
+        value = self.get(rows.UPLOAD + upload)
+        if value is None:
+            return 0  # damage, which `aspen check` reports; it must not stop retention
+        count, size = rows.UPLOAD_HEAD.unpack_from(value)
+        self.set(
+            rows.UPLOAD + upload, rows.UPLOAD_HEAD.pack(count + delta, size) + value[rows.UPLOAD_HEAD.size :]
+        )
+        self.set(rows.UNUSED + upload, None if count + delta else rows.pack(self.now_ms))
+        return int(size)
+
+    def transaction(self) -> tuple[list[Compare], list[Operation]]:
+        self._note_tokens()
+        operations = [put(rows.CLOCK, rows.pack(self.now_ms, self._token))]
+        for key, value in list(self._rows.items()):
+            if key.startswith(rows.GROUP):
+                self.set(
+                    rows.notes_key(key), rows.pack_notes(value) if isinstance(value, ConsumerGroup) else None
+                )
+        for key, value in self._rows.items():
+            if isinstance(value, TopicState):
+                value = rows.pack_topic(value)
+            elif isinstance(value, ConsumerGroup):
+                value = rows.pack_group(value)
+            if value != self._read[key]:
+                operations.append(delete(key) if value is None else put(key, value))
+        for place, appended in self._appended.items():
+            entries, size, last = [], 0, appended[-1][0]
+            for offset, more, entry in appended:
+                entries.append(entry)
+                size += more
+                if size >= SEGMENT_BYTES or offset == last:
+                    segment = rows.pack(self._time_ns, self.now_ms, entries)
+                    operations.append(put(rows.segment_key(*place, offset), segment))
+                    entries, size = [], 0
+        compares = [compare_mod_revision(key, EQUAL, revision) for key, revision in self._relied_on.items()]
+        return compares, operations + self._ranges

@@ -1,0 +1,285 @@
+"""Evaluates each kind of request on the pending transaction. A request is the name of one of these functions,
+and its arguments.
+
+`api.py` has already checked the arguments. A function that raises does so before its first change, so the
+transaction stays consistent. Results are plain data, because they are stored and sent to other nodes.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+from zlib import crc32
+
+from aspenfs import errors
+from aspenfs.features.topics.core import model, retention, rows
+from aspenfs.features.topics.core.group import ConsumerGroup, Lane, Receipt
+from aspenfs.features.topics.core.model import (
+    GroupSettings,
+    Partition,
+    TopicMessage,
+    TopicSettings,
+    TopicState,
+)
+from aspenfs.features.topics.core.pending_txn import PendingTxn
+from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.types import prefix_end
+
+_BURIED_MAX: Final = 100  # dead letters that one request copies
+
+
+def _topic(draft: PendingTxn, name: str) -> TopicState:
+    topic = draft.topic(rows.topic_key(name))
+    if topic is None:
+        raise rows.no_topic(name)
+    return topic
+
+
+def create(draft: PendingTxn, name: str, partitions: int, settings: Mapping[str, Any]) -> None:
+    if draft.topic(rows.topic_key(name)):
+        raise errors.AlreadyExists(f"topic {name} exists: `aspen topic set` changes its settings")
+    if (
+        sum(not key.endswith(model.DEAD_SUFFIX.encode()) for key in draft.keys(rows.TOPIC))
+        >= model.TOPICS_MAX
+    ):
+        raise errors.TooLarge(f"a cluster has at most {model.TOPICS_MAX} topics: delete one")
+    topic = TopicState(draft.new_token(), TopicSettings(**settings), [Partition() for _ in range(partitions)])
+    draft.set(rows.topic_key(name), topic)
+
+
+def configure(draft: PendingTxn, name: str, settings: Mapping[str, Any]) -> None:
+    topic = _topic(draft, name)
+    topic.settings = topic.settings._replace(**settings)
+
+
+def delete(draft: PendingTxn, name: str) -> None:
+    topic = _topic(draft, name)
+    draft.set(rows.topic_key(name), None)
+    draft.set(rows.DELETED + pack_u64(topic.id), topic)
+    for prefix in (rows.group_key(topic.id), rows.notes_key(rows.group_key(topic.id))):
+        draft.drop(prefix, prefix_end(prefix))
+
+
+def publish(
+    draft: PendingTxn, name: str, messages: Sequence[Any], producer: bytes, sequence: int
+) -> tuple[list[Any], int]:
+    topic = _topic(draft, name)
+    draft.published.add(name)
+    if not producer:
+        return _append(draft, topic, messages), 0
+    day = draft.now_ms // rows.DAY_MS
+    today, yesterday = (
+        rows.PRODUCER + pack_u64(one) + pack_u64(topic.id) + producer for one in (day + 1, day)
+    )
+    row = draft.get(today) or draft.get(yesterday)
+    begin, known = rows.unpack(row) if row else (0, ())
+    repeated = range(sequence, min(begin + len(known), sequence + len(messages)))
+    places = [known[one - begin] if one >= begin else None for one in repeated]
+    if len(places) < len(messages):
+        places += _append(draft, topic, messages[len(places) :])
+        draft.set(today, rows.pack(sequence, places))
+    return places, len(repeated)
+
+
+def _append(draft: PendingTxn, topic: TopicState, fields: Sequence[Any]) -> list[tuple[int, int]]:
+    draft.require_space()
+    messages, count, places = list(map(TopicMessage._make, fields)), len(topic.partitions), []
+    if any(one.upload and draft.get(rows.UPLOAD + one.upload) is None for one in messages):
+        raise errors.NotFound("the upload of a payload has expired: publish the message again")
+    for message in messages:
+        if message.key:
+            index = crc32(message.key) % count
+        else:
+            index, topic.turn = topic.turn, (topic.turn + 1) % count
+        places.append((index, draft.append(topic, index, message)))
+    return places
+
+
+# --- groups ---
+
+
+def create_group(
+    draft: PendingTxn, topic: str, name: str, from_end: bool, settings: Mapping[str, Any]
+) -> None:
+    found = _topic(draft, topic)
+    if draft.group(rows.group_key(found.id, name)):
+        raise errors.AlreadyExists(f"topic {topic} has a group {name}: `aspen topic group set` changes it")
+    if len(draft.keys(rows.group_key(found.id))) >= model.GROUPS_MAX:
+        raise errors.TooLarge(f"a topic has at most {model.GROUPS_MAX} groups: delete one")
+    dead = _dead(draft, topic, name)  # of a former group of that name
+    redriven = dead.partitions[0].end if dead else 0
+    lanes = [*(Lane(one.end if from_end else one.first) for one in found.partitions), Lane(redriven)]
+    group = ConsumerGroup(GroupSettings(**settings), lanes, draft.new_token(), redriven=redriven)
+    draft.set(rows.group_key(found.id, name), group)
+
+
+def _dead(draft: PendingTxn, topic: str, name: str) -> TopicState | None:
+    return draft.topic(rows.topic_key(model.dead_topic(topic, name)))
+
+
+def _group(draft: PendingTxn, topic: str, name: str) -> tuple[ConsumerGroup, Sequence[rows.MessageSpan]]:
+    """Returns a group, advanced to the current log time, and the range of messages in each of its lanes."""
+    found = _topic(draft, topic)
+    group = draft.group(rows.group_key(found.id, name))
+    if group is None:
+        raise rows.no_group(topic, name)
+    lanes = rows.lanes(found, group, _dead(draft, topic, name))
+    group.advance(draft.now_ms, [lane.first for lane in lanes])
+    return group, lanes
+
+
+def configure_group(draft: PendingTxn, topic: str, name: str, settings: Mapping[str, Any]) -> None:
+    group, _ = _group(draft, topic, name)
+    if settings.get("mode", group.settings.mode) != group.settings.mode:
+        raise errors.InvalidArgument(f"group {name} is {group.settings.mode} for good: create another group")
+    group.settings = group.settings._replace(**settings)
+
+
+def delete_group(draft: PendingTxn, topic: str, name: str) -> None:
+    _group(draft, topic, name)
+    draft.set(rows.group_key(_topic(draft, topic).id, name), None)
+
+
+def join(draft: PendingTxn, topic: str, name: str, member: str) -> int:
+    return _group(draft, topic, name)[0].join(member, draft.now_ms)
+
+
+def heartbeat(draft: PendingTxn, topic: str, name: str, member: int) -> int:
+    group, _ = _group(draft, topic, name)
+    group.heartbeat(member, draft.now_ms)
+    return group.generation
+
+
+def hold(draft: PendingTxn, topic: str, name: str, member: int, lasts: Sequence[Any]) -> None:
+    _group(draft, topic, name)[0].hold(member, map(Receipt._make, lasts))
+
+
+def release(draft: PendingTxn, topic: str, name: str, member: int) -> None:
+    _group(draft, topic, name)[0].release(member)
+
+
+def leave(draft: PendingTxn, topic: str, name: str, member: int) -> None:
+    _group(draft, topic, name)[0].leave(member)
+
+
+def lease(draft: PendingTxn, topic: str, name: str, limit: int, waiter: int) -> None:
+    """Puts up to `limit` messages in flight for a waiting consumer, which then finds them in the
+    group's row.
+    """
+    _lease(draft, *_group(draft, topic, name), limit, waiter)
+
+
+def lease_ahead(draft: PendingTxn, topic: str, name: str, limit: int, waiter: int) -> bool:
+    """Does `lease` for a consumer on the waitlist, which sent no request. Returns whether it has messages in
+    flight now.
+    """
+    group, lanes = _group(draft, topic, name)
+    return group.can_deliver_ahead() and _lease(draft, group, lanes, limit, waiter)
+
+
+def _lease(
+    draft: PendingTxn, group: ConsumerGroup, lanes: Sequence[rows.MessageSpan], limit: int, waiter: int
+) -> bool:
+    def keys(lane: int, offset: int) -> Iterator[tuple[int, int]]:
+        for key, size in draft.message_keys(lanes[lane], offset):
+            yield (crc32(key) + 1 if key else 0), size
+
+    if group.is_partitioned or not (
+        group.in_flight_for(waiter) or group.lease(limit, draft.now_ms, keys, waiter)
+    ):
+        return False
+    draft.served.add(waiter)
+    return True
+
+
+def give_back(draft: PendingTxn, topic: str, name: str, waiters: Sequence[int]) -> None:
+    group, _ = _group(draft, topic, name)
+    for waiter in waiters:
+        group.give_back(waiter)
+
+
+def decide(
+    draft: PendingTxn, topic: str, name: str, verdict: str, receipts: Sequence[Any], delay_ms: int
+) -> list[bool]:
+    """Applies a verdict (ack, nack or extend) to each receipt. Returns for each whether it was valid."""
+    group, lanes = _group(draft, topic, name)
+
+    def is_taken(receipt: Receipt) -> bool:
+        if receipt.lane >= len(lanes) or receipt.offset >= lanes[receipt.lane].end:
+            return False
+        if pending := group.pending.get(receipt[:2]):
+            draft.served.add(pending.waiter)  # a former leader may have made the delivery
+        if verdict == "nack":
+            return group.nack(receipt, delay_ms and draft.now_ms + delay_ms)
+        return group.ack(receipt) if verdict == "ack" else group.extend(receipt, draft.now_ms)
+
+    taken = [is_taken(Receipt(*fields)) for fields in receipts]
+    if verdict == "nack":
+        with suppress(errors.NoSpace):  # maintenance makes the dead letters when there is room
+            tend(draft, topic, name)
+    return taken
+
+
+def tend(draft: PendingTxn, topic: str, name: str) -> None:
+    """Expires a group's overdue deadlines and sessions, and moves some exhausted messages to its dead-letter
+    topic.
+    """
+    group, lanes = _group(draft, topic, name)
+    size = 0
+    for lane, offset in group.exhausted()[:_BURIED_MAX]:
+        message = next(rows.messages(draft.state, lanes[lane], offset), None)
+        if message is None or size > model.INLINE_BYTES_MAX:
+            return
+        draft.require_space()
+        size += model.weight(message)
+        dead = _dead(draft, topic, name)
+        if dead is None:  # offsets continue after those of a deleted one, so the last lane never goes back
+            dead = TopicState(draft.new_token(), TopicSettings(), [Partition(group.redriven, group.redriven)])
+            draft.set(rows.topic_key(model.dead_topic(topic, name)), dead)
+        headers = {**message.headers, "aspen-deliveries": b"%d" % group.take_dead_letter((lane, offset))}
+        if lane < len(lanes) - 1:
+            headers["aspen-origin"] = f"{topic}/{lane}/{offset}".encode()
+        draft.append(dead, 0, TopicMessage(message.inline, message.key, headers, message.upload))
+
+
+def redrive(draft: PendingTxn, topic: str, name: str) -> int:
+    group, _ = _group(draft, topic, name)
+    dead = _dead(draft, topic, name)
+    return group.redrive(dead.partitions[0].first, dead.partitions[0].end) if dead else 0
+
+
+def seek(draft: PendingTxn, topic: str, name: str, to: int | str, partition: int | None) -> list[Any]:
+    """Moves a group's offsets. Returns for each moved partition its number and the committed offset before
+    and after.
+    """
+    group, (*spans, _) = _group(draft, topic, name)
+    if partition is not None:
+        if partition >= len(spans):
+            raise errors.NotFound(f"topic {topic} has the partitions 0 to {len(spans) - 1}")
+        spans = [spans[partition]]
+    if isinstance(to, int):
+        if len(spans) > 1:
+            raise errors.InvalidArgument(f"each partition of {topic} has its own offsets: name a partition")
+        if not spans[0].first <= to <= spans[0].end:
+            raise errors.InvalidArgument(
+                f"partition {spans[0].partition} of {topic} begins at offset {spans[0].first} "
+                f"and ends at {spans[0].end}: name an offset in that range"
+            )
+    former, moves = group.committed(), []
+    for span in spans:
+        offset = to if isinstance(to, int) else span.first if to == model.START else span.end
+        group.seek(span.partition, offset)
+        moves.append((span.partition, former[span.partition], offset))
+    return moves
+
+
+def report_gap(draft: PendingTxn, topic: str, name: str) -> int:
+    group, _ = _group(draft, topic, name)
+    count, group.reported = max(0, group.skipped - group.reported), group.skipped
+    return count
+
+
+_ALL: Final[Sequence[Callable[..., Any]]] = (
+    create, configure, delete, publish, create_group, configure_group, delete_group, join, heartbeat, release,
+    hold, leave, lease, give_back, decide, tend, redrive, seek, report_gap, retention.trim, retention.sweep,
+)  # fmt: skip
+BY_NAME: Final = {function.__name__: function for function in _ALL}

@@ -1,0 +1,219 @@
+"""The keys and values of topics, in the keyspace `q/`, and functions that read them (docs/design/topics.md).
+
+`requests.py` changes them.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from struct import Struct
+from typing import Any, Final, NamedTuple, TypeVar
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.features.topics.core.group import ConsumerGroup, GroupMember, Lane, PendingMessage
+from aspenfs.features.topics.core.model import (
+    GroupSettings,
+    Partition,
+    StoredMessage,
+    TopicSettings,
+    TopicState,
+)
+from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.types import Record, RowReader, prefix_end
+
+KEYSPACE: Final = b"q/"
+CLOCK: Final = b"q/c"  # log time, last token; every transaction of the sequencer compares and writes it
+TOPIC: Final = b"q/t"  # name
+DELETED: Final = b"q/x"  # topic id: a deleted topic whose messages are still to be removed
+GROUP: Final = b"q/g"  # topic id, name
+NOTES: Final = b"q/s"  # topic id, name: the fields of a group that release 0.2.0 would not accept in its row
+SEGMENT: Final = b"q/m"  # topic id, partition, offset of the last message
+PRODUCER: Final = b"q/p"  # day of log time, topic id, name
+NODE: Final = b"q/n"  # node id: the results of its last batch of requests
+UPLOAD: Final = b"q/b"  # upload id: UPLOAD_HEAD, then the digests of the chunks
+UNUSED: Final = b"q/u"  # upload id: no message names it; the log time at which it is removed
+
+FORMAT: Final = 1
+UPLOAD_HEAD: Final = Struct("<qq")  # messages that name it, bytes
+DAY_MS: Final = 86_400_000
+_DIGEST_BYTES: Final = 32
+_SEGMENT_HEAD_BYTES: Final = 11  # the array's header, FORMAT and time_ns
+
+_Value = TypeVar("_Value")
+_packer = msgpack.Packer()
+
+
+class MessageSpan(NamedTuple):
+    """The messages [first, end) of one partition."""
+
+    topic_id: int
+    partition: int
+    first: int
+    end: int
+
+
+def _name(name: str) -> bytes:
+    """Encodes any text as part of a key. An invalid name gives a key that no row has."""
+    return name[:256].encode("ascii", "replace")
+
+
+def topic_key(name: str) -> bytes:
+    return TOPIC + _name(name)
+
+
+def group_key(topic_id: int, name: str = "") -> bytes:
+    return GROUP + pack_u64(topic_id) + _name(name)
+
+
+def notes_key(group: bytes) -> bytes:
+    """Returns the key of a group's NOTES row, given its key from `group_key`. It works for prefixes of keys
+    too.
+    """
+    return NOTES + group.removeprefix(GROUP)
+
+
+def segment_key(topic_id: int, partition: int, last: int) -> bytes:
+    return SEGMENT + pack_u64(topic_id) + partition.to_bytes(2, "big") + pack_u64(last)
+
+
+def under(state: RowReader, prefix: bytes) -> Iterator[tuple[bytes, Record]]:
+    return state.scan(prefix, prefix_end(prefix))
+
+
+def pack(*fields: Any) -> bytes:
+    packed: bytes = _packer.pack((FORMAT, *fields))
+    return packed
+
+
+def _decoded(value: bytes, make: Callable[..., _Value]) -> _Value:
+    try:
+        form, *fields = msgpack.unpackb(value, use_list=False)
+        if form != FORMAT:
+            raise ValueError(f"format {form!r:.20}")
+        return make(*fields)
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise damaged(f"a row cannot be decoded ({error})") from None
+
+
+def damaged(what: str) -> errors.Corrupt:
+    return errors.Corrupt("topics", 0, what, "run `aspen check`")
+
+
+def unpack(value: bytes) -> tuple[Any, ...]:
+    return _decoded(value, lambda *fields: fields)
+
+
+def pack_topic(topic: TopicState) -> bytes:
+    return pack(topic.id, topic.settings, [(p.first, p.end, p.size) for p in topic.partitions], topic.turn)
+
+
+def unpack_topic(value: bytes) -> TopicState:
+    def make(topic_id: int, settings: Any, partitions: Any, turn: int) -> TopicState:
+        return TopicState(topic_id, TopicSettings(*settings), [Partition(*one) for one in partitions], turn)
+
+    return _decoded(value, make)
+
+
+def pack_group(group: ConsumerGroup) -> bytes:
+    lanes = [(one.next, one.owner, one.target, one.token, one.failures, one.due_ms) for one in group.lanes]
+    counters = group.token, group.generation, group.redriven, group.skipped, group.turn
+    return pack(group.settings, lanes, counters, list(group.members.items()), list(group.pending.items()))
+
+
+def unpack_group(value: bytes) -> ConsumerGroup:
+    def make(
+        settings: Any, lanes: Any, counters: tuple[int, int, int, int, int], members: Any, pending: Any
+    ) -> ConsumerGroup:
+        return ConsumerGroup(
+            GroupSettings(*settings),
+            [Lane(*lane) for lane in lanes],
+            *counters,
+            {token: GroupMember._make(member) for token, member in members},
+            {place: PendingMessage._make(one) for place, one in pending},
+        )
+
+    return _decoded(value, make)
+
+
+def pack_notes(group: ConsumerGroup) -> bytes | None:
+    """Encodes a group's NOTES row. Returns None if the group needs none."""
+    held = [(at, one.token, one.held) for at, one in enumerate(group.lanes) if one.held > one.next]
+    return pack(group.reported, held) if group.reported or group.is_partitioned else None
+
+
+def unpack_notes(value: bytes | None) -> tuple[int, dict[tuple[int, int], int]]:
+    """Decodes a NOTES row. Returns `ConsumerGroup.reported`, and `Lane.held` by lane and token.
+
+    A leader with release 0.2.0 changes a group without its notes, so an entry is valid only while its token
+    is.
+    """
+    if value is None:
+        return 0, {}
+    return _decoded(value, lambda reported, held: (reported, {(at, token): end for at, token, end in held}))
+
+
+def digests(upload: bytes) -> list[bytes]:
+    return [upload[at : at + _DIGEST_BYTES] for at in range(UPLOAD_HEAD.size, len(upload), _DIGEST_BYTES)]
+
+
+def spans(topic: TopicState) -> list[MessageSpan]:
+    return [MessageSpan(topic.id, index, one.first, one.end) for index, one in enumerate(topic.partitions)]
+
+
+def lanes(topic: TopicState, group: ConsumerGroup, dead: TopicState | None) -> Sequence[MessageSpan]:
+    """Returns the range of messages in each lane of a group: the topic's partitions, then the redriven dead
+    letters.
+    """
+    first = min(dead.partitions[0].first, group.redriven) if dead else group.redriven
+    return [*spans(topic), MessageSpan(dead.id if dead else 0, 0, first, group.redriven)]
+
+
+def messages(state: RowReader, span: MessageSpan, offset: int = 0) -> Iterator[StoredMessage]:
+    """Yields the stored messages of `span` from `offset` on. Raises Corrupt if one is missing
+    before another.
+    """
+    topic_id, partition, first, end = span
+    offset = max(offset, first)
+    if offset >= end:
+        return
+    for key, record in state.scan(
+        segment_key(topic_id, partition, offset), segment_key(topic_id, partition + 1, 0)
+    ):
+        time_ns, log_ms, entries = unpack(record.value)
+        begin = int.from_bytes(key[-8:], "big") + 1 - len(entries)
+        if begin > offset:
+            raise damaged(f"offsets {offset} to {begin - 1} of partition {partition} are missing")
+        for entry in entries[offset - begin :]:
+            yield StoredMessage(partition, offset, time_ns, log_ms, *entry)
+            offset += 1
+            if offset == end:
+                return
+
+
+def published_ns(state: RowReader, span: MessageSpan, offset: int) -> int | None:
+    """Returns the publishing time of the first message of `span` from `offset` on, or None. It decodes only
+    the row's header.
+    """
+    topic_id, partition, first, end = span
+    offset = max(offset, first)
+    found = state.scan(segment_key(topic_id, partition, offset), segment_key(topic_id, partition + 1, 0))
+    if offset >= end or (row := next(found, None)) is None:
+        return None
+    head = msgpack.Unpacker(max_buffer_size=_SEGMENT_HEAD_BYTES)
+    head.feed(row[1].value[:_SEGMENT_HEAD_BYTES])
+    try:
+        head.read_array_header()
+        head.skip()
+        return int(head.unpack())
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise damaged(f"a row cannot be decoded ({error})") from None
+
+
+def no_topic(name: str) -> errors.NotFound:
+    return errors.NotFound(
+        f"no topic {name!r:.260}: `aspen topic list` shows all, `aspen topic create` makes one"
+    )
+
+
+def no_group(topic: str, name: str) -> errors.NotFound:
+    return errors.NotFound(f"topic {topic} has no group {name!r:.80}: `aspen topic groups {topic}` shows all")

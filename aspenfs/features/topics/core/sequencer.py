@@ -1,0 +1,273 @@
+"""Combines the request batches of all nodes into transactions, and commits one transaction at a time.
+
+Every node has a sequencer, but only the leader's receives batches, so that no two compete. That is for speed
+only: each transaction compares the clock row, so two sequencers at once are safe. The results of a batch are
+stored with its changes, and a repeated batch gets the stored results (docs/design/topics.md).
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.topics.core import requests, rows
+from aspenfs.features.topics.core.pending_txn import PendingTxn
+from aspenfs.features.topics.core.ports import Done, TopicChunks, TopicHost
+from aspenfs.features.topics.core.waitlist import Waitlist
+from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Operation, RowReader
+from aspenfs.kv.watch import Signal
+from aspenfs.seams import Clock
+
+_ATTEMPTS: Final = 16  # at a transaction whose compare fails
+_SUPERSEDED: Final = "another envelope of that node has arrived"
+GATHER_NS_MAX: Final = 10_000_000  # that a batching client or the sequencer waits for more requests
+
+
+class RequestBatch(NamedTuple):
+    """A batch of one node's requests. It takes effect only if exactly `serial` batches of that node have done
+    so before.
+    """
+
+    node: int
+    serial: int
+    id: bytes
+    requests: Sequence[Sequence[Any]]
+
+
+class BatchReply(NamedTuple):
+    """The sequencer's reply to a batch. `serial` is the number for the node's next batch.
+
+    `results` has ("", value) or (error name, message) for the first requests, perhaps for none. The remaining
+    requests have not taken effect.
+    """
+
+    serial: int
+    results: Sequence[tuple[str, Any]]
+
+
+class Promise:
+    """A future: one task sets the outcome with `keep`, and another awaits it with `outcome`."""
+
+    __slots__ = ("_outcome", "_signal")
+
+    def __init__(self, signal: Signal) -> None:
+        self._signal = signal
+        self._outcome: Any = None
+
+    def keep(self, outcome: Any) -> None:
+        self._outcome = outcome
+        self._signal.set()
+
+    async def outcome(self) -> Any:
+        await self._signal.wait()
+        if isinstance(self._outcome, Exception):
+            raise self._outcome
+        return self._outcome
+
+
+class LogTime:
+    """The clock of topics: the time in the clock row, continued by this node's boot clock. It never uses a
+    wall clock.
+    """
+
+    def __init__(self, state: RowReader, clock: Clock) -> None:
+        self._state, self._clock = state, clock
+        self._ahead_ms = -(clock.monotonic_ns() // 1_000_000)
+        self._written_ms = 0
+        self._ticked_ms = -self._ahead_ms
+
+    def tick(self, *, has_leader: bool) -> None:
+        """Pauses log time while there is no leader, because consumers cannot extend their deadlines then.
+        Call it periodically.
+        """
+        boot_ms = self._clock.monotonic_ns() // 1_000_000
+        if not has_leader:
+            self._ahead_ms -= boot_ms - self._ticked_ms
+        self._ticked_ms = boot_ms
+
+    def written_ms(self) -> int:
+        row = self._state.get(rows.CLOCK)
+        return int(rows.unpack(row.value)[0]) if row else 0
+
+    def now_ms(self, *, leads: bool = True) -> int:
+        """Returns the current log time. A node that does not lead adopts each new time in the row, even one
+        earlier than its own.
+        """
+        boot_ms, written_ms = self._clock.monotonic_ns() // 1_000_000, self.written_ms()
+        if (
+            not written_ms
+            or written_ms > boot_ms + self._ahead_ms
+            or (written_ms != self._written_ms and not leads)
+        ):
+            self._ahead_ms = max(written_ms, 1) - boot_ms
+        self._written_ms = written_ms
+        return boot_ms + self._ahead_ms
+
+
+class Sequencer:
+    def __init__(self, store: Store, chunks: TopicChunks, clock: Clock, host: TopicHost) -> None:
+        self._store, self._chunks, self._clock, self._host = store, chunks, clock, host
+        self.time = LogTime(store, clock)
+        self._waiting: dict[int, tuple[RequestBatch, Done]] = {}  # the newest of each node
+        self.waitlist = Waitlist(clock)
+        self._is_running = False
+        self._expected: set[int] = set()  # busy nodes that have their reply and have sent nothing since
+        self._gathered = host.event()
+        self.transactions = self.conflicts = 0
+
+    async def submit(self, fields: Sequence[Any]) -> BatchReply:
+        """Evaluates a batch, and returns the reply once its changes are committed. After a ClusterError,
+        submit it again.
+        """
+        promise = Promise(self._host.event())
+        self.post(fields, promise.keep)
+        reply: BatchReply = await promise.outcome()
+        return reply
+
+    def post(self, fields: Sequence[Any], done: Done) -> None:
+        """Queues a batch like `submit`, but passes the outcome to `done`, so the caller needs no task."""
+        envelope = RequestBatch(*fields)
+        if self.start(envelope, done):
+            return
+        self._expected.discard(envelope.node)
+        if not self._expected:
+            self._gathered.set()
+        former, self._waiting[envelope.node] = self._waiting.get(envelope.node), (envelope, done)
+        if former:
+            former[1](errors.OutcomeUnknown(_SUPERSEDED))
+        self._resume()
+
+    def _resume(self) -> None:
+        if self._waiting and not self._is_running:
+            self._is_running = True
+            self._host.spawn(self._run)
+
+    def start(self, envelope: RequestBatch, done: Done) -> bool:
+        """Proposes a batch of one request at once, which saves a task. Returns False, without effect, if that
+        is not possible.
+        """
+
+        def ended(result: Any) -> None:
+            self._is_running = False
+            if isinstance(result, errors.ClusterError):
+                done(result)
+            elif not isinstance(result, Exception) and result.succeeded:
+                self.transactions += 1
+                done(replies[0])
+            elif envelope.node in self._waiting:
+                done(errors.OutcomeUnknown(_SUPERSEDED))
+            else:
+                self._waiting[envelope.node] = envelope, done  # `_commit` drafts it again
+            self._resume()
+
+        if self._is_running or self._waiting or len(envelope.requests) != 1 or self._store.alone:
+            return False
+        self._is_running = True
+        with suppress(Exception):  # `_commit` meets the error again, and reports it
+            draft, replies = self._draft([envelope], 1)
+            if not draft.chunks and self._host.start_txn(*draft.transaction(), ended):
+                self.waitlist.remove(draft.served)
+                return True
+        self._is_running = False
+        return False
+
+    async def _run(self) -> None:
+        try:
+            while self._waiting:
+                taken, self._waiting = list(self._waiting.values()), {}
+                began_ns = self._clock.monotonic_ns()
+                self._expected = {one.node for one, _ in taken if len(one.requests) > 2}
+                while taken:
+                    outcomes: Sequence[object]
+                    try:
+                        outcomes = await self._commit([envelope for envelope, _ in taken])
+                    except Exception as error:  # each caller raises it, and logs it if it is a bug
+                        outcomes = [error] * len(taken)
+                    for outcome in outcomes:
+                        taken.pop(0)[1](outcome)
+                await self._gather(self._clock.monotonic_ns() - began_ns)
+        finally:
+            self._is_running = False
+
+    async def _gather(self, commit_ns: int) -> None:
+        """Waits briefly for the next batches of the busy nodes.
+
+        Otherwise the nodes take turns, and each batch waits for the commit of another before its own.
+        """
+        if self._expected:
+            self._gathered = self._host.event()
+            await self._host.wait(self._gathered, min(2 * commit_ns, GATHER_NS_MAX) / 1e9)
+
+    async def _commit(self, envelopes: Sequence[RequestBatch]) -> list[BatchReply]:
+        """Commits as many of the batches as fit into one transaction. Returns their replies."""
+        limit, attempts = sum(len(envelope.requests) for envelope in envelopes), 0
+        no_space, leases_ahead = "", True
+        while attempts < _ATTEMPTS:
+            draft, replies = self._draft(envelopes, limit, no_space, leases_ahead=leases_ahead)
+            self.waitlist.remove(draft.served)  # before the commit, whose outcome may stay unknown
+            compares, operations = draft.transaction()
+            if no_space and _only_refuses(replies, operations):
+                raise errors.NoSpace(no_space)  # the rest of the log's space is for draining and deleting
+            try:
+                result = await self._chunks.txn(compares, operations, draft.chunks)
+            except errors.NoSpace as error:
+                if no_space:
+                    raise
+                no_space = str(error) or "the disk is full"
+                continue
+            except (errors.TxnTooLarge, errors.TooLarge):
+                if limit == 1 and not leases_ahead:
+                    raise
+                limit, leases_ahead = max(1, limit // 2), False
+                continue
+            if result.succeeded:
+                self.transactions += 1
+                await self._store.committed(result.revision)
+                return replies
+            attempts += 1
+            self.conflicts += 1
+        raise errors.OutcomeUnknown("another node sequences the requests of topics")
+
+    def _draft(
+        self, envelopes: Sequence[RequestBatch], limit: int, no_space: str = "", *, leases_ahead: bool = True
+    ) -> tuple[PendingTxn, list[BatchReply]]:
+        """Evaluates the first `limit` requests of the batches. Returns the pending transaction and the
+        replies.
+        """
+        draft, replies = PendingTxn(self._store, self.time.now_ms(), self._clock.time_ns(), no_space), []
+        for envelope in envelopes:
+            if limit > 0:
+                replies.append(_evaluate_batch(draft, envelope, limit))
+                limit -= len(envelope.requests)
+        if leases_ahead:
+            self.waitlist.lease(draft)
+        return draft, replies
+
+
+def _only_refuses(replies: Sequence[BatchReply], operations: Sequence[Operation]) -> bool:
+    """Returns whether a transaction would store nothing but the result NoSpace for each request."""
+    return all({name for name, _ in reply.results} == {errors.NoSpace.__name__} for reply in replies) and all(
+        operation[1].startswith((rows.CLOCK, rows.NODE)) for operation in operations
+    )
+
+
+def _evaluate_batch(draft: PendingTxn, envelope: RequestBatch, limit: int) -> BatchReply:
+    key = rows.NODE + pack_u64(envelope.node)
+    row = draft.get(key)
+    serial, last_id, results = rows.unpack(row) if row else (0, b"", ())
+    if envelope.serial != serial:
+        return BatchReply(serial, results if envelope.id == last_id else ())
+    results = [_evaluate(draft, *request) for request in envelope.requests[:limit]]
+    draft.set(key, rows.pack(serial + 1, envelope.id, results))
+    return BatchReply(serial + 1, results)
+
+
+def _evaluate(draft: PendingTxn, name: str, *arguments: Any) -> tuple[str, Any]:
+    try:
+        if name not in requests.BY_NAME:
+            raise errors.NotSupported(f"the leader does not know the request {name}: upgrade it")
+        return "", requests.BY_NAME[name](draft, *arguments)
+    except errors.AspenError as error:
+        return type(error).__name__, str(error)

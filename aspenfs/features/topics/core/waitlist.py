@@ -1,0 +1,74 @@
+"""The leader's list of waiting consumers, which get their messages in the same transaction that publishes
+them.
+
+The list is in memory and only saves a commit: a consumer that is missing from it requests its messages
+itself. The consumers' side is in `long_poll.py`.
+"""
+
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.features.topics.core import requests
+from aspenfs.features.topics.core.pending_txn import PendingTxn
+from aspenfs.seams import Clock
+
+_LEASES_MAX: Final = 16  # attempts in one transaction; each reads a group's pending messages
+_SERVED_MAX: Final = 4_096  # far more than are served while one announcement is under way
+
+
+class WaitingConsumer(NamedTuple):
+    """One call of `receive` on a competing group. The messages in flight for it carry its random `id`."""
+
+    id: int
+    topic: str
+    group: str
+    limit: int
+
+
+class Waitlist:
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        # By id, oldest first; node, expiry in ns.
+        self._listed: dict[int, tuple[WaitingConsumer, int, int]] = {}
+        self._served: OrderedDict[int, None] = OrderedDict()  # an announcement may be older than a delivery
+
+    async def replace(self, node: int, announced: Sequence[Any]) -> None:
+        """Replaces the waiting consumers of `node`. Each comes with the nanoseconds for which it stays
+        listed.
+        """
+        now_ns = self._clock.monotonic_ns()
+        new = {
+            fields[0]: (WaitingConsumer(*fields), node, now_ns + valid_ns) for fields, valid_ns in announced
+        }
+        self._listed = {
+            key: (waiter, at, until_ns)
+            for key, (waiter, at, until_ns) in (self._listed | new).items()
+            if (at != node or key in new) and until_ns > now_ns and key not in self._served
+        }
+
+    def lease(self, draft: PendingTxn) -> None:
+        """Delivers messages to the consumers of the topics that the transaction publishes to, the longest
+        waiting first.
+        """
+        now_ns, attempts, drained = self._clock.monotonic_ns(), 0, set()
+        for waiter, _, until_ns in self._listed.values():
+            group = waiter.topic, waiter.group
+            is_waiting = until_ns > now_ns and waiter.id not in draft.served
+            if is_waiting and waiter.topic in draft.published and group not in drained:
+                with suppress(errors.NotFound, errors.Corrupt):  # the consumer gets the same error itself
+                    if not requests.lease_ahead(draft, *group, waiter.limit, waiter.id):
+                        drained.add(group)
+                attempts += 1
+                if attempts == _LEASES_MAX:
+                    return
+
+    def remove(self, served: Iterable[int]) -> None:
+        """Takes served consumers off the list for good, because a second delivery would reach nobody."""
+        for key in served:
+            self._listed.pop(key, None)
+            self._served[key] = None
+            if len(self._served) > _SERVED_MAX:
+                self._served.popitem(last=False)

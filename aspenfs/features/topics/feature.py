@@ -1,0 +1,129 @@
+"""Declares the feature topics/: ordered messages, and groups of consumers that share the work on them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from aspenfs.features.record import Monitor, TreeRecord
+
+if TYPE_CHECKING:
+    from starlette.routing import BaseRoute
+
+    from aspenfs.control.command import Command
+    from aspenfs.features.files.core.check import Problem, Scannable
+    from aspenfs.features.resources import Resources
+    from aspenfs.features.site.web.site import Site
+    from aspenfs.features.topics.tree.tree import TopicsTree
+    from aspenfs.kv.types import Record
+
+
+def _make(resources: Resources) -> TopicsTree:
+    from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+    from aspenfs.features.topics.core.api import Topics
+    from aspenfs.features.topics.service.host import ENVELOPE, WAITERS, DaemonTopicHost
+    from aspenfs.features.topics.tree.tree import TopicsTree
+    from aspenfs.host.system import SystemEntropy
+
+    chunks = RefcountedChunks(resources.volume)
+    topics = Topics(resources.store, chunks, resources.clock, SystemEntropy(), DaemonTopicHost(resources))
+    if resources.peers is not None:
+        resources.peers.handle_at_once(ENVELOPE, lambda _, fields, done: topics.sequencer.post(fields, done))
+        resources.peers.handle(WAITERS, topics.sequencer.waitlist.replace)
+    return TopicsTree(topics, resources)
+
+
+def _chunks_of(key: bytes, record: Record) -> Iterable[bytes]:
+    from aspenfs.features.topics.core import rows
+
+    return rows.digests(record.value) if key.startswith(rows.UPLOAD) else ()
+
+
+def _essential() -> Sequence[bytes]:
+    """Returns the key prefixes that stay writable on a nearly full disk.
+
+    Consumers must be able to drain a topic, and an operator to lower its retention limits.
+    """
+    from aspenfs.features.topics.core import rows
+
+    return rows.CLOCK, rows.NODE, rows.TOPIC, rows.GROUP, rows.NOTES
+
+
+def _control(resources: Resources, tree: TopicsTree) -> Mapping[str, Command]:
+    from aspenfs.features.topics.service.rpc import topic_commands
+
+    return topic_commands(tree.topics)
+
+
+def _routes(resources: Resources, tree: TopicsTree) -> Sequence[BaseRoute]:
+    from aspenfs.features.site.web.route import SectionRoute
+
+    def add_to(site: Site) -> None:
+        from aspenfs.features.secrets.tree.tree import SecretsTree
+        from aspenfs.features.topics.web import pages
+
+        secrets = resources.trees["secrets"]
+        assert isinstance(secrets, SecretsTree)
+        pages.add_to(site, tree.topics, secrets.core)
+
+    return [SectionRoute(add_to)]
+
+
+async def _run(resources: Resources, tree: TopicsTree) -> None:
+    import logging
+
+    import trio
+
+    from aspenfs.features.topics.core.maintenance import TopicMaintenance
+
+    log = logging.getLogger(__name__)
+    upkeep = TopicMaintenance(tree.topics, lambda error: log.debug("topics: upkeep waits: %s", error))
+    while True:
+        try:
+            await upkeep.run()
+        except Exception:
+            log.exception("topics: upkeep failed, and starts again in a minute")
+            await trio.sleep(60)
+
+
+def _check(state: Scannable) -> list[Problem]:
+    from aspenfs.features.files.core.check import Problem
+    from aspenfs.features.topics.core.check import faults
+
+    return [Problem(where, text, None) for where, text in faults(state)]
+
+
+def _figures(tree: TopicsTree) -> Mapping[str, int]:
+    from aspenfs import errors
+
+    try:
+        return tree.topics.figures()
+    except (errors.Corrupt, errors.Diverged):  # the status must be there to report just that
+        return {}
+
+
+def _monitor(resources: Resources, tree: TopicsTree) -> Monitor:
+    from aspenfs.features.topics.service.monitor import TopicsMonitor
+
+    return TopicsMonitor(tree.topics, resources.clock)
+
+
+TREE: Final = TreeRecord(
+    name="topics",
+    make=_make,
+    chunks={b"q/": _chunks_of},
+    commands={
+        "topic": (
+            "aspenfs.features.topics.cli.topic",
+            "topic",
+            "Messages and their consumers: publish, consume.",
+        )
+    },
+    essential=_essential,
+    control=_control,
+    run=_run,
+    routes=_routes,
+    check=_check,
+    figures=_figures,
+    monitor=_monitor,
+)

@@ -1,0 +1,1 @@
+"""The control methods and metrics of topics, and their connection to the daemon."""

@@ -1,0 +1,80 @@
+"""Warns of dead letters and of messages lost to retention, and reports metrics by topic and group."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.features.topics.core import rows
+from aspenfs.features.topics.core.catalog import TopicCatalog
+from aspenfs.features.warnings import RecentLosses, format_counts, ranked_names
+from aspenfs.seams import Clock
+
+_UNREADABLE: Final = errors.Corrupt, errors.Diverged  # a damaged topic must not hide the others
+
+
+class TopicsMonitor:
+    def __init__(self, catalog: TopicCatalog, clock: Clock) -> None:
+        self._catalog, self._clock, self._recent = catalog, clock, RecentLosses(clock)
+
+    def warnings(self) -> list[ClusterProblem]:
+        groups = {f"{topic}/{one['group']}": one for topic in self._names() for one in self._groups(topic)}
+        dead = {name: group["dead"] for name, group in groups.items()}
+        skipped = self._recent.among({name: group["skipped"] for name, group in groups.items()})
+        found = []
+        if names := ranked_names(dead):
+            worst = names[0].replace("/", " ")
+            advice = f"read them with `aspen topic dead {worst}`; `aspen topic redrive {worst}` tries again"
+            found.append(ClusterProblem(f"groups have dead letters: {format_counts(dead)}", advice))
+        if names := ranked_names(skipped):
+            advice = f"add consumers, or keep more: `aspen topic set {groups[names[0]]['topic']}`"
+            found.append(
+                ClusterProblem(
+                    f"retention took unacknowledged messages from: {format_counts(skipped)}", advice
+                )
+            )
+        return found
+
+    def series(self) -> dict[str, float]:
+        found: dict[str, float] = {}
+        for topic in self._names():
+            with suppress(*_UNREADABLE):
+                for name, value in self._of_topic(topic):
+                    found[f'topic_{name}{{topic="{topic}"}}'] = value
+            for group in self._groups(topic):
+                with suppress(*_UNREADABLE):
+                    for name, value in self._of_group(group):
+                        found[f'group_{name}{{topic="{topic}",group="{group["group"]}"}}'] = value
+        return found
+
+    def _of_topic(self, name: str) -> Iterator[tuple[str, float]]:
+        topic = self._catalog.topic(name)
+        yield "messages", sum(one.end - one.first for one in topic.partitions)
+        yield "bytes", sum(one.size for one in topic.partitions)
+        yield "published_total", sum(one.end for one in topic.partitions)
+        yield "oldest_message_age_seconds", self._age_s((span, span.first) for span in rows.spans(topic))
+
+    def _of_group(self, group: dict[str, Any]) -> Iterator[tuple[str, float]]:
+        yield "lag", group["lag"]
+        yield "leased", group["leased"]
+        yield "dead_letters", group["dead"]
+        yield "skipped_total", group["skipped"]
+        state, spans = self._catalog.group(group["topic"], group["group"])
+        yield "oldest_message_age_seconds", self._age_s(zip(spans, state.committed(), strict=True))
+
+    def _age_s(self, places: Iterable[tuple[rows.MessageSpan, int]]) -> float:
+        """Returns the age of the oldest message at or after one of these offsets, or 0 if there is none."""
+        now_ns = self._clock.time_ns()
+        times = [rows.published_ns(self._catalog.store, span, at) for span, at in places if at < span.end]
+        return round((now_ns - min([now_ns, *(one for one in times if one is not None)])) / 1e9, 3)
+
+    def _names(self) -> list[str]:
+        with suppress(*_UNREADABLE):
+            return self._catalog.names()
+        return []
+
+    def _groups(self, topic: str) -> list[dict[str, Any]]:
+        with suppress(*_UNREADABLE):
+            return [self._catalog.describe_group(topic, name) for name in self._catalog.group_names(topic)]
+        return []

@@ -1,0 +1,170 @@
+"""The methods `topic.*` of the control socket (docs/design/topics.md).
+
+Most call the method of `Topics` with the same parameters, which checks their values. This module checks the
+names of parameters, and converts messages to and from their wire form.
+"""
+
+import heapq
+import inspect
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+
+from aspenfs import errors
+from aspenfs.control.command import Call, Command
+from aspenfs.features.topics.core import model, rows
+from aspenfs.features.topics.core.api import Topics
+from aspenfs.features.topics.core.catalog import page
+from aspenfs.features.topics.core.model import TopicMessage, check_number
+
+_PLAIN: Final = (
+    "create", "configure", "delete", "create_group", "configure_group", "delete_group", "upload", "join",
+    "heartbeat", "leave", "ack", "nack", "extend", "redrive", "seek",
+)  # fmt: skip
+_WAIT_MS_MAX: Final = 60_000
+
+
+def _command(method: Callable[..., Awaitable[Any]], *, lasting: bool = False) -> Command:
+    """Wraps `method` as a control command. It gets the request's parameters, and the `Call` if it has a
+    parameter `call`.
+    """
+    parameters = dict(inspect.signature(method).parameters)
+    takes_call, takes_settings = parameters.pop("call", None), parameters.pop("settings", None)
+    required = {name for name, one in parameters.items() if one.default is one.empty}
+    known = {
+        *parameters,
+        *(model.TopicSettings._fields + model.GroupSettings._fields if takes_settings else ()),
+    }
+
+    async def handle(call: Call) -> Any:
+        params = call.params
+        if missing := required - params.keys():
+            raise errors.InvalidArgument(f"missing parameters: {', '.join(sorted(missing))}")
+        if unknown := params.keys() - known:
+            raise errors.InvalidArgument(f"unknown parameter {unknown.pop()!r:.40}")
+        if type(params.get("topic", "")) is not str or type(params.get("group", "")) is not str:
+            raise errors.InvalidArgument("the names of topics and groups are text")
+        return await (method(call, **params) if takes_call else method(**params))
+
+    return Command(handle, lasting=lasting)
+
+
+class _Methods:
+    def __init__(self, topics: Topics) -> None:
+        self._topics, self._store = topics, topics.store
+
+    async def all(self, call: Call) -> None:
+        await self._store.barrier()
+        for described in [self._topics.describe(name) for name in self._topics.names()]:
+            await call.item(described)
+
+    async def show(self, topic: str) -> Any:
+        await self._store.barrier()
+        return self._topics.describe(topic)
+
+    async def groups(self, call: Call, topic: str, group: str | None = None) -> None:
+        await self._store.barrier()
+        names = [group] if group is not None else self._topics.group_names(topic)
+        for described in [self._topics.describe_group(topic, name) for name in names]:
+            await call.item(described)
+
+    async def publish(self, topic: str, messages: Any, producer: bytes = b"", sequence: int = 0) -> Any:
+        try:
+            batch = [TopicMessage(**fields) for fields in messages]
+        except TypeError:
+            raise errors.InvalidArgument("messages is a list of {payload, key, headers, upload}") from None
+        return _published(await self._topics.publish_counted(topic, batch, producer, sequence))
+
+    def start_publish(self, params: Mapping[str, Any], client: bytes, done: Callable[[Any], None]) -> bool:
+        """Starts a publish without a task. Returns False to leave the request to `publish`, which also
+        reports invalid ones.
+        """
+
+        def answer(outcome: Any) -> None:
+            done(outcome if isinstance(outcome, Exception) else _published(outcome))
+
+        try:
+            batch = [TopicMessage(**fields) for fields in params["messages"]]
+            return type(params["topic"]) is str and self._topics.start_publish(
+                answer, **{**params, "messages": batch}
+            )
+        except (KeyError, TypeError, errors.AspenError):
+            return False
+
+    async def read(self, topic: str, offsets: Any, limit: int = 1, wait_ms: int = 0, id: int = 0) -> Any:
+        check_number("limit", limit, 1, model.BATCH_MESSAGES_MAX)
+        check_number("wait_ms", wait_ms, 0, _WAIT_MS_MAX)
+        deadline = trio.current_time() + wait_ms / 1000
+        await self._store.barrier()
+        while True:
+            found = self._topics.topic(topic)
+            if id and id != found.id:
+                raise errors.NotFound(
+                    f"topic {topic} was deleted and created again: read it from its beginning"
+                )
+            if not isinstance(offsets, list) or len(offsets) != len(found.partitions):
+                raise errors.InvalidArgument("offsets has a number or nil for each partition")
+            readers = []
+            for span, offset in zip(rows.spans(found), offsets, strict=True):
+                if offset is not None:
+                    check_number("an offset", offset)
+                    readers.append(rows.messages(self._store, span, offset))
+            messages = page(heapq.merge(*readers, key=lambda one: (one.log_ms, one.offset)), limit)
+            del readers  # they must not walk the state across an await
+            left_s = deadline - trio.current_time()
+            if messages or left_s <= 0:
+                await self._store.committed(self._store.revision)
+                return list(map(_wire, messages))
+            await self._topics.changed(topic, left_s)
+
+    async def receive(
+        self, call: Call, topic: str, group: str, limit: int = 1, wait_ms: int = 0, member: int = 0
+    ) -> Any:
+        check_number("wait_ms", wait_ms, 0, _WAIT_MS_MAX)
+        for one in await self._topics.receive(topic, group, limit, wait_ms / 1000, member):
+            await call.item({"id": one.id, "attempt": one.attempt, "token": one.token, **_wire(one.message)})
+        with suppress(errors.NotFound):  # it was deleted meanwhile, which the next request reports
+            if gap := self._topics.gap(topic, group):
+                return {"gap": gap}
+        return None
+
+    async def report_gap(self, topic: str, group: str) -> int:
+        await self._store.barrier()
+        return await self._topics.report_gap(topic, group)
+
+    async def download(self, call: Call, upload: bytes) -> None:
+        if type(upload) is not bytes or len(upload) != 16:
+            raise errors.InvalidArgument("the id of an upload has 16 bytes")
+        await self._store.barrier()
+        async for part in self._topics.parts(upload):
+            await call.item(part)
+
+
+def _published(result: tuple[Any, int]) -> dict[str, Any]:
+    return {"places": result[0], "repeated": result[1]}
+
+
+def _wire(message: model.StoredMessage) -> dict[str, Any]:
+    fields = message._asdict()
+    fields["payload"] = fields.pop("inline")
+    del fields["log_ms"]
+    return fields
+
+
+def topic_commands(topics: Topics) -> Mapping[str, Command]:
+    methods = _Methods(topics)
+    return {
+        **{f"topic.{name}": _command(getattr(topics, name)) for name in _PLAIN},
+        "topic.list": _command(methods.all),
+        "topic.show": _command(methods.show),
+        "topic.groups": _command(methods.groups),
+        "topic.publish": _command(methods.publish)._replace(
+            ordered=True, shortcut=methods.start_publish, shortcut_keeps_order=True
+        ),
+        "topic.report_gap": _command(methods.report_gap),
+        "topic.download": _command(methods.download),
+        "topic.read": _command(methods.read, lasting=True),
+        "topic.receive": _command(methods.receive, lasting=True),
+    }

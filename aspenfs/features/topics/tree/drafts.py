@@ -1,0 +1,117 @@
+"""Drafts: the files in a topic's tmp/. A rename into new/ publishes one as a single message, as in a maildir.
+
+Unlike close(2), a rename reports its error to a shell, and a killed writer makes none. Drafts are in the
+memory of this daemon only.
+"""
+
+from itertools import count
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.topics.core import model
+from aspenfs.limits import MIB
+from aspenfs.seams import Clock
+from aspenfs.vfs.buffer import Buffer, BufferedFile
+from aspenfs.vfs.tree import Caller
+
+UNPUBLISHED_BYTES_MAX: Final = 256 * MIB  # of one mount: drafts and unfinished lines
+DRAFTS_MAX: Final = 1_024
+IDLE_NS_MAX: Final = 3_600 * 10**9
+
+
+class UnpublishedBudget:
+    """The memory limit that all unpublished buffers of one mount share. Empty a buffer before dropping it, to
+    return its share.
+    """
+
+    def __init__(self) -> None:
+        self._left = UNPUBLISHED_BYTES_MAX
+
+    def new_buffer(self) -> Buffer:
+        return Buffer(b"", model.PAYLOAD_BYTES_MAX, str(model.too_large()), self._reserve)
+
+    def _reserve(self, growth: int) -> None:
+        if growth > self._left:
+            raise errors.NoSpace("too many bytes wait to be published: remove files in topics/*/tmp/")
+        self._left -= growth
+
+
+class MessageDraft:
+    def __init__(self, serial: int, caller: Caller, budget: UnpublishedBudget, clock: Clock) -> None:
+        self.serial, self.owner, self._clock = serial, (caller.uid, caller.gid), clock
+        self.buffer = budget.new_buffer()
+        self._is_gone = False
+        self.written_ns = clock.time_ns()
+
+    def check(self) -> None:
+        if self._is_gone:
+            raise errors.Stale("the file was published or removed")
+
+    def before_change(self) -> None:
+        self.check()
+        self.written_ns = self._clock.time_ns()
+
+    def truncate(self, size: int) -> None:
+        self.before_change()
+        self.buffer.resize(size)
+
+    def discard(self) -> None:
+        self.buffer.resize(0)
+        self._is_gone = True
+
+
+class MessageDraftFile(BufferedFile):
+    needs_flush = False
+
+    def __init__(self, draft: MessageDraft) -> None:
+        super().__init__(draft.buffer)
+        self._draft = draft
+
+    async def read(self, offset: int, size: int) -> bytes:
+        self._draft.check()
+        return await super().read(offset, size)
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        self._draft.before_change()
+        return await super().write(offset, data)
+
+
+class MessageDrafts:
+    def __init__(self, budget: UnpublishedBudget, clock: Clock) -> None:
+        self._budget, self._clock, self._serials = budget, clock, count(1)
+        self._named: dict[tuple[int, bytes], MessageDraft] = {}  # by the id of the topic, and name
+
+    def names(self, topic_id: int) -> list[bytes]:
+        return [name for topic, name in self._named if topic == topic_id]
+
+    def named(self, topic_id: int, name: bytes) -> MessageDraft:
+        if (topic_id, name) not in self._named:
+            raise errors.NotFound(name)
+        return self._named[topic_id, name]
+
+    def numbered(self, serial: int) -> MessageDraft:
+        for draft in self._named.values():
+            if draft.serial == serial:
+                return draft
+        raise errors.NotFound("the file was published or removed")
+
+    def create(self, topic_id: int, name: bytes, caller: Caller) -> MessageDraft:
+        if (topic_id, name) in self._named:
+            raise errors.AlreadyExists(name)
+        if len(self._named) >= DRAFTS_MAX:
+            raise errors.NoSpace(f"{DRAFTS_MAX} files wait in topics/*/tmp/: remove some")
+        draft = self._named[topic_id, name] = MessageDraft(
+            next(self._serials), caller, self._budget, self._clock
+        )
+        return draft
+
+    def remove(self, topic_id: int, name: bytes) -> None:
+        if draft := self._named.pop((topic_id, name), None):
+            draft.discard()
+
+    def expire(self) -> None:
+        oldest_ns = self._clock.time_ns() - IDLE_NS_MAX
+        for key in [key for key, draft in self._named.items() if draft.written_ns < oldest_ns]:
+            self.remove(*key)

@@ -1,0 +1,126 @@
+"""Files that act on each line written to them: publish, publish-keyed, ack, nack and extend.
+
+The write(2) that completes a line commits that line or fails. close(2) commits nothing: shells ignore its
+errors, and a writer that is killed in the middle of a line closes its files too.
+"""
+
+import codecs
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import groupby
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.secrets.tree.engine_view import same_process
+from aspenfs.features.topics.core import model, text_encoding
+from aspenfs.features.topics.core.api import Topics
+from aspenfs.features.topics.tree.drafts import UnpublishedBudget
+from aspenfs.features.topics.tree.layout import TopicPath, TopicPathKind
+from aspenfs.limits import MIB
+from aspenfs.vfs.tree import OpenFile
+
+LINE_BYTES_MAX: Final = 1 * MIB
+_VERDICT: Final = re.compile(rb"([0-9-]{1,64})(?:[ \t]+([0-9]{1,9}(?:\.[0-9]{1,9})?)s?)?")
+
+
+class LineFile(OpenFile):
+    """An open file that publishes each written line, or applies it as a verdict on a delivery.
+
+    It needs no lock, because the kernel sends one write of an inode at a time.
+    """
+
+    direct_io = needs_flush = True
+
+    def __init__(self, topics: Topics, place: TopicPath, budget: UnpublishedBudget, pid: int) -> None:
+        self._topics, self._place, self._pid = topics, place, pid
+        self._unfinished = budget.new_buffer()
+        self._may_be_marked = place.kind is not TopicPathKind.PUBLISH  # whose lines may begin with any bytes
+        self._recoder: text_encoding.Recoder | None = None
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return b""
+
+    async def write(
+        self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
+    ) -> int:
+        self._unfinished.check()
+        is_whole = not self._unfinished and data.endswith(b"\n")
+        try:
+            if lines := self._split(self._recoded(data)):
+                await (self._decide(lines) if self._place.group else self._publish(lines))
+        except errors.AspenError as error:
+            if not is_whole:  # the rest of a line would pass for a line
+                self._unfinished.refuse(error)
+            raise
+        return len(data)
+
+    def _recoded(self, data: bytes) -> bytes:
+        """Converts the bytes to UTF-8 if the first write began with a byte order mark of UTF-16 or UTF-32."""
+        if self._may_be_marked and (codec := text_encoding.marked_encoding(data)):
+            self._recoder = text_encoding.Recoder(codec)
+        self._may_be_marked = False
+        if self._recoder is None:
+            return data
+        data, is_valid = self._recoder.recode(data)
+        if not is_valid:
+            raise errors.InvalidArgument("the text begins as UTF-16 or UTF-32, but is damaged")
+        return data
+
+    def _split(self, data: bytes) -> list[bytes]:
+        *lines, rest = parts = data.split(b"\n")
+        if max(len(self._unfinished) + len(parts[0]), max(map(len, parts))) > LINE_BYTES_MAX:
+            raise errors.TooLarge(f"a line has at most {LINE_BYTES_MAX} bytes: publish by tmp/ and new/")
+        if lines:
+            lines[0] = self._unfinished.whole() + lines[0]
+            self._unfinished.resize(0)
+        self._unfinished.append(rest)
+        return lines
+
+    async def _publish(self, lines: Sequence[bytes]) -> None:
+        is_keyed = self._place.kind is TopicPathKind.PUBLISH_KEYED
+        for batch in model.batches(_keyed(lines) if is_keyed else map(model.TopicMessage, lines)):
+            self._place.find(self._topics)
+            await self._topics.publish(self._place.topic, batch)
+
+    async def _decide(self, lines: Sequence[bytes]) -> None:
+        topics, place, refused = self._topics, self._place, []
+        for start in range(0, len(lines), model.BATCH_MESSAGES_MAX):
+            verdicts = [self._verdict(line) for line in lines[start : start + model.BATCH_MESSAGES_MAX]]
+            for delay_ms, alike in groupby(verdicts, key=lambda verdict: verdict[1]):
+                ids = [delivery for delivery, _ in alike]
+                place.find(topics)
+                if place.kind is TopicPathKind.NACK:
+                    refused += await topics.nack(place.topic, place.group, ids, delay_ms)
+                else:
+                    decide = topics.ack if place.kind is TopicPathKind.ACK else topics.extend
+                    refused += await decide(place.topic, place.group, ids)
+        if refused:
+            raise errors.Stale(f"the lease {refused[0]} has ended")
+
+    def _verdict(self, line: bytes) -> tuple[str, int]:
+        found = _VERDICT.fullmatch(line.removeprefix(codecs.BOM_UTF8).strip())
+        if found is None or (found[2] and self._place.kind is not TopicPathKind.NACK):
+            raise errors.InvalidArgument("each line is the id of a delivery; nack takes seconds after it")
+        return found[1].decode(), round(float(found[2] or 0) * 1000)
+
+    async def flush(self, thread: int = 0) -> None:
+        """Raises InvalidArgument if the opener closes the file in the middle of a line. After a child's close
+        the line may go on.
+        """
+        if self._unfinished and self._unfinished.is_whole and same_process(thread, self._pid):
+            raise errors.InvalidArgument("the last line has no newline, and does not count")
+
+    async def release(self) -> None:
+        self._unfinished.resize(0)
+
+
+def _keyed(lines: Sequence[bytes]) -> list[model.TopicMessage]:
+    """Parses lines of the form KEY, tab, PAYLOAD into messages, skipping blank lines. Raises
+    InvalidArgument.
+    """
+    with suppress(ValueError):
+        pairs = [pair for line in lines if (pair := text_encoding.keyed(line, b"\t"))]
+        if all(0 < len(key) <= model.KEY_BYTES_MAX for key, _ in pairs):
+            return [model.TopicMessage(payload, key) for key, payload in pairs]
+    raise errors.InvalidArgument("each line is a key, a tab and the payload")

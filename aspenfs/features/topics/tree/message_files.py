@@ -1,0 +1,178 @@
+"""Open files that return a fixed text, a stored message, or the next message of a group."""
+
+import base64
+import contextlib
+import json
+import math
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.topics.core import rows
+from aspenfs.features.topics.core.api import Topics
+from aspenfs.features.topics.core.model import MessageDelivery, StoredMessage
+from aspenfs.features.topics.core.ports import TopicChunks
+from aspenfs.features.topics.tree.layout import TopicPath
+from aspenfs.kv.watch import Signal
+from aspenfs.limits import CHUNK_BYTES_MAX
+from aspenfs.seams import Clock
+from aspenfs.vfs.tree import OpenFile
+
+_RETRY_S: Final = 0.1
+
+
+class TopicInfoFile(OpenFile):
+    direct_io = True
+
+    def __init__(self, content: bytes) -> None:
+        self._content = content
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return self._content[offset : offset + size]
+
+
+class PayloadFile(OpenFile):
+    """An open stored message. A large payload is read from its chunks on demand, and is never held
+    in memory.
+    """
+
+    direct_io = True
+
+    def __init__(self, topics: Topics, chunks: TopicChunks, message: StoredMessage) -> None:
+        self._store, self._chunks, self._message = topics.store, chunks, message
+
+    async def read(self, offset: int, size: int) -> bytes:
+        end = min(offset + size, self._message.size)
+        if not self._message.upload or offset >= end:
+            return self._message.inline[offset:end]
+        row = self._store.get(rows.UPLOAD + self._message.upload)
+        if row is None:
+            raise errors.Stale("the message was removed while it was read")
+        digests, parts = list(rows.digests(row.value)), []
+        while offset < end:
+            index, start = divmod(offset, CHUNK_BYTES_MAX)
+            length = min(end - offset, CHUNK_BYTES_MAX - start)
+            parts.append(await self._chunks.read(digests[index], start, length))
+            offset += length
+        return b"".join(parts)
+
+
+class NextFile(OpenFile):
+    """A group's open file `next`. It returns one delivery: its id on a line, then the payload.
+
+    The first read or poll requests the message, because a signal cannot end an open(2) that waits. The
+    request runs in a task of its own, so a read that is interrupted and repeated gets the same delivery.
+    """
+
+    direct_io = endless = True
+
+    def __init__(self, topics: Topics, chunks: TopicChunks, place: TopicPath) -> None:
+        if topics.group(place.topic, place.group)[0].is_partitioned:
+            raise errors.NotSupported("a partitioned group needs members: use `aspen topic consume`")
+        self._topics, self._chunks, self._place = topics, chunks, place
+        self._delivery: MessageDelivery | None = None
+        self._leasing: Signal | None = None
+        self._failure: Exception | None = None
+        self._head, self._position = b"", 0
+
+    async def _head_of(self, delivery: MessageDelivery) -> bytes:
+        """Returns the lines before the payload."""
+        return f"{delivery.id}\n".encode()
+
+    def _can_lease(self) -> bool:
+        self._place.find(self._topics)
+        group, lanes = self._topics.group(self._place.topic, self._place.group)
+        return group.can_deliver([lane.end for lane in lanes])
+
+    async def _lease(self, done: Signal) -> None:
+        try:
+            found = await self._topics.receive(self._place.topic, self._place.group)
+            self._place.find(self._topics)
+            if found:
+                self._head, self._delivery = await self._head_of(found[0]), found[0]
+        except Exception as error:  # the reader raises it
+            self._failure = error
+        finally:
+            self._leasing = None
+            done.set()
+
+    async def prepare_read(self) -> bool:
+        if self._delivery is None and self._leasing is None and self._can_lease():
+            done = self._leasing = self._topics.host.event()
+            self._failure = None
+            self._topics.host.spawn(lambda: self._lease(done))
+        if self._leasing is not None:
+            await self._leasing.wait()
+            if self._failure is not None:
+                raise self._failure
+        return self._delivery is not None
+
+    async def wait_readable(self) -> None:
+        while True:
+            with contextlib.suppress(errors.NoQuorum, errors.NotLeader):  # a worker outlasts an outage
+                if await self.prepare_read():
+                    return
+            timeout_s = _RETRY_S if self._can_lease() else math.inf
+            await self._topics.changed(self._place.topic, timeout_s, self._place.group)
+
+    async def read(self, offset: int, size: int) -> bytes:
+        assert self._delivery is not None
+        data = self._head[self._position : self._position + size]
+        payload = PayloadFile(self._topics, self._chunks, self._delivery.message)
+        data += await payload.read(max(self._position - len(self._head), 0), size - len(data))
+        self._position += len(data)
+        return data
+
+
+class ReceiveFile(NextFile):
+    """A group's open file `receive`: like `next`, with a line of JSON after the id, and empty if no message
+    comes in time.
+
+    A delivery that was requested in time is awaited; otherwise it would reach nobody and count as failed.
+    """
+
+    def __init__(self, topics: Topics, chunks: TopicChunks, place: TopicPath, clock: Clock) -> None:
+        super().__init__(topics, chunks, place)
+        self._clock, self._deadline_ns = clock, clock.monotonic_ns() + place.number * 1_000_000
+        self._is_empty = False
+
+    async def _head_of(self, delivery: MessageDelivery) -> bytes:
+        message, gap = delivery.message, 0
+        with contextlib.suppress(errors.ClusterError):  # a later delivery reports it
+            gap = await self._topics.report_gap(self._place.topic, self._place.group)
+        facts = {
+            "attempt": delivery.attempt,
+            "token": delivery.token,
+            "partition": message.partition,
+            "offset": message.offset,
+            "time_ns": message.time_ns,
+            "size": message.size,
+            "gap": gap,
+            **_json_bytes("key", message.key),
+            "headers": [{"name": name, **_json_bytes("value", one)} for name, one in message.headers.items()],
+        }
+        return f"{delivery.id}\n{json.dumps(facts)}\n".encode()
+
+    def _left_s(self) -> float:
+        return max(0, self._deadline_ns - self._clock.monotonic_ns()) / 1e9
+
+    async def prepare_read(self) -> bool:
+        if self._is_empty or await super().prepare_read():
+            return True
+        self._is_empty = self._leasing is None and not self._left_s()
+        return self._is_empty
+
+    async def wait_readable(self) -> None:
+        while not await self.prepare_read():
+            timeout_s = min(self._left_s(), _RETRY_S if self._can_lease() else math.inf)
+            await self._topics.changed(self._place.topic, timeout_s, self._place.group)
+
+    async def read(self, offset: int, size: int) -> bytes:
+        return b"" if self._is_empty else await super().read(offset, size)
+
+
+def _json_bytes(name: str, data: bytes) -> dict[str, str]:
+    """Encodes bytes as JSON fields, in the form of `aspen topic consume --json`."""
+    try:
+        return {name: data.decode()}
+    except UnicodeDecodeError:
+        return {name: base64.b64encode(data).decode(), f"{name}_encoding": "base64"}

@@ -1,0 +1,281 @@
+"""The tree topics/: its names, attributes and access checks. The open files are in the other modules.
+
+The kernel caches nothing of this tree, so a publish invalidates nothing. Mode bits cannot express a topic's
+lists of users; open(2) checks those.
+"""
+
+import json
+import os
+import re
+import stat
+from collections.abc import Sequence
+from typing import Any, Final
+
+from aspenfs import errors
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+from aspenfs.features.resources import Resources
+from aspenfs.features.topics.core.api import Topics
+from aspenfs.features.topics.core.model import StoredMessage, TopicMessage
+from aspenfs.features.topics.tree.drafts import MessageDraftFile, MessageDrafts, UnpublishedBudget
+from aspenfs.features.topics.tree.layout import ACCESS, FIXED, ROOT_INO, TopicInodes, TopicPath, TopicPathKind
+from aspenfs.features.topics.tree.line_files import LineFile
+from aspenfs.features.topics.tree.message_files import NextFile, PayloadFile, ReceiveFile, TopicInfoFile
+from aspenfs.features.topics.tree.stream_file import TopicStreamFiles
+from aspenfs.vfs.permissions import in_group
+from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
+
+LISTED_MESSAGES_MAX: Final = 1_000
+_NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,17}")
+_RECEIVE: Final = re.compile(rb"receive(?:-(0|[1-9][0-9]?))?")  # with the seconds to wait
+_RECEIVE_S, _RECEIVE_S_MAX = 1, 60
+_RENAME_NOREPLACE: Final = 1
+
+
+class TopicsTree(Tree):
+    name = "topics"
+    root = ROOT_INO
+    writable = True
+    entry_timeout_s = attr_timeout_s = 0.0
+
+    def __init__(self, topics: Topics, resources: Resources) -> None:
+        self.topics, self._resources = topics, resources
+        self._chunks = RefcountedChunks(resources.volume)
+        self._inodes, self._budget, self._streams = (
+            TopicInodes(),
+            UnpublishedBudget(),
+            TopicStreamFiles(topics),
+        )
+        self._drafts = MessageDrafts(self._budget, resources.clock)
+        self._mounted_ns = resources.clock.time_ns()
+
+    # --- names and attributes ---
+
+    def _below(self, above: TopicPath, name: bytes, pid: int = 0) -> TopicPath:
+        """Resolves `name` in the directory `above`, or raises NotFound. Whether a group or message exists is
+        left to `_attr`.
+        """
+        if kind := FIXED.get(above.kind, {}).get(name):
+            return above._replace(kind=kind, number=pid if kind is TopicPathKind.STREAM else 0)
+        text = name.decode(errors="replace")
+        match above.kind:
+            case TopicPathKind.ROOT:
+                return TopicPath(TopicPathKind.TOPIC, text, self.topics.topic(text).id)
+            case TopicPathKind.GROUPS:
+                return above._replace(kind=TopicPathKind.GROUP, group=text)
+            case TopicPathKind.TOPIC if _NUMBER.fullmatch(name) and int(name) < len(
+                above.find(self.topics).partitions
+            ):
+                return above._replace(kind=TopicPathKind.PARTITION, partition=int(name))
+            case TopicPathKind.PARTITION if _NUMBER.fullmatch(name):
+                return above._replace(kind=TopicPathKind.MESSAGE, number=int(name))
+            case TopicPathKind.GROUP if found := _RECEIVE.fullmatch(name):
+                if (wait_s := int(found[1] or _RECEIVE_S)) <= _RECEIVE_S_MAX:
+                    return above._replace(kind=TopicPathKind.RECEIVE, number=wait_s * 1000)
+            case TopicPathKind.TMP:
+                return above._replace(
+                    kind=TopicPathKind.DRAFT, number=self._drafts.named(above.topic_id, name).serial
+                )
+        raise errors.NotFound(name)
+
+    def _attr(self, place: TopicPath) -> Attr:
+        mode, shared, act = ACCESS[place.kind]
+        owner, size, time_ns = (self._resources.uid, self._resources.gid), 0, self._mounted_ns
+        if place.topic:
+            settings = place.find(self.topics).settings
+            if settings.publishers if act == "publish" else settings.consumers:
+                mode |= shared
+        if place.group:
+            self.topics.group(place.topic, place.group)
+        match place.kind:
+            case TopicPathKind.MESSAGE:
+                message = self._message(place)
+                size, time_ns = message.size, message.time_ns
+            case TopicPathKind.DRAFT:
+                draft = self._drafts.numbered(place.number)
+                owner, size, time_ns = draft.owner, len(draft.buffer), draft.written_ns
+            case TopicPathKind.STREAM:
+                size = self._streams.size(place)
+            case TopicPathKind.INFO | TopicPathKind.LAG | TopicPathKind.SKIPPED:
+                size = len(self._text(place))
+        return Attr(self._inodes.ino(place), mode, 1, *owner, 0, size, -(-size // 512), *(time_ns,) * 3)
+
+    def _message(self, place: TopicPath) -> StoredMessage:
+        found = self.topics.read(place.topic, place.partition, place.number)
+        if not found or found[0].offset != place.number:
+            raise errors.NotFound(f"no message {place.partition}/{place.number}")
+        return found[0]
+
+    def _text(self, place: TopicPath) -> bytes:
+        topics = self.topics
+        facts = (
+            topics.describe_group(place.topic, place.group) if place.group else topics.describe(place.topic)
+        )
+        shown = facts if place.kind is TopicPathKind.INFO else facts[place.kind.name.lower()]
+        return json.dumps(shown).encode() + b"\n"
+
+    async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
+        return self._attr(self._below(self._inodes.place(parent), name, caller.pid if caller else 0))
+
+    async def lookup(self, parent: int, name: bytes) -> Attr:
+        return await self.lookup_by(parent, name, None)
+
+    async def getattr(self, ino: int) -> Attr:
+        return self._attr(self._inodes.place(ino))
+
+    def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        place = self._inodes.place(ino)
+        if not stat.S_ISDIR(ACCESS[place.kind].mode):
+            raise errors.NotADirectory(ino)
+        try:
+            names = sorted(name for name in self._names(place) if name > (behind or b""))
+        except errors.NotFound:
+            return [], None
+        return names[:limit], names[limit - 1] if len(names) > limit else None
+
+    def _names(self, place: TopicPath) -> list[bytes]:
+        if place.kind is TopicPathKind.ROOT:
+            return [name.encode() for name in self.topics.names()]
+        partitions = place.find(self.topics).partitions
+        match place.kind:
+            case TopicPathKind.TOPIC:
+                return [*FIXED[TopicPathKind.TOPIC], *(b"%d" % index for index in range(len(partitions)))]
+            case TopicPathKind.PARTITION:
+                offsets = range(partitions[place.partition].first, partitions[place.partition].end)
+                return [b"%d" % offset for offset in offsets[-LISTED_MESSAGES_MAX:]]
+            case TopicPathKind.GROUPS:
+                return [name.encode() for name in self.topics.group_names(place.topic)]
+            # `grep -r` and backups would take a message from `next`, or wait for one.
+            case TopicPathKind.GROUP:
+                return [
+                    name
+                    for name, kind in FIXED[TopicPathKind.GROUP].items()
+                    if kind is not TopicPathKind.NEXT
+                ]
+            case TopicPathKind.TMP:
+                return self._drafts.names(place.topic_id)
+        return []
+
+    def parent_of(self, ino: int) -> int:
+        return self._inodes.ino(self._inodes.place(ino).parent)
+
+    async def statfs(self) -> Usage:
+        return self._resources.usage()
+
+    def forgotten(self, ino: int) -> None:
+        self._inodes.forget(ino)
+
+    # --- open files ---
+
+    def _is_operator(self, caller: Caller) -> bool:
+        return caller.uid in (0, self._resources.uid)
+
+    def _admit(self, place: TopicPath, caller: Caller) -> None:
+        settings, act = place.find(self.topics).settings, ACCESS[place.kind].act
+        if act is None or self._is_operator(caller):
+            return
+        if not settings.allows(act, caller.uid, lambda gid: in_group(caller, gid)):
+            raise errors.AccessDenied(f"uid {caller.uid} may not {act} in topic {place.topic}")
+
+    async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
+        place = self._inodes.place(ino)
+        self._drafts.expire()
+        self._admit(place, caller)
+        if flags & (os.O_ACCMODE | os.O_TRUNC):
+            _check_writable(place)
+        match place.kind:
+            case TopicPathKind.INFO | TopicPathKind.LAG | TopicPathKind.SKIPPED:
+                return TopicInfoFile(self._text(place))
+            case TopicPathKind.MESSAGE:
+                payload = PayloadFile(self.topics, self._chunks, self._message(place))
+                # A node alone shows messages before they are durable.
+                await self.topics.store.committed(self.topics.store.revision)
+                return payload
+            case TopicPathKind.NEXT:
+                return NextFile(self.topics, self._chunks, place)
+            case TopicPathKind.RECEIVE:
+                return ReceiveFile(self.topics, self._chunks, place, self._resources.clock)
+            case TopicPathKind.STREAM:
+                return self._streams.open(place)
+            case TopicPathKind.DRAFT:
+                draft = self._drafts.numbered(place.number)
+                if flags & os.O_TRUNC:
+                    draft.truncate(0)
+                return MessageDraftFile(draft)
+        return LineFile(self.topics, place, self._budget, caller.pid)
+
+    async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
+        """Truncates a draft. Its mode, owner and times, which `cp -p` and `mv` set, are ignored: a message
+        has none.
+        """
+        place = self._inodes.place(ino)
+        if place.kind is not TopicPathKind.DRAFT and (wanted.mode, wanted.uid, wanted.gid) != (
+            None,
+            None,
+            None,
+        ):
+            raise errors.NotPermitted("`aspen topic set` changes who may publish and consume")
+        if wanted.size is not None:
+            _check_writable(place)
+            if place.kind is TopicPathKind.DRAFT:
+                self._drafts.numbered(place.number).truncate(wanted.size)
+        return self._attr(place)
+
+    # --- changing names ---
+
+    async def create(
+        self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
+    ) -> tuple[Attr, OpenFile]:
+        place = self._tmp(parent)
+        self._drafts.expire()
+        self._admit(place, caller)
+        draft = self._drafts.create(place.topic_id, name, caller)
+        return self._attr(self._below(place, name)), MessageDraftFile(draft)
+
+    def _tmp(self, ino: int) -> TopicPath:
+        place = self._inodes.place(ino)
+        if place.kind is not TopicPathKind.TMP:
+            raise errors.NotPermitted("only the files in a topic's tmp/ can be created, moved and removed")
+        return place
+
+    async def unlink(self, parent: int, name: bytes) -> None:
+        self._drafts.remove(self._tmp(parent).topic_id, name)
+
+    async def rename(
+        self,
+        parent: int,
+        name: bytes,
+        new_parent: int,
+        new_name: bytes,
+        flags: int,
+        caller: Caller | None = None,
+    ) -> None:
+        source, target = self._tmp(parent), self._inodes.place(new_parent)
+        if flags & ~_RENAME_NOREPLACE:
+            raise errors.InvalidArgument("only a plain rename publishes")
+        if target.kind is not TopicPathKind.NEW or caller is None:
+            raise errors.NotPermitted("a file in tmp/ can only move to new/")
+        self._admit(target, caller)
+        draft = self._drafts.named(source.topic_id, name)
+        await self.topics.publish(target.topic, [TopicMessage(draft.buffer.whole_for_rename())])
+        self._drafts.remove(source.topic_id, name)
+
+    async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
+        place, text = self._inodes.place(parent), name.decode(errors="replace")
+        if not self._is_operator(caller):
+            raise errors.AccessDenied("topics and groups are created by root and the daemon's user")
+        if place.kind is TopicPathKind.ROOT:
+            await self.topics.create(text)
+        elif place.kind is TopicPathKind.GROUPS:
+            await self.topics.create_group(place.topic, text)
+        else:
+            raise errors.NotPermitted("mkdir creates a topic in topics/, or a group in groups/")
+        return await self.lookup(parent, name)
+
+    async def rmdir(self, parent: int, name: bytes) -> None:
+        raise errors.NotPermitted("`aspen topic` deletes topics and groups")
+
+
+def _check_writable(place: TopicPath) -> None:
+    """Raises AccessDenied for a read-only file. The kernel would let root write regardless of the mode."""
+    if not ACCESS[place.kind].mode & stat.S_IWUSR:
+        raise errors.AccessDenied("this file cannot be written")

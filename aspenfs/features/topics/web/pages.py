@@ -1,0 +1,70 @@
+"""Serves the pages /topics, /topics/TOPIC and /topics/TOPIC/GROUP. They show statistics, but no content of a
+message.
+"""
+
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+import trio
+from starlette.exceptions import HTTPException
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.request import SecretsOperation
+from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials, SecretsCore
+from aspenfs.features.site.web.site import Site, SiteSection
+from aspenfs.features.site.web.visit import Visit, WebPage
+from aspenfs.features.topics.core.catalog import TopicCatalog
+from aspenfs.features.topics.core.model import dead_topic
+
+ROWS: Final = 50
+
+
+def add_to(site: Site, catalog: TopicCatalog, secrets: SecretsCore) -> None:
+    site.add(
+        SiteSection(
+            "topics", "Topics", "aspenfs.features.topics.web", partial(_answer, site, catalog, secrets)
+        )
+    )
+
+
+async def _answer(site: Site, catalog: TopicCatalog, secrets: SecretsCore, visit: Visit) -> WebPage:
+    await site.identify(visit)
+    if not visit.token:
+        raise errors.AccessDenied("this needs a token")
+    authorizer = await secrets.admit(CallerCredentials(visit.token, remote=visit.peer.remote), "topics")
+    if visit.is_post:
+        raise HTTPException(405, "these pages change nothing")
+    topic, _, group = visit.path.partition(b"/")[2].decode(errors="replace").partition("/")
+    if not topic:
+        return await _list(catalog, authorizer, visit)
+    if catalog.find(topic) is None or not _may_see(authorizer, topic):
+        raise errors.NotFound("there is no such topic, or your token may not read it")
+    if group:
+        return WebPage(
+            "group.html", {"group": catalog.describe_group(topic, group), "dead": dead_topic(topic, group)}
+        )
+    return WebPage("topic.html", {"topic": await _describe(catalog, topic)})
+
+
+def _may_see(authorizer: Authorizer, topic: str) -> bool:
+    return authorizer.may(SecretsOperation.READ, f"topics/{topic}")
+
+
+async def _list(catalog: TopicCatalog, authorizer: Authorizer, visit: Visit) -> WebPage:
+    wanted, page, topics = visit.query.get("q", "").strip().casefold(), visit.page_number, []
+    names = [name for name in catalog.names() if wanted in name.casefold() and _may_see(authorizer, name)]
+    for name in names[(page - 1) * ROWS : page * ROWS]:
+        with suppress(errors.NotFound):  # deleted meanwhile
+            topics.append(await _describe(catalog, name))
+    return WebPage("topics.html", {"topics": topics, "page": page, "has_more": len(names) > page * ROWS})
+
+
+async def _describe(catalog: TopicCatalog, name: str) -> dict[str, Any]:
+    topic, groups = catalog.describe(name), []
+    for group in topic["groups"]:
+        with suppress(errors.NotFound):
+            facts = catalog.describe_group(name, group)
+            groups.append({**facts, "partitions": (), "members": len(facts["members"])})
+        await trio.lowlevel.checkpoint()
+    return {**topic, "groups": groups}

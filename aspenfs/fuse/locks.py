@@ -1,0 +1,70 @@
+"""Handles the kernel's lock requests: GETLK, SETLK and SETLKW (linux/fuse.h, struct fuse_lk_in).
+
+They come only if the reply to INIT enables them (`handshake.py`). flock(2) also comes as SETLK and SETLKW,
+with a flag, and its LOCK_UN as a SETLKW. Unlocking at close(2) follows FLUSH and RELEASE (`operations.py`).
+"""
+
+import struct
+from collections.abc import Mapping
+from typing import Final
+
+import pyfuse3
+
+from aspenfs import errors
+from aspenfs.fuse.operations import errors_to_errno
+from aspenfs.fuse.raw import FastPath, Handler, RawRequest
+from aspenfs.vfs.filesystem import FileSystem
+from aspenfs.vfs.lock_table import Lock
+
+GETLK, SETLK, SETLKW = 31, 32, 33
+_REQUEST: Final = struct.Struct("=QQQQIII")  # handle, owner, start, end (included), type, pid, flags
+_LOCK: Final = struct.Struct("=QQII")  # start, end, type, pid
+_READ, _WRITE, _UNLOCK = 0, 1, 2  # F_RDLCK, F_WRLCK, F_UNLCK
+_FLOCK: Final = 1  # FUSE_LK_FLOCK
+
+
+def lock_calls(filesystem: FileSystem) -> Mapping[int, Handler]:
+    """Returns the handlers of lock requests, by opcode."""
+
+    @errors_to_errno
+    async def getlk(request: RawRequest) -> bytes:
+        wanted = _lock(request)
+        found = await filesystem.blocking_lock(request.inode, wanted)
+        if found is None:
+            return _LOCK.pack(wanted.start, wanted.end, _UNLOCK, 0)
+        return _LOCK.pack(found.start, found.end, _WRITE if found.is_exclusive else _READ, found.pid)
+
+    @errors_to_errno
+    async def setlk(request: RawRequest) -> bytes:
+        wanted = _lock(request)
+        if _REQUEST.unpack_from(request.arguments)[4] == _UNLOCK:
+            await filesystem.unlock(request.inode, wanted)
+        else:
+            await filesystem.lock(request.inode, wanted, waits=request.opcode == SETLKW)
+        return b""
+
+    return {GETLK: getlk, SETLK: setlk, SETLKW: setlk}
+
+
+def lock_fast_paths(filesystem: FileSystem) -> Mapping[int, FastPath]:
+    """Returns, by opcode, the synchronous handlers for lock requests that need no other node and no
+    waiting.
+    """
+
+    def setlk(request: RawRequest) -> bytes | None:
+        wanted = _lock(request)
+        try:
+            if _REQUEST.unpack_from(request.arguments)[4] == _UNLOCK:
+                is_done = filesystem.unlock_now(request.inode, wanted)
+            else:
+                is_done = filesystem.lock_now(request.inode, wanted, waits=request.opcode == SETLKW)
+        except errors.AspenError as error:
+            raise pyfuse3.FUSEError(error.errno) from None
+        return b"" if is_done else None
+
+    return {SETLK: setlk, SETLKW: setlk}
+
+
+def _lock(request: RawRequest) -> Lock:
+    handle, owner, start, end, kind, pid, flags = _REQUEST.unpack_from(request.arguments)
+    return Lock(0, owner, bool(flags & _FLOCK), kind == _WRITE, start, end, handle, pid, 0)

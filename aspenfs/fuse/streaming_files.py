@@ -1,0 +1,111 @@
+"""Blocking reads and poll(2) for streaming files, which behave like pipes (`OpenFile.endless`).
+
+A read that has nothing to return must end when its caller gets a signal; the kernel would otherwise keep even
+a killed process waiting. It must also end with the session, and leave workers for other requests.
+"""
+
+import contextlib
+import logging
+import select
+from typing import Final
+
+import pyfuse3
+import trio
+
+from aspenfs import errors
+from aspenfs.fuse import tap
+from aspenfs.limits import REQUESTS_IN_FLIGHT_MAX
+from aspenfs.vfs.tree import OpenFile
+
+log = logging.getLogger(__name__)
+
+WAITING_READS_MAX: Final = REQUESTS_IN_FLIGHT_MAX // 2
+_LOOK_S: Final = 1.0
+_READABLE: Final = select.POLLIN | select.POLLRDNORM
+_ALWAYS_READY: Final = _READABLE | select.POLLOUT | select.POLLWRNORM
+
+
+class StreamingFiles:
+    def __init__(self) -> None:
+        self._reads: dict[int, trio.CancelScope] = {}  # by request
+        self._handles: dict[OpenFile, pyfuse3.PollHandle] = {}
+        self._armed: dict[OpenFile, trio.CancelScope] = {}
+        self._nursery: trio.Nursery | None = None
+        self._has_waited = trio.Event()
+
+    def start(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        nursery.start_soon(self._stop_when_aborted)
+
+    async def _stop_when_aborted(self) -> None:
+        """Cancels the waiting reads when the FUSE connection is aborted. The kernel then sends no interrupts,
+        and pyfuse3 would wait for the reads for ever.
+        """
+        await self._has_waited.wait()
+        while tap.is_connected():  # noqa: ASYNC110 – only one task may wait for the device
+            await trio.sleep(_LOOK_S)
+        self.stop()
+
+    def stop(self) -> None:
+        """Cancels all waiting reads, at the end of the FUSE session."""
+        self._nursery = None
+        for scope in self._reads.values():
+            scope.cancel()
+
+    def interrupt(self, request: int) -> bool:
+        """Ends a waiting read with EINTR. Returns False if `request` is not such a read."""
+        scope = self._reads.get(request)
+        if scope is not None:
+            scope.cancel()
+        return scope is not None
+
+    async def read(
+        self, request: int, file: OpenFile, offset: int, size: int, *, waits: bool
+    ) -> bytes | None:
+        """Reads from a streaming file, waiting for data if `waits`. Returns None if it was interrupted.
+        Raises WouldBlock if there is no data and it may not wait.
+        """
+        try:
+            with trio.CancelScope() as self._reads[request]:
+                if waits and self._nursery is not None and len(self._reads) <= WAITING_READS_MAX:
+                    self._has_waited.set()
+                    await file.wait_readable()
+                elif not await file.prepare_read():
+                    raise errors.WouldBlock("nothing to read yet")
+                return await file.read(offset, size)
+        finally:
+            del self._reads[request]
+            self._arm(file)  # edge-triggered epoll(7) does not poll again before it is notified
+        return None
+
+    async def poll(self, file: OpenFile, handle: pyfuse3.PollHandle | None) -> int:
+        """Returns the file's current poll(2) events. `handle` is notified when the file becomes readable."""
+        if not file.endless:
+            return _ALWAYS_READY
+        if handle is not None:
+            self._handles[file] = handle
+        if await file.prepare_read():
+            return _READABLE
+        self._arm(file)
+        return 0
+
+    def release(self, file: OpenFile) -> None:
+        self._handles.pop(file, None)
+        if file in self._armed:
+            self._armed[file].cancel()
+
+    def _arm(self, file: OpenFile) -> None:
+        if file in self._handles and file not in self._armed and self._nursery is not None:
+            self._armed[file] = trio.CancelScope()
+            self._nursery.start_soon(self._notify, file)
+
+    async def _notify(self, file: OpenFile) -> None:
+        try:
+            with self._armed[file], contextlib.suppress(errors.AspenError):  # the next poll reports it
+                await file.wait_readable()
+        except Exception:
+            log.exception("unexpected error in poll")
+        del self._armed[file]
+        if file in self._handles:  # the kernel's handle stays the same as long as the file is open
+            with contextlib.suppress(OSError):  # the mount is gone
+                self._handles[file].notify()

@@ -1,0 +1,3 @@
+"""The local host: disk, clock, entropy, memory, processes, the state directory, and small shared
+encodings.
+"""

@@ -1,0 +1,92 @@
+"""Finds and kills all descendants of this process, also those that have left its group or session.
+
+A process that calls `adopt` becomes the parent of its orphaned descendants, so none can escape. Supervisors
+import this file at each start, so it uses only the standard library.
+"""
+
+import ctypes
+import os
+import signal
+import sys
+import time
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+
+_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_LOOK_S = 0.02
+_prctl = ctypes.CDLL(None).prctl
+
+
+def python_command(module: str) -> list[str]:
+    """Returns the command that runs `main` of a module of aspenfs, quickly and whatever the environment."""
+    root = __file__.rsplit("/", __name__.count(".") + 1)[0]
+    script = f"import sys; sys.path.append({root!a}); from {module} import main; main()"
+    return [sys.executable, "-I", "-S", "-c", script]
+
+
+def adopt() -> None:
+    """Makes this process the subreaper of its orphaned descendants. It must `reap` them."""
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def signal_at_death_of_parent(number: int) -> None:
+    """Has the kernel send signal `number` when the thread that started this process ends, if it
+    still runs.
+    """
+    _prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
+
+
+def die_with_parent(parent: int) -> None:
+    """Has this process killed when the thread that started it ends. Call it in a child, before exec."""
+    signal_at_death_of_parent(signal.SIGKILL)
+    if os.getppid() != parent:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def reap() -> dict[int, int]:
+    """Returns the exit codes, by pid, of the children that have ended. A signal is a negative code."""
+    codes = {}
+    with suppress(ChildProcessError):
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            codes[ended[0]] = os.waitstatus_to_exitcode(ended[1])
+    return codes
+
+
+def find(spared: Collection[int] = ()) -> list[int]:
+    """Returns the living descendants, but for those in `spared` and below them.
+
+    Parents come first: a shell whose child ends before it would start its next command.
+    """
+    children: dict[int, list[int]] = {}
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
+            fields = file.read().rpartition(b")")[2].split()
+            is_dead = fields[0] == b"Z" and fields[17] == b"1"  # a zombie may have threads that run
+            if not is_dead and pid not in spared:
+                children.setdefault(int(fields[1]), []).append(pid)
+    found, unvisited = [], [os.getpid()]
+    while unvisited:
+        below = children.pop(unvisited.pop(), [])
+        found += below
+        unvisited += below
+    return found
+
+
+def send(pids: Iterable[int], number: int) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, number)
+
+
+def end(grace_s: float = 0, spared: Collection[int] = ()) -> None:
+    """Kills all descendants except `spared`; with `grace_s`, that long after a SIGTERM. It reaps nothing."""
+    deadline_s = time.monotonic() + grace_s
+    if grace_s and (left := find(spared)):
+        send(left, signal.SIGTERM)
+        while time.monotonic() < deadline_s and find(spared):
+            time.sleep(_LOOK_S)
+    killed: set[int] = set()
+    # Some may fork meanwhile. One that forks and ends during a walk of /proc hides its child from that walk.
+    while left := [pid for pid in find(spared) or find(spared) if pid not in killed]:
+        send(left, signal.SIGKILL)
+        killed.update(left)

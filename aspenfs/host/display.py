@@ -1,0 +1,33 @@
+"""Formats the values that both the daemon and the `aspen` command display."""
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+
+def utc(time_ns: int) -> str:
+    """Formats a time as RFC 3339 in UTC, with nanoseconds."""
+    seconds, ns = divmod(time_ns, 1_000_000_000)
+    return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(seconds))}.{ns:09}Z"
+
+
+def member_for_display(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Converts a row of `member_rows` to its public JSON form. Accepts rows from older daemons."""
+    since_ns = row["since_ns"]
+    told = {name: row[name] for name in ("name", "id", "role", "state", "lag")}
+    since = utc(since_ns) if since_ns else None
+    return {
+        **told,
+        "addresses": list(row["addresses"]),
+        "topology": row.get("topology"),
+        "since": since,
+        "cause": row["cause"],
+        "release": row.get("release") or None,
+    }
+
+
+def loss_text(count: int | None) -> str:
+    """Returns the opening words of a message about `count` lost changes; None means an unknown number."""
+    return (
+        "changes may have been lost in files/" if count is None else f"changes were lost in files/ ({count})"
+    )

@@ -1,0 +1,34 @@
+"""Finds the installed release of aspenfs and the paths of its programs.
+
+A daemon reads the release once, at startup, so it keeps reporting the release that it runs after an upgrade.
+"""
+
+import os
+import sys
+from functools import cache
+from pathlib import Path
+
+
+@cache
+def release() -> str:
+    """Returns the version that `aspen --version` prints, or "" if the package is not installed."""
+    from importlib import metadata  # imported late, to keep `aspen kv get` fast
+
+    try:
+        return metadata.version("aspenfs")
+    except metadata.PackageNotFoundError:
+        return ""
+
+
+def program(name: str) -> Path:
+    """Returns the path of one of this installation's programs, such as `aspen` or `mount.aspen`."""
+    from importlib import metadata
+
+    try:
+        files = metadata.files("aspenfs") or ()
+    except metadata.PackageNotFoundError:
+        files = ()
+    for file in files:
+        if file.name == name and file.parent.name == "bin":
+            return Path(os.path.normpath(file.locate()))
+    return Path(sys.executable).with_name(name)

@@ -1,0 +1,93 @@
+"""Locates a node's state directory, and names the files in it that several programs use.
+
+The daemon, `mount.aspen`, `aspen` and tools/ share these names. The log and the state database name their own
+files.
+"""
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from aspenfs import errors
+
+STATE_DIR_VARIABLE = "ASPEN_STATE_DIR"
+ROOT_STATE_DIR = Path("/var/lib/aspenfs")
+SOCKET_PATH_BYTES_MAX = 107  # sun_path of unix(7), less its final NUL
+
+
+@dataclass(frozen=True, slots=True)
+class StateDirectory:
+    """The paths in one node's state directory. Only one daemon at a time may use the directory."""
+
+    path: Path
+
+    @property
+    def lock(self) -> Path:
+        """The lock file, on which the daemon holds flock(2) while it runs."""
+        return self.path / "lock"
+
+    @property
+    def pid(self) -> Path:
+        """The file with the running daemon's process id, as one decimal line."""
+        return self.path / "daemon.pid"
+
+    @property
+    def log(self) -> Path:
+        return self.path / "daemon.log"
+
+    @property
+    def last_mount(self) -> Path:
+        return self.path / "mount.json"
+
+    @property
+    def control_socket(self) -> Path:
+        return self.path / "ctl.sock"
+
+    @property
+    def http_socket(self) -> Path:
+        return self.path / "http.sock"
+
+
+def state_directory(environ: Mapping[str, str], uid: int, override: str | None = None) -> StateDirectory:
+    """Returns the state directory of user `uid`: `override`, else ASPEN_STATE_DIR, else the default.
+
+    The default is /var/lib/aspenfs for root, otherwise aspenfs in the XDG state directory. The directory need
+    not exist. Raises InvalidArgument if the path is relative, or too long for the control socket.
+    """
+    chosen = override if override is not None else environ.get(STATE_DIR_VARIABLE) or None
+    if chosen is not None:
+        path = Path(chosen)
+        if not path.is_absolute():
+            raise errors.InvalidArgument(f"the state directory must be an absolute path, not {chosen!r}")
+    else:
+        path = default_state_path(environ, uid)
+    directory = StateDirectory(Path(os.path.normpath(path)))
+    if len(os.fsencode(directory.control_socket)) > SOCKET_PATH_BYTES_MAX:
+        raise errors.InvalidArgument(
+            f"{path}: the state directory's path is too long: its control socket may have "
+            f"{SOCKET_PATH_BYTES_MAX} bytes; choose a shorter one with {STATE_DIR_VARIABLE} or -o state_dir="
+        )
+    return directory
+
+
+def default_state_path(environ: Mapping[str, str], uid: int) -> Path:
+    """Returns the default state directory of user `uid`. Raises InvalidArgument if the user has no home
+    directory.
+    """
+    return ROOT_STATE_DIR if uid == 0 else _xdg_state_home(environ) / "aspenfs"
+
+
+def _xdg_state_home(environ: Mapping[str, str]) -> Path:
+    """Returns $XDG_STATE_HOME or its default. A relative value is ignored, as the XDG specification
+    requires.
+    """
+    named = Path(environ.get("XDG_STATE_HOME", ""))
+    if named.is_absolute():
+        return named
+    home = Path(environ.get("HOME", ""))
+    if not home.is_absolute():
+        raise errors.InvalidArgument(
+            f"no place for the state: neither {STATE_DIR_VARIABLE} nor XDG_STATE_HOME nor HOME is set"
+        )
+    return home / ".local" / "state"

@@ -1,0 +1,151 @@
+"""Runs callbacks for readable file descriptors in the event loop, without a task switch (ADR 0022).
+
+`Poller` replaces trio's epoll object for this. This module and `fuse/idle.py`, which waits for /dev/fuse, are
+the only users of trio's private API.
+
+A callback runs between the steps of tasks, so it is atomic for them. It has no current task: it may set
+events and start tasks, but not acquire a lock.
+"""
+
+import select
+from collections.abc import Callable
+from time import monotonic
+from typing import Any, Final
+
+import trio
+
+Callback = Callable[[], object]  # a true result ends the calls
+
+_EVENTS_MAX: Final = 256  # of one poll; the kernel reports the others first next time
+_poller: Final = trio.lowlevel.RunVar["Poller | None"]("poller")
+
+
+async def serve(fd: int, callback: Callback) -> None:
+    """Calls `callback` whenever `fd` is readable, until it returns a true value. Raises what it raises.
+
+    `fd` must stay open meanwhile, and have no other reader. A cancellation takes effect between two calls.
+    """
+    poller = current_poller()
+    if poller is not None:
+        await poller.serve(fd, callback)
+        return
+    while True:
+        await trio.lowlevel.wait_readable(fd)
+        if callback():
+            return
+
+
+def current_poller() -> "Poller | None":
+    """Returns the running loop's poller, which the first call installs. Returns None if trio's internals do
+    not fit.
+    """
+    try:
+        return _poller.get()
+    except LookupError:
+        poller = None if private_parts_missing() else Poller(_runner())
+        _poller.set(poller)
+        return poller
+
+
+class _Reader:
+    __slots__ = ("callback", "errors", "task")
+
+    def __init__(self, callback: Callback) -> None:
+        self.callback, self.task = callback, trio.lowlevel.current_task()
+        self.errors: list[BaseException] = []  # at most one; if it stayed here, it would be in a cycle
+
+
+class Poller:
+    """Replaces trio's epoll object: polls the descriptors with callbacks as well as trio's own epoll.
+
+    trio calls `poll` and `close`.
+    """
+
+    def __init__(self, runner: Any) -> None:
+        self._inner: select.epoll = runner.io_manager._epoll  # noqa: SLF001 – of trio
+        self._inner_fd = self._inner.fileno()
+        self._epoll = select.epoll()
+        self._epoll.register(self._inner_fd, select.EPOLLIN)
+        self._readers: dict[int, _Reader] = {}
+        self._runner = runner
+        self.fileno = self._epoll.fileno
+        self.register, self.modify = self._inner.register, self._inner.modify
+        self.unregister = self._inner.unregister
+        runner.io_manager._epoll = self  # noqa: SLF001 – of trio
+
+    def close(self) -> None:
+        self._epoll.close()
+        self._inner.close()
+
+    async def serve(self, fd: int, callback: Callback) -> None:
+        self._epoll.register(fd, select.EPOLLIN)
+        self._readers[fd] = reader = _Reader(callback)
+
+        def abort(_: object) -> trio.lowlevel.Abort:
+            self._remove(fd)
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        try:
+            await trio.lowlevel.wait_task_rescheduled(abort)
+        finally:
+            if reader.errors:  # even if the callback has cancelled its own task before it raised
+                raise reader.errors.pop()
+
+    def _remove(self, fd: int) -> None:
+        del self._readers[fd]
+        self._epoll.unregister(fd)
+
+    def dispatch(self, timeout_s: float) -> bool:
+        """Polls once and runs the callbacks of the readable descriptors. Returns whether trio's own epoll has
+        events.
+        """
+        has_events, readers = False, self._readers
+        for fd, _ in self._epoll.poll(timeout_s, _EVENTS_MAX):
+            reader = readers.get(fd)
+            if reader is None:  # trio's epoll, or an earlier callback has cancelled this reader
+                has_events |= fd == self._inner_fd
+                continue
+            try:
+                if not reader.callback():
+                    continue
+            except BaseException as error:
+                reader.errors.append(error)
+            if fd in readers:
+                self._remove(fd)
+                trio.lowlevel.reschedule(reader.task)
+        return has_events
+
+    def sleep_s(self) -> float:
+        """Returns the seconds until trio's next deadline."""
+        runner = self._runner
+        seconds: float = runner.clock.deadline_to_sleep_time(runner.deadlines.next_deadline())
+        return seconds
+
+    def poll(self, timeout_s: float, events_max: int) -> list[tuple[int, int]]:
+        """Runs callbacks until trio has I/O events, a runnable task or a due deadline. Returns trio's I/O
+        events.
+        """
+        end_s = monotonic() + timeout_s
+        while not self.dispatch(timeout_s):
+            if self._runner.runq or (timeout_s := min(end_s - monotonic(), self.sleep_s())) <= 0:
+                return []
+        return self._inner.poll(0, events_max)
+
+
+def _runner() -> Any:
+    return getattr(trio.lowlevel.current_task(), "_runner", None)
+
+
+def private_parts_missing() -> str | None:
+    """Checks the running loop for the trio internals that `Poller` uses. Returns what is missing, or None."""
+    runner = _runner()
+    if getattr(runner, "is_guest", None) is not False or not hasattr(runner, "runq"):
+        return "not trio's own run loop (guest mode)"
+    if not isinstance(getattr(getattr(runner, "io_manager", None), "_epoll", None), select.epoll | Poller):
+        return "trio does not wait by epoll"
+    clock = getattr(runner, "clock", None)
+    if type(clock).__name__ != "SystemClock" or not hasattr(clock, "deadline_to_sleep_time"):
+        return "trio does not run on the system clock"
+    if not callable(getattr(getattr(runner, "deadlines", None), "next_deadline", None)):
+        return "trio keeps its deadlines elsewhere"
+    return None

@@ -1,0 +1,50 @@
+"""Machine-readable codes for the reasons why one node refuses another.
+
+Release 0.1.0 sends no codes and matches phrases in the error's text. So a missing code is derived from these
+phrases, and this release's texts keep them, each after "node ID ", the refused node.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from aspenfs.errors import PeerRefused
+
+REMOVED: Final = "removed"  # it was a member, and is none any more
+OLD_COPY: Final = "old-copy"  # its state directory is an outdated copy
+COPIED: Final = "copied"  # another process runs on a copy of its state directory
+RUNS: Final = "runs"  # it runs on a copy, and the original still runs
+EXPIRED: Final = "expired"  # its certificate has expired by the other node's clock
+OUTDATED: Final = "outdated"  # its release does not know the feature level in force
+
+WORDS: Final[Mapping[str, str]] = {
+    REMOVED: "was removed from the cluster",
+    OLD_COPY: "its state directory is an old copy",
+    COPIED: "its state directory was copied",
+}
+
+_NODE: Final = re.compile(r"\bnode (\d+) ")
+
+
+def outdated(who: str, known: int, level: int, node: int = 0) -> PeerRefused:
+    """Returns the refusal of `who`, which supports feature level `known` while `level` is in force.
+
+    `node` is its id, or 0 if it is no member yet.
+    """
+    return PeerRefused(
+        f"{who} has a release of aspenfs that knows feature level {known}, but this cluster has level "
+        f"{level}, for good: install the release there that the members run, and then mount or join again",
+        OUTDATED,
+        node,
+    )
+
+
+def read(body: Mapping[str, Any]) -> tuple[str, int]:
+    """Returns the code and the refused node in an encoded error, or ("", 0) if it is no refusal."""
+    code, node = body.get("code"), body.get("node")
+    if type(code) is str and type(node) is int:
+        return code, node
+    text = str(body.get("message"))
+    code = next((code for code, words in WORDS.items() if words in text), "")
+    found = _NODE.search(text) if code else None
+    return (code, int(found[1])) if found is not None else ("", 0)

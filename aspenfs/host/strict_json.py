@@ -1,0 +1,34 @@
+"""Parses hand-written JSON strictly: it refuses what the standard library silently accepts."""
+
+import json
+import math
+from typing import Any
+
+
+def loads(text: str | bytes) -> Any:
+    """Parses a JSON document; bytes may be UTF-8, UTF-16 or UTF-32. Raises ValueError if it is malformed.
+
+    An object that names a field twice is refused (json.loads keeps the last one), and so are NaN, Infinity
+    and numbers too large for a float (json.loads makes of them what is no JSON), and nesting beyond what
+    Python's stack holds (json.loads raises RecursionError).
+    """
+    try:
+        return json.loads(text, object_pairs_hook=_object, parse_float=_finite, parse_constant=_finite)
+    except RecursionError:
+        raise ValueError("arrays and objects nested too deeply") from None
+
+
+def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    for name, value in pairs:
+        if name in found:
+            raise ValueError(f"{name!r} stands twice in one object")
+        found[name] = value
+    return found
+
+
+def _finite(text: str) -> float:
+    number = float(text)
+    if not math.isfinite(number):
+        raise ValueError(f"{text[:40]} is not a number that JSON has")
+    return number

@@ -1,1 +1,0 @@
-"""The control socket: its protocol and its server. The methods are in `runtime/methods`."""

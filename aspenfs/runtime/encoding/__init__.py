@@ -1,1 +1,0 @@
-"""Values on their way to and from people and other nodes: strict JSON, displayed values, refusal codes."""

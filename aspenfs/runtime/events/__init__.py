@@ -1,1 +1,0 @@
-"""The daemon's side of `aspenfs.events`: the host of topics, and idle watchers."""

@@ -1,1 +1,0 @@
-"""The write-ahead log on disk, and the group commit that makes it durable. Start with `wal.py`."""

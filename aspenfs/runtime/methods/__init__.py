@@ -1,1 +1,0 @@
-"""The methods of the control socket, one module for each subject."""

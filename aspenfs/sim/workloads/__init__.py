@@ -1,0 +1,3 @@
+"""Simulated clients of keys, files, topics and events, and the code that hosts these services on a
+simulated process.
+"""

@@ -1,0 +1,172 @@
+"""Runs the real tree files/ on a simulated process, with stand-ins for `NodeStore`, the peer network and
+maintenance.
+
+There is no kernel and no chunk store: all data travels in the log. The programs that use the tree are in
+`files.py`.
+"""
+
+import random
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from aspenfs import errors
+from aspenfs.features.files.core.volume import LocalChunks, Volume
+from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.kv import commands
+from aspenfs.kv.commands import Command
+from aspenfs.kv.speculative.writes import SpeculativeWrites
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Compare, Operation
+from aspenfs.sim.cluster import SimCluster
+from aspenfs.sim.process import SimProcess
+from aspenfs.sim.scheduler import SECOND
+from aspenfs.sim.workloads.services import Done, ProcessTasks, first_outcome
+from aspenfs.vfs.mount import Mount
+from aspenfs.vfs.tree import Usage
+
+_ROUND_S: Final = 0.5
+_FAULT_PROBABILITY: Final = 0.01  # that a request or reply is lost, and also that it is delayed
+
+
+class SimMemberStore(ProcessTasks):
+    """Implements `ProposalPort`, and the part of `Store` that files/ uses, for a member of a multi-node
+    cluster.
+    """
+
+    alone = False
+
+    def __init__(self, process: SimProcess) -> None:
+        super().__init__(process)
+        self.ahead = SpeculativeWrites(process.engine, process.node, process.machine.clock, self.event, self)
+        self.level_changed = process.engine.level_changed
+        process.replaced.append(self.ahead.state_replaced)
+
+    @property
+    def level(self) -> int:
+        return self.process.engine.level
+
+    async def txn(self, compares: Sequence[Compare], then: Sequence[Operation], origin: object = None) -> Any:
+        return await self._execute(self.process.engine.txn_command(compares, then, ())[0], origin)
+
+    async def lease_revoke(self, lease: int) -> None:
+        await self._execute(self.process.engine.revoke_command(lease), None)
+
+    async def _execute(self, command: Command, origin: object) -> Any:
+        return await first_outcome(lambda done: self.propose(command, commands.encode(command), done, origin))
+
+    async def committed(self) -> int:
+        await self.ahead.drain()
+        return self.revision
+
+    def is_current(self, inodes: Collection[int] | None = None) -> bool:
+        return self.process.replica.can_read(inodes)
+
+    async def barrier(self, inodes: Collection[int] | None = None) -> int:
+        replica = self.process.replica
+        replica.keep_lease(inodes)
+        if not replica.can_read(inodes):
+            self.soon(replica.pump)
+            await first_outcome(lambda done: replica.read(done, inodes))
+        return self.revision
+
+    # --- Link ---
+
+    @property
+    def has_leader(self) -> bool:
+        return bool(self.process.raft.leader)
+
+    def check(self, operations: Sequence[Operation]) -> None:
+        """Accepts all operations: a simulated node has no space reserve and no quarantine."""
+
+    def chunk_bytes(self, operations: Sequence[Operation]) -> int:
+        return 0
+
+    def is_prepared(self, operations: Sequence[Operation]) -> bool:
+        return self.process.machine.rng.random() < 0.5
+
+    async def prepare(self, operations: Sequence[Operation]) -> None:
+        """Sometimes sleeps, to simulate the time that replicating chunks takes."""
+        rng = self.process.machine.rng
+        if rng.random() < 0.1:
+            await self.sleep(rng.expovariate(20))
+
+    def propose(self, command: Command, encoded: bytes, done: Done, origin: object = None) -> None:
+        self.process.replica.propose(encoded, (command, origin), done)
+        self.soon(self.process.replica.pump)
+
+
+class SimFilesMount(Mount):
+    """One node's mount of files/, which also implements `PeerRequests`. `hosts` has each node's
+    latest mount.
+    """
+
+    def __init__(
+        self,
+        cluster: SimCluster,
+        process: SimProcess,
+        hosts: Mapping[int, "SimFilesMount"],
+        rng: random.Random,
+        *,
+        nowsync: bool,
+    ) -> None:
+        self._cluster, self._hosts, self._rng = cluster, hosts, rng
+        self.process, self.node, self.nowsync = process, process.node, nowsync
+        self.handlers: dict[str, Callable[[Any, Any], Awaitable[Any]]] = {}
+        self.store = SimMemberStore(process)
+        self.volume = Volume(
+            cast("Store", self.store),
+            cast("LocalChunks", None),
+            process.machine.clock,
+            tasks=self.store,
+            is_member=lambda node: node in process.configuration.members,
+            peers=self,
+            nowsync=nowsync,
+        )
+        self.tree = FilesTree(self.volume, lambda: Usage(0, 0, 0, 0, 0), self, atime=False)
+        process.replaced.extend((self.volume.delegations.state_replaced, self.tree.replaced))
+        self.store.spawn(self._keep_up)
+
+    @property
+    def sends_flush(self) -> bool:
+        return True
+
+    async def _keep_up(self) -> None:
+        while True:
+            with suppress(errors.AspenError):
+                if self.volume.formatted:
+                    await self.volume.delegations.round()
+            await self.store.sleep(_ROUND_S)
+
+    # --- PeerRequests ---
+
+    def handle(self, kind: str, handler: Callable[[Any, Any], Awaitable[Any]]) -> None:
+        self.handlers[kind] = handler
+
+    def connected(self) -> set[int]:
+        return {node for node in self._cluster.running if self._cluster.network.reachable(node, self.node)}
+
+    async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
+        def begin(done: Done) -> None:
+            def reply(outcome: object) -> None:
+                self._cluster.trace(f"node {to} answers {kind} {body} of node {self.node}: {outcome}")
+                self._carry(to, self.node, lambda: done(outcome))
+
+            def arrive() -> None:
+                host = self._hosts[to]
+                if host.process.alive:
+                    host.store.serve(lambda: host.handlers[kind](self.node, body), reply)
+
+            self._carry(self.node, to, arrive)
+            timeout_ns = int(timeout_s * SECOND) if to in self._cluster.running else 0
+            self._cluster.scheduler.after(
+                timeout_ns, lambda: done(errors.PeerUnreachable("no reply")), "files"
+            )
+
+        return await first_outcome(begin)
+
+    def _carry(self, sender: int, to: int, arrive: Callable[[], object]) -> None:
+        chance = self._rng.random()
+        if self._cluster.network.reachable(sender, to) and chance > _FAULT_PROBABILITY:
+            late_ns = self._rng.randrange(2 * SECOND) if chance < 2 * _FAULT_PROBABILITY else 0
+            self._cluster.scheduler.after(self._cluster.question_ns() + late_ns, arrive, "files")

@@ -1,0 +1,99 @@
+"""Runs the real `Topics` on each simulated process, and routes the calls of clients and other nodes to it.
+
+Request batches and replies respect the network's partitions, and are also randomly lost, duplicated and
+delayed.
+"""
+
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, cast
+
+from aspenfs import errors
+from aspenfs.features.topics.core.api import Topics
+from aspenfs.features.topics.core.maintenance import TopicMaintenance
+from aspenfs.features.topics.core.ports import TopicChunks
+from aspenfs.kv.store import Store
+from aspenfs.kv.types import Compare, Operation
+from aspenfs.sim.cluster import SimCluster
+from aspenfs.sim.process import SimProcess
+from aspenfs.sim.scheduler import MS, SECOND
+from aspenfs.sim.workloads.services import Done, ProcessStore, first_outcome
+
+Act = Callable[[Topics], Awaitable[Any]]
+
+_ANSWER_NS: Final = SECOND // 2
+_FAULT_PROBABILITY: Final = 0.02  # that a request or reply is lost, and also that it arrives again, late
+
+
+class SimTopicNodes:
+    def __init__(self, cluster: SimCluster, rng: random.Random) -> None:
+        self.cluster, self.rng = cluster, rng
+        self._made: dict[SimProcess, SimTopicNode] = {}
+
+    def call(self, process: SimProcess, act: Act, done: Done) -> None:
+        """Runs `act` on the topics of `process`. `done` gets its result or AspenError, unless the process
+        ends first.
+        """
+        for living in self.cluster.processes():  # the leader's upkeep runs even if nobody calls it
+            if living not in self._made:
+                self._made[living] = SimTopicNode(self, living)
+        node = self._made[process]
+        node.serve(lambda: act(node.topics), done)
+
+    def carry(self, sender: int, to: int, arrive: Callable[[], object]) -> None:
+        if self.cluster.network.reachable(sender, to) and self.rng.random() > _FAULT_PROBABILITY:
+            self.cluster.scheduler.after(self.rng.randrange(3 * MS), arrive, "topics")
+            if self.rng.random() < _FAULT_PROBABILITY:
+                self.cluster.scheduler.after(self.rng.randrange(3 * SECOND), arrive, "topics")
+
+
+class SimTopicNode(ProcessStore):
+    """One process's `Topics`. It implements `TopicHost`, `Entropy`, and as much of the store as small
+    payloads need.
+    """
+
+    alone = False
+
+    def __init__(self, nodes: SimTopicNodes, process: SimProcess) -> None:
+        super().__init__(process)
+        self._nodes = nodes
+        self.topics = Topics(
+            cast("Store", self), cast("TopicChunks", self), process.machine.clock, self, self
+        )
+        self.spawn(TopicMaintenance(self.topics, lambda error: None).run)
+
+    def random_bytes(self, size: int) -> bytes:
+        return self._nodes.rng.randbytes(size)
+
+    def leader(self) -> int:
+        return self.process.raft.leader
+
+    async def send(self, node: int, envelope: Any) -> Any:
+        return await self._request(node, lambda topics: topics.sequencer.submit(envelope))
+
+    def start_send(self, node: int, envelope: Any, done: Done) -> bool:
+        self.serve(lambda: self.send(node, envelope), done)
+        return True
+
+    def start_txn(self, compares: Sequence[Compare], then: Sequence[Operation], done: Done) -> bool:
+        self.serve(lambda: self.txn(compares, then), done)
+        return True
+
+    async def announce(self, node: int, waiters: Sequence[Any]) -> None:
+        await self._request(node, lambda topics: topics.sequencer.waitlist.replace(self.node_id, waiters))
+
+    async def _request(self, node: int, act: Act) -> Any:
+        nodes = self._nodes
+
+        def begin(done: Done) -> None:
+            def reply(outcome: object) -> None:
+                nodes.carry(node, self.node_id, lambda: done(outcome))
+
+            def arrive() -> None:
+                if (process := nodes.cluster.running.get(node)) is not None:
+                    nodes.call(process, act, reply)
+
+            nodes.carry(self.node_id, node, arrive)
+            self.soon(done, errors.PeerUnreachable("no reply"), after_ns=_ANSWER_NS)
+
+        return await first_outcome(begin)

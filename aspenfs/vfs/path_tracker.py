@@ -1,0 +1,324 @@
+"""Keeps a system call from acting on an inode that its path no longer named when the call began.
+
+The kernel resolves a path from its cache, and a request names only the inode at which it has arrived. So this
+module records the names that the kernel was given. When another node changes a cached one, that name is
+*outdated* for a few seconds. A request that may have come through an outdated name is refused with ESTALE,
+once: the kernel then looks up the whole path again and repeats the call (`retry_estale` in fs/namei.c).
+
+The rule, its races and its limits are in docs/design/coherence.md, "Calls by path". Invalidations
+(`coherence.py`) only shorten the time in which the kernel uses such a name.
+"""
+
+import stat
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
+
+from aspenfs import errors
+from aspenfs.vfs.coherence import LONGEST_TIMEOUT_S, SHARED_TIMEOUT_S, STALE, CacheTimeouts, Coherence
+from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.tree import Attr, Caller, Step, Tree
+
+Name = tuple[int, bytes]  # a directory, and a name in it
+Result = TypeVar("Result")
+
+NAME_TICKS: Final = 6  # a name is recorded for longer than a walk can wait for a majority
+_INHERITED_TICKS: Final = int(LONGEST_TIMEOUT_S / SHARED_TIMEOUT_S)
+_SYMLINKS_MAX: Final = 40  # in one path (MAXSYMLINKS in linux/namei.h)
+
+
+@dataclass(slots=True)
+class _Names:
+    """The names that the kernel was given in one period."""
+
+    of_inode: dict[int, set[Name]] = field(default_factory=dict)
+    inodes: dict[Name, int] = field(default_factory=dict)
+    cached: set[Name] = field(default_factory=set)  # given with a timeout, and not changed since
+    contended: set[Name] = field(default_factory=set)  # changed by other nodes, and so given without one
+
+
+@dataclass(slots=True)
+class _Thread:
+    """The tracked state of the system call that a thread is in. The kernel does not report where a
+    call ends.
+    """
+
+    tick: int
+    symlinks: tuple[int, ...] = ()  # that it has looked up
+    refused_at: int | None = None  # if it is repeating a call: the number of the last change before that
+    renewed: dict[Name, int] = field(default_factory=dict)  # what it has looked up since; 0: absent
+    absent: Name | None = None  # the last of these, if it did not exist: only making it can follow
+
+
+class PathTracker:
+    """Tracks the names in the kernel's cache, and refuses requests that may have come through an outdated
+    one. It uses the kernel's inode numbers, and is idle on a single node.
+    """
+
+    def __init__(self, inodes: MountInodes, coherence: Coherence) -> None:
+        self._inodes, self._coherence = inodes, coherence
+        self._periods = [_Names(), _Names()]  # this one, the last, and perhaps that of `keep_inherited`
+        self._outdated: dict[Step, tuple[int, int]] = {}  # -> the number of the change, and its tick
+        self._threads: dict[int, _Thread] = {}
+        self._changes = self._ticks = self._period_began = self._inherited_until = 0
+
+    def covers(self, tree: Tree) -> bool:
+        """Whether this tree's names are tracked now: it opts in, and the node is in a cluster."""
+        return tree.checks_paths and not self._coherence.alone
+
+    # --- what the kernel caches ---
+
+    def given(
+        self, name: Name, inode: int, mode: int, timeouts: CacheTimeouts, thread: int | None = None
+    ) -> CacheTimeouts:
+        """Records an entry that is sent to the kernel, and returns its timeouts. `thread` is set for a reply
+        to that thread's LOOKUP.
+
+        A name is not cached if other nodes keep changing it, or if it is part of a repeated walk. So it
+        cannot become outdated between a refusal and the repeated call. Nor is a symbolic link cached: the
+        kernel caches its target, so no request would show that a walk has used it.
+        """
+        now = self._record(name, inode)
+        is_cached = name not in now.contended and name not in self._periods[1].contended
+        if stat.S_ISLNK(mode):
+            is_cached = False
+            if thread is not None:
+                self._note_symlink(inode, thread)
+        state = None if thread is None else self._threads.get(thread)
+        if state is not None and state.refused_at is not None:
+            if state.absent not in (None, name):  # that walk has ended, so this is another call
+                state.refused_at = None
+            elif state.renewed.get(name) != inode:
+                state.renewed[name] = inode
+                is_cached = False
+            elif is_cached:
+                del state.renewed[name]
+            state.absent = None
+        if not is_cached:
+            return timeouts._replace(entry_timeout_s=0.0)
+        if timeouts.entry_timeout_s:
+            now.cached.add(name)
+        return timeouts
+
+    def _note_symlink(self, inode: int, thread: int) -> None:
+        """Records that a thread has looked up a symbolic link, so that its next request also checks the path
+        to that link.
+        """
+        state = self._threads.setdefault(thread, _Thread(self._ticks))
+        state.tick = self._ticks
+        if inode not in state.symlinks:
+            state.symlinks = (*state.symlinks[1 - _SYMLINKS_MAX :], inode)
+
+    def entry_of(self, name: Name) -> int | None:
+        """Returns the inode that the kernel last received for a name, or None."""
+        for period in self._periods:
+            if name in period.inodes:
+                return period.inodes[name]
+        return None
+
+    def is_cached(self, name: Name) -> bool:
+        """Whether the kernel was given a timeout for a name, and the name has not changed since."""
+        periods = self._periods
+        return name in periods[0].cached or name in periods[1].cached or name in periods[-1].cached
+
+    def moved(self, name: Name, inode: int | None, *, is_cached: bool) -> None:
+        """Records that the kernel is about to move its entry for `inode` (None: no entry) to this name,
+        keeping its timeout if `is_cached`. Invalidates the name if another node has already changed it.
+        """
+        self.removed(name)
+        if inode is not None:
+            now = self._record(name, inode)
+            if not is_cached:
+                return
+            now.cached.add(name)
+            tree, parent = self._inodes.locate(name[0])
+            if not tree.entry_is(parent, name[1], self._inodes.locate(inode)[1]):
+                self._coherence.entry_changed(*name, None)
+                self.changed(name)
+
+    def _record(self, name: Name, inode: int) -> _Names:
+        now = self._periods[0]
+        now.inodes[name] = inode
+        if inode in now.of_inode:
+            now.of_inode[inode].add(name)
+        else:
+            now.of_inode[inode] = {name}
+        return now
+
+    def removed(self, name: Name) -> None:
+        """Records that the kernel has dropped a name from its cache."""
+        for period in self._periods:
+            period.cached.discard(name)
+
+    def changed(self, name: Name) -> None:
+        """Records that another node has changed a name, and marks it as outdated if the kernel has
+        it cached.
+        """
+        inode = self.entry_of(name)
+        if inode is None:
+            return
+        self._periods[0].contended.add(name)
+        if self.is_cached(name):
+            self.removed(name)
+            self._changes += 1
+            self._outdated[(*name, inode)] = self._changes, self._ticks
+
+    def all_changed(self) -> None:
+        """Marks every cached name as outdated."""
+        for name in [name for period in self._periods for name in period.cached]:
+            self.changed(name)
+
+    def keep_inherited(self) -> None:
+        """Tracks the names of the period that begins now for the long timeout of a single node. For kernels
+        that cannot expire the names which they cached before other nodes joined.
+        """
+        self._periods[2:] = self._periods[:1]
+        self._period_began, self._inherited_until = self._ticks, self._ticks + _INHERITED_TICKS
+
+    def tick(self) -> None:
+        """Ages the records of names and threads. Call it at intervals longer than SHARED_TIMEOUT_S."""
+        self._ticks = now = self._ticks + 1
+        self._outdated = {step: change for step, change in self._outdated.items() if change[1] >= now - 1}
+        self._threads = {pid: state for pid, state in self._threads.items() if state.tick >= now - NAME_TICKS}
+        if now - self._period_began >= NAME_TICKS:
+            self._periods[:2] = _Names(), self._periods[0]
+            self._period_began = now
+        if now >= self._inherited_until:
+            del self._periods[2:]
+
+    # --- calls ---
+
+    def may_refuse(self, tree: Tree, caller: Caller) -> bool:
+        """Whether a request has to go through `call`. If not, its path is known to be current."""
+        if not tree.checks_paths or self._coherence.alone:
+            return False
+        return bool(self._outdated) or caller.pid in self._threads or not tree.is_current()
+
+    async def call(
+        self,
+        caller: Caller | None,
+        operation: Callable[[], Awaitable[Result]],
+        *,
+        inode: int | None = None,
+        names: Sequence[Name] = (),
+        moves: bool = False,
+    ) -> Result:
+        """Runs the final request of a system call that takes a path, after a barrier for that path and
+        `inode`. Raises Stale if the path may be outdated, so that the kernel repeats the call.
+
+        The request acts on `inode` and on `names`. `moves` means that the kernel will move its entries for
+        `names`, so these must be current too.
+        """
+        reached = [parent for parent, _ in names] if inode is None else [inode, *(each[0] for each in names)]
+        if not self.covers(self._inodes.locate(reached[0])[0]) or caller is None:
+            return await operation()
+        # Threads of a pid namespace that the daemon cannot see all have the number 0, and share one state.
+        state = self._threads.pop(caller.pid, None) if caller.pid else self._threads.get(0)
+        moved = [(*name, child) for name in names if (child := self.entry_of(name))] if moves else []
+        outdated = await self._outdated_steps(reached, state, inode, moved)
+        try:
+            if outdated and not self._is_renewed(state, outdated, names):
+                raise errors.Stale(f"another host has changed {outdated[0][1]!r}")
+            return await operation()
+        except errors.Stale:  # also that of the tree, because the kernel repeats a call only once
+            self.note_refused(caller)
+            raise
+
+    async def check_absent(self, name: Name, caller: Caller) -> None:
+        """Checks a failed LOOKUP. Raises Stale if the walk may have come through an outdated name, and the
+        name exists where the path leads now.
+
+        That condition is narrow because mkdir(2) and similar calls do not repeat their last lookup.
+        """
+        state = self._threads.get(caller.pid)
+        outdated = await self._outdated_steps([name[0]], None, None)
+        if outdated and not self._is_renewed(state, outdated, [name]) and await self._exists_elsewhere(name):
+            self.note_refused(caller)
+            raise errors.Stale(f"another host has replaced {outdated[0][1]!r}")
+        if state is not None and state.refused_at is not None and caller.pid:
+            if state.absent in (None, name):
+                state.absent, state.renewed[name] = name, 0
+            else:
+                state.refused_at = None
+
+    def note_refused(self, caller: Caller) -> None:
+        """Records that the caller's request gets ESTALE, so that its next requests count as the repeated
+        call.
+        """
+        self._threads[caller.pid] = _Thread(self._ticks, refused_at=self._changes)
+
+    def _is_renewed(self, state: _Thread | None, outdated: Sequence[Step], names: Sequence[Name]) -> bool:
+        """Whether a request repeats a refused call, and its walk has not used these outdated names."""
+        if state is None or state.refused_at is None or not (state.absent is None or state.absent in names):
+            return False
+        later = [step for step in outdated if self._outdated.get(step, (0,))[0] > state.refused_at]
+        return all(step[:2] in state.renewed or step[2] in state.renewed.values() for step in later)
+
+    async def _outdated_steps(
+        self, reached: list[int], state: _Thread | None, read: int | None, more: Sequence[Step] = ()
+    ) -> list[Step]:
+        """Returns the outdated names through which a walk may have reached these inodes, after a barrier for
+        its cached names and for the inode `read`. `more` lists further names to check.
+        """
+        tree, locate = self._inodes.locate(reached[0])[0], self._inodes.locate
+        if (state is None or not state.symlinks) and tree.is_current():  # the names need no barrier
+            if read is not None:
+                await self._coherence.before_read(tree, locate(read)[1])  # it keeps the read lease
+            if not self._outdated:
+                return []
+            return [step for step in (*self._steps(reached), *more) if step in self._outdated]
+        steps = self._steps(reached if state is None else [*reached, *state.symlinks])
+        steps += more
+        outdated = [step for step in steps if step in self._outdated] if self._outdated else []
+        if self._coherence.mode != STALE:
+            by_tree: dict[Tree, list[Step]] = {} if read is None else {tree: []}
+            for parent, name, child in steps:
+                if self.is_cached((parent, name)):
+                    owner, ino = locate(parent)
+                    by_tree.setdefault(owner, []).append((ino, name, locate(child)[1]))
+            for owner, cached in by_tree.items():
+                reads = () if read is None or owner is not tree else (locate(read)[1],)
+                await (owner.before_path(cached, reads) or self._coherence.barrier())
+        if self._outdated:
+            outdated += [step for step in steps if step in self._outdated]
+        return outdated
+
+    def _steps(self, inodes: Sequence[int]) -> list[Step]:
+        """Returns the recorded names of these inodes and of all their ancestor directories."""
+        steps: list[Step] = []
+        seen = set(inodes)
+        queue = list(seen)
+        for inode in queue:
+            names: set[Name] | None = None
+            for period in self._periods:
+                if (some := period.of_inode.get(inode)) is not None:
+                    names = some if names is None else names | some
+            for parent, name in names or ():
+                steps.append((parent, name, inode))
+                if parent not in seen:
+                    seen.add(parent)
+                    queue.append(parent)
+        return steps
+
+    async def _exists_elsewhere(self, name: Name) -> bool:
+        """Whether a recorded path to the name's directory now leads to another one that has the name."""
+        steps = self._steps([name[0]])
+        leads_to = {inode: {inode} for step in steps for inode in (step[0], step[2])}
+        for parent, part, child in reversed(steps):  # from the top down
+            for directory in list(leads_to[parent]):
+                if (attr := await self._look_up(directory, part)) is not None:
+                    if stat.S_ISLNK(attr.mode):
+                        return True  # only the kernel can follow it
+                    leads_to[child].add(self._inodes.inode_of(self._inodes.locate(parent)[0], attr.ino))
+        for directory in leads_to.get(name[0], set()) - {name[0]}:
+            if await self._look_up(directory, name[1]) is not None:
+                return True
+        return False
+
+    async def _look_up(self, directory: int, name: bytes) -> Attr | None:
+        tree, ino = self._inodes.locate(directory)
+        try:
+            await self._coherence.before_lookup(tree, ino, name)
+            return await tree.lookup(ino, name)
+        except (errors.NotFound, errors.NotADirectory, errors.Stale):
+            return None

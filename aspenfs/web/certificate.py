@@ -1,0 +1,87 @@
+"""The HTTP server's TLS settings and certificate: two PEM files that are reloaded when they change.
+
+The certificates that nodes use between themselves are in `cluster/peers/`.
+"""
+
+import logging
+import os
+import ssl
+from typing import Final
+
+import trio
+
+from aspenfs.errors import InvalidArgument
+from aspenfs.limits import HTTP_CERTIFICATE_CHECK_S
+
+log = logging.getLogger(__name__)
+
+_FileStamps = tuple[tuple[int, int, int], ...]  # of both files: inode, size, time of the last change
+_NO_PASSWORD: Final = ""  # else OpenSSL would ask on a terminal for that of an encrypted key
+
+
+class ReloadingCertificate:
+    """A certificate and key on disk. `context` is the TLS context of the newest pair that loaded
+    successfully.
+    """
+
+    def __init__(self, certificate: str, key: str) -> None:
+        """Loads both files. Raises InvalidArgument if one cannot be read or they do not match."""
+        self._files = certificate, key
+        self._mark = self._stat_files()
+        self.context = self._load()
+
+    async def follow(self, period_s: float = HTTP_CERTIFICATE_CHECK_S) -> None:
+        """Polls the files and reloads them after a change, until cancelled. Invalid files are logged and the
+        old context stays.
+        """
+        last, missing = self._mark, False
+        while True:
+            await trio.sleep(period_s)
+            # In threads: the files may be on a disk that hangs, or on this very mount.
+            try:
+                mark = await trio.to_thread.run_sync(self._stat_files, abandon_on_cancel=True)
+            except InvalidArgument as error:
+                if not missing:
+                    log.warning("http: goes on with the former certificate: %s", error)
+                missing = True
+                continue
+            missing = False
+            settled, last = mark == last, mark  # else the other file may still be on its way
+            if settled and mark != self._mark:
+                self._mark = mark
+                await self._reload_context()
+
+    async def _reload_context(self) -> None:
+        try:
+            self.context = await trio.to_thread.run_sync(self._load, abandon_on_cancel=True)
+            log.info("http: took up the new certificate file=%s", self._files[0])
+        except InvalidArgument as error:
+            log.warning("http: goes on with the former certificate: %s", error)
+
+    def _stat_files(self) -> _FileStamps:
+        found = []
+        for path in self._files:
+            try:
+                status = os.stat(path)
+            except OSError as error:
+                raise InvalidArgument(f"{path}: {error.strerror}") from None
+            found.append((status.st_ino, status.st_size, status.st_mtime_ns))
+        return tuple(found)
+
+    def _load(self) -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.set_alpn_protocols(["http/1.1"])
+        certificate, key = self._files
+        try:
+            context.load_cert_chain(certificate, key, _NO_PASSWORD)
+        except ssl.SSLError as error:
+            cause = (
+                "does not belong to this key" if error.reason == "KEY_VALUES_MISMATCH" else "cannot be read"
+            )
+            raise InvalidArgument(
+                f"{certificate}, {key}: the certificate {cause}; both files are PEM, the key has no password"
+            ) from None
+        except OSError as error:
+            raise InvalidArgument(f"{certificate}, {key}: {error.strerror}") from None
+        return context

@@ -1,0 +1,143 @@
+"""Reads a request's body and parses it as JSON, with limits on size, time, number of values and depth.
+
+Individual fields are validated later, by `features/secrets/core/fields.py`.
+"""
+
+import json
+import re
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from typing import Any, Final
+
+import trio
+from starlette.exceptions import HTTPException
+
+from aspenfs.errors import AspenError, InvalidArgument, Overloaded, TooLarge
+from aspenfs.host import strict_json
+from aspenfs.limits import (
+    HTTP_BODIES_BYTES_MAX,
+    HTTP_DROPPED_BYTES_MAX,
+    HTTP_JSON_BYTES_MAX,
+    HTTP_JSON_DEPTH_MAX,
+    HTTP_JSON_S,
+    HTTP_JSON_VALUES_MAX,
+    HTTP_SMALL_BODY_BYTES,
+)
+
+# Matches a JSON string, or the rest of the text if the string is unterminated. It never backtracks, so it
+# takes linear time on any input.
+_STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+(?:"|\\?\Z)', re.DOTALL)
+_SURROGATE: Final = re.compile(r"\\u[dD][89a-fA-F]")
+
+
+class BodyReader:
+    """Reads request bodies. Large bodies share one memory budget, so that many senders cannot
+    exhaust memory.
+    """
+
+    def __init__(self) -> None:
+        self._room = HTTP_BODIES_BYTES_MAX
+
+    async def receive(self, receive: Callable[[], Awaitable[MutableMapping[str, Any]]]) -> bytes:
+        """Returns the whole body.
+
+        Raises TooLarge above the size limit, Overloaded if the memory budget is used up, and HTTPException
+        (408) on a timeout. A rejected body is still read and discarded, up to HTTP_DROPPED_BYTES_MAX, because
+        a client that is still sending does not read the response.
+        """
+        parts: list[bytes] = []
+        size = taken = 0
+        refusal: AspenError | None = None
+        try:
+            with trio.move_on_after(HTTP_JSON_S):
+                while (message := await receive())["type"] == "http.request":
+                    part = message.get("body", b"")
+                    size += len(part)
+                    if refusal is None:
+                        parts.append(part)
+                        if size > HTTP_SMALL_BODY_BYTES:
+                            taken += len(part)
+                            self._room -= len(part)
+                            refusal = self._refusal(size)
+                        if refusal is not None:
+                            parts.clear()
+                            self._room += taken
+                            taken = 0
+                    is_last = not message.get("more_body", False)
+                    if refusal is not None and (is_last or size > HTTP_DROPPED_BYTES_MAX):
+                        raise refusal
+                    if is_last:
+                        return b"".join(parts)
+        finally:
+            self._room += taken
+        raise HTTPException(408, "the body of the request did not come in time")
+
+    def _refusal(self, size: int) -> AspenError | None:
+        if size > HTTP_JSON_BYTES_MAX:
+            return TooLarge(f"a request's body may have {HTTP_JSON_BYTES_MAX} bytes")
+        if self._room < 0:
+            return Overloaded("too many large requests at once; try again")
+        return None
+
+
+def parse(body: bytes) -> Mapping[str, Any]:
+    """Parses a body as a JSON object. An empty body or `null` gives {}.
+
+    Raises TooLarge if it has too many values, and InvalidArgument if it is malformed or nested too deeply.
+    """
+    try:
+        text = body.decode("utf-8-sig")
+    except UnicodeDecodeError:
+        raise InvalidArgument("the body is not UTF-8") from None
+    if not text or text.isspace():
+        return {}
+    if _has_too_many_values(text):
+        raise TooLarge(f"a request's body may have {HTTP_JSON_VALUES_MAX} values")
+    try:
+        value = strict_json.loads(text)
+    except ValueError as error:
+        raise InvalidArgument(f"the body is not JSON: {error}") from None
+    if value is None:
+        return {}
+    if not isinstance(value, dict):
+        raise InvalidArgument("the body is not a JSON object")
+    if text.count("[") + text.count("{") > HTTP_JSON_DEPTH_MAX and _is_deep(value):
+        raise InvalidArgument(
+            f"the body has more than {HTTP_JSON_DEPTH_MAX} arrays and objects in each other"
+        )
+    if _SURROGATE.search(text) and not _is_encodable(value):
+        raise InvalidArgument("the body has a half of a surrogate pair, which is no character")
+    return value
+
+
+def _has_too_many_values(text: str) -> bool:
+    if _count_delimiters(text) <= HTTP_JSON_VALUES_MAX:
+        return False
+    bare = _STRING.sub("", text, count=2 * HTTP_JSON_VALUES_MAX)  # a text may be full of commas
+    return '"' in bare or _count_delimiters(bare) > HTTP_JSON_VALUES_MAX
+
+
+def _count_delimiters(text: str) -> int:
+    """Counts commas and opening brackets, a cheap estimate of the number of JSON values that errs on the high
+    side.
+    """
+    return text.count(",") + text.count("[") + text.count("{")
+
+
+def _is_deep(value: Any) -> bool:
+    level = [value]
+    for _ in range(HTTP_JSON_DEPTH_MAX):
+        level = [
+            child
+            for item in level
+            for child in (item.values() if isinstance(item, dict) else item)
+            if isinstance(child, dict | list)
+        ]
+    return bool(level)
+
+
+def _is_encodable(value: Any) -> bool:
+    try:
+        json.dumps(value, ensure_ascii=False).encode()
+    except UnicodeEncodeError:
+        return False
+    return True

@@ -1,0 +1,211 @@
+"""Listens for HTTP clients on a unix socket and, if the mount has the option `http`, on a TCP address.
+
+Each address has its own limits (`connection_limits.py`), so that overload on one does not block the other.
+HTTP itself is in `worker.py`, which is imported when the first client connects.
+"""
+
+import errno
+import importlib
+import logging
+import os
+import socket
+import struct
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from aspenfs.cluster.peers import addresses
+from aspenfs.control import server as control
+from aspenfs.control.protocol import SOCKET_PATH_BYTES_MAX
+from aspenfs.errors import Busy
+from aspenfs.host import descriptors
+from aspenfs.limits import HTTP_CONNECTIONS_MAX
+from aspenfs.web.certificate import ReloadingCertificate
+from aspenfs.web.connection import HttpConnection, HttpPeer
+from aspenfs.web.connection_limits import ConnectionLimiter
+
+if TYPE_CHECKING:
+    from starlette.routing import BaseRoute
+
+    from aspenfs.web.worker import Worker
+
+log = logging.getLogger(__name__)
+
+_CREDENTIALS: Final = struct.Struct("3i")  # struct ucred of unix(7): pid, uid, gid
+_STARTED: Final[Any] = trio.TASK_STATUS_IGNORED
+_EXHAUSTED: Final = errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS  # transient errors of accept(2)
+_EXHAUSTED_S: Final = 0.1
+_BACKLOG: Final = 0xFFFF  # as trio's for TCP; the kernel lowers it to net.core.somaxconn
+
+
+class HttpServer:
+    """The daemon's HTTP server. `routes` is called once, at the first connection, and in a thread because its
+    imports are slow.
+    """
+
+    def __init__(
+        self, routes: Callable[[], Sequence["BaseRoute"]], connections_max: int = HTTP_CONNECTIONS_MAX
+    ) -> None:
+        self._routes, self._connections_max = routes, connections_max
+        self._addresses: list[ConnectionLimiter] = []
+        self._worker: Worker | None = None
+        self._loading = trio.Lock()
+
+    async def start(
+        self, nursery: trio.Nursery, path: str, where: str | None, certificate: str | None, key: str | None
+    ) -> None:
+        """Starts serving on the unix socket `path` and, if given, on the TCP address `where`.
+
+        `certificate` and `key` are the PEM files for TLS. Raises InvalidArgument if they cannot be loaded,
+        and Busy if an address is in use.
+        """
+        if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
+            await nursery.start(self.serve_unix, path)
+        else:  # one byte too long, although ctl.sock fits
+            log.warning("http: there is no %s, for its path is too long", path)
+        if where is not None:
+            files = (
+                ReloadingCertificate(certificate, key)
+                if certificate is not None and key is not None
+                else None
+            )
+            await nursery.start(self.serve_tcp, where, files)
+
+    async def serve_unix(self, path: str, *, task_status: Any = _STARTED) -> None:
+        """Serves root and the daemon's own user on a unix socket, until cancelled. Raises the same errors as
+        the control socket.
+        """
+        listening, inode = control.listen(path)
+        try:
+            listening.listen(_BACKLOG)
+            listener = trio.SocketListener(trio.socket.from_stdlib_socket(listening))
+            task_status.started()
+            await self._serve("unix", [listener], _local_peer, None)
+        finally:
+            control.remove(path, inode)
+
+    async def serve_tcp(
+        self, where: str, certificate: ReloadingCertificate | None = None, *, task_status: Any = _STARTED
+    ) -> None:
+        """Serves on HOST:PORT until cancelled, with TLS if there is a certificate.
+
+        Passes the port to `task_status`. Raises Busy if it cannot listen.
+        """
+        address = addresses.parse(where, listen=True)
+        assert certificate is not None or address.is_loopback
+        try:
+            listeners = await trio.open_tcp_listeners(address.port, host=address.host or None)
+        except OSError as error:
+            raise Busy(f"cannot serve HTTP on {where}: {error.strerror or error}") from error
+        task_status.started(listeners[0].socket.getsockname()[1])
+        async with trio.open_nursery() as nursery:
+            if certificate is not None:
+                nursery.start_soon(certificate.follow)
+            await self._serve("tcp", listeners, _remote_peer, certificate)
+
+    def figures(self) -> dict[str, int]:
+        """Returns the connection metrics, labelled by address."""
+        return {
+            f'http_{name}{{address="{address.name}"}}': figure
+            for address in self._addresses
+            for name, figure in address.figures().items()
+        }
+
+    def warnings(self) -> list[tuple[str, str]]:
+        """Returns (cause, advice) for `aspen status` for each address at which clients recently had
+        to wait.
+        """
+        found = []
+        for address in self._addresses:
+            if address.was_crowded:
+                advice = "spread the clients over more nodes, or find those that transfer slowly"
+                if address.limit < HTTP_CONNECTIONS_MAX:
+                    advice = (
+                        f"the limit on open files allows only {address.limit} connections: raise it "
+                        "(ulimit -Hn, LimitNOFILE=) and mount again"
+                    )
+                found.append((f"HTTP clients have had to wait at the {address.name} address", advice))
+        return found
+
+    async def _serve(
+        self,
+        name: str,
+        listeners: Sequence[trio.SocketListener],
+        peer: Callable[[trio.SocketStream], HttpPeer],
+        certificate: ReloadingCertificate | None,
+    ) -> None:
+        connections = ConnectionLimiter(name, descriptors.connections_max(self._connections_max))
+        self._addresses.append(connections)
+
+        async def accept(listener: trio.SocketListener) -> None:
+            async with listener:
+                while True:
+                    if (client := await _next_client(listener, peer, connections)) is not None:
+                        nursery.start_soon(self._serve_client, client, connections, certificate)
+
+        async with trio.open_nursery() as nursery:
+            for listener in listeners:
+                nursery.start_soon(accept, listener)
+
+    async def _serve_client(
+        self, client: HttpConnection, connections: ConnectionLimiter, certificate: ReloadingCertificate | None
+    ) -> None:
+        try:
+            if certificate is not None:
+                await client.secure(certificate.context)
+            await (self._worker or await self._load()).serve(client, connections)
+        except (trio.BrokenResourceError, trio.ClosedResourceError, OSError):
+            pass  # it went away
+        except Exception:
+            log.exception("http: a connection failed")
+        finally:
+            client.abort()
+            connections.release(client)
+
+    async def _load(self) -> "Worker":
+        async with self._loading:
+            if self._worker is None:
+                # In a thread, because the import would block the event loop.
+                module = await trio.to_thread.run_sync(importlib.import_module, f"{__package__}.worker")
+                self._worker = module.Worker(await trio.to_thread.run_sync(self._routes))
+            return self._worker
+
+
+async def _next_client(
+    listener: trio.SocketListener,
+    peer: Callable[[trio.SocketStream], HttpPeer],
+    connections: ConnectionLimiter,
+) -> HttpConnection | None:
+    """Accepts a connection and waits until the limiter admits it.
+
+    Returns None if the client has left or is not allowed, or if the process is out of descriptors or memory.
+    """
+    try:
+        stream = await listener.accept()
+    except OSError as error:
+        if error.errno not in _EXHAUSTED:
+            raise
+        log.warning("http: new clients wait: %s", error.strerror)
+        await trio.sleep(_EXHAUSTED_S)
+        return None
+    with ExitStack() as unless_admitted, suppress(trio.ClosedResourceError, OSError):
+        unless_admitted.callback(stream.socket.close)
+        client = HttpConnection(stream, peer(stream))
+        await connections.admit(client)
+        unless_admitted.pop_all()
+        return client
+    return None
+
+
+def _local_peer(stream: trio.SocketStream) -> HttpPeer:
+    found = stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    pid, uid, gid = _CREDENTIALS.unpack(found)
+    if uid not in (0, os.geteuid()):  # should be impossible, because the socket's mode is 0600
+        raise trio.ClosedResourceError
+    return HttpPeer(uid=uid, gid=gid, pid=pid)
+
+
+def _remote_peer(stream: trio.SocketStream) -> HttpPeer:
+    return HttpPeer(remote=stream.socket.getpeername()[0])

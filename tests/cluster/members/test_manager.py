@@ -1,0 +1,177 @@
+"""Removing nodes, asked anywhere, also the one that leads: real NodeStores, requests without sockets."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import pytest
+import trio
+import trio.testing
+
+from aspenfs import errors
+from aspenfs.cluster.members.manager import CHANGE, Act, Member, MemberManager, pack, unpack
+from aspenfs.cluster.peers.admission import NewMember
+from aspenfs.cluster.raft.types import NodeId
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.host import identity
+from aspenfs.host.refusals import REMOVED
+from aspenfs.kv import levels
+from aspenfs.kv.types import put
+from tests.cluster.store.store_cluster import StoreCluster, store_cluster, until
+from tests.cluster.transfer.transfer_wire import Wire
+from tests.kv.subject import FakeClock, FakeEntropy
+
+
+class Line:
+    """The requests of one node; who was removed is cut off before it gets the answer."""
+
+    def __init__(self, node: int, wire: Wire, everybody: dict[int, MemberManager]) -> None:
+        self._node, self._end, self._everybody = node, wire.end(node), everybody
+        self.handle, self.connected = self._end.handle, self._end.connected
+
+    def _check(self, to: int) -> None:
+        row = self._everybody[to].table().get(self._node)
+        if row is not None and row.state == "removed":
+            raise errors.PeerUnreachable("it says why", REMOVED, self._node)
+
+    async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
+        self._check(to)
+        try:
+            return await self._end.request(to, kind, body, timeout_s=timeout_s)
+        finally:
+            self._check(to)
+
+
+@asynccontextmanager
+async def cluster_with_members(
+    directory: Path,
+) -> AsyncIterator[tuple[StoreCluster, dict[int, MemberManager]]]:
+    async with store_cluster(directory) as cluster:
+        wire, everybody = Wire(), dict[int, MemberManager]()
+        for node, store in cluster.stores.items():
+            everybody[node] = members = MemberManager(store, store.consensus, Line(node, wire, everybody))
+            wire.handlers[node, CHANGE] = members.answer  # type: ignore[assignment]  # NodeId is an int
+            await members.introduce(f"n{node}", [f"192.0.2.{node}:7420"], b"", 1)
+        for store in cluster.stores.values():
+            await store.barrier()  # each has the rows of the others
+        yield cluster, everybody
+
+
+def leader_of(cluster: StoreCluster) -> int:
+    leader = cluster.leader()
+    assert leader is not None
+    return leader.node_id
+
+
+@pytest.mark.parametrize("who", ["leader", "follower"])
+@pytest.mark.parametrize("asked", ["itself", "another"])
+def test_node_is_removed_whoever_it_is_and_whoever_is_asked(tmp_path: Path, who: str, asked: str) -> None:
+    async def main() -> None:
+        async with cluster_with_members(tmp_path) as (cluster, everybody):
+            leader = leader_of(cluster)
+            leaving = leader if who == "leader" else next(node for node in everybody if node != leader)
+            staying = [node for node in everybody if node != leaving]
+            with trio.fail_after(8):
+                await everybody[leaving if asked == "itself" else staying[0]].change("remove", leaving)
+            await until(lambda: all(everybody[node].table()[leaving].state == "removed" for node in staying))
+            for node in staying:
+                assert everybody[node].configuration.voters == tuple(staying)
+                assert everybody[node].leader in staying
+
+    trio.run(main)
+
+
+def test_leader_is_removed_while_others_write(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with cluster_with_members(tmp_path) as (cluster, everybody):
+            leader = leader_of(cluster)
+            staying = [node for node in everybody if node != leader]
+            written = 0
+
+            async def write() -> None:
+                nonlocal written
+                while True:
+                    await cluster.stores[staying[1]].txn([], [put(b"k/%d" % written, b"v" * 5_000)])
+                    written += 1
+
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(write)
+                await until(lambda: written > 20)
+                await everybody[staying[0]].change("remove", leader)
+                so_far = written
+                await until(lambda: written > so_far + 20)
+                nursery.cancel_scope.cancel()
+            await cluster.stores[staying[0]].barrier()
+            assert everybody[staying[0]].table()[leader].state == "removed"
+
+    trio.run(main)
+
+
+def test_leader_that_nobody_can_succeed_stays(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with cluster_with_members(tmp_path) as (cluster, everybody):
+            leader = leader_of(cluster)
+            for node in everybody:
+                if node != leader:
+                    await cluster.stop(node)
+            with pytest.raises(errors.AspenError):
+                await everybody[leader].change("remove", leader)
+            assert everybody[leader].table()[leader].state == "member"
+            assert leader in everybody[leader].configuration.voters
+
+    trio.run(main)
+
+
+def test_a_row_is_stored_with_the_keys_of_the_first_release() -> None:
+    row = {"node": 2, "name": "b", "addresses": ["b:1"], "state": "member", "born": b"log", "promote": True}
+    member = Member(2, "b", ("b:1",), "member", log_id=b"log", promote=True)
+    assert pack(member) == msgpack.packb({**row, "topology": 0, "level": member.level})
+    assert unpack(msgpack.packb({**row, "of a later release": 1})) == member
+
+
+def test_changes_that_cannot_work_are_refused_with_their_cause(tmp_path: Path) -> None:
+    async def lacking(node: int) -> tuple[int, bool]:
+        return 7, True
+
+    async def main() -> None:
+        async with store_cluster(tmp_path, 1) as cluster:
+            store = cluster.stores[1]
+            members = MemberManager(store, store.consensus, lacking=lacking)
+            await members.introduce("twin", [], b"", 1)
+            newcomer = NewMember(2, "twin", (), b"", False, levels.KNOWN)
+            await members.admit(newcomer, [], [])
+            before = members.configuration, dict(members.table())
+            for change, error, cause in (
+                (["promote", 1], errors.InvalidArgument, "not a learner"),
+                (["promote", 2], errors.Busy, "fetching 7 chunks"),
+                (["demote", 2], errors.InvalidArgument, "not a voter"),
+                (["demote", 1], errors.InvalidArgument, "only voter"),
+                (["remove", 1], errors.InvalidArgument, "only voter"),
+                (["lead", 2], errors.InvalidArgument, "only a voter can lead"),
+                (["crown", 2], errors.InvalidArgument, "not a change"),
+            ):
+                with pytest.raises(error, match=cause):
+                    await members.answer(NodeId(2), change)
+            with pytest.raises(errors.Conflict):
+                await members.admit(newcomer._replace(name="other"), [], [])
+            with pytest.raises(errors.InvalidArgument, match="by its id"):
+                members.find("twin")
+            with pytest.raises(errors.NotFound):
+                members.find("²")
+            await members.change("lead", 1)
+            assert (members.configuration, members.table()) == before
+
+    trio.run(main)
+
+
+@pytest.mark.parametrize("act", ["promote", "remove"])
+def test_a_change_without_a_leader_fails(tmp_path: Path, act: Act) -> None:
+    async def main() -> None:
+        identity.write(tmp_path, identity.NodeIdentity(b"c" * 16, "demo", 2))
+        store = NodeStore.open(tmp_path, FakeClock(), FakeEntropy(), background=False, segment_bytes=1 << 16)
+        with closing(store), pytest.raises(errors.NoQuorum, match="no leader"):
+            await MemberManager(store, store.consensus).change(act, 3)
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -1,0 +1,166 @@
+"""History stays within its bounds, and the room of deleted keys comes back, on a real small disk."""
+
+import os
+import random
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.cluster.state import database
+from aspenfs.cluster.state.database import StateDb
+from aspenfs.cluster.store import history_compaction
+from aspenfs.cluster.store.disk_space import DiskReserve
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.kv import history
+from aspenfs.kv.engine import Engine
+from aspenfs.kv.memory_state import MemoryState
+from aspenfs.kv.state import internal
+from aspenfs.kv.types import Record, delete, delete_range, put
+from aspenfs.limits import MIB
+from tests.cluster.store.driver import open_store, running, until
+from tests.kv.subject import FakeClock, FakeEntropy
+
+VALUE = b"v" * 200_000
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Iterator[Path]:
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=48m", "tmpfs", tmp_path], check=True)
+    yield tmp_path
+    subprocess.run(["umount", "-l", tmp_path], check=True)
+
+
+def on_disk(disk: Path) -> NodeStore:
+    return open_store(disk, segment_bytes=2 * MIB, reserve=DiskReserve(disk))
+
+
+def allocated(directory: Path) -> int:
+    return os.stat(directory / "data.mdb").st_blocks * 512
+
+
+async def filled(store: NodeStore) -> int:
+    """The number of keys that fit."""
+    count = 0
+    with suppress(errors.NoSpace):
+        while True:
+            await store.committed((await store.txn([], [put(b"k/%04d" % count, VALUE)])).revision)
+            count += 1
+            await caught_up(store, every=4, count=count)
+    return count
+
+
+async def caught_up(store: NodeStore, *, every: int, count: int) -> None:
+    if not count % every:
+        store.pipeline.advance()
+        await until(lambda: store.state.applied_index == store.revision or store.space.is_full)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_room_of_keys_deleted_on_a_full_disk_comes_back(disk: Path, restarts: bool) -> None:
+    async def main() -> None:
+        with ExitStack() as stack:
+            store = stack.enter_context(closing(on_disk(disk)))
+            async with running(store):
+                first = await filled(store)
+            if restarts:  # history has a copy of every value, and the state has no room for it
+                await store.txn([], [delete_range(b"k/", b"k0")])
+                store.close()
+                store = stack.enter_context(closing(on_disk(disk)))
+            async with running(store):
+                await store.txn([], [delete_range(b"k/", b"k0")])
+                await until(lambda: allocated(disk / "state") < 2 * MIB and store.condition == "ok")
+                assert await filled(store) >= 0.8 * first > 100
+                assert not store.state.verify().damaged
+
+    trio.run(main)
+
+
+def test_a_key_that_is_rewritten_never_fills_the_disk(disk: Path) -> None:
+    async def main() -> None:
+        async with running(store):
+            for count in range(1, 300):
+                await store.committed((await store.txn([], [put(b"k/a", VALUE)])).revision)
+                await caught_up(store, every=4, count=count)
+                await until(lambda: store.engine.compaction_due(16 * MIB) is None)
+            ((_, newest),) = store.range(b"k/", b"k0")
+            assert store.get(b"k/a", revision=newest.mod_revision - 1) is not None
+
+    with closing(on_disk(disk)) as store:
+        trio.run(main)
+
+
+def test_one_large_revision_stays_for_its_watchers_and_then_goes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with running(store):
+            for number in range(20):
+                await store.txn([], [put(b"k/%d" % number, VALUE)])
+            deleted = (await store.txn([], [delete_range(b"k/", b"k0")])).revision
+            await until(lambda: history.compacted(store.engine.overlay))
+            assert len((await anext(store.watch(b"k/", b"k0", from_revision=deleted))).events) == 20
+            monkeypatch.setattr(history_compaction, "HISTORY_SETTLE_S", 0)
+            await until(lambda: history.compacted(store.engine.overlay) > deleted)
+
+    with closing(open_store(tmp_path, segment_bytes=8 * MIB, free_bytes=lambda: 20 * MIB)) as store:
+        trio.run(main)
+
+
+def test_a_restarted_node_counts_history_as_a_running_one_does() -> None:
+    draw, running_one = random.Random(1), Engine(MemoryState(), FakeClock(), FakeEntropy(), trio.Event)
+    for _ in range(300):
+        key = b"k/%d" % draw.randrange(9)
+        operation = delete(key) if draw.random() < 0.3 else put(key, bytes(draw.randrange(5_000)))
+        running_one.submit(running_one.txn_command([], [operation])[0])
+    running_one.submit(running_one.compact_command(50))
+    restarted = Engine(running_one.overlay, FakeClock(), FakeEntropy(), trio.Event, index=301)
+    due = [running_one.compaction_due(size) or 0 for size in range(10_000, 300_000, 10_000)]
+    assert due == [restarted.compaction_due(size) for size in range(10_000, 300_000, 10_000)]
+    assert due == sorted(set(due), reverse=True)
+
+
+def test_small_rows_are_deleted_with_less_room_than_their_tree_takes(tmp_path: Path) -> None:
+    free, names = 1 << 30, [b"q/%06d" % number for number in range(10_000)]
+    with closing(StateDb(tmp_path, free_bytes=lambda: free)) as state:
+        state.apply([(name, internal(1, bytes(500))) for name in names], 1)
+        free, deletions = 2 * MIB, [(name, None) for name in names[:2_000]]
+        with pytest.raises(errors.NoSpace):
+            state.apply(deletions, 2)
+        state.apply(deletions, 2, insists=True)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_holes_spare_every_page_that_a_snapshot_or_the_state_needs(
+    disk: Path, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(database, "_RELEASE_PAUSE", 0)
+    draw, pins, punched = random.Random(seed), [], 0
+    model: dict[bytes, Record | None] = {}
+    with closing(StateDb(disk / "state", free_bytes=lambda: 8 * MIB)) as state, ExitStack() as stack:
+        for index in range(1, 80):
+            is_growing = index % 20 < 10
+            items = {}
+            for _ in range(60):
+                value = draw.randbytes(draw.choice((10, 900, 30_000)))
+                items[b"f/%d" % draw.randrange(300)] = internal(index, value) if is_growing else None
+            state.apply(list(items.items()), index)
+            state.refresh()
+            model = {key: record for key, record in (model | items).items() if record}
+            if index % 20 == 9:
+                read_view = stack.enter_context(state.read_view())
+                pins.append((read_view, list(read_view.rows())))
+            before = allocated(disk / "state")
+            state.release_free_pages()
+            punched += before - allocated(disk / "state")
+            assert dict(state.items(b"", b"")) == model
+            assert all(list(read_view.rows()) == rows for read_view, rows in pins)
+            if index % 20 == 16:
+                pins.clear()
+                stack.close()
+        assert punched > MIB
+        assert not state.verify().damaged

@@ -1,0 +1,172 @@
+"""Bytes that nothing names any more go only when no start of the node can ask for them again."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from aspenfs.chunks.core.collector import ChunkCollector
+from aspenfs.chunks.core.locations import has_chunks_of
+from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.chunks.objects.rows import Manifest, registration
+from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.volume import Volume
+from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.host.disk import RealDisk
+from aspenfs.kv.types import add, merge
+from aspenfs.limits import WAL_SEGMENT_BYTES
+from aspenfs.vfs.tree import Usage
+from tests.features.files.core.volumes import CALLER
+from tests.kv.subject import FakeClock, FakeEntropy
+
+
+class Node:
+    """The state of one node with files/ on it, as the daemon puts it together, in a real directory."""
+
+    def __init__(self, directory: Path, segment_bytes: int = WAL_SEGMENT_BYTES) -> None:
+        disk, clock = RealDisk(directory), FakeClock()
+        self.blobs = ChunkStore.open(disk)
+        self.store = NodeStore.open(
+            directory,
+            clock,
+            FakeEntropy(),
+            disk=disk,
+            pre_sync=[self.blobs.sync],
+            verify_entry=partial(has_chunks_of, self.blobs.has),
+            background=False,
+            segment_bytes=segment_bytes,
+        )
+        self.volume = Volume(self.store, self.blobs, clock)
+        self.tree = FilesTree(self.volume, lambda: Usage(4096, 100, 50, 0, 0))
+
+    async def make_and_remove(self, name: bytes, data: bytes) -> None:
+        _, handle = await self.tree.create(1, name, 0o644, 2, CALLER)
+        await handle.write(0, data)
+        await handle.release()
+        await self.tree.unlink(1, name)
+
+    def die(self) -> None:
+        """As after SIGKILL: nothing is written any more. (LMDB allows one environment a process.)"""
+        self.store.state.close()
+
+    def close(self) -> None:
+        self.store.close()
+        self.blobs.close()
+
+
+@contextmanager
+def opened(directory: Path) -> Iterator[Node]:
+    node = Node(directory)
+    yield node
+    node.close()
+
+
+def test_a_node_killed_after_collecting_garbage_starts_again(tmp_path: Path) -> None:
+    async def test() -> None:
+        node = Node(tmp_path)
+        await node.volume.format()
+        await node.make_and_remove(b"f", bytes(20_000))
+        await ChunkCollector(node.volume).collect()
+        await node.store.committed()
+        node.die()
+        with opened(tmp_path) as again:
+            assert again.tree.content.read(1, 0, 1, 0) == b""
+            assert again.volume.inode_count() == 1
+
+    trio.run(test)
+
+
+def test_an_entry_that_names_an_evicted_chunk_is_replayed(tmp_path: Path) -> None:
+    async def test() -> None:
+        node, digest = Node(tmp_path), bytes(32)
+        await node.store.txn([], registration(Manifest.of_chunks(1, bytes(16), [(digest, b"evicted")])))
+        await node.store.txn([], [merge(layout.CHUNK_PREFIX + digest, add(0, 1))])
+        revision = await node.store.committed()
+        node.die()
+        with opened(tmp_path) as again:
+            assert again.store.revision >= revision
+            assert next(again.store.scan(layout.CHUNK_PREFIX, b"f/c"))[1].value[:8] == layout.I64(1)
+
+    trio.run(test)
+
+
+def test_a_node_killed_after_a_write_into_a_lost_chunk_starts_again(tmp_path: Path) -> None:
+    async def test() -> None:
+        with opened(tmp_path) as node:
+            await node.volume.format()
+            attr, handle = await node.tree.create(1, b"f", 0o644, 2, CALLER)
+            await handle.write(0, bytes(200_000))
+            await handle.release()
+        node = Node(tmp_path)
+        node.blobs.delete(list(node.blobs.digests()))
+        handle = await node.tree.open(attr.ino, 2, CALLER)
+        await handle.write(100_000, b"new")
+        await handle.release()
+        await node.store.committed()
+        node.die()
+        with opened(tmp_path) as again:
+            assert bytes(again.tree.content.read(attr.ino, 100_000, 3, 200_000)) == b"new"
+
+    trio.run(test)
+
+
+def test_garbage_of_an_earlier_daemon_is_found_and_goes(tmp_path: Path) -> None:
+    async def test() -> None:
+        with opened(tmp_path) as node:
+            await node.volume.format()
+            for number in range(5):
+                await node.make_and_remove(b"f", bytes([number]) * 20_000)
+        with opened(tmp_path) as again:
+            _, handle = await again.tree.create(1, b"kept", 0o644, 2, CALLER)
+            await handle.write(0, bytes([3]) * 20_000)
+            at: bytes | None = b""
+            while at is not None:
+                at = ChunkCollector(again.volume).find_garbage(at, 2)
+            assert await ChunkCollector(again.volume).collect() == 4
+            assert again.blobs.stats().chunks == 1
+            assert next(again.store.scan(layout.CHUNK_PREFIX, b"f/c"))[1].value == layout.I64(1)
+
+    trio.run(test)
+
+
+def test_bytes_wait_until_the_log_cannot_ask_for_them(tmp_path: Path) -> None:
+    async def test() -> None:
+        with opened(tmp_path) as node:
+            await node.volume.format()
+            await node.make_and_remove(b"f", bytes(20_000))
+            assert await ChunkCollector(node.volume).collect() == 0
+            assert node.blobs.stats().chunks == 1
+            while node.store.replay_floor < node.store.revision - 1:
+                await node.volume.txn([], [])
+                await node.store.committed()
+                node.store.pipeline.apply_now()
+            assert await ChunkCollector(node.volume).collect() == 1
+            assert node.blobs.stats().chunks == 0
+            assert list(node.store.scan(layout.CHUNK_PREFIX, b"f/c")) == []
+
+    trio.run(test)
+
+
+def test_bytes_that_are_spared_go_when_they_are_not_any_more(tmp_path: Path) -> None:
+    async def test() -> None:
+        with opened(tmp_path) as node:
+            await node.volume.format()
+            await node.make_and_remove(b"f", bytes(20_000))
+            while node.store.replay_floor < node.store.revision - 1:
+                await node.volume.txn([], [])
+                await node.store.committed()
+                node.store.pipeline.apply_now()
+            asked: list[bytes] = []
+
+            def spares(digest: bytes) -> bool:
+                asked.append(digest)
+                return len(asked) < 3
+
+            node.volume.garbage.protect(spares)
+            assert [await ChunkCollector(node.volume).collect() for _ in range(3)] == [0, 0, 1]
+            assert node.blobs.stats().chunks == 0
+
+    trio.run(test)

@@ -1,0 +1,148 @@
+"""The client and its users, when connections end and requests fail at chosen points."""
+
+import contextlib
+import socket
+import threading
+from collections.abc import Generator, Iterator
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.console.client import ControlClient, KeyEvent
+from aspenfs.control import protocol
+from aspenfs.features.kv.cli import claims
+from tests.cli.calling import REFUSED, UNREACHABLE, Aspen
+from tests.control.controlled import DEADLINE_SECONDS, Daemon, short_directory
+
+HELLO = {"hello": protocol.GREETING}
+RECORD = [b"l/7", b"", 0, 1, 1, 1, 7, {}]
+
+
+@pytest.fixture
+def path() -> Iterator[Path]:
+    with short_directory() as directory:
+        yield directory / "ctl.sock"
+
+
+@contextlib.contextmanager
+def scripted(path: Path, *connections: list[dict[str, Any]]) -> Generator[None, None, None]:
+    """Sends each connection its messages, then ends it. Further connections are refused."""
+
+    def serve() -> None:
+        for messages in connections:
+            with listener.accept()[0] as connection, contextlib.suppress(ConnectionError):
+                if messages is connections[-1]:
+                    path.unlink()
+                connection.settimeout(DEADLINE_SECONDS)
+                connection.sendall(b"".join(map(protocol.encode, messages)))
+                connection.shutdown(socket.SHUT_WR)
+                while connection.recv(4096):
+                    pass
+
+    with socket.create_server(str(path), family=socket.AF_UNIX) as listener:
+        listener.settimeout(DEADLINE_SECONDS)
+        thread = threading.Thread(target=serve)
+        thread.start()
+        try:
+            yield
+        finally:
+            thread.join()
+
+
+def failed(number: int, error: errors.AspenError) -> dict[str, Any]:
+    return {"id": number, "error": protocol.encode_error(error)}
+
+
+@pytest.mark.parametrize(
+    ("messages", "code", "text"),
+    [
+        ([{"hello": "another program"}], REFUSED, "is not an aspen daemon"),
+        ([failed(0, errors.AccessDenied("only uid 7, which runs the daemon"))], REFUSED, "with sudo"),
+        ([HELLO, {"id": 9, "result": {}}], REFUSED, "answered what was not asked"),
+        ([HELLO], UNREACHABLE, "went away before it answered"),
+    ],
+)
+def test_a_broken_exchange_is_named(path: Path, messages: list[Any], code: int, text: str) -> None:
+    with scripted(path, messages):
+        assert text in Aspen(path.parent)("check --cluster", code)
+
+
+def test_a_method_that_the_daemon_lacks_suggests_a_restart(path: Path) -> None:
+    with Daemon(path):
+        assert "restart the daemon" in Aspen(path.parent)("member list", REFUSED)
+
+
+def test_a_socket_that_cannot_be_opened_is_named(path: Path) -> None:
+    path.symlink_to(path)
+    assert f"{path}: Too many levels" in Aspen(path.parent)("kv ls", UNREACHABLE)
+
+
+def test_a_write_has_an_unknown_outcome_if_the_daemon_stays_away(path: Path) -> None:
+    with scripted(path, [HELLO, {"id": 1, "result": {}}]), ControlClient(str(path)) as client:
+        client.call("status")
+        client.timeout_s = 0.04  # only now: the greeting may take any time
+        with pytest.raises(errors.Unreachable, match=r"may or may not have been done|may still take effect"):
+            client.txn([], [])
+
+
+def test_a_listing_keeps_its_limit_over_a_lost_connection(path: Path) -> None:
+    with scripted(path, [HELLO, {"id": 1, "item": {"records": [RECORD], "revision": 1}}], [HELLO]):
+        assert "stopped after 1 keys" in Aspen(path.parent)("kv ls --limit 1")
+
+
+def test_a_listing_of_several_revisions_warns(path: Path) -> None:
+    with scripted(path, [HELLO, {"id": 1, "result": {"more": False, "snapshot": False}}]):
+        assert "history was compacted meanwhile" in Aspen(path.parent)("kv ls")
+
+
+def test_a_grant_whose_answer_was_lost_makes_no_second_lease(path: Path) -> None:
+    with scripted(path, [HELLO], [HELLO, failed(2, errors.AlreadyExists("lease"))]):
+        assert Aspen(path.parent)("kv lease grant 60s").strip().isdecimal()
+
+
+def test_a_revision_in_several_frames_is_delivered_whole(path: Path) -> None:
+    frames = [
+        {"id": 1, "item": {"events": [[key]], "revision": 5, "last": key == b"b"}} for key in (b"a", b"b")
+    ]
+    with scripted(path, [HELLO, *frames]), ControlClient(str(path)) as client:
+        assert next(client.watch(b"", b"")) == (5, [KeyEvent(b"a", None), KeyEvent(b"b", None)])
+
+
+def test_following_does_not_begin_without_a_majority(path: Path) -> None:
+    refusals = [failed(number, errors.NoQuorum("alone")) for number in (1, 2)]
+    with scripted(path, [HELLO, *refusals]), ControlClient(str(path)) as client:
+        for following in (client.events("", [], None), claims.follow(client, b"l/")):
+            with pytest.raises(errors.NoQuorum):
+                next(following)
+
+
+def test_the_queue_of_a_lock_is_read_again_after_an_outage(path: Path) -> None:
+    def done(number: int) -> dict[str, Any]:
+        return {"id": number, "result": {"revision": 1}}
+
+    before = [HELLO, done(1), done(2), failed(3, errors.NoQuorum("alone"))]
+    after = [HELLO, done(4), {"id": 5, "item": {"records": [RECORD], "revision": 1}}, done(5)]
+    with scripted(path, before, after), ControlClient(str(path)) as client:
+        queues = claims.follow(client, b"l/")
+        assert next(queues) == []
+        assert [claim.lease for claim in next(queues)] == [7]
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "code", "text"),
+    [
+        ("connect", PermissionError, REFUSED, "only root and the user who runs the daemon"),
+        ("sendall", TimeoutError, UNREACHABLE, "not answer"),
+    ],
+)
+def test_a_socket_that_is_forbidden_or_not_read_is_named(
+    path: Path, monkeypatch: pytest.MonkeyPatch, call: str, error: type[OSError], code: int, text: str
+) -> None:
+    connection = Mock()
+    getattr(connection, call).side_effect = error
+    monkeypatch.setattr("aspenfs.console.client.socket", Mock(socket=lambda *_: connection))
+    assert text in Aspen(path.parent)("kv get a", code)
+    connection.close.assert_called()

@@ -1,0 +1,100 @@
+"""Collecting chunks: what fails is tried again, but for a failed sync; nothing is forgotten."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+import trio
+import trio.testing
+
+from aspenfs import errors
+from aspenfs.chunks.local.compaction import CollectStep
+from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.daemon.garbage_collection import GarbageCollection
+from aspenfs.host.disk import RealDisk
+from tests.features.files.core.volumes import CALLER, Setup
+
+
+@pytest.fixture
+def blobs(tmp_path: Path) -> Iterator[ChunkStore]:
+    store = ChunkStore.open(RealDisk(tmp_path))
+    yield store
+    store.close()
+
+
+def nothing(_: errors.NoSpace | None) -> None: ...
+
+
+def test_a_sync_that_failed_is_passed_on(blobs: ChunkStore) -> None:
+    async def main() -> None:
+        setup = Setup()
+        await setup.volume.format()
+
+        def collect() -> Iterator[CollectStep]:
+            raise errors.SyncFailed("lost")
+
+        blobs.collect = collect  # type: ignore[method-assign,assignment]
+        with pytest.RaisesGroup(errors.SyncFailed):
+            await GarbageCollection(setup.volume, blobs, nothing).run()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_compaction_that_found_no_room_says_so_and_is_tried_again(blobs: ChunkStore) -> None:
+    async def main() -> None:
+        setup = Setup()
+        await setup.volume.format()
+        calls = 0
+        told: list[errors.NoSpace | None] = []
+
+        def collect() -> Iterator[CollectStep]:
+            nonlocal calls
+            calls += 1
+            if calls == 1:
+                raise errors.NoSpace("full")
+            return iter(())
+
+        blobs.collect = collect  # type: ignore[method-assign,assignment]
+        with trio.move_on_after(60):
+            await GarbageCollection(setup.volume, blobs, told.append).run()
+        assert calls == 2
+        assert list(map(str, told)) == ["full", "None"]
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_garbage_of_earlier_lives_and_beyond_memory_is_collected(blobs: ChunkStore) -> None:
+    async def main() -> None:
+        setup = Setup()
+        await setup.volume.format()
+        for index in range(50):
+            _, handle = await setup.tree.create(1, b"f", 0o644, 2, CALLER)
+            await handle.write(0, index.to_bytes(2, "big") * 10_000)
+            await handle.release()
+            await setup.tree.unlink(1, b"f")
+        while await setup.tree.reap():
+            pass
+        setup.volume.garbage.candidates.clear()  # as after a restart
+        setup.volume.garbage.most = 7
+        with trio.move_on_after(120):
+            await GarbageCollection(setup.volume, blobs, nothing).run()
+        assert setup.blobs.chunks == {}
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_compaction_that_meets_another_is_tried_again_without_a_complaint(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    blobs = Mock(collect=Mock(side_effect=[errors.Busy(), []]))
+
+    async def main() -> None:
+        setup = Setup()
+        await setup.volume.format()
+        with trio.move_on_after(60):
+            await GarbageCollection(setup.volume, blobs, nothing).run()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert blobs.collect.call_count == 2
+    assert not caplog.records

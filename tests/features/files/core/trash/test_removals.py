@@ -1,0 +1,165 @@
+"""Which items a directory gets back. `tests/mount/test_quotas_and_trash.py` has real programs."""
+
+import os
+import struct
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.trash import rows as trash_rows
+from aspenfs.fuse.extra_requests import RawCaller
+from aspenfs.kv.types import put
+from tests.coherence.hosts import Hosts, run
+from tests.features.files.core.administration import HOUR_MS, Admin, admins, alone_and_in_a_cluster
+
+_BEYOND_PID_MAX = 1 << 23
+_VALUE_OF_0_2_0 = struct.Struct("<q?Q")
+
+
+class Program:
+    """A process that /proc does not show."""
+
+    def __init__(self, a: Admin, number: int) -> None:
+        self._a, self._caller = a, RawCaller(0, 0, _BEYOND_PID_MAX + number, 0)
+
+    async def make(self, *paths: bytes) -> None:
+        for path in paths:
+            await trio.sleep(0.01)
+            place = await self._a.place(path.rstrip(b"/"))
+            if path.endswith(b"/"):
+                await self._a.files.mkdir(*place, 0o755, self._caller)
+            else:
+                await (await self._a.files.create(*place, 0o644, os.O_WRONLY, self._caller))[1].release()
+
+    async def remove(self, *paths: bytes) -> None:
+        for path in paths:
+            await trio.sleep(0.01)
+            remove = self._a.files.rmdir_by if path.endswith(b"/") else self._a.files.unlink_by
+            await remove(*await self._a.place(path.rstrip(b"/")), self._caller)
+
+    async def use(self, *paths: bytes) -> None:
+        for path in paths:
+            await self.make(path)
+            await self.remove(path)
+
+
+async def _programs(a: Admin, *paths: bytes) -> list[Program]:
+    """The first one has made p/ and the paths."""
+    await a.call("trash.keep", retention_ms=HOUR_MS)
+    programs = [Program(a, number) for number in range(4)]
+    await programs[0].make(b"p/", *paths)
+    return programs
+
+
+async def _restored(a: Admin, path: bytes = b"p", **params: object) -> list[bytes]:
+    """The names that a restore reports, after a dry run that reports the same and changes nothing."""
+    before = a.walk()
+    planned = await a.restore(path, names=True, dry_run=True, **params), a.items
+    assert a.walk() == before
+    assert (await a.restore(path, names=True, **params), a.items) == planned
+    names = sorted(item["path"].removeprefix(b"files/") for item in a.items if "reason" not in item)
+    assert names == sorted(a.walk().keys() - before.keys())
+    return names
+
+
+@alone_and_in_a_cluster
+async def test_removals_come_back_one_by_one_and_journals_only_by_their_own_path(a: Admin) -> None:
+    app, first, second, script = await _programs(a, b"p/a", b"p/b", b"p/c", b"p/db", b"p/job.lock")
+    await app.use(b"p/db-journal")
+    await first.remove(b"p/a")
+    await second.remove(b"p/b")
+    await app.use(b"p/db-journal")
+    await second.remove(b"p/c")
+    await app.use(b"p/db-journal", b"p/tmp123")
+    await script.remove(b"p/job.lock")
+    assert await _restored(a) == [b"p/b", b"p/c"]
+    assert await _restored(a) == [b"p/a"]
+    assert await _restored(a) == [b"p/tmp123"]
+    with pytest.raises(errors.NotFound, match="give its own path"):
+        await a.restore(b"p")
+    assert await _restored(a, since_ms=HOUR_MS) == [b"p/job.lock"]
+    assert await _restored(a, b"p/db-journal") == [b"p/db-journal"]
+
+
+@alone_and_in_a_cluster
+async def test_a_program_that_removes_its_own_tree_gets_it_back_without_its_work_files(a: Admin) -> None:
+    app, *_ = await _programs(a, b"p/db", b"p/Cargo.lock")
+    await app.use(b"p/scratch")
+    await app.make(b"p/db-wal", b"p/notes")
+    await app.use(b"p/busy/", b"p/busy/", b"p/busy/", b"p/index.lock")
+    await app.remove(b"p/db-wal", b"p/Cargo.lock", b"p/db", b"p/notes", b"p/")
+    assert await _restored(a) == [b"p", b"p/Cargo.lock", b"p/db", b"p/db-wal", b"p/notes"]
+
+
+@alone_and_in_a_cluster
+async def test_a_journal_that_a_removal_took_comes_back_with_its_database(a: Admin) -> None:
+    _, earlier, rm, _ = await _programs(a, b"p/old", b"p/db", b"p/db-journal")
+    await earlier.remove(b"p/old")
+    await rm.remove(b"p/db-journal", b"p/db", b"p/")
+    assert await _restored(a, to=b"files/q") == [b"q", b"q/db", b"q/db-journal"]
+
+
+@alone_and_in_a_cluster
+async def test_a_directory_that_other_processes_emptied_comes_back_full(a: Admin) -> None:
+    _, worker, script, rmdir = await _programs(a, b"p/a", b"p/job.lock")
+    await worker.remove(b"p/a")
+    await script.remove(b"p/job.lock")
+    await rmdir.remove(b"p/")
+    assert await _restored(a) == [b"p", b"p/a"]
+
+
+def test_one_process_id_on_two_hosts_is_two_removers_unless_they_remove_a_tree_together() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b = await admins(hosts, "wsync")
+        _, here, *_ = await _programs(a, b"p/a", b"p/b", b"p/c", b"p/d")
+        there = Program(b, 1)
+        await here.remove(b"p/a")
+        await there.remove(b"p/b")
+        await a.store.barrier()
+        assert await _restored(a) == [b"p/b"]
+        await b.store.barrier()
+        for program, path in ((there, b"p/b"), (here, b"p/c"), (there, b"p/d"), (here, b"p/")):
+            await program.remove(path)
+        assert await _restored(a) == [b"p", b"p/a", b"p/b", b"p/c", b"p/d"]
+
+    run(test)
+
+
+@alone_and_in_a_cluster
+async def test_items_are_read_by_release_0_2_0_and_its_items_are_restored(a: Admin) -> None:
+    _, rm, *_ = await _programs(a, b"p/a")
+    directory = (await a.stat(b"p")).ino
+    await rm.remove(b"p/a", b"p/")
+    await trio.sleep(5)
+    for key, row in a.store.range(layout.TRASH_PREFIX, b"f/u"):
+        item = trash_rows.unpack(key, row)
+        expires_ns, is_replaced, restored_as = _VALUE_OF_0_2_0.unpack_from(row.value)
+        rest = row.value[_VALUE_OF_0_2_0.size :]  # for that release, any such bytes mean a directory
+        assert item.remover.id
+        assert (bool(rest), is_replaced) == (item.ino == directory, False)
+        assert not rest or (restored_as, layout.unpack_inode(rest).mode) == (0, 0o40755)
+        await a.store.txn([], [put(key, _VALUE_OF_0_2_0.pack(expires_ns, False, 0) + item.directory_row)])
+    assert await a.restore(b"p") == (2, 0)
+    assert a.items == []  # its command would take each name for a skipped one
+
+
+@alone_and_in_a_cluster
+async def test_unknown_removers_bring_no_journal_to_a_database_that_stayed(a: Admin) -> None:
+    removed = (b"p/db-journal", b"p/index.lock", b"p/other", b"p/other-wal")
+    await _programs(a, b"p/db", *removed)
+    for path in removed:
+        await a.unlink(path)
+    assert await _restored(a) == [b"p/other", b"p/other-wal"]
+
+
+@alone_and_in_a_cluster
+async def test_a_dry_run_reports_a_name_in_use(a: Admin) -> None:
+    app, rm, *_ = await _programs(a, b"p/a", b"p/b")
+    await rm.remove(b"p/a", b"p/b")
+    await app.make(b"p/a")
+    assert await _restored(a) == [b"p/b"]
+    assert {"path": b"files/p/a", "reason": "the name 'a' is in use"} in a.items
+    with pytest.raises(errors.InvalidArgument, match="true or false"):
+        await a.restore(b"p", dry_run="no")

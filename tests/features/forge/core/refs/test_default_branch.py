@@ -1,0 +1,63 @@
+"""The first branch of a repository becomes its default one, unless somebody has chosen."""
+
+from typing import Any
+
+import pytest
+
+from aspenfs.features.forge.core.refs.default_branch import PROVISIONAL_NS
+from aspenfs.features.forge.core.refs.update import RefChange, change_refs
+from tests.features.forge.teams import ADMIN, ANN, Team, in_team
+
+
+async def begin(team: Team, **settings: Any) -> None:
+    """Gives the team a new repository, with a commit and no branch."""
+    team.repository = await team.forge.create("new", ADMIN, writers=["ann"], **settings)
+    team.first = await team.commit()
+
+
+@pytest.mark.parametrize(
+    ("settings", "pushed", "default"),
+    [
+        ({}, "master", "master"),
+        ({}, "master main", "master"),
+        ({}, "main master", "main"),
+        ({}, "trunk dev", "trunk"),
+        ({}, "dev main master", "main"),
+        ({}, "dev master", "master"),
+        ({"branch": "main"}, "master", "main"),
+        ({"branch": "trunk"}, "dev main", "trunk"),
+        ({"rules": [{"refs": "refs/heads/main", "fast_forward": True}]}, "free", "main"),
+        ({"rules": [{"refs": "refs/heads/master", "fast_forward": True}]}, "master", "master"),
+    ],
+)
+@in_team
+async def test_the_default_branch_after_the_first_pushes(
+    team: Team, settings: dict[str, Any], pushed: str, default: str
+) -> None:
+    await begin(team, **settings)
+    await team.push("refs/tags/v1", team.first)
+    for branch in pushed.split():
+        await team.push(f"refs/heads/{branch}", team.first, ANN)
+    assert team.ref("HEAD") == f"ref: refs/heads/{default}"
+
+
+@pytest.mark.parametrize("is_chosen", [True, False])
+@in_team
+async def test_main_does_not_replace_a_branch_that_was_confirmed_or_is_in_use(
+    team: Team, is_chosen: bool
+) -> None:
+    await begin(team)
+    await team.push("refs/heads/trunk", team.first)
+    if is_chosen:
+        await team.forge.change("new", ADMIN, branch="trunk")
+    change = RefChange(b"refs/heads/main", None, team.first.encode())
+    await change_refs(team.repository, [change], ANN, 1 if is_chosen else 1 + PROVISIONAL_NS)
+    assert team.ref("HEAD") == "ref: refs/heads/trunk"
+
+
+@in_team
+async def test_of_two_first_pushes_at_once_the_earlier_one_gives_the_default(team: Team) -> None:
+    await begin(team)
+    team.store.overtaking = lambda: team.push("refs/heads/main", team.first)
+    await team.push("refs/heads/dev", team.first)
+    assert team.ref("HEAD") == "ref: refs/heads/main"

@@ -1,0 +1,82 @@
+"""Merge commits and squashes, made by git."""
+
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+import trio
+
+from aspenfs import errors
+from aspenfs.features.forge.service.host import GitHost
+from aspenfs.features.forge.service.merge import GitMerger
+from tests.features.forge.gits import git
+from tests.features.forge.hosted import in_trio
+from tests.features.forge.teams import BOB, FOR_MAIN, MAIN, Team
+from tests.kv.subject import FakeClock
+
+
+def after(tmp_path: Path, work: Callable[[Team], Awaitable[None]], *arguments: str) -> list[str]:
+    """The lines that git prints in the repository after the work. The repository must be sound."""
+
+    async def main() -> str:
+        host = GitHost(tmp_path / "forge")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(host.run)
+            team = await Team(GitMerger(host, FakeClock())).start()
+            await work(team)
+            assert team.faults() == []
+            async with host.git.of(team.repository) as path:
+                git(path, "fsck", "--full", "--strict")
+                printed = git(path, *arguments)
+            nursery.cancel_scope.cancel()
+        return printed
+
+    return [line for line in trio.run(main).splitlines() if line]
+
+
+def test_a_merge_that_another_one_overtakes_is_made_again(tmp_path: Path) -> None:
+    async def work(team: Team) -> None:
+        await team.protect(approvals=1)
+        for number, name in enumerate((b"a", b"b", b"c"), 1):
+            await team.propose(message=name, files={name: name})
+            await team.tracker.review(number, BOB, "approve")
+        await team.tracker.merge(1, BOB)
+        with pytest.raises(errors.InvalidArgument, match="moved on"):
+            await team.tracker.merge(3, BOB, method="fast-forward")
+        team.store.overtaking = lambda: team.tracker.merge(2, BOB, method="squash")
+        assert (await team.tracker.merge(3, BOB)).merged_as == team.ref(MAIN)
+
+    assert after(tmp_path, work, "log", "--first-parent", "--format=%s, %an, %cn", "--name-only", "-3") == [
+        "Merge patch 3: c, bob, bob",
+        "c",
+        "b (#2), Ann A, bob",
+        "b",
+        "a, Ann A, C",
+        "a",
+    ]
+
+
+def test_conflicts_are_named_and_change_nothing(tmp_path: Path) -> None:
+    async def work(team: Team) -> None:
+        await team.propose(files={b"a": b"1", b"caf\xe9\n": b"1", b"fine": b"1"})
+        await team.push(FOR_MAIN, await team.commit())
+        await team.push(MAIN, await team.commit(team.first, files={b"a": b"2", b"caf\xe9\n": b"2"}))
+        for number, reason in ((1, r"conflicts in 'a', 'caf.\\n': rebase"), (2, "shares no history")):
+            with pytest.raises(errors.InvalidArgument, match=reason):
+                await team.tracker.merge(number, BOB)
+            assert team.tracker.item(number).state == "open"
+
+    assert after(tmp_path, work, "show", "main:a") == ["2"]
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+@in_trio
+async def test_a_patch_with_a_hole_in_its_history_is_not_merged(tmp_path: Path, has_moved: bool) -> None:
+    team = await Team(GitMerger(GitHost(tmp_path / "forge"), FakeClock())).start()
+    people = "author A <a@b> 1 +0000\ncommitter A <a@b> 1 +0000\n"
+    hole = await team.store_object(b"commit", f"tree {'1' * 40}\nparent {team.first}\n{people}\n".encode())
+    await team.push(FOR_MAIN, await team.commit(hole))
+    if has_moved:
+        await team.push(MAIN, await team.commit(team.first))
+    with pytest.raises(errors.InvalidArgument, match="lacks objects"):
+        await team.tracker.merge(1, BOB)

@@ -1,0 +1,84 @@
+"""Cookies, redirects, and what the daemon imports."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from aspenfs import errors
+from aspenfs.features.secrets.core.seal.keyring import Keyring
+from aspenfs.features.site.web.process import PAGE_BYTES_MAX
+from aspenfs.features.site.web.renderers import RendererPool
+from aspenfs.features.site.web.sessions import SESSION_S, SessionCookies
+from aspenfs.features.site.web.visit import local_address
+from aspenfs.host.system import SystemClock, SystemEntropy
+
+
+class Later(SystemClock):
+    def time_ns(self) -> int:
+        return super().time_ns() + (SESSION_S + 60) * 10**9
+
+
+def test_a_cookie_opens_only_unchanged_in_time_and_in_its_cluster() -> None:
+    entropy, clock = SystemEntropy(), SystemClock()
+    keys = Keyring.new(entropy)
+    cookie = trio.run(SessionCookies(keys, clock, entropy).seal, "token")
+    same = SessionCookies(keys, clock, entropy)
+    assert trio.run(SessionCookies(keys.rotated(entropy), clock, entropy).open, cookie) is None
+    assert trio.run(same.open, cookie) == "token"
+    assert trio.run(SessionCookies(keys, Later(), entropy).open, cookie) is None
+    assert trio.run(SessionCookies(Keyring.new(entropy), clock, entropy).open, cookie) is None
+    changed = [cookie[:at] + "AB"[one == "A"] + cookie[at + 1 :] for at, one in enumerate(cookie[:-1])]
+    for other in ("", "é", "token", cookie[:50], *changed):
+        assert trio.run(same.open, other) is None
+
+
+@pytest.mark.parametrize(
+    "address", ["//example.org", "/\\example.org", "/\t/example.org", "https://a", "/a\n"]
+)
+def test_redirects_stay_on_the_site(address: str) -> None:
+    assert local_address(address) == "/"
+
+
+def test_routes_import_no_pages_and_the_daemon_no_renderer() -> None:
+    script = """
+import sys
+from aspenfs.features.forge.web import pages
+pages.routes(None)
+assert "aspenfs.features.site.web.site" not in sys.modules
+import aspenfs.features.forge.web.pages.section
+assert not {"jinja2", "pygments", "markdown_it"} & set(sys.modules)
+"""
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=100)
+
+
+@pytest.mark.parametrize(
+    ("package", "cause"), [("aspenfs.features.site.web", "TemplateNotFound"), ("missing", "ResourceError")]
+)
+def test_a_failure_of_the_renderer_is_logged_and_not_shown(
+    caplog: pytest.LogCaptureFixture, package: str, cause: str
+) -> None:
+    with pytest.raises(errors.Unavailable, match="log has the cause"):
+        trio.run(RendererPool([package]).render, "missing.html", {})
+    assert cause in caplog.text
+    caplog.clear()
+
+
+def test_a_page_that_is_too_large_is_replaced_by_advice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "large/templates").mkdir(parents=True)
+    (tmp_path / "large/filters.py").write_text("FILTERS = {}")
+    (tmp_path / "large/templates/page").write_text("{{ 'x' * size }}")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    page = trio.run(RendererPool(["large"]).render, "page", {"size": PAGE_BYTES_MAX + 1})
+    assert b"too large to show" in page[:200]
+
+
+def test_a_visitor_does_not_wait_for_ever_for_a_renderer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("aspenfs.features.site.web.renderers.PROCESSES_MAX", 0)
+    with pytest.raises(errors.Overloaded, match="too busy"):
+        trio.run(RendererPool([]).render, "page", {}, clock=MockClock(autojump_threshold=0))

@@ -1,0 +1,54 @@
+"""Events whose type does not follow from the changed row alone."""
+
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from aspenfs.events.core.selection import EventSelection
+from aspenfs.events.core.stream import EventStream
+from aspenfs.features.files.service import events
+from aspenfs.features.forge.service import events as forge_events
+from aspenfs.features.secrets.service import events as secrets_events
+from tests.features.files.core.volumes import Setup, run
+from tests.features.forge.hosted import in_trio
+from tests.features.forge.teams import ANN, Team, in_team
+from tests.features.secrets.core.cores import Secrets
+from tests.kv.subject import FakeClock
+
+
+async def types_of(change: Any, store: Any, decoder: Any) -> Any:
+    stream = EventStream(store, FakeClock(), "c", [decoder], trio.lowlevel.checkpoint)
+    start = await stream.join()
+    await change
+    return [event.type for event in (await stream.read(start, EventSelection())).events]
+
+
+@in_trio
+async def test_removing_a_secret_with_its_versions_is_one_event() -> None:
+    secrets = await Secrets().init()
+    await secrets("update", "secret/data/a", {"data": {}})
+    removal = secrets("delete", "secret/metadata/a")
+    assert await types_of(removal, secrets.store, secrets_events.decoder(secrets.core)) == ["secrets.delete"]
+
+
+@in_team
+async def test_a_comment_on_a_patch_is_an_event_of_patches(team: Team) -> None:
+    await team.propose()
+    [found] = await types_of(
+        team.tracker.add_comment(1, ANN, "a"), team.store, forge_events.decoder(team.store)
+    )
+    assert found.startswith("forge.patch.")
+
+
+def test_an_extended_attribute_of_the_root_is_an_event_with_an_empty_path(tmp_path: Path) -> None:
+    async def test(setup: Setup) -> None:
+        decoders = [events.decoder(setup.store, tmp_path)]
+        stream = EventStream(setup.store, FakeClock(), "c", decoders, trio.lowlevel.checkpoint)
+        start = await stream.join()
+        await setup.tree.setxattr(setup.tree.root, b"user.a", b"b")
+        [event] = (await stream.read(start, EventSelection())).events
+        assert (event.type, event.subject) == ("files.attributes", "files/")
+        assert (event.data["path"], event.data["changed"]) == ("", ["xattrs"])
+
+    run(test)

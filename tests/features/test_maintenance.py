@@ -1,0 +1,47 @@
+"""The upkeep of secrets/ and topics/: a failure is logged, and the work starts again after a pause."""
+
+from unittest.mock import AsyncMock, MagicMock, Mock, patch
+
+import pytest
+import trio
+import trio.testing
+
+from aspenfs import errors
+from aspenfs.features import TreeRecord
+from aspenfs.features.secrets import feature
+from aspenfs.features.secrets.service.audit.trail import AuditTrail
+from aspenfs.features.topics import feature as topics
+
+
+@pytest.mark.parametrize(
+    ("record", "work", "error", "pause_s"),
+    [
+        (
+            feature.TREE,
+            "aspenfs.features.secrets.core.maintenance.SecretsMaintenance.take_turn",
+            errors.NoQuorum("cut off"),
+            feature.LOOK_S,
+        ),
+        (topics.TREE, "aspenfs.features.topics.core.maintenance.TopicMaintenance.run", KeyError("a bug"), 60),
+    ],
+)
+def test_upkeep_outlives_a_failure(
+    record: TreeRecord, work: str, error: Exception, pause_s: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    began_s: list[float] = []
+
+    async def fail_once(_: object) -> None:
+        began_s.append(trio.current_time())
+        if len(began_s) == 1:
+            raise error
+        await trio.sleep_forever()
+
+    async def main() -> None:
+        tree = MagicMock(core=MagicMock(audit=Mock(AuditTrail), seal=AsyncMock()))
+        assert record.run is not None
+        with patch(work, fail_once), trio.move_on_after(1000):
+            await record.run(Mock(unseal=None), tree)
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert began_s[1] - began_s[0] == pause_s
+    assert str(error) in caplog.text

@@ -1,0 +1,184 @@
+"""The warnings and labelled metrics of the trees, on stores in memory and simulated clocks."""
+
+from types import SimpleNamespace
+from typing import Any
+
+import trio
+from trio.testing import MockClock
+
+from aspenfs import errors
+from aspenfs.events.core import cluster_events, kv_events
+from aspenfs.events.core.stream import EventStream
+from aspenfs.features.hooks.core.delivery import DeliveryOutcome, HookDelivery
+from aspenfs.features.hooks.core.registry import HookRegistry
+from aspenfs.features.hooks.service.monitor import LAGGING_S, HooksMonitor
+from aspenfs.features.hooks.service.scheduler import HookScheduler
+from aspenfs.features.secrets.service import monitor as secrets_monitor
+from aspenfs.features.topics.core import rows
+from aspenfs.features.topics.core.api import Topics
+from aspenfs.features.topics.core.model import TopicMessage
+from aspenfs.features.topics.service.monitor import TopicsMonitor
+from aspenfs.kv.memory_store import MemoryStore
+from aspenfs.kv.types import put
+from tests.features.forge.hosted import in_trio
+from tests.features.hooks.service.test_ownership import Member
+from tests.features.secrets.core.cores import Secrets
+from tests.features.topics.core.test_api import Node, alone
+from tests.kv.subject import FakeClock, FakeEntropy
+
+
+def causes(monitor: Any) -> list[str]:
+    return [warning.cause for warning in monitor.warnings()]
+
+
+def labelled(monitor: Any, labels: str) -> dict[str, float]:
+    return {name.partition("{")[0]: value for name, value in monitor.series().items() if labels in name}
+
+
+@in_trio
+async def test_only_a_node_that_cannot_read_existing_secrets_is_sealed() -> None:
+    secrets, seen = Secrets(), []
+    for step in trio.lowlevel.checkpoint, secrets.init, secrets.core.seal.seal:
+        await step()
+        figures = secrets_monitor.figures(secrets.core.seal)
+        warnings = causes(secrets_monitor.SecretsMonitor(secrets.core.seal))
+        seen.append((figures["initialized"], figures["sealed"], warnings))
+    assert seen == [(0, 0, []), (1, 0, []), (1, 1, ["the secrets are sealed on this node"])]
+
+
+@alone
+async def test_a_group_shows_its_oldest_message_and_its_dead_letters(node: Node, topics: Topics) -> None:
+    monitor = TopicsMonitor(topics, node.clock)
+    await topics.create("t", 2)
+    await topics.create_group("t", "g", max_deliveries=1)
+    for _ in range(3):
+        await topics.publish("t", [TopicMessage(b"ab")])
+        await node.after(2000)
+    first, second = await topics.receive("t", "g", 2)
+    assert (causes(monitor), labelled(monitor, 'group="g"')["group_oldest_message_age_seconds"]) == ([], 6)
+    await topics.nack("t", "g", [first.id])
+    await node.after(0)
+    assert causes(monitor) == ["groups have dead letters: t/g (1)"]
+    assert labelled(monitor, 'topic="t"') == {
+        "topic_messages": 3,
+        "topic_bytes": 6,
+        "topic_published_total": 3,
+        "topic_oldest_message_age_seconds": 6,
+        "group_lag": 2,
+        "group_leased": 1,
+        "group_dead_letters": 1,
+        "group_skipped_total": 0,
+        "group_oldest_message_age_seconds": 4,
+    }
+    await topics.redrive("t", "g")
+    await topics.ack("t", "g", [second.id, *(one.id for one in await topics.receive("t", "g", 9))])
+    assert (causes(monitor), set(labelled(monitor, 'group="g"').values())) == ([], {0})
+
+
+@alone
+async def test_a_loss_to_retention_is_a_warning_for_a_day(node: Node, topics: Topics) -> None:
+    monitor = TopicsMonitor(topics, node.clock)
+    await topics.create("t", max_messages=1)
+    for group in "abcde":
+        await topics.create_group("t", group)
+    for lost in 2, 5:
+        await topics.publish("t", [TopicMessage(b"")] * 3)
+        await node.after(0)
+        [cause] = causes(monitor)
+        assert cause.endswith(f"from: t/a ({lost}), t/b ({lost}), t/c ({lost}), and 2 more")
+        await node.after(rows.DAY_MS)
+        assert (causes(monitor), labelled(monitor, 'group="e"')["group_skipped_total"]) == ([], lost)
+
+
+@alone
+async def test_a_damaged_topic_hides_no_other(node: Node, topics: Topics) -> None:
+    for name in "abc":
+        await topics.create(name)
+        await topics.create_group(name, "g")
+        await topics.publish(name, [TopicMessage(b"")])
+    damaged = rows.topic_key("a"), rows.segment_key(topics.topic("b").id, 0, 0)
+    await node.store.txn([], [put(key, b"\xc1") for key in damaged])
+    monitor = TopicsMonitor(topics, node.clock)
+    assert [len(labelled(monitor, f'topic="{name}"')) for name in "abc"] == [0, 7, 9]
+    assert causes(monitor) == []
+
+
+class Hooked:
+    """Two nodes with the hook `h`. The first runs it; the second is sealed, and has the monitor."""
+
+    def __init__(self) -> None:
+        self.clock, self.answered, self.is_up = FakeClock(), trio.Event(), True
+        self.store = MemoryStore(self.clock, FakeEntropy(), trio.Event)
+        stream = EventStream(self.store, self.clock, "demo", [kv_events.DECODER], trio.lowlevel.checkpoint)
+        self.registry = HookRegistry(self.store, stream)
+        self.seals = [self._handlers(True), self._handlers(False)]
+        self.nodes = [self._running(node) for node in (1, 2)]
+        self.monitors = [HooksMonitor(lambda n=node: [n.describe("h")], self.clock) for node in self.nodes]
+
+    def _handlers(self, is_unsealed: bool) -> Any:
+        async def deliver(_: HookDelivery) -> DeliveryOutcome:
+            await self.answered.wait()
+            return DeliveryOutcome("refused", is_final=True)
+
+        async def prepare(*_: object) -> object:
+            handlers.checks += 1
+            if not handlers.is_unsealed:
+                raise errors.NotPermitted("the secrets are not open")
+            return deliver
+
+        return (handlers := SimpleNamespace(prepare=prepare, is_unsealed=is_unsealed, checks=0))
+
+    def _running(self, node: int) -> HookScheduler:
+        def view() -> cluster_events.ObservedCluster:
+            return cluster_events.ObservedCluster(
+                1, 1, {one: cluster_events.ObservedMember(f"n{one}", "voter", self.is_up) for one in (1, 2)}
+            )
+
+        resources: Any = SimpleNamespace(
+            store=Member(self.store, node), node_names=dict, clock=self.clock, view=view
+        )
+        return HookScheduler(resources, self.registry, self.seals[node - 1])
+
+    async def after(self, seconds: int) -> tuple[list[str], dict[str, float]]:
+        """What both nodes report then."""
+        self.clock.advance_ms(seconds * 1000)
+        await trio.sleep(5)
+        first, second = [(causes(monitor), labelled(monitor, 'hook="h"')) for monitor in self.monitors]
+        assert first == second
+        return first
+
+
+def test_every_node_reports_a_hook_that_lags_gives_up_or_has_no_standby() -> None:
+    async def main() -> None:
+        scene = Hooked()
+        await scene.registry.declare("h", 'events = ["kv.*"]\nprefix = "kv/a"\ntopic.name = "t"\n', 0)
+        async with trio.open_nursery() as nursery:
+            for node in scene.nodes:
+                nursery.start_soon(node.run)
+            await scene.store.txn([], [put(b"k/of no interest", b"")])
+            idle = {"hook_lag_seconds": 0, "hook_standbys": 0}
+            assert await scene.after(100) == (["hooks have no standby: h"], idle)
+            scene.seals[1].is_unsealed = True
+            assert await scene.after(0) == ([], {**idle, "hook_standbys": 1})
+            checks = scene.seals[1].checks
+            await scene.store.txn([], [put(b"k/a", b"")])
+            assert (await scene.after(LAGGING_S - 1))[0] == []
+            lagging = {"hook_lag_seconds": LAGGING_S, "hook_standbys": 1}
+            assert await scene.after(1) == ([f"hooks lag: h ({LAGGING_S} s, active)"], lagging)
+            assert scene.seals[1].checks == checks, "each check may read a secret, which is audited"
+            scene.answered.set()
+            scene.is_up = False
+            given_up = ["hooks have dead letters: h (1)", "hooks have no standby: h"]
+            assert await scene.after(1) == (given_up, idle)
+            await scene.registry.discard("h")
+            await scene.registry.pause("h", True)
+            await scene.store.txn([], [put(b"k/a", b"")])
+            assert (await scene.after(60))[0] == ["hooks lag: h (60 s, paused)"]
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+def test_a_gap_in_the_events_of_a_hook_is_a_warning() -> None:
+    hook = {"name": "h", "dead": 0, "gaps": 2, "lag_ms": 0, "standbys": [], "no_standbys": {}}
+    assert causes(HooksMonitor(lambda: [hook], FakeClock())) == ["hooks have had gaps in their events: h (2)"]

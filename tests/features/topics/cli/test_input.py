@@ -1,0 +1,80 @@
+"""The input of `aspen topic publish`, however its file was saved."""
+
+import codecs
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from aspenfs.console.output import Failure
+from aspenfs.features.topics.cli import input
+from aspenfs.features.topics.core import text_encoding
+from aspenfs.features.topics.core.model import PAYLOAD_BYTES_MAX
+
+TEXT = "anna\tĊ one\r\n\r\nzoë\t😀\r\n\r\n"  # in UTF-16, Ċ contains the byte of a newline
+WANTED = [(b"anna", "Ċ one".encode()), ("zoë".encode(), "😀".encode())]
+
+
+def read(data: bytes, separator: bytes = b"", *, is_text: bool = False) -> list[tuple[bytes, bytes]]:
+    reading, writing = os.pipe()
+    with open(reading, "rb"):
+        with open(writing, "wb") as pipe:
+            pipe.write(data)
+        form = input.MessageFormat(b"", separator, {})
+        found = input.lines(reading, is_text=is_text, has_keys=bool(separator))
+        return [(one.key, one.payload) for records in found for one in form.messages(records)]
+
+
+@pytest.mark.parametrize("codec", ["utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+def test_wide_text_with_a_mark_becomes_utf_8(codec: str) -> None:
+    data = f"\ufeff{TEXT}".encode(codec)
+    assert read(data, b"\t") == WANTED
+    assert [payload for _, payload in read(data)] == [b"\t".join(pair) for pair in WANTED]
+    recoder = text_encoding.Recoder(text_encoding.marked_encoding(data))
+    assert b"".join(recoder.recode(bytes([byte]))[0] for byte in data) == TEXT.replace("\r", "").encode()
+
+
+@pytest.mark.parametrize("codec", ["utf-16-le", "utf-16-be"])
+def test_utf_16_without_a_mark_is_decoded_only_for_text_or_keys(codec: str) -> None:
+    data = "k\tv\r\n".encode(codec)
+    assert (read(data, b"\t"), read(data, is_text=True)) == ([(b"k", b"v")], [(b"", b"k\tv")])
+    assert b"\0" in read(data)[0][1]
+
+
+@pytest.mark.parametrize("saved", [TEXT, "\ufeff" + TEXT, TEXT.replace("\n", ""), TEXT.strip()])
+def test_text_loses_marks_returns_and_blank_lines(saved: str) -> None:
+    assert read(saved.encode(), b"\t", is_text=True) == WANTED
+
+
+def test_payloads_keep_their_bytes_with_a_note_and_keys_lose_a_mark(capsys: Any) -> None:
+    assert read(codecs.BOM_UTF8 + b"a\r\n\n") == [(b"", codecs.BOM_UTF8 + b"a\r"), (b"", b"")]
+    assert "line 1 begins with a byte order mark" in capsys.readouterr().err
+    assert read(codecs.BOM_UTF8 + b"k=a\r\n\r\n", b"=") == [(b"k", b"a\r")]
+    assert "line 1 has a carriage return" in capsys.readouterr().err
+    assert (read(b""), read(b"a\n\nb\n")) == ([], [(b"", b"a"), (b"", b""), (b"", b"b")])
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("data", "words"),
+    [
+        (b"k=1\n\nno key\n", "line 3: no '=' ends the key"),
+        (b"k=1\n" + b"k" * 1025 + b"=1", "line 2: a key of 1025 bytes"),
+        ("k=1\nk=2".encode("utf-16")[:-1], "line 2: .* cut off"),
+        ("k=1\nk=2\nk=\ud800 \n".encode("utf-16", "surrogatepass"), "line 3: .* damaged"),
+        ("k=1\nk=\0\n".encode("utf-16"), "line 2: a NUL"),
+    ],
+    ids=range(5),
+)
+def test_an_error_names_its_line(data: bytes, words: str) -> None:
+    with pytest.raises(Failure, match=words):
+        read(data, b"=")
+
+
+def test_a_line_without_an_end_is_not_read_beyond_the_limit(tmp_path: Path) -> None:
+    with open(tmp_path / "input", "w+b", buffering=0) as file:
+        size = file.truncate(2 * PAYLOAD_BYTES_MAX)
+        with pytest.raises(Failure, match="line 1: a payload has at most"):
+            next(input.lines(file.fileno(), is_text=False, has_keys=False))
+        assert file.tell() < size

@@ -1,0 +1,78 @@
+"""topics/ without a kernel: its limits, and open files whose topic changes."""
+
+import os
+from unittest.mock import Mock, patch
+
+import pytest
+
+from aspenfs import errors
+from aspenfs.features.topics.core.api import Topics
+from aspenfs.features.topics.core.model import INLINE_BYTES_MAX, TopicMessage
+from aspenfs.features.topics.tree.tree import TopicsTree
+from aspenfs.vfs.tree import Usage
+from tests.features.subject import Mounted, User
+from tests.features.topics.core.test_api import Node, alone
+
+EXCHANGE = 2
+
+
+async def mounted(node: Node) -> Mounted:
+    """With the topic t and its group g."""
+    at = Mounted(TopicsTree(node.topics, Mock(clock=node.clock, uid=0, gid=0)))
+    await at.mkdir(b"t")
+    await at.mkdir(b"t/groups/g")
+    return at
+
+
+@alone
+async def test_a_refused_call_changes_nothing(node: Node, topics: Topics) -> None:
+    at = await mounted(node)
+    await at.create(b"t/tmp/a", b"draft")
+    revision = node.store.revision
+    for call, error in (
+        (lambda: at.mkdir(b"other", user=User(1000, 1000)), errors.AccessDenied),
+        (lambda: at.rename(b"t/tmp/a", b"t/new/a", EXCHANGE), errors.InvalidArgument),
+        (lambda: at.names(b"t/publish"), errors.NotADirectory),
+        (lambda: at.tree.getattr(1 << 40), errors.Stale),
+        (lambda: at.open(b"t/stream", os.O_RDONLY), errors.Overloaded),
+    ):
+        with patch("aspenfs.features.topics.tree.stream_file.STREAMS_MAX", 0), pytest.raises(error):
+            await call()
+    assert node.store.revision == revision
+
+
+@alone
+async def test_a_deleted_topic_has_an_empty_directory_and_stale_messages(node: Node, topics: Topics) -> None:
+    at = await mounted(node)
+    await topics.publish("t", [TopicMessage(bytes(INLINE_BYTES_MAX + 1))])
+    file, directory = await at.open(b"t/0/0", os.O_RDONLY), await at.stat(b"t")
+    await topics.delete("t")
+    await node.after(1000)
+    assert at.tree.list_names(directory.ino, None, 9) == ([], None)
+    with pytest.raises(errors.Stale):
+        await file.read(0, 1)
+
+
+@alone
+async def test_a_failed_lease_fails_one_read_of_next(node: Node, topics: Topics) -> None:
+    file = await (await mounted(node)).open(b"t/groups/g/next", os.O_RDONLY)
+    await topics.publish("t", [TopicMessage(b"a")])
+    with patch.object(topics, "receive", side_effect=errors.NoQuorum()), pytest.raises(errors.NoQuorum):
+        await file.prepare_read()
+    assert await file.prepare_read()
+
+
+@alone
+async def test_a_stream_refuses_a_seek_to_what_it_has_dropped(node: Node, topics: Topics) -> None:
+    file = await (await mounted(node)).open(b"t/stream", os.O_RDONLY)
+    await topics.publish("t", [TopicMessage(b"line")])
+    with patch("aspenfs.features.topics.tree.stream_file._BEHIND_BYTES", 0):
+        assert await file.read(0, 2) + await file.read(2, 2)
+    with pytest.raises(errors.Stale):
+        await file.read(0, 2)
+
+
+@alone
+async def test_a_mount_of_topics_alone_shows_the_space_of_the_disk(node: Node, topics: Topics) -> None:
+    usage = Usage(4096, 100, 50, 0, 0)
+    assert await TopicsTree(topics, Mock(clock=node.clock, usage=lambda: usage)).statfs() == usage

@@ -1,0 +1,85 @@
+"""Imports that were written against release 0.2.0. If one fails here, add a line to aspenfs/moved.txt."""
+
+import ast
+import importlib
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from aspenfs import moved
+
+COMPAT = Path(__file__).parent / "compat"
+WHEEL = COMPAT / "aspenfs-0.2.0.dev0-py3-none-linux_x86_64.whl"
+
+
+def released():
+    """Returns the public classes and functions of each module of the release."""
+    with zipfile.ZipFile(WHEEL) as wheel:
+        return {
+            path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): [
+                node.name
+                for node in ast.parse(wheel.read(path)).body
+                if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
+                and not node.name.startswith("_")
+            ]
+            for path in wheel.namelist()
+            if path.endswith(".py")
+        }
+
+
+def is_found(module, name):
+    try:
+        return callable(getattr(importlib.import_module(module), name))
+    except (ModuleNotFoundError, AttributeError):
+        return False
+
+
+def python(code, *options):
+    return subprocess.run([sys.executable, *options, "-c", code], capture_output=True, text=True, check=False)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_each_released_class_and_function_is_found_or_listed_as_removed():
+    missing = {
+        f"{module}.{name}"
+        for module, names in released().items()
+        for name in names
+        if not is_found(module, name)
+    }
+    lines = (COMPAT / "removed-names.txt").read_text().splitlines()
+    assert missing == {line for line in lines if not line.startswith("#")}
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_each_line_of_the_table_leads_somewhere_and_no_old_name_has_a_new_meaning():
+    for old, new in moved.MODULES.items():
+        importlib.import_module(new)
+        module = importlib.import_module(old)
+        assert old == new or "__file__" not in vars(module) or old == "aspenfs.cluster.raft"
+        for name in moved.NAMES[old]:
+            assert name not in vars(module), f"{old}.{name}"
+            getattr(module, name)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("from aspenfs.cluster.raft import Raft", "aspenfs.cluster.raft.node.Raft"),
+        ("from aspenfs.blobs.store import BlobStore", "aspenfs.chunks.local.store.ChunkStore"),
+        ("from aspenfs.kv.watch import Hub", "aspenfs.kv.watch.WatchHub"),
+        ("from aspenfs.kv import ahead; ahead.Ahead", "aspenfs.kv.speculative.writes.SpeculativeWrites"),
+    ],
+)
+def test_an_old_name_warns_at_the_line_that_uses_it(old, new):
+    done = python(old)
+    assert done.returncode == 0
+    assert done.stderr.startswith("<string>:1: DeprecationWarning: aspenfs.")
+    assert f" is now {new}\n" in done.stderr
+
+
+def test_an_unknown_name_is_an_import_error():
+    assert "ImportError: cannot import name 'Nothing'" in python("from aspenfs.views import Nothing").stderr
+    assert "No module named 'aspenfs.views.nothing'" in python("import aspenfs.views.nothing").stderr
