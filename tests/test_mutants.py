@@ -1,8 +1,10 @@
 """tools/mutants, on a small project of its own: faults that tests catch, miss, and cannot judge."""
 
+import re
 import shutil
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -85,3 +87,19 @@ def test_a_fault_that_shows_nothing_is_broken(project: Path) -> None:
         + fault("n * 2", "n * 4", file="absent.py")
     )
     assert mutants(project) == (1, ["broken"] * 9)
+
+
+def test_each_fault_of_the_project_still_fits_its_file_and_its_tests():
+    root = TOOL.parents[1]
+    mutants = [
+        mutant
+        for path in sorted((root / "tests/mutants").glob("*.toml"))
+        for mutant in tomllib.loads(path.read_text())["mutant"]
+    ]
+    assert mutants
+    assert not [
+        (mutant["file"], mutant["fault"])
+        for mutant in mutants
+        if (root / mutant["file"]).read_text().count(mutant["old"]) != 1
+        or not all((root / path).exists() for path in re.findall(r"tests/[\w/.]+", mutant["tests"]))
+    ]

@@ -46,11 +46,11 @@ class Bench:
         self.node = Node(shown)
         self.number, self.ports = number, ports
         disk = RealDisk(directory)
-        self.blobs = ChunkStore.open(disk)
+        self.chunk_store = ChunkStore.open(disk)
         store = MemoryStore(CLOCK, ENTROPY, trio.Event)
-        self.sync = GroupSync(self.blobs.sync, lambda: self.blobs.dirty)
+        self.sync = GroupSync(self.chunk_store.sync, lambda: self.chunk_store.dirty)
         self.replicator = ChunkReplicator(
-            self.blobs,
+            self.chunk_store,
             store,
             self.node.network,
             lambda: Configuration(NODES),
@@ -130,13 +130,15 @@ async def read_all(bench: Bench, mib: int, size: int, processes: Sequence[int]) 
         lambda: not any(peer.queue or peer.in_flight for peer in bench.replicator.pusher._queues.values())
     )
     for at in range(0, len(digests), 1000):
-        bench.blobs.delete(digests[at : at + 1000])
+        bench.chunk_store.delete(digests[at : at + 1000])
     meter = Meter(processes)
     for at, digest in enumerate(digests):
-        if not bench.blobs.has(digest):
+        if not bench.chunk_store.has(digest):
             ahead = digests[at + 1 : at + 1 + CHUNK_FETCH_AHEAD_BYTES // size]
-            await bench.replicator.fetch(digest, [other for other in ahead if not bench.blobs.has(other)])
-        bench.blobs.get(digest)
+            await bench.replicator.fetch(
+                digest, [other for other in ahead if not bench.chunk_store.has(other)]
+            )
+        bench.chunk_store.get(digest)
     return meter.figures(mib)
 
 

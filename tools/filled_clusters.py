@@ -150,7 +150,7 @@ class Cluster:
         drop_names()  # a million inodes that the kernel knows are no part of what is measured
         self.settle(STEP_S)
         self.told["join_s"] = [round(self._join(node), 1) for node in others]
-        self.told["snapshots"] = (first.state / "daemon.log").read_text().count("snapshot begins to=")
+        self.told["snapshots"] = (first.state / "daemon.log").read_text().count("state transfer begins to=")
         self.told["state_mib"] = (first.state / "state" / "data.mdb").stat().st_blocks >> 11
         if not wait_for(self._in_step, STEP_S):
             members = first.aspen("member", "list")

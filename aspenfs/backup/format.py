@@ -36,7 +36,7 @@ _ADVICE: Final = "this backup cannot be used; take another one"
 class BackupFrameKind(IntEnum):
     HEADER = 1  # the first frame: a msgpack map, see BackupHeader
     ROWS = 2  # rows (kv/rows.py), all in key order
-    BLOB = 3  # a chunk; its name is BLAKE3 of the payload. In the order of the names
+    CHUNK = 3  # a chunk; its name is BLAKE3 of the payload. In the order of the names
     LOST = 4  # the name of a chunk that could not be read, and why: 32 bytes, then text
     END = 5  # the last frame: a msgpack map, see BackupTrailer
 
@@ -64,7 +64,7 @@ class BackupTrailer(NamedTuple):
     rows: int
     row_bytes: int  # of ROWS payloads
     state_digest: bytes  # BLAKE3 of all of them, as kv.apply.state_hash has it
-    blobs: int
+    blobs: int  # the number of chunks; the names of these fields are stored
     blob_bytes: int
     lost: int
 

@@ -67,7 +67,7 @@ class _Source(NamedTuple):
 
     store: BackupSourceStore
     volume: Volume
-    blobs: ChunkStore
+    chunk_store: ChunkStore
     clock: Clock
     directory: Path
     release: str
@@ -82,7 +82,7 @@ class OnlineBackup:
         self,
         store: BackupSourceStore,
         volume: Volume,
-        blobs: ChunkStore,
+        chunk_store: ChunkStore,
         clock: Clock,
         directory: Path,
         release: str,
@@ -92,7 +92,7 @@ class OnlineBackup:
         `directory`.
         """
         self._store, self._keeping = store, keeping
-        self._source = _Source(store, volume, blobs, clock, directory, release)
+        self._source = _Source(store, volume, chunk_store, clock, directory, release)
         self._needed_above: bytes | None = None  # chunks with greater names must stay; None: no backup runs
         volume.garbage.protect(self._needs)
 
@@ -165,11 +165,11 @@ class _Run:
         source = self._source
         with tempfile.SpooledTemporaryFile(BACKUP_DIGESTS_BYTES, dir=str(source.directory)) as names:
             deadline = trio.current_time() + TRANSFER_AGE_MAX_S
-            with source.store.read_view() as read_view, trio.move_on_at(deadline) as patience:
+            with source.store.read_view() as read_view, trio.move_on_at(deadline) as time_limit:
                 header = await self._write_rows(read_view)
                 is_thin = bool(self._kept_until_ns)
                 self._chunks_total = await trio.to_thread.run_sync(_write_digests, read_view, names, is_thin)
-            if patience.cancelled_caught:
+            if time_limit.cancelled_caught:
                 raise errors.Overloaded(
                     f"the rows were not taken within {TRANSFER_AGE_MAX_S} s, and no longer must they wait: "
                     "write the backup to a faster disk first"
@@ -236,7 +236,7 @@ class _Run:
         while found := names.read(_DIGESTS_A_TURN * DIGEST_BYTES):
             digests = list(_cut(found))
             for following, digest in enumerate(digests, 1):
-                data = await self._blob(digest, digests[following : following + _CHUNKS_AHEAD])
+                data = await self._chunk(digest, digests[following : following + _CHUNKS_AHEAD])
                 if parts and size + len(data) > TRANSFER_BLOCK_BYTES:
                     await self._write(await trio.to_thread.run_sync(self._framed, parts))
                     parts, size = [], 0
@@ -246,13 +246,13 @@ class _Run:
         if parts:
             await self._write(await trio.to_thread.run_sync(self._framed, parts))
 
-    async def _blob(self, digest: bytes, ahead: Sequence[bytes]) -> bytes:
+    async def _chunk(self, digest: bytes, ahead: Sequence[bytes]) -> bytes:
         """Reads a chunk from this disk, another node or an object store. Returns b"" if it is skipped as
         lost.
         """
         await trio.lowlevel.checkpoint()
         try:
-            return self._source.blobs.read(digest)
+            return self._source.chunk_store.read(digest)
         except (errors.NotFound, errors.Corrupt):
             pass
         try:
@@ -271,7 +271,7 @@ class _Run:
                 if found != digest:
                     cause = f"{digest.hex()} became another one"
                     raise errors.Corrupt("a chunk in memory", 0, cause, "try again")
-                frames.append(self._writer.frame(BackupFrameKind.BLOB, data, found))
+                frames.append(self._writer.frame(BackupFrameKind.CHUNK, data, found))
                 self._chunks += 1
                 self._chunk_bytes += len(data)
             else:

@@ -202,7 +202,7 @@ def _absent_chunks(directory: Path, cluster_id: bytes) -> tuple[int, tuple[Bucke
     """Returns the number of chunks that only other nodes had, and the old cluster's prefixes that are still
     needed.
     """
-    blobs = ChunkStore.open(RealDisk(directory))
+    chunk_store = ChunkStore.open(RealDisk(directory))
     state = StateDb(directory / (state_swap.STATE_DIRECTORY + state_swap.NEW))
     try:
         missing = 0
@@ -210,8 +210,10 @@ def _absent_chunks(directory: Path, cluster_id: bytes) -> tuple[int, tuple[Bucke
             for key, record in read_view.rows(CHUNK_PREFIX):
                 if not key.startswith(CHUNK_PREFIX):
                     break
-                missing += needs_disks(records.unpack(record)) and not blobs.has(key[len(CHUNK_PREFIX) :])
+                missing += needs_disks(records.unpack(record)) and not chunk_store.has(
+                    key[len(CHUNK_PREFIX) :]
+                )
             return missing, borrowed_prefixes(read_view, cluster_id)
     finally:
         state.close()
-        blobs.close()
+        chunk_store.close()

@@ -134,7 +134,7 @@ class _RestoreSink:
         self.uploads: RestoreUploader | None = None
         self.lost: tuple[tuple[bytes, str], ...] = ()
         self.state = StateDb(directory / ("state" + state_swap.NEW), syncing=False, map_bytes=map_bytes)
-        self.blobs = ChunkStore.open(RealDisk(directory), "blobs" + state_swap.NEW)
+        self.chunk_store = ChunkStore.open(RealDisk(directory), "blobs" + state_swap.NEW)
 
     def note(self, progress: BackupProgress) -> None:
         self.lost = progress.lost
@@ -146,14 +146,14 @@ class _RestoreSink:
     def rows(self, block: list[Row]) -> None:
         self.state.load(block)
 
-    def blob(self, digest: bytes, data: bytes) -> None:
-        (self.uploads or self.blobs).add(digest, data)
+    def chunk(self, digest: bytes, data: bytes) -> None:
+        (self.uploads or self.chunk_store).add(digest, data)
 
     def close(self) -> None:
         try:
             self.state.close()
         finally:
-            self.blobs.close()
+            self.chunk_store.close()
 
 
 def _complete(
@@ -171,7 +171,7 @@ def _complete(
     """
     state = contents.state
     finish_load(state, header.index, header.term, None, end.state_digest)
-    contents.blobs.sync()
+    contents.chunk_store.sync()
     state.refresh()
     node = node._replace(node_id=_new_node(state, entropy))
     entries = new_cluster.OfflineApplier(state, clock, entropy)

@@ -28,7 +28,7 @@ class BackupSink(Protocol):
 
     def rows(self, block: list[Row]) -> None: ...
 
-    def blob(self, digest: bytes, data: bytes) -> None: ...
+    def chunk(self, digest: bytes, data: bytes) -> None: ...
 
 
 class NullBackupSink:
@@ -38,15 +38,15 @@ class NullBackupSink:
 
     def rows(self, block: list[Row]) -> None: ...
 
-    def blob(self, digest: bytes, data: bytes) -> None: ...
+    def chunk(self, digest: bytes, data: bytes) -> None: ...
 
 
 class BackupProgress(NamedTuple):
     header: BackupHeader
     offset: int  # of the file, bytes
     rows: int
-    blobs: int
-    blob_bytes: int
+    chunk_count: int
+    chunk_bytes: int
     lost: tuple[tuple[bytes, str], ...]  # names of chunks that the backup could not have, and why
 
 
@@ -105,7 +105,7 @@ class BackupVerifier:
             raise self._corrupt(at, "a frame behind the end")
         elif kind == BackupFrameKind.ROWS and not self._last_chunk:
             self._take_rows(frame, bool(self._header.kept_until_ns))
-        elif kind == BackupFrameKind.BLOB:
+        elif kind == BackupFrameKind.CHUNK:
             self._take_chunk(frame)
         elif kind == BackupFrameKind.LOST and len(frame.payload) >= DIGEST_BYTES:
             digest, why = frame.payload[:DIGEST_BYTES], frame.payload[DIGEST_BYTES:]
@@ -136,7 +136,7 @@ class BackupVerifier:
         self._note_chunk(frame.payload_digest, frame.offset)
         self._chunks += 1
         self._chunk_bytes += len(frame.payload)
-        self._contents.blob(frame.payload_digest, frame.payload)
+        self._contents.chunk(frame.payload_digest, frame.payload)
 
     def _note_chunk(self, digest: bytes, at: int) -> None:
         if digest <= self._last_chunk:

@@ -142,14 +142,14 @@ def _verify(file: str, reporter: ProgressReporter) -> BackupSummary:
 
 
 def _show(
-    reporter: ProgressReporter, progress: BackupProgress | None, rows_total: int, blobs_total: int
+    reporter: ProgressReporter, progress: BackupProgress | None, rows_total: int, chunks_total: int
 ) -> None:
     if progress is None:
         return
-    if progress.blobs or progress.lost:
-        done = progress.blobs + len(progress.lost)
+    if progress.chunk_count or progress.lost:
+        done = progress.chunk_count + len(progress.lost)
         reporter.say(
-            "chunks of files", done, blobs_total or None, f"{done:,}, {format_size(progress.blob_bytes)}"
+            "chunks of files", done, chunks_total or None, f"{done:,}, {format_size(progress.chunk_bytes)}"
         )
     else:
         reporter.say("keys", progress.rows, max(rows_total, progress.rows), f"{progress.rows:,}")

@@ -263,9 +263,9 @@ def _show(status: Mapping[str, Any], reporter: "_JoinReporter") -> dict[str, Any
 class _JoinReporter(ProgressReporter):
     """Displays the progress of a new member: the state transfer, then catching up with the log."""
 
-    def show(self, row: Mapping[str, Any] | None, snapshot: Mapping[str, Any] | None) -> None:
-        if snapshot:
-            self.say("fetching the state", snapshot["bytes"], max(snapshot["bytes"], snapshot["bytes_total"]))
+    def show(self, row: Mapping[str, Any] | None, transfer: Mapping[str, Any] | None) -> None:
+        if transfer:
+            self.say("fetching the state", transfer["bytes"], max(transfer["bytes"], transfer["bytes_total"]))
         elif row is not None and row["role"] in ("voter", "leader"):
             self.say("in step: this host is a voter now")
         elif row is not None and row["lag"] is not None:

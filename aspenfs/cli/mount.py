@@ -502,7 +502,7 @@ def _finish_swap(directory: StateDirectory) -> None:
     """
     disk = RealDisk(directory.path)
     if directory.path.is_dir() and state_swap.pending(disk):
-        with StateLock.acquire(directory, patience_s=ENDING_S):
+        with StateLock.acquire(directory, wait_s=ENDING_S):
             state_swap.recover(disk)
 
 

@@ -76,7 +76,7 @@ def recover(
         if not path.is_dir():
             raise Failure(f"no node here: {path} does not exist", advice="name another with --state-dir")
         try:
-            lock = StateLock.acquire(directory, patience_s=ENDING_S)
+            lock = StateLock.acquire(directory, wait_s=ENDING_S)
         except errors.Busy as error:
             raise Failure(str(error), advice="a node that runs is not recovered: unmount it first") from error
         with lock:

@@ -97,8 +97,8 @@ class Command(NamedTuple):
     - `lasting`: it runs until it is cancelled, so a connection that is reserved for short requests refuses
       it.
     - `small`: its answer is so small that it never waits for the node's budget of unread answers.
-    - `shortcut`: a fast path that may serve a request without a task.
-    - `shortcut_keeps_order`: later requests may start before the fast path's answer is written.
+    - `fast_path`: a fast path that may serve a request without a task.
+    - `fast_path_keeps_order`: later requests may start before the fast path's answer is written.
 
     The handler returns the result, any value that msgpack carries. An AspenError that it raises goes to the
     client; any other exception is logged as a bug.
@@ -107,6 +107,6 @@ class Command(NamedTuple):
     handler: Handler
     ordered: bool = False
     lasting: bool = False
-    shortcut: FastPath | None = None
-    shortcut_keeps_order: bool = False
+    fast_path: FastPath | None = None
+    fast_path_keeps_order: bool = False
     small: bool = False

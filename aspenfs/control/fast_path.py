@@ -1,4 +1,4 @@
-"""The fast path of a control connection: requests that run without a task (`Command.shortcut`).
+"""The fast path of a control connection: requests that run without a task (`Command.fast_path`).
 
 A task and a write of its own cost a small request more than its work does. These requests start in the order
 of their arrival, and the answers of one turn of the loop share a write.
@@ -31,10 +31,10 @@ class FastPathRequests:
         self._answered = trio.Event()
         self._awaited = -1, trio.Event()
 
-    def start(self, request: protocol.ControlRequest, shortcut: FastPath) -> bool:
+    def start(self, request: protocol.ControlRequest, fast_path: FastPath) -> bool:
         """Tries to start a request on its fast path. Returns False if it needs the regular handler."""
         self.running[request.id] = request
-        is_started = shortcut(request.params, self._client, partial(self._answer, request))
+        is_started = fast_path(request.params, self._client, partial(self._answer, request))
         if not is_started:
             del self.running[request.id]
         return is_started

@@ -280,7 +280,7 @@ class _Connection:
         self._frames, self._commands = frames, commands
         self._running: dict[int, trio.CancelScope] = {}
         self.outbox = ControlOutbox(stream, budget, in_parts=protocol.PARTS in hello.features)
-        self._shortcuts = FastPathRequests(self.outbox, self.client)
+        self._fast_paths = FastPathRequests(self.outbox, self.client)
         self._accepted = trio.Event()  # of the last request: the next one may start
         self._accepted.set()
 
@@ -294,7 +294,7 @@ class _Connection:
                 feeds, self.outbox, nursery, partial(self._end_follower, nursery)
             )
             nursery.start_soon(self._write, nursery.cancel_scope)
-            nursery.start_soon(self._shortcuts.run)
+            nursery.start_soon(self._fast_paths.run)
             if protocol.NOTICES in self._features:
                 nursery.start_soon(notices.send, self.outbox)
             try:
@@ -344,13 +344,13 @@ class _Connection:
         while self._place.is_spare:
             with trio.move_on_after(CONTROL_SPARE_SECONDS_MAX):
                 return await self._frames.receive()
-            if not self._running and not self._shortcuts.running and not self.outbox.is_busy:
+            if not self._running and not self._fast_paths.running and not self.outbox.is_busy:
                 return None
         return await self._frames.receive(partial(self._take_at_once, nursery))
 
     @property
     def _is_full(self) -> bool:
-        count = len(self._running) + len(self._followers) + len(self._shortcuts.running)
+        count = len(self._running) + len(self._followers) + len(self._fast_paths.running)
         return count >= CONTROL_REQUESTS_MAX
 
     def _take_at_once(self, nursery: trio.Nursery, message: protocol.Message) -> bool:
@@ -366,24 +366,24 @@ class _Connection:
             return
         request = self._new_request(message)
         command = self._commands.get(request.method)
-        if not (command and command.shortcut and self._shortcuts.start(request, command.shortcut)):
+        if not (command and command.fast_path and self._fast_paths.start(request, command.fast_path)):
             self._accepted = trio.Event()
             nursery.start_soon(self._run, request, command, self._accepted.set)
-        elif not command.shortcut_keeps_order:
-            self._accepted = self._shortcuts.written(request.id)
+        elif not command.fast_path_keeps_order:
+            self._accepted = self._fast_paths.written(request.id)
 
     def _new_request(self, message: protocol.Message) -> protocol.ControlRequest:
         request = protocol.read_request(message)
         number = request.id
-        if number in self._running or number in self._followers or number in self._shortcuts.running:
+        if number in self._running or number in self._followers or number in self._fast_paths.running:
             raise errors.ProtocolError(f"request {number} is still under way")
         return request
 
     def _cancel(self, nursery: trio.Nursery, number: int) -> None:
         if scope := self._running.get(number):
             scope.cancel()
-        elif number in self._shortcuts.running:
-            self._shortcuts.cancel(number)
+        elif number in self._fast_paths.running:
+            self._fast_paths.cancel(number)
         elif number in self._followers:
             self._followers.remove(number)
             self._end_follower(nursery, number, errors.Closed("cancelled"))

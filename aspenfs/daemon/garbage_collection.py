@@ -25,9 +25,12 @@ class GarbageCollection:
     """
 
     def __init__(
-        self, volume: Volume, blobs: ChunkStore, on_compaction: Callable[[errors.NoSpace | None], object]
+        self,
+        volume: Volume,
+        chunk_store: ChunkStore,
+        on_compaction: Callable[[errors.NoSpace | None], object],
     ) -> None:
-        self.garbage, self.blobs, self.on_compaction = volume.garbage, blobs, on_compaction
+        self.garbage, self.chunk_store, self.on_compaction = volume.garbage, chunk_store, on_compaction
         self._collector = ChunkCollector(volume)
         self._must_compact = True
         self._next_row: bytes | None = b""  # of the search for candidates under way; None: there is none
@@ -64,9 +67,9 @@ class GarbageCollection:
     async def _compact(self) -> None:
         """Gives the space of deleted chunks back to the disk."""
         try:
-            for step in self.blobs.collect():
+            for step in self.chunk_store.collect():
                 if step.needs_sync:
-                    await trio.to_thread.run_sync(self.blobs.sync)
+                    await trio.to_thread.run_sync(self.chunk_store.sync)
                 await trio.lowlevel.checkpoint()
         except errors.Busy:  # the cache of an object store is compacting
             return

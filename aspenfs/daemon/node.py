@@ -111,7 +111,7 @@ class Node:
             identity.check_data_present(directory.path)
             identity.create_log_id(directory.path, SystemEntropy())
         incarnation = identity.begin_incarnation(directory.path, SystemEntropy())
-        self.blobs = ChunkStore.open(disk)
+        self.chunk_store = ChunkStore.open(disk)
         self.store = NodeStore.open(
             directory.path,
             clock,
@@ -120,7 +120,7 @@ class Node:
             disk=disk,
             pre_sync=[self._sync_chunks],
             pre_sync_due=self._must_sync_chunks,
-            verify_entry=partial(has_chunks_of, self.blobs.has),
+            verify_entry=partial(has_chunks_of, self.chunk_store.has),
             reserve=DiskReserve(directory.path),
             incarnation=incarnation.number,
             salvages=True,
@@ -212,7 +212,7 @@ class Node:
             owners_shown=self.overrides.shows_owners,
             page_bytes=mmap.PAGESIZE,
         )
-        self.collection = GarbageCollection(self.volume, self.blobs, self.store.space.note_collection)
+        self.collection = GarbageCollection(self.volume, self.chunk_store, self.store.space.note_collection)
         self.expiry = CacheExpiry(filesystem, notifier)
         self.store.replaced.append(self.filesystem.replaced)
         self.store.ahead.ended.append(lambda loss: filesystem.on_change(loss.events, own=False))
@@ -230,7 +230,7 @@ class Node:
         path, store, clock, entropy = self.directory.path, self.store, self.clock, SystemEntropy()
         consensus, options = store.consensus, self.options
         self.peers = peers = DeferredPeers()
-        self.chunk_sync = GroupSync(self.blobs.sync, lambda: self.blobs.dirty)
+        self.chunk_sync = GroupSync(self.chunk_store.sync, lambda: self.chunk_store.dirty)
         self.buckets = Buckets(
             store,
             store.identity.cluster_id,
@@ -242,7 +242,7 @@ class Node:
         self.garbage = GarbageCandidates(store)
         self.garbage.protect(store.ahead.needs_chunk)
         self.replicator = replicator = ChunkReplicator(
-            self.blobs,
+            self.chunk_store,
             store,
             peers,
             lambda: consensus.configuration,
@@ -273,14 +273,14 @@ class Node:
         )
         self.clocks = ClockWatch(consensus, peers, clock, incarnation.number)
         self.damaged = DamagedRows(store)
-        self.troubles = HealthChecks(
+        self.health_checks = HealthChecks(
             path,
             store,
-            self.blobs,
+            self.chunk_store,
             self.members,
             self.peering,
             clock,
-            self._blob_facts,
+            self._chunk_facts,
             damaged=self.damaged,
             has_network=self.has_network,
             component_problems=lambda: [
@@ -290,7 +290,7 @@ class Node:
                 *self.trees.problems(),
             ],
         )
-        self.reports = MemberReports(peers, clock, self.troubles, installed.release())
+        self.reports = MemberReports(peers, clock, self.health_checks, installed.release())
         self.catching_up = StateFetcher(store, peers, path)
         self.transfers = StateTransferServer(
             store.state, entropy, disk.free_bytes, lambda: store.quarantine and store.quarantine.error()
@@ -304,12 +304,12 @@ class Node:
 
     def _must_sync_chunks(self) -> bool:
         # Nothing is dirty during the replay, when there is no replicator yet.
-        return self.blobs.dirty and self.replicator.must_sync_with_log
+        return self.chunk_store.dirty and self.replicator.must_sync_with_log
 
     def _sync_chunks(self) -> None:
         """Runs in the sync thread before the log is synced: chunks must be durable before their entry."""
         if self._must_sync_chunks():
-            self.blobs.sync()
+            self.chunk_store.sync()
 
     async def _before_propose(self, command: Command) -> None:
         await self.replicator.before_propose(command)
@@ -333,7 +333,7 @@ class Node:
         status = describe(
             self.options,
             self.store,
-            self.blobs,
+            self.chunk_store,
             self.volume,
             self.filesystem,
             self.notifier,
@@ -359,11 +359,11 @@ class Node:
             self.lags,
             self.store.consensus,
             self.peering,
-            self._blob_facts,
+            self._chunk_facts,
             lambda: self.catching_up.progress,
             lambda: StateFacts(self.divergence.latest, self.store.quarantine),
             self.clocks.rates,
-            self.troubles,
+            self.health_checks,
             self.reports,
             self.upgrades,
         )
@@ -387,7 +387,7 @@ class Node:
         }
         return cluster_events.ObservedCluster(consensus.leader, consensus.term, members)
 
-    def _blob_facts(self) -> ChunkFacts:
+    def _chunk_facts(self) -> ChunkFacts:
         status = self.replicator.status()
         return ChunkFacts(status.missing, status.unavailable, status.waiting_for_room)
 
@@ -429,12 +429,12 @@ class Node:
                     self.clock,
                     SystemEntropy(),
                 )
-                check = OnlineCheck(self.store, self.blobs, self.replicator)
+                check = OnlineCheck(self.store, self.chunk_store, self.replicator)
                 objects_check = ObjectsCheck(self.store, self.objects, self.chunks)
                 backup = OnlineBackup(
                     self.store,
                     self.volume,
-                    self.blobs,
+                    self.chunk_store,
                     self.clock,
                     self.directory.path,
                     installed.release(),
@@ -490,11 +490,11 @@ class Node:
                 gc.set_threshold(*GC_THRESHOLDS)
                 operations = Operations(self.filesystem, self.overrides, acl=self.acl.is_on)
                 calls = {**ExtraRequests(operations).handlers(), **lock_calls(self.filesystem)}
-                shortcuts = lock_fast_paths(self.filesystem)
+                fast_paths = lock_fast_paths(self.filesystem)
                 try:
                     await serve(
                         operations,
-                        RawCalls(calls, self._handshake().initialised, shortcuts, operations.endless),
+                        RawCalls(calls, self._handshake().initialised, fast_paths, operations.endless),
                         options.mountpoint,
                         options.fuse_options(),
                         spin_us=SPIN_US if options.spin_us is None else options.spin_us,
@@ -512,7 +512,7 @@ class Node:
             try:
                 self.store.close()  # syncs the chunks that its log names
             finally:
-                self.blobs.close()
+                self.chunk_store.close()
 
     async def _decide_acl(self, *, is_new: bool) -> None:
         """Decides whether this mount enforces ACLs.
@@ -596,7 +596,7 @@ class Node:
             is_new = not self.volume.formatted
             await self.volume.format(uid=os.geteuid(), gid=os.getegid())
             return is_new
-        while not self.volume.formatted:  # noqa: ASYNC110 – installing a snapshot sends no events
+        while not self.volume.formatted:  # noqa: ASYNC110 – installing a state transfer sends no events
             await trio.sleep(0.05)
         return False
 

@@ -69,7 +69,7 @@ def main() -> int:
 
     os.umask(0o077)
     try:
-        with StateLock.acquire(directory, patience_s=ENDING_S) as lock:
+        with StateLock.acquire(directory, wait_s=ENDING_S) as lock:
             trio.run(_run, options, directory, MountCallbacks(mounted, ready, unmounted))
             log.info("the daemon ends: all is on disk")
     except (Exception, BaseExceptionGroup) as error:

@@ -35,10 +35,10 @@ class StateLock:
         self._descriptor = descriptor
 
     @classmethod
-    def acquire(cls, directory: StateDirectory, *, patience_s: float = 0.0) -> Self:
+    def acquire(cls, directory: StateDirectory, *, wait_s: float = 0.0) -> Self:
         """Takes the lock and writes `daemon.pid`. Raises Busy, naming the holder's pid, if the lock is taken.
 
-        Waits up to `patience_s` for a holder that serves no mount. The directory must exist. Disk errors are
+        Waits up to `wait_s` for a holder that serves no mount. The directory must exist. Disk errors are
         raised as OSError.
         """
         descriptor = os.open(directory.lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -46,7 +46,7 @@ class StateLock:
             begun_s = time.monotonic()
             while not _try_lock(descriptor):
                 connection = _connection(descriptor)
-                most_s = min(patience_s, NOTICING_S) if connection else patience_s
+                most_s = min(wait_s, NOTICING_S) if connection else wait_s
                 if time.monotonic() - begun_s >= most_s:
                     raise errors.Busy(_busy_message(directory, connection))
                 time.sleep(_LOOK_S)

@@ -52,13 +52,13 @@ class RawCalls:
         self,
         handlers: Mapping[int, Handler],
         initialised: tap.Interceptor | None = None,
-        shortcuts: Mapping[int, FastPath] = MappingProxyType({}),
+        fast_paths: Mapping[int, FastPath] = MappingProxyType({}),
         endless: StreamingFiles | None = None,
     ) -> None:
-        """`initialised` receives the kernel's INIT before libfuse answers it. `shortcuts` are synchronous
+        """`initialised` receives the kernel's INIT before libfuse answers it. `fast_paths` are synchronous
         handlers, which are tried before `handlers`.
         """
-        self._handlers, self._initialised, self._shortcuts = handlers, initialised, shortcuts
+        self._handlers, self._initialised, self._fast_paths = handlers, initialised, fast_paths
         self.endless = endless or StreamingFiles()  # its reads are interrupted from here too
         self._under_way: dict[int, trio.CancelScope] = {}
         self._nursery: trio.Nursery | None = None
@@ -85,8 +85,8 @@ class RawCalls:
                 return True
             assert self._nursery is not None
             request = RawRequest(opcode, unique, header.inode, header.uid, header.gid, header.pid, arguments)
-            shortcut = self._shortcuts.get(opcode)
-            if shortcut is not None and (payload := shortcut(request)) is not None:
+            fast_path = self._fast_paths.get(opcode)
+            if fast_path is not None and (payload := fast_path(request)) is not None:
                 tap.reply(unique, payload)
                 return True
             self._under_way[unique] = scope = trio.CancelScope()

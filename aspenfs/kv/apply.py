@@ -38,7 +38,7 @@ def evaluate(state: State, index: int, command: Command) -> Outcome:
             return _run_once(state, index, command, *request_id)
         if kind == commands.GROUP:
             return writers.run_group(state, index, *body)
-        if kind == commands.LIFE:
+        if kind == commands.EPOCH:
             return _begin_epoch(state, index, time_ns, *body)
         if kind == commands.LEASE_GRANT:
             return _grant(state, index, time_ns, *body)

@@ -27,7 +27,7 @@ from aspenfs.limits import (
 
 FORMAT = 1
 TXN, LEASE_GRANT, LEASE_KEEPALIVE, LEASE_REVOKE, LEASE_EXPIRE, COMPACT, NOOP, CHECKPOINT, LEVEL = range(1, 10)
-LIFE, GROUP = 10, 11  # from feature level 3 on
+EPOCH, GROUP = 10, 11  # from feature level 3 on
 CLIENT_BYTES = 16
 
 _HISTORY_KEY_BYTES_MAX = KEY_BYTES_MAX + 2
@@ -147,7 +147,7 @@ def _check(command: Command, encoded_len: int) -> None:
     elif kind == LEVEL:
         (level,) = body
         check_level(level)
-    elif kind == LIFE:
+    elif kind == EPOCH:
         node, lease, position = body
         _check_writer(node, lease, position)
     elif kind == GROUP:

@@ -109,7 +109,7 @@ class Engine:
     def epoch_command(self, node: int, position: int) -> Command:
         """Builds the command that begins a new writer epoch for `node`."""
         lease, _ = self.grant_command(LEASE_TTL_MS_MAX).body
-        return self._command(commands.LIFE, node, lease, position)
+        return self._command(commands.EPOCH, node, lease, position)
 
     def keepalive_command(self, lease: int) -> Command:
         commands.check_natural(lease)

@@ -226,5 +226,5 @@ def format_message(message: Message) -> str:
     if message.context:
         parts.append(f"context={message.context.hex()}")
     if message.position is not None:
-        parts.append(f"snapshot={message.position.index}@{message.position.term}")
+        parts.append(f"position={message.position.index}@{message.position.term}")
     return " ".join(parts)

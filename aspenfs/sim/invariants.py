@@ -172,11 +172,11 @@ class Invariants:
         """
         record = self.node(node)
         if self.committed.get(index) != term:
-            self._wrong("snapshot-committed", f"node {node} takes a snapshot of {index} in term {term}")
+            self._wrong("transfer-committed", f"node {node} takes a state transfer of {index} in term {term}")
         for after in range(index + 1, min(record.last, self.commit) + 1):
             if record.terms.get(after) == self.committed[after]:
                 self._wrong(
-                    "committed-kept", f"node {node} drops committed {after} for a snapshot of {index}"
+                    "committed-kept", f"node {node} drops committed {after} for a state transfer of {index}"
                 )
         record.terms = {index: term}
         record.base = record.last = record.durable = record.covered = index

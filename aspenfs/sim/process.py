@@ -453,7 +453,7 @@ class SimProcess(Consensus):
 
     def _fetch(self, position: StatePosition, leader: int) -> None:
         delay = self.world.transfer_ns() // 4
-        self.scheduler.after(delay, lambda: self.do(self._fetch_open, position, leader), "snapshot")
+        self.scheduler.after(delay, lambda: self.do(self._fetch_open, position, leader), "transfer")
 
     def _fetch_open(self, position: StatePosition, leader: int) -> None:
         source = self.world.source(leader, self.node)
@@ -462,7 +462,7 @@ class SimProcess(Consensus):
             return
         image, incarnation = source.state.image(), source.incarnation
         delay = self.world.transfer_ns()
-        self.scheduler.after(delay, lambda: self.do(self._fetched, image, source, incarnation), "snapshot")
+        self.scheduler.after(delay, lambda: self.do(self._fetched, image, source, incarnation), "transfer")
 
     def _fetched(self, image: StateImage, source: SimMachine, incarnation: int) -> None:
         if self.world.source(source.node, self.node) is source and source.incarnation == incarnation:
@@ -500,7 +500,7 @@ class SimProcess(Consensus):
             self.invariants.level_met(self.node, index)
         position = StatePosition(index, term, configuration_of(machine.state))
         self.rebase(position, keeps_log=False)
-        self.world.trace(f"node {self.node} installs a snapshot of {index}")
+        self.world.trace(f"node {self.node} installs a state transfer of {index}")
         for notify in self.replaced:
             notify()
         self.replica.state_installed(position)

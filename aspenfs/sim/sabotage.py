@@ -541,10 +541,10 @@ _ALL: Final = (
         kinds=("crash", *_MEMBERS),
     ),
     Sabotage(
-        "keep-log-with-snapshot",
-        "a snapshot replaces the state and not the log",
+        "keep-log-after-transfer",
+        "a state transfer replaces the state and not the log",
         [(SimProcess, "reset_log", _keep_log_after_transfer)],
-        frozenset({"assertion", "log-contiguous", "snapshot-log", "start"}),
+        frozenset({"assertion", "log-contiguous", "transfer-log", "start"}),
         kinds=("add", "partition", "pause", "crash"),
     ),
     Sabotage(

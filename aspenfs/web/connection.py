@@ -149,9 +149,9 @@ class HttpConnection:
     async def _write(self, data: bytes) -> None:
         sent = 0 if self.is_secured else self._write_now(data[:HTTP_SEND_BYTES])
         while sent < len(data):
-            with trio.move_on_after(HTTP_SEND_S) as patience:
+            with trio.move_on_after(HTTP_SEND_S) as time_limit:
                 await self._stream.send_all(data[sent : sent + HTTP_SEND_BYTES])
-            if patience.cancelled_caught:
+            if time_limit.cancelled_caught:
                 self.abort()
                 raise trio.BrokenResourceError("the client reads nothing")
             sent += HTTP_SEND_BYTES

@@ -67,7 +67,7 @@ async def applied(node: Node) -> None:
 
 
 def backup_of(node: Node, directory: Path) -> OnlineBackup:
-    return OnlineBackup(node.store, node.volume, node.blobs, FakeClock(), directory, "test")
+    return OnlineBackup(node.store, node.volume, node.chunk_store, FakeClock(), directory, "test")
 
 
 async def taken(

@@ -30,7 +30,7 @@ class Kept:
     def rows(self, block: list[Row]) -> None:
         self.found += block
 
-    def blob(self, digest: bytes, data: bytes) -> None:
+    def chunk(self, digest: bytes, data: bytes) -> None:
         self.chunks[digest] = data
 
 

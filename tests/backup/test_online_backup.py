@@ -68,7 +68,7 @@ def test_it_is_one_revision_with_its_chunks_whatever_happens_meanwhile(tmp_path:
         kept = {key[3:] for key, row in node.store.scan(layout.CHUNK_PREFIX, b"f/c") if any(row.value[:8])}
         while await ChunkCollector(node.volume).collect():
             pass
-        assert set(node.blobs.digests()) == kept
+        assert set(node.chunk_store.digests()) == kept
 
     on_a_node(tmp_path, test)
 
@@ -79,13 +79,13 @@ def test_chunks_that_were_taken_may_go_while_it_goes_on(tmp_path: Path) -> None:
         spared: list[int] = []
 
         async def meanwhile(item: dict[str, Any]) -> None:
-            spared.append(sum(map(node.volume.garbage.is_protected, node.blobs.digests())))
+            spared.append(sum(map(node.volume.garbage.is_protected, node.chunk_store.digests())))
 
         for number in range(30):
             await write_file(node, b"file%d" % number, b"%d" % number * 60_000)
         await taken(backup, meanwhile)
         assert spared == sorted(spared, reverse=True)
-        assert (spared[0], spared[-1]) == (node.blobs.stats().chunks, 0)
+        assert (spared[0], spared[-1]) == (node.chunk_store.stats().chunks, 0)
         assert 0 < spared[-3] < spared[0]
 
     on_a_node(tmp_path, test)
@@ -97,14 +97,14 @@ def test_there_is_one_at_a_time_and_one_that_is_cancelled_holds_nothing_back(tmp
         with trio.CancelScope() as scope:
 
             async def meanwhile(item: dict[str, Any]) -> None:
-                assert any(map(node.volume.garbage.is_protected, node.blobs.digests()))
+                assert any(map(node.volume.garbage.is_protected, node.chunk_store.digests()))
                 with pytest.raises(errors.Busy):
                     await taken(backup)
                 scope.cancel()
 
             await taken(backup, meanwhile)
         assert scope.cancelled_caught
-        assert not any(map(node.volume.garbage.is_protected, node.blobs.digests()))
+        assert not any(map(node.volume.garbage.is_protected, node.chunk_store.digests()))
         assert node.store.state._environment._read_view_count == 0
         await taken(backup)
 
@@ -125,7 +125,7 @@ def test_who_takes_the_rows_too_slowly_gets_an_error(tmp_path: Path) -> None:
         late: list[bool] = []
 
         async def slowly_later(item: dict[str, Any]) -> None:
-            if item["blobs_total"]:  # the rows are through: no snapshot waits any more
+            if item["blobs_total"]:  # the rows are through: no read view waits any more
                 clock.jump(TRANSFER_AGE_MAX_S)
                 await trio.lowlevel.checkpoint()
                 late.append(True)
@@ -143,13 +143,13 @@ def damage(node: Node, directory: Path, data: bytes) -> bytes:
     at = content.index(data[:1000])
     content[at] ^= 1
     path.write_bytes(content)
-    node.blobs._cache = ChunkCache(0)
-    return next(digest for digest in node.blobs.digests() if _unreadable(node, digest))
+    node.chunk_store._cache = ChunkCache(0)
+    return next(digest for digest in node.chunk_store.digests() if _unreadable(node, digest))
 
 
 def _unreadable(node: Node, digest: bytes) -> bool:
     try:
-        node.blobs.read(digest)
+        node.chunk_store.read(digest)
     except errors.Corrupt:
         return True
     return False
@@ -263,7 +263,7 @@ def test_it_is_refused_while_the_state_lacks_committed_writes(
 
 def test_a_chunk_that_changed_in_memory_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(node: Node) -> None:
-        monkeypatch.setattr(node.blobs, "read", lambda digest: b"other bytes")
+        monkeypatch.setattr(node.chunk_store, "read", lambda digest: b"other bytes")
         with pytest.raises(errors.Corrupt, match="became another one"):
             await taken(backup_of(node, tmp_path))
 

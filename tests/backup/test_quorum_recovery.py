@@ -151,7 +151,7 @@ def test_it_goes_on_as_a_new_cluster_with_all_of_its_log(tmp_path: Path) -> None
         assert store.get(manager.key_of(1)) is None
         while await node.tree.reap():
             pass
-        assert list(FilesystemCheck(store, node.blobs.has).problems()) == []
+        assert list(FilesystemCheck(store, node.chunk_store.has).problems()) == []
 
     on(tmp_path, test)
 
@@ -290,7 +290,7 @@ def test_an_interrupt_before_the_last_step_leaves_the_node_as_it_was(tmp_path: P
     assert inspect(tmp_path) == before
 
 
-def test_a_node_that_died_while_it_installed_a_snapshot_is_recovered(tmp_path: Path) -> None:
+def test_a_node_that_died_while_it_installed_a_state_transfer_is_recovered(tmp_path: Path) -> None:
     index = a_survivor(tmp_path) + 100
     with closing(StateDb(tmp_path / "state")) as state:
         state.apply([], index)

@@ -105,7 +105,7 @@ def test_what_was_in_the_old_cluster_is_in_the_new_one(tmp_path: Path, backup: b
         assert result.revision > made.index
         while await node.tree.reap():
             pass
-        assert list(FilesystemCheck(store, node.blobs.has).problems()) == []
+        assert list(FilesystemCheck(store, node.chunk_store.has).problems()) == []
 
     on(tmp_path, test)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["blobs", "cluster.json", "state", "wal"]
@@ -238,9 +238,9 @@ def test_a_restore_killed_anywhere_leaves_all_or_nothing(tmp_path: Path, backup:
             restored(backup, place)
         node = identity.read(place)
         assert node is not None
-        blobs = ChunkStore.open(RealDisk(place))
-        assert blobs.stats().chunks == 4
-        blobs.close()
+        chunk_store = ChunkStore.open(RealDisk(place))
+        assert chunk_store.stats().chunks == 4
+        chunk_store.close()
         state = StateDb(place / "state")
         wal = Wal.open(RealDisk(place), "wal", node.cluster_id, background=False)
         assert (wal.first_index - 1, wal.last_index) == (state.applied_index, state.applied_index)

@@ -48,7 +48,7 @@ def test_a_backup_is_whole(backup: bytes) -> None:
     assert set(kinds) == {
         BackupFrameKind.HEADER,
         BackupFrameKind.ROWS,
-        BackupFrameKind.BLOB,
+        BackupFrameKind.CHUNK,
         BackupFrameKind.END,
     }
 
@@ -132,8 +132,8 @@ def _twice(kind: BackupFrameKind) -> Edit:
 
 
 def _swapped(found: list[BackupFrame]) -> Iterator[tuple[int, bytes]]:
-    blobs = [frame for frame in found if frame.kind == BackupFrameKind.BLOB]
-    order = [*found[: found.index(blobs[0])], *reversed(blobs), *found[found.index(blobs[-1]) + 1 :]]
+    chunks = [frame for frame in found if frame.kind == BackupFrameKind.CHUNK]
+    order = [*found[: found.index(chunks[0])], *reversed(chunks), *found[found.index(chunks[-1]) + 1 :]]
     return ((frame.kind, frame.payload) for frame in order)
 
 
@@ -167,12 +167,12 @@ def _unknown(found: list[BackupFrame]) -> Iterator[tuple[int, bytes]]:
         (all_but(lambda frame: frame.kind == BackupFrameKind.END), "cut off"),
         (all_but(lambda frame: frame.kind == BackupFrameKind.ROWS), "should have held"),
         (
-            all_but(lambda frame: frame.kind == BackupFrameKind.BLOB and len(frame.payload) > 90_000),
+            all_but(lambda frame: frame.kind == BackupFrameKind.CHUNK and len(frame.payload) > 90_000),
             "should have held",
         ),
         (_twice(BackupFrameKind.HEADER), "has no place here"),
         (_twice(BackupFrameKind.ROWS), "does not come behind"),
-        (_twice(BackupFrameKind.BLOB), "out of order"),
+        (_twice(BackupFrameKind.CHUNK), "out of order"),
         (_twice(BackupFrameKind.END), "behind the end"),
         (_swapped, "out of order"),
         (_rows_last, "has no place here"),
@@ -190,11 +190,11 @@ def test_a_chunk_that_no_row_names_and_one_that_is_not_there_are_noticed(backup:
     """The counts are right, and so is every digest: but it is not what the rows need."""
 
     def edit(found: list[BackupFrame]) -> Iterator[tuple[int, bytes]]:
-        blobs = [frame.payload for frame in found if frame.kind == BackupFrameKind.BLOB]
-        blobs[0] = bytes(100_000)
-        blobs.sort(key=digest_of)
+        chunks = [frame.payload for frame in found if frame.kind == BackupFrameKind.CHUNK]
+        chunks[0] = bytes(100_000)
+        chunks.sort(key=digest_of)
         for frame in found:
-            yield frame.kind, blobs.pop(0) if frame.kind == BackupFrameKind.BLOB else frame.payload
+            yield frame.kind, chunks.pop(0) if frame.kind == BackupFrameKind.CHUNK else frame.payload
 
     with pytest.raises(Corrupt, match="not those that its rows name"):
         verify(rewritten(backup, edit))

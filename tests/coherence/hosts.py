@@ -324,7 +324,7 @@ class Host:
         self.tasks = Beside()
         self.volume = Volume(
             self.store,
-            hosts.blobs,
+            hosts.chunk_store,
             hosts.clock,
             tasks=self.tasks,
             is_member=self.is_member,
@@ -393,7 +393,7 @@ class Hosts:
     def __init__(self, seed: int = 0) -> None:
         self.random = random.Random(seed)
         self.clock = VirtualClock()
-        self.blobs = MemoryChunks()  # replicated beside the log: every host has every chunk
+        self.chunk_store = MemoryChunks()  # replicated beside the log: every host has every chunk
         self.log: list[Entry] = []
         self.alone = self.outdated = False
         self.changed = trio.Event()
@@ -428,7 +428,7 @@ class Hosts:
                 await host.store.barrier()
 
     def volume(self, node_id: int, delay_s: float = 0.002) -> Volume:
-        return Volume(self.store(node_id, delay_s), self.blobs, self.clock)
+        return Volume(self.store(node_id, delay_s), self.chunk_store, self.clock)
 
     async def end_leases(self) -> None:
         """What the leader does now and then."""
@@ -445,7 +445,7 @@ class Hosts:
         """What is wrong with files/ after all that is agreed."""
         store = HostStore(self, 0, lambda: 0.0)
         store.catch_up()
-        return list(FilesystemCheck(store, self.blobs.has).problems())
+        return list(FilesystemCheck(store, self.chunk_store.has).problems())
 
     def rows(self, prefix: bytes) -> Iterator[tuple[bytes, Record]]:
         store = HostStore(self, 0, lambda: 0.0)

@@ -260,15 +260,15 @@ def test_a_copy_of_a_chunk_that_this_node_lacks_waits_for_its_commit() -> None:
         a, d = await workers(hosts, count=1)
         data = b"x" * 20_000
         await a.create(d, b"source", data)
-        copy, digest = await a.create(d, b"copy"), hosts.blobs.put(data)
+        copy, digest = await a.create(d, b"copy"), hosts.chunk_store.put(data)
         await a.publish()
-        hosts.blobs.delete([digest])
+        hosts.chunk_store.delete([digest])
         extent = layout.pack_extent(layout.Extent(0, 1, None, 0, digest))
         sizes = merge(layout.inode_key(copy), patch(layout.SIZE, layout.I64(1) * 2))
         count = merge(layout.CHUNK_PREFIX + digest, add(0, 1))
         await a.volume.txn([], [put(layout.extent_key(copy, 0), extent), sizes, count])
         assert not a.delegations.is_under_way(copy)
-        hosts.blobs.put(data)
+        hosts.chunk_store.put(data)
 
     run(test)
 
@@ -370,10 +370,10 @@ def test_cutting_a_chunk_that_this_node_lacks_waits_for_its_commit() -> None:
         data = b"x" * 20_000
         ino = await a.create(d, b"f", data)
         await a.publish()
-        hosts.blobs.delete([hosts.blobs.put(data)])
+        hosts.chunk_store.delete([hosts.chunk_store.put(data)])
         await a.tree.content.truncate(ino, 10_000)
         assert not a.delegations.is_under_way(ino)
-        hosts.blobs.put(data)
+        hosts.chunk_store.put(data)
 
     run(test)
 

@@ -157,7 +157,7 @@ def test_a_reader_notices_that_a_file_which_it_has_read_has_got_a_holder(by: str
         while not a.delegations.is_under_way(ino):
             await a.append(ino, b"a")
         if by == "snapshot":
-            with patch.object(type(b.store.engine), "_notify"):  # a snapshot calls no observer
+            with patch.object(type(b.store.engine), "_notify"):  # a state transfer calls no observer
                 b.store.leap()
             b.delegations.state_replaced()
         await b.tree.gate.before_read(ino)

@@ -94,7 +94,7 @@ async def failing_follower(call: Call) -> Any:
     return ItemSubscription(source, (0, 0))
 
 
-def failing_shortcut(params: Any, client: bytes, done: Any) -> Any:
+def failing_fast_path(params: Any, client: bytes, done: Any) -> Any:
     trio.lowlevel.current_trio_token().run_sync_soon(done, KeyError("private"))
     return True
 
@@ -104,7 +104,8 @@ async def oversized(call: Call) -> Any:
 
 
 @pytest.mark.parametrize(
-    "command", [Command(failing_follower), Command(oversized, shortcut=failing_shortcut), Command(oversized)]
+    "command",
+    [Command(failing_follower), Command(oversized, fast_path=failing_fast_path), Command(oversized)],
 )
 @in_trio
 async def test_a_bug_costs_one_request_and_only_the_log_has_its_text(
@@ -183,6 +184,6 @@ async def test_a_shortcut_that_answers_at_once_lets_the_next_request_start() -> 
         done(7)
         return True
 
-    async with connected(Command(oversized, shortcut=at_once)) as client:
+    async with connected(Command(oversized, fast_path=at_once)) as client:
         await client.send(request(1), request(2))
         assert [await client.receive() for _ in range(2)] == [{"id": 1, "result": 7}, {"id": 2, "result": 7}]

@@ -172,22 +172,22 @@ async def test_an_error_of_the_source_ends_each_follower(connect: Connect) -> No
 async def test_the_answer_of_a_shortcut_waits_for_the_end_of_a_half_sent_item(connect: Connect) -> None:
     source, connection, pending = Numbers(bytes(CONTROL_PAGE_BYTES)), connect(), list[Any]()
 
-    def shortcut(params: object, client: bytes, done: Any) -> bool:
+    def fast_path(params: object, client: bytes, done: Any) -> bool:
         pending.append(done)
         return True
 
-    shortcuts = FastPathRequests(connection.outbox, b"")
-    connection.nursery.start_soon(shortcuts.run)
-    shortcuts.start(protocol.ControlRequest(1, "method", {}), shortcut)
+    fast_paths = FastPathRequests(connection.outbox, b"")
+    connection.nursery.start_soon(fast_paths.run)
+    fast_paths.start(protocol.ControlRequest(1, "method", {}), fast_path)
     connection.follow(0, source)
     source.grow(3)
     await trio.sleep(60)
     pending[0]([7])
     await trio.sleep(60)
-    assert list(shortcuts.running) == [1]
+    assert list(fast_paths.running) == [1]
     connection.start_reading()
     await trio.sleep(60)
-    assert (connection.got, shortcuts.running) == ({0: [0, 1, 2], 1: [7]}, {})
+    assert (connection.got, fast_paths.running) == ({0: [0, 1, 2], 1: [7]}, {})
 
 
 def test_a_watch_continues_in_the_middle_of_a_revision_that_exceeds_a_page() -> None:

@@ -35,14 +35,14 @@ def damage(directory: Path, data: bytes) -> None:
 
 def test_a_repair_of_a_sound_node_deletes_only_chunks_without_a_name(tmp_path: Path) -> None:
     on_a_node(tmp_path, applied)
-    blobs = ChunkStore.open(RealDisk(tmp_path))
-    unnamed = blobs.put(b"stored just before a crash")
-    blobs.close()
+    chunk_store = ChunkStore.open(RealDisk(tmp_path))
+    unnamed = chunk_store.put(b"stored just before a crash")
+    chunk_store.close()
     for repair in (False, True):
         assert check(tmp_path, repair=repair) == []
-        blobs = ChunkStore.open(RealDisk(tmp_path))
-        assert blobs.has(unnamed) != repair
-        blobs.close()
+        chunk_store = ChunkStore.open(RealDisk(tmp_path))
+        assert chunk_store.has(unnamed) != repair
+        chunk_store.close()
     assert check(tmp_path, repair=False) == []
 
 

@@ -17,7 +17,7 @@ from tests.features.files.core.volumes import CALLER, Setup
 
 
 @pytest.fixture
-def blobs(tmp_path: Path) -> Iterator[ChunkStore]:
+def chunk_store(tmp_path: Path) -> Iterator[ChunkStore]:
     store = ChunkStore.open(RealDisk(tmp_path))
     yield store
     store.close()
@@ -26,7 +26,7 @@ def blobs(tmp_path: Path) -> Iterator[ChunkStore]:
 def nothing(_: errors.NoSpace | None) -> None: ...
 
 
-def test_a_sync_that_failed_is_passed_on(blobs: ChunkStore) -> None:
+def test_a_sync_that_failed_is_passed_on(chunk_store: ChunkStore) -> None:
     async def main() -> None:
         setup = Setup()
         await setup.volume.format()
@@ -34,14 +34,14 @@ def test_a_sync_that_failed_is_passed_on(blobs: ChunkStore) -> None:
         def collect() -> Iterator[CollectStep]:
             raise errors.SyncFailed("lost")
 
-        blobs.collect = collect  # type: ignore[method-assign,assignment]
+        chunk_store.collect = collect  # type: ignore[method-assign,assignment]
         with pytest.RaisesGroup(errors.SyncFailed):
-            await GarbageCollection(setup.volume, blobs, nothing).run()
+            await GarbageCollection(setup.volume, chunk_store, nothing).run()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_compaction_that_found_no_room_says_so_and_is_tried_again(blobs: ChunkStore) -> None:
+def test_compaction_that_found_no_room_says_so_and_is_tried_again(chunk_store: ChunkStore) -> None:
     async def main() -> None:
         setup = Setup()
         await setup.volume.format()
@@ -55,16 +55,16 @@ def test_compaction_that_found_no_room_says_so_and_is_tried_again(blobs: ChunkSt
                 raise errors.NoSpace("full")
             return iter(())
 
-        blobs.collect = collect  # type: ignore[method-assign,assignment]
+        chunk_store.collect = collect  # type: ignore[method-assign,assignment]
         with trio.move_on_after(60):
-            await GarbageCollection(setup.volume, blobs, told.append).run()
+            await GarbageCollection(setup.volume, chunk_store, told.append).run()
         assert calls == 2
         assert list(map(str, told)) == ["full", "None"]
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_garbage_of_earlier_lives_and_beyond_memory_is_collected(blobs: ChunkStore) -> None:
+def test_garbage_of_earlier_lives_and_beyond_memory_is_collected(chunk_store: ChunkStore) -> None:
     async def main() -> None:
         setup = Setup()
         await setup.volume.format()
@@ -78,8 +78,8 @@ def test_garbage_of_earlier_lives_and_beyond_memory_is_collected(blobs: ChunkSto
         setup.volume.garbage.candidates.clear()  # as after a restart
         setup.volume.garbage.most = 7
         with trio.move_on_after(120):
-            await GarbageCollection(setup.volume, blobs, nothing).run()
-        assert setup.blobs.chunks == {}
+            await GarbageCollection(setup.volume, chunk_store, nothing).run()
+        assert setup.chunk_store.chunks == {}
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
@@ -87,14 +87,14 @@ def test_garbage_of_earlier_lives_and_beyond_memory_is_collected(blobs: ChunkSto
 def test_a_compaction_that_meets_another_is_tried_again_without_a_complaint(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    blobs = Mock(collect=Mock(side_effect=[errors.Busy(), []]))
+    chunk_store = Mock(collect=Mock(side_effect=[errors.Busy(), []]))
 
     async def main() -> None:
         setup = Setup()
         await setup.volume.format()
         with trio.move_on_after(60):
-            await GarbageCollection(setup.volume, blobs, nothing).run()
+            await GarbageCollection(setup.volume, chunk_store, nothing).run()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert blobs.collect.call_count == 2
+    assert chunk_store.collect.call_count == 2
     assert not caplog.records

@@ -27,7 +27,7 @@ def opened(path: Path, name: str = "demo") -> Generator[Node, None, None]:
         Node.__init__(node, parse_mount(name, str(path / "mnt"), [], environ={}, uid=0), StateDirectory(path))
         yield node
     finally:
-        with closing(node.blobs):
+        with closing(node.chunk_store):
             node.store.close()
 
 
@@ -39,8 +39,8 @@ def causes(node: Node) -> str:
     ("fault", "cause"),
     [
         ((ClockRates, "doubts", {2: RateBounds(90_000, 91_000, 1)}), "clocks run apart"),
-        ((Node, "_blob_facts", lambda _: ChunkFacts(unavailable=3)), "3 chunks of files are on no node"),
-        ((Node, "_blob_facts", lambda _: ChunkFacts(waiting_for_room=3)), "fetched when there is room"),
+        ((Node, "_chunk_facts", lambda _: ChunkFacts(unavailable=3)), "3 chunks of files are on no node"),
+        ((Node, "_chunk_facts", lambda _: ChunkFacts(waiting_for_room=3)), "fetched when there is room"),
         ((ChunkStore, "stats", lambda _: Mock(damaged=2)), "2 blobs are damaged"),
         ((NodeStore, "condition", "failed"), "the store has stopped"),
     ],

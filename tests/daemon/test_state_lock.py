@@ -64,7 +64,7 @@ def test_lock_of_a_killed_process_is_free_though_its_pid_file_is_there(directory
 def test_holder_without_a_mount_is_waited_for_and_then_named(directory: StateDirectory) -> None:
     begun_s = time.monotonic()
     with StateLock.acquire(directory), pytest.raises(errors.Busy, match=f"pid {os.getpid()};"):
-        StateLock.acquire(directory, patience_s=0.1)
+        StateLock.acquire(directory, wait_s=0.1)
     assert time.monotonic() - begun_s >= 0.1
 
 

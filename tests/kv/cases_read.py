@@ -48,7 +48,7 @@ class ReadCases(Suite):
     @case
     async def test_old_revisions_read_as_they_were(self, subject: Subject) -> None:
         store = subject.store
-        snapshots = [(store.revision, _pairs(store.range(b"k/", b"k0")))]
+        states = [(store.revision, _pairs(store.range(b"k/", b"k0")))]
         for operations in (
             [put(b"k/a", b"1"), put(b"k/c", b"1")],
             [put(b"k/a", b"2"), put(b"f/x", b"")],
@@ -58,8 +58,8 @@ class ReadCases(Suite):
             [merge(b"k/a", appended(b"!")), delete(b"k/c"), delete(b"k/b")],
         ):
             result = await store.txn([], operations)
-            snapshots.append((result.revision, _pairs(store.range(b"k/", b"k0"))))
-        for revision, expected in snapshots:
+            states.append((result.revision, _pairs(store.range(b"k/", b"k0"))))
+        for revision, expected in states:
             assert _pairs(store.range(b"k/", b"k0", revision=revision)) == expected
             assert _pairs(store.range(b"k/", b"k0", revision=revision, reverse=True)) == expected[::-1]
             assert _pairs(store.range(b"k/", b"k0", revision=revision, limit=1)) == expected[:1]

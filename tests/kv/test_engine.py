@@ -261,7 +261,7 @@ def test_many_leases_end_a_bounded_number_at_a_time() -> None:
     assert engine.leases() == []
 
 
-def test_an_engine_goes_on_with_the_state_of_a_snapshot() -> None:
+def test_an_engine_goes_on_with_the_state_of_a_state_transfer() -> None:
     async def main() -> None:
         ahead_base = MemoryState()
         ahead = an_engine(ahead_base)
@@ -308,7 +308,7 @@ def test_an_engine_goes_on_with_the_state_of_a_snapshot() -> None:
     trio.run(main)
 
 
-def test_a_snapshot_brings_its_leases_and_its_history_to_compact() -> None:
+def test_a_state_transfer_brings_its_leases_and_its_history_to_compact() -> None:
     clock = FakeClock()
     ahead_base, base = MemoryState(), MemoryState()
     ahead = Engine(ahead_base, clock, FakeEntropy(), trio.Event)

@@ -102,7 +102,7 @@ def test_bytes_follow_what_is_held() -> None:
     assert 10_000 <= overlay.bytes < 10_500
 
 
-class Snapshots:
+class States:
     """A base whose walks show the state of the moment when they began, as a database's do."""
 
     def __init__(self) -> None:
@@ -116,7 +116,7 @@ class Snapshots:
 def test_a_walk_sees_keys_that_are_evicted_under_it() -> None:
     """They leave the overlay for a base that a walk begun earlier would not show them in."""
     for reverse in (False, True):
-        base = Snapshots()
+        base = States()
         overlay = Overlay(base)
         keys = [b"%03d" % number for number in range(300)]
         for index, key in enumerate(keys, 1):

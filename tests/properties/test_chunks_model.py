@@ -29,7 +29,7 @@ class CoarseIndex(PrefixIndex):
         return super().remove(prefix >> 61, location)
 
 
-class Blobs(RuleBasedStateMachine):
+class Chunks(RuleBasedStateMachine):
     known = Bundle("known")
 
     @initialize(
@@ -150,5 +150,5 @@ class Blobs(RuleBasedStateMachine):
             assert {finding.digest for finding in findings} == set(self.alive)
 
 
-TestBlobs = Blobs.TestCase
-TestBlobs.settings = settings(max_examples=25, stateful_step_count=40, deadline=None)
+TestChunks = Chunks.TestCase
+TestChunks.settings = settings(max_examples=25, stateful_step_count=40, deadline=None)

@@ -41,7 +41,7 @@ async def shrink(node: Node, draw: random.Random, files: dict[bytes, bytes]) -> 
     if draw.random() < 0.7:
         await applied(node)
     await ChunkCollector(node.volume).collect()
-    list(node.blobs.collect())
+    list(node.chunk_store.collect())
 
 
 @pytest.mark.parametrize("seed", range(LIVES))
@@ -50,7 +50,7 @@ def test_log_state_and_chunks_are_sound_after_each_stop_and_kill(tmp_path: Path,
 
     async def live(directory: Path, following: Path, step: int) -> None:
         node = Node(directory, SEGMENT_BYTES)
-        node.blobs.resize_segments(200_000)
+        node.chunk_store.resize_segments(200_000)
         await node.volume.format()
         assert {name: await read_file(node, name) for name in files} == files
         await grow(node, draw, files)
@@ -72,9 +72,9 @@ def test_log_state_and_chunks_are_sound_after_each_stop_and_kill(tmp_path: Path,
         shutil.copytree(following, checked)  # the check recovers, which the next life is to do itself
         report = log.verify(RealDisk(checked), "wal")
         assert (report.problem, report.torn_bytes) == (None, 0)
-        blobs = ChunkStore.open(RealDisk(checked))
-        assert blobs.stats().dropped_bytes == 0
-        blobs.close()
+        chunk_store = ChunkStore.open(RealDisk(checked))
+        assert chunk_store.stats().dropped_bytes == 0
+        chunk_store.close()
         assert check(checked, repair=False) == []
         shutil.rmtree(checked)
 

@@ -51,7 +51,7 @@ class World:
 
         async def slowly(*arguments: Any) -> Any:
             if self.shares and self._depth == 1 and self.random.random() < 0.1:
-                for action in (self.rotate, self.write, self.upkeep, self.deliver):
+                for action in (self.rotate, self.write, self.maintenance, self.deliver):
                     if self.random.random() < 0.6:
                         await self.step(action)
             return await ask(*arguments)
@@ -124,7 +124,7 @@ class World:
     async def rotate(self, node: Secrets) -> None:
         await node("update", "sys/rotate")
 
-    async def upkeep(self, node: Secrets) -> None:
+    async def maintenance(self, node: Secrets) -> None:
         await node.core.seal.sets.catch_up()
         await SecretsMaintenance(node.core).reseal()
 
@@ -182,8 +182,8 @@ async def test_no_order_of_changes_and_faults_loses_a_key(seed: int) -> None:
             world.write,
             world.write,
             world.rotate,
-            world.upkeep,
-            world.upkeep,
+            world.maintenance,
+            world.maintenance,
             world.deliver,
             world.restart,
         )

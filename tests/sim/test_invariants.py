@@ -31,7 +31,7 @@ def restart(
     ("log-terms", lambda record: write(record, 1, 1, 4)),
     ("log-matching", lambda record: write(record, 3, 2, 1)),
     ("one-configuration", lambda record: write(record, 1, 2, 4, 5, kind=EntryKind.CONFIGURATION)),
-    ("snapshot-committed", lambda record: record.state_installed(2, 3, 2)),
+    ("transfer-committed", lambda record: record.state_installed(2, 3, 2)),
     ("committed-kept", lambda record: record.state_installed(1, 1, 2)),
     ("term-monotone", lambda record: restart(record, hard=HardState(2, 0))),
     ("state-durable", lambda record: restart(record, applied=0)),
@@ -75,7 +75,7 @@ def test_an_ignored_commit_beyond_the_log_commits_nothing() -> None:
 
 
 def test_a_commit_after_a_gap_is_noticed() -> None:
-    record = Invariants(frozenset({"snapshot-committed", "commit-durable"}))
+    record = Invariants(frozenset({"transfer-committed", "commit-durable"}))
     record.state_installed(1, 3, 2)
     write(record, 1, 2, 4)
     with pytest.raises(Violation, match=r"^commit-contiguous:"):

@@ -1,7 +1,8 @@
 """Failures that other systems had, each with the test that we owe it (named after where it was found).
 
 Here are those that a cluster in virtual time can show. Those about one part are beside that part: the core in
-tests/cluster/raft/, watches and compaction in tests/kv/, log, state and snapshots on disk in tests/runtime/.
+tests/cluster/raft/, watches and compaction in tests/kv/, log, state and state transfers on disk in
+tests/runtime/.
 """
 
 import functools
@@ -147,7 +148,7 @@ def test_etcd_14571_every_kind_of_entry_moves_the_applied_index(three: Scenario)
 
 
 @pytest.mark.parametrize("power", [True, False], ids=["power", "process"])
-def test_etcd_14685_crash_in_each_step_of_taking_over_a_snapshot(power: bool) -> None:
+def test_etcd_14685_crash_in_each_step_of_taking_over_a_state_transfer(power: bool) -> None:
     installed = 0
     for effect in range(1, 14):
         with Scenario(3, seed=effect, keep_entries=0, flush_ns=20 * MS) as scenario:
@@ -536,7 +537,7 @@ def test_when_there_was_no_leader_for_long_calls_end_soon_and_go_on_when_there_i
 
 
 @pytest.mark.parametrize("seed", range(1, 13))
-def test_redis_raft_2020_snapshots_membership_and_lost_logs_together(seed: int) -> None:
+def test_redis_raft_2020_state_transfers_membership_and_lost_logs_together(seed: int) -> None:
     chosen = plan(90_000 + seed, 5_000, 3)
     kinds = (
         "add",

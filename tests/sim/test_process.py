@@ -65,7 +65,7 @@ def test_two_configurations_at_one_index_are_a_violation() -> None:
             scenario.pass_ms(5_000)
 
 
-def test_a_snapshot_that_the_log_has_overtaken_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_state_transfer_that_the_log_has_overtaken_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     with Scenario() as scenario:
         leader = scenario.leader()
         image = scenario[leader].machine.state.image()
@@ -78,7 +78,7 @@ def test_a_snapshot_that_the_log_has_overtaken_is_dropped(monkeypatch: pytest.Mo
         assert scenario.get(follower.node, b"k/a") == b"newer"
 
 
-def test_a_snapshot_that_brings_an_older_member_a_new_level_is_a_violation() -> None:
+def test_a_state_transfer_that_brings_an_older_member_a_new_level_is_a_violation() -> None:
     with Scenario(keep_entries=0) as scenario:
         leader = scenario[scenario.leader()]
         older = scenario[scenario.others(leader.node)[0]].machine

@@ -15,7 +15,7 @@ BLOCK = 20
 
 # seed, steps: what it showed when it was first run.
 FOUND = [
-    (79, 5_000),  # numbers of proposals lost with a snapshot: a follower that could not write any more
+    (79, 5_000),  # numbers of proposals lost with a state transfer: a follower that could not write any more
     (346, 5_000),  # a round of reads under way when a node became alone was never asked again
     (538, 5_000),  # a read that had its index waited for ever on a node that was cut off
     (21, 5_000),  # after a failed sync, a new process promised what was in the page cache alone

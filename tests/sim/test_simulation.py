@@ -132,6 +132,6 @@ def test_run_that_has_no_event_left_ends_and_fails() -> None:
     assert result.events < idle.steps
 
 
-def test_transcript_names_a_snapshot() -> None:
+def test_transcript_names_a_state_transfer() -> None:
     message = Message(MessageType.SNAP, 2, 1, 3, position=StatePosition(9, 2, Configuration((1, 2))))
-    assert format_message(message) == "SNAP term=3 snapshot=9@2"
+    assert format_message(message) == "SNAP term=3 position=9@2"

@@ -280,7 +280,7 @@ def test_power_undoes_the_newest_transaction_of_the_state_or_nothing() -> None:
     assert found == {(1, b"1", b"1", True), (2, b"2", b"2", False)}
 
 
-def test_synced_state_stays_and_a_snapshot_takes_its_place_for_good() -> None:
+def test_synced_state_stays_and_a_state_transfer_takes_its_place_for_good() -> None:
     state = SimState()
     state.apply([(b"a", record(b"1"))], 5, {"m": b"1"})
     assert state.sync() == 5

@@ -41,12 +41,12 @@ class _Transfer:
     `size` bytes.
     """
 
-    def __init__(self, size: int, patience_s: float) -> None:
-        self.scope = trio.move_on_after(patience_s)
+    def __init__(self, size: int, retry_window_s: float) -> None:
+        self.scope = trio.move_on_after(retry_window_s)
         self.has_begun = False  # in the latest attempt
         self.failures = 0
         self._allowed_s, self._token = (
-            patience_s + size / _BYTES_PER_S_MIN,
+            retry_window_s + size / _BYTES_PER_S_MIN,
             trio.lowlevel.current_trio_token(),
         )
 
@@ -73,14 +73,14 @@ class S3Bucket:
         address: BucketAddress,
         login: Callable[[], Login],
         *,
-        patience_s: float = BUCKET_RETRY_WINDOW_S,
+        retry_window_s: float = BUCKET_RETRY_WINDOW_S,
         awaits_role: bool = False,
     ) -> None:
         """`login` is called in a thread whenever a client is created. `S3Requests` describes
         `awaits_role`.
         """
         self.url = address.url
-        self._address, self._login, self._patience_s = address, login, patience_s
+        self._address, self._login, self._retry_window_s = address, login, retry_window_s
         self._awaits_role = awaits_role
         self._uploads: set[_Transfer] = set()
         self._client: S3Requests | None = None
@@ -96,7 +96,7 @@ class S3Bucket:
         return any(upload.has_begun and not upload.failures for upload in self._uploads)
 
     async def put(self, name: str, data: bytes | bytearray, *, exclusive: bool = False) -> None:
-        upload = _Transfer(len(data), self._patience_s)
+        upload = _Transfer(len(data), self._retry_window_s)
         held = [data]  # the frames of a failed attempt keep the closure, even when they are cleared
         del data
         self._uploads.add(upload)
@@ -109,13 +109,13 @@ class S3Bucket:
             held.clear()
 
     async def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
-        download = _Transfer(length or 0, self._patience_s)
+        download = _Transfer(length or 0, self._retry_window_s)
         return await self._request(
             lambda s3: s3.get(name, offset, length, download.advance), self._others, download
         )
 
     async def stream(self, name: str, offset: int, length: int, consume: Callable[[Read], T]) -> T:
-        download = _Transfer(length, self._patience_s)
+        download = _Transfer(length, self._retry_window_s)
         return await self._request(
             lambda s3: s3.stream(name, offset, length, consume, download.advance), self._others, download
         )
@@ -142,10 +142,10 @@ class S3Bucket:
     ) -> T:
         """Runs `send` in a thread, and retries transient failures with backoff.
 
-        No attempt starts after `patience_s`, but one that is transferring bytes continues.
+        No attempt starts after `retry_window_s`, but one that is transferring bytes continues.
         """
-        transfer = transfer or _Transfer(0, self._patience_s)
-        end, pause_s = time.monotonic() + self._patience_s, _FIRST_PAUSE_S
+        transfer = transfer or _Transfer(0, self._retry_window_s)
+        end, pause_s = time.monotonic() + self._retry_window_s, _FIRST_PAUSE_S
         cause = "asks for a pause (Retry-After)" if self._quiet_until >= end else "does not answer in time"
         failure = errors.BucketUnavailable(f"{self._address} {cause}; check the store's load and the network")
         start = self._quiet_until
@@ -160,7 +160,7 @@ class S3Bucket:
                 except errors.BucketUnavailable as error:
                     failure = error
                 if transfer.has_begun and not transfer.failures:  # it may have taken longer than the patience
-                    end = time.monotonic() + self._patience_s
+                    end = time.monotonic() + self._retry_window_s
                 transfer.has_begun, transfer.failures = False, transfer.failures + 1
                 transfer.scope.deadline = trio.current_time() + end - time.monotonic()
                 asked_s = min(failure.retry_after_s, BUCKET_RETRY_AFTER_S_MAX)
@@ -184,7 +184,7 @@ class S3Bucket:
         try:
             return send(client)
         except errors.BucketRefused:
-            if time.monotonic() - self._client_made_at > self._patience_s / 3:  # a client costs much CPU
+            if time.monotonic() - self._client_made_at > self._retry_window_s / 3:  # a client costs much CPU
                 client.is_spent = True
             client = self._connected()
             if client.credentials() == used:
@@ -201,7 +201,7 @@ class S3Bucket:
                 trio.from_thread.check_cancelled()  # threads queue here behind a slow supplier of credentials
                 self.close()
                 client = S3Requests(
-                    self._address, self._login(), self._patience_s / 2, awaits_role=self._awaits_role
+                    self._address, self._login(), self._retry_window_s / 2, awaits_role=self._awaits_role
                 )
                 self._client, self._client_made_at = client, time.monotonic()
         trio.from_thread.check_cancelled()  # the caller may have given up while the client was made

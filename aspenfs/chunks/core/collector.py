@@ -16,7 +16,7 @@ class ChunkCollector:
     """Deletes the unreferenced chunks of one volume from this node's disk."""
 
     def __init__(self, volume: Volume) -> None:
-        self.volume, self.store, self.blobs = volume, volume.store, volume.blobs
+        self.volume, self.store, self.chunk_store = volume, volume.store, volume.chunk_store
 
     def find_garbage(self, start: bytes, limit: int) -> bytes | None:
         """Scans up to `limit` reference count rows from `start` (b"" at first) and adds the unreferenced
@@ -58,7 +58,7 @@ class ChunkCollector:
                 if row is not None and replicas.removes_rows and location_in(row) is None:
                     rows.append(CHUNK_PREFIX + digest)
         try:
-            self.blobs.delete(list(to_delete))
+            self.chunk_store.delete(list(to_delete))
             if rows:
                 compares = [compare_value(key, EQUAL, I64(0)) for key in rows]
                 if not (await volume.txn(compares, [delete(key) for key in rows])).succeeded:

@@ -18,7 +18,7 @@ class RefcountedChunks:
 
     def put(self, data: bytes) -> bytes:
         volume = self._volume
-        digest = volume.blobs.put(data)
+        digest = volume.chunk_store.put(data)
         volume.pinned[digest] = volume.pinned.get(digest, 0) + 1
         return digest
 
@@ -33,9 +33,9 @@ class RefcountedChunks:
 
     async def read(self, digest: bytes, offset: int, size: int) -> bytes:
         volume = self._volume
-        if volume.blobs.has(digest):
+        if volume.chunk_store.has(digest):
             try:
-                return bytes(volume.blobs.get(digest, offset, size))
+                return bytes(volume.chunk_store.get(digest, offset, size))
             except errors.Corrupt:
                 if not volume.replicas.is_clustered and volume.replicas.objects is None:
                     raise

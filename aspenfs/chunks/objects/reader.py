@@ -40,12 +40,12 @@ class ObjectReader:
     def __init__(
         self,
         catalog: ObjectCatalog,
-        blobs: ChunkStore,
+        chunk_store: ChunkStore,
         keep: Callable[[bytes, bytes], object],
         nursery: trio.Nursery,
     ) -> None:
         """`keep` stores a chunk on the disk if there is room."""
-        self._catalog, self._chunks, self._keep, self._nursery = catalog, blobs, keep, nursery
+        self._catalog, self._chunks, self._keep, self._nursery = catalog, chunk_store, keep, nursery
         self._requests: dict[bytes, _Request] = {}
         self._unread: OrderedDict[bytes, tuple[bytes, float]] = OrderedDict()  # with the time of arrival
         self._unread_bytes = 0

@@ -130,8 +130,8 @@ class ObjectService:
         """
         if (tier := self.tier) is None:
             return None
-        of_upkeep = tier.collector.failure or tier.generations.failure
-        return tier.uploader.failure or tier.reader.failure or of_upkeep
+        of_maintenance = tier.collector.failure or tier.generations.failure
+        return tier.uploader.failure or tier.reader.failure or of_maintenance
 
     def warnings(self) -> list[tuple[str, str]]:
         """Returns (cause, advice) for `aspen status` if uploads fail or have stalled."""

@@ -40,12 +40,12 @@ class ObjectUploader:
     def __init__(
         self,
         catalog: ObjectCatalog,
-        blobs: ChunkStore,
+        chunk_store: ChunkStore,
         is_wanted: Callable[[bytes], bool],
         now_ns: Callable[[], int],
     ) -> None:
         """`is_wanted` returns whether a chunk is referenced, or may still become so."""
-        self._catalog, self._chunks, self._is_wanted, self._now = catalog, blobs, is_wanted, now_ns
+        self._catalog, self._chunks, self._is_wanted, self._now = catalog, chunk_store, is_wanted, now_ns
         self._queue: OrderedDict[bytes, tuple[int, float]] = OrderedDict()  # length, when it is due
         self._urgent: set[bytes] = set()  # queued, and waited for
         self._sending: set[bytes] = set()

@@ -157,13 +157,13 @@ class ChunkFetcher:
                 if not want.done.is_set():
                     self._end(want)
 
-    async def _ask_around(self, wants: list[_PendingFetch], patience_s: float) -> None:
+    async def _ask_around(self, wants: list[_PendingFetch], wait_s: float) -> None:
         async with trio.open_nursery() as nursery:
             for node in self._in_order():
                 answered = trio.Event()
                 self._load[node] = self._load.get(node, 0) + 1
                 nursery.start_soon(self._ask, node, wants, answered, nursery.cancel_scope)
-                with trio.move_on_after(patience_s):
+                with trio.move_on_after(wait_s):
                     await answered.wait()
 
     def _in_order(self) -> list[NodeId]:

@@ -71,7 +71,7 @@ class GarbageSearch:
                 try:
                     await self._once()
                 except errors.ClusterError as error:
-                    logger.info("looking for blobs without a name waits: %s", error)
+                    logger.info("looking for chunks without a name waits: %s", error)
                     self._walk, self._to_sweep = None, True
 
     async def _once(self) -> None:

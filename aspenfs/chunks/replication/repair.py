@@ -136,10 +136,10 @@ class ChunkRepair:
             except (errors.SyncFailed, errors.Closed):
                 raise
             except errors.ClusterError as error:
-                logger.info("repair of blobs waits: %s", error)
+                logger.info("repair of chunks waits: %s", error)
                 await trio.sleep(AFTER_FAILURE_S)
             except Exception:
-                logger.exception("repair of blobs failed, and goes on in %g s", AFTER_FAILURE_S)
+                logger.exception("repair of chunks failed, and goes on in %g s", AFTER_FAILURE_S)
                 await trio.sleep(AFTER_FAILURE_S)
 
     async def _walk_on(self) -> None:
@@ -157,7 +157,7 @@ class ChunkRepair:
             else:
                 self._position = None
                 self.walks += 1
-                logger.info("blobs are looked through missing=%d", self.missing)
+                logger.info("chunks are looked through missing=%d", self.missing)
         await trio.sleep(WALK_PAUSE_S)
 
     async def _fetch_some(self) -> None:
@@ -172,7 +172,7 @@ class ChunkRepair:
         for digest in batch:
             self._missing.pop(digest, None)
         if lost := list(filter(self._is_missing, nowhere)):  # the others were uploaded and evicted meanwhile
-            logger.info("blobs=%d are on no node that is connected", len(lost))
+            logger.info("chunks=%d are on no node that is connected", len(lost))
             self._unavailable.update(dict.fromkeys(lost))
             self._retry_at = trio.current_time() + RETRY_S
         self._missing.update(dict.fromkeys(no_room, trio.current_time() + NO_ROOM_S))

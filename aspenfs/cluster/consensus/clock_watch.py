@@ -83,20 +83,20 @@ class ClockWatch:
 
     async def _sample(self, node: NodeId) -> None:
         readings: list[ClockReading] = []
-        life = 0
+        incarnation = 0
         try:
             for _ in range(CLOCK_READINGS):
                 sent_ns = self._boot_ns()
                 answer = await self._requests.request(node, KIND, None, timeout_s=_ANSWER_S)
                 received_ns = self._boot_ns()
-                of_life, peer_ns = _parse_answer(answer)
-                if of_life != life:
-                    readings, life = [], of_life
+                of_incarnation, peer_ns = _parse_answer(answer)
+                if of_incarnation != incarnation:
+                    readings, incarnation = [], of_incarnation
                 readings.append(ClockReading(sent_ns, peer_ns, received_ns))
         except errors.AspenError as error:
             logger.debug("node=%d does not tell its clock: %s", node, error)
         if readings:
-            self.rates.sampled(node, life, readings)
+            self.rates.sampled(node, incarnation, readings)
 
     def _log_changes(self) -> None:
         """Logs each doubt that has begun or ended."""
@@ -131,6 +131,6 @@ def _parse_answer(answer: Any) -> tuple[int, int]:
     malformed.
     """
     match answer:
-        case (int(life), int(boot_ns), *_) if 0 <= life < 1 << 63 and 0 <= boot_ns < 1 << 63:
-            return life, boot_ns
+        case (int(incarnation), int(boot_ns), *_) if 0 <= incarnation < 1 << 63 and 0 <= boot_ns < 1 << 63:
+            return incarnation, boot_ns
     raise errors.ProtocolError(f"not the reading of a clock: {str(answer)[:80]}")

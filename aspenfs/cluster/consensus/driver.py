@@ -369,7 +369,7 @@ class Consensus:
         self._engine.committed_to(index)
 
     def fetch_state(self, position: StatePosition, leader: int) -> None:
-        assert self.state_wanted, "nobody fetches snapshots here"
+        assert self.state_wanted, "nobody fetches state transfers here"
         for fetch in self.state_wanted:
             fetch(position, leader)
 

@@ -104,12 +104,13 @@ def member_rows(
     lags: ReplicationLag,
     network: PeerNetwork | None,
     own: int,
-    troubles: Mapping[int, str],
+    reported_problems: Mapping[int, str],
     releases: Mapping[int, str],
 ) -> list[dict[str, Any]]:
     """Returns one dict of plain values for each member, as this node sees it.
 
-    `troubles` and `releases` have each member's reported problem and release. Among the keys of a result:
+    `reported_problems` and `releases` have each member's reported problem and release. Among the keys of a
+    result:
 
     - `role`: leader, voter, learner or none.
     - `state`: here, connected (with a `cause` if it reports a problem), unreachable (with `since_ns` and
@@ -154,7 +155,7 @@ def member_rows(
             row["since_ns"], row["cause"] = error.since_ns, error.cause
             row["code"], row["refused"] = error.code, error.refused
         if row["state"] in ("here", "connected"):
-            row["cause"] = troubles.get(node, "")
+            row["cause"] = reported_problems.get(node, "")
         rows.append(row)
     return rows
 

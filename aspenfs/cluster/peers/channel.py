@@ -223,14 +223,14 @@ class PeerChannel(ABC):
 
     async def _watch_silence(self) -> None:
         """Ends the connection if nothing arrives for PEER_IDLE_MS. Checks once per ping interval."""
-        interval, patience = PEER_PING_MS / 1000, PEER_IDLE_MS / 1000
+        interval, time_limit = PEER_PING_MS / 1000, PEER_IDLE_MS / 1000
         looked = trio.current_time()
         while True:
             await trio.sleep(interval)
             now = trio.current_time()
             # After a stop of this very process, what came in meanwhile has not been read yet.
-            if now - looked < 2 * interval and now - self.stream.received_at > patience:
-                self.end(f"nothing was heard of it for {patience:g} s")
+            if now - looked < 2 * interval and now - self.stream.received_at > time_limit:
+                self.end(f"nothing was heard of it for {time_limit:g} s")
             looked = now
             self._on_ping_interval()
 

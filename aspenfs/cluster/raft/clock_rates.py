@@ -87,10 +87,10 @@ def rate_between(first: ClockReading, second: ClockReading) -> RateBounds | None
 class _PeerClock:
     """The readings and rate of one peer's clock."""
 
-    __slots__ = ("doubt", "life", "minutes", "rate", "recent")
+    __slots__ = ("doubt", "incarnation", "minutes", "rate", "recent")
 
     def __init__(self) -> None:
-        self.life = 0
+        self.incarnation = 0
         self.recent: deque[ClockReading] = deque(maxlen=CLOCK_SAMPLES_MAX)  # of about a minute
         # The best one of each minute before.
         self.minutes: deque[ClockReading] = deque(maxlen=CLOCK_MINUTES_MAX)
@@ -172,20 +172,20 @@ class ClockRates:
         self._peers = {node: self._peers.get(node) or _PeerClock() for node in sorted(wanted)}
         self._judge()
 
-    def sampled(self, node: int, life: int, readings: Sequence[ClockReading]) -> None:
+    def sampled(self, node: int, incarnation: int, readings: Sequence[ClockReading]) -> None:
         """Records the reading with the shortest round trip among consecutive `readings` of a peer's clock.
 
-        `life` is the peer's incarnation. A new one discards earlier readings, because the peer may have
-        rebooted.
+        `incarnation` is the peer's incarnation. A new one discards earlier readings, because the peer may
+        have rebooted.
         """
         self.check_own_clocks()
         peer = self._peers.get(node)
         valid = [one for one in readings if one.sent_ns >= self._since_ns]
         if peer is None or not valid:
             return
-        if life != peer.life:
+        if incarnation != peer.incarnation:
             peer.forget()
-            peer.life = life
+            peer.incarnation = incarnation
         peer.take(min(valid, key=_round_trip))
         self._judge()
 

@@ -125,7 +125,7 @@ class Follower:
 
     def _on_state_offer(self, message: Message) -> None:
         position, log = message.position, self._log
-        assert position is not None, "SNAP without a snapshot"
+        assert position is not None, "SNAP without a state transfer"
         if self.fetching is not None:
             return  # if that fetch fails, the leader offers again
         if position.index <= log.committed:
@@ -149,8 +149,8 @@ class Follower:
     def restore(self, position: StatePosition, *, acknowledge: bool) -> None:
         """Empties the log after a state transfer; it continues after the installed state."""
         wanted = self.fetching
-        assert wanted is not None, "a snapshot that was not asked for"
-        assert position.index >= wanted.index, f"a snapshot of {position.index}, not {wanted.index}"
+        assert wanted is not None, "a state transfer that was not asked for"
+        assert position.index >= wanted.index, f"a state transfer of {position.index}, not {wanted.index}"
         self.end_fetch()
         self._log.reset(position.index, position.term)
         if acknowledge:

@@ -169,7 +169,7 @@ def from_wire(value: object) -> Message:
         raise errors.InvalidArgument("entries are an array")
     entries = _read_entries(kind, entries, index, log_term, term) if entries else ()
     if (position is not None) is not (kind is MessageType.SNAP):
-        raise errors.InvalidArgument("SNAP has a snapshot, and nothing else has")
+        raise errors.InvalidArgument("SNAP has a state transfer, and nothing else has")
     if position is not None:
         position = _read_state_position(position)
     return _new(
@@ -215,9 +215,9 @@ def _read_entries(
 
 def _read_state_position(value: object) -> StatePosition:
     if not isinstance(value, (tuple, list)) or len(value) != 3:
-        raise errors.InvalidArgument("a snapshot is an array of 3")
+        raise errors.InvalidArgument("a state transfer is an array of 3")
     index, term, configuration = value
     for number in (index, term):
         if type(number) is not int or not 0 < number <= NUMBER_MAX:
-            raise errors.InvalidArgument("a number in a snapshot is not one, or out of range")
+            raise errors.InvalidArgument("a number in a state transfer is not one, or out of range")
     return StatePosition(index, term, read_configuration(configuration))

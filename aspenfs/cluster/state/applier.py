@@ -158,7 +158,7 @@ class Applier:
                 # Up to the newest request, so that those queued meanwhile find nothing to do: many
                 # small batches cost a sync each.
                 while not self._stopping.is_set() and (batch := self._next_batch(self._requested)):
-                    self._apply_patiently(*batch, loop)
+                    self._apply_with_retries(*batch, loop)
         except BaseException as error:
             loop.run_sync_soon(self._failed, error)
 
@@ -170,7 +170,7 @@ class Applier:
         else:
             loop.run_sync_soon(self._applied, [])  # readers move on, and let go of the pages
 
-    def _apply_patiently(self, items: Effects, steps: list[int], loop: LoopToken) -> None:
+    def _apply_with_retries(self, items: Effects, steps: list[int], loop: LoopToken) -> None:
         """Applies one batch. On a full disk it retries until it succeeds or the applier is stopped."""
         attempt = 0
         while True:

@@ -108,7 +108,9 @@ class NodeStore:
         # Groups carry no compares, so work that was evaluated on a bad state must not reach other nodes.
         self.suspended.append(lambda: self.ahead.abandon(errors.Lost("this node's state was bad")))
         health.stopped.append(self.ahead.abandon)
-        self.chores = StoreMaintenance(engine, pipeline, writer, health, space, self.ahead, storage.directory)
+        self.maintenance = StoreMaintenance(
+            engine, pipeline, writer, health, space, self.ahead, storage.directory
+        )
         # Each returns the names of the members whose release lacks a feature level.
         self.level_checks: list[Callable[[int], Sequence[str]]] = []
         space.refill_reserve()
@@ -197,7 +199,7 @@ class NodeStore:
                 async with trio.open_nursery() as nursery:
                     await nursery.start(self.pipeline.run)
                     self._link.start(nursery)
-                    nursery.start_soon(self.chores.run)
+                    nursery.start_soon(self.maintenance.run)
                     nursery.start_soon(scrubber.run)
                     task_status.started()
                     await self.health.wait_stopped()

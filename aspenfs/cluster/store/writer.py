@@ -30,7 +30,7 @@ BeforePropose = Callable[[Command], Awaitable[object]]
 
 _ENTRY: Final = int(WalFrameKind.ENTRY)
 _POLL_S: Final = 0.005  # while too many bytes are in flight
-_STALL_PATIENCE_S: Final = 8.0  # how long a deletion waits for compaction and the applier to free space
+_STALL_WAIT_S: Final = 8.0  # how long a deletion waits for compaction and the applier to free space
 
 
 class CommandWriter:
@@ -162,7 +162,7 @@ class CommandWriter:
 
     async def _wait_to_accept(self, operations: Sequence[Operation]) -> None:
         """Waits until the overlay has room. Raises NoSpace if the disk is too full for that."""
-        deadline = trio.current_time() + _STALL_PATIENCE_S
+        deadline = trio.current_time() + _STALL_WAIT_S
         while True:
             self._health.check_sound()
             if self._wal.short_of_space and not self._pipeline.is_running:

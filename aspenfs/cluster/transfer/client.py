@@ -122,10 +122,10 @@ class StateTransferClient:
                     source = await self._opened(leader, min_index)
                     return await self._pulled(source, leader, progress)
                 except _Gone as error:
-                    logger.info("a snapshot was lost on its way: %s", error)
+                    logger.info("a state transfer was lost on its way: %s", error)
                 except Corrupt as error:
                     damaged += 1
-                    logger.warning("a snapshot was damaged on its way: %s", error)
+                    logger.warning("a state transfer was damaged on its way: %s", error)
                     if damaged == _DAMAGED_MAX:
                         raise
                 await trio.sleep(self._pause_s)
@@ -152,7 +152,7 @@ class StateTransferClient:
                     why = _reason_in(answer, "refused")
                     if not why:
                         return _source(node, answer, min_index)
-                logger.info("node=%d has no snapshot for us: %s", node, why)
+                logger.info("node=%d has no state transfer for us: %s", node, why)
             await trio.sleep(self._pause_s)
 
     async def _pulled(
@@ -210,7 +210,7 @@ class StateTransferClient:
             except AspenError as error:
                 if trio.current_time() > deadline:
                     raise _Gone(str(error)) from error
-                logger.info("node=%d snapshot interrupted: %s", source.node, error)
+                logger.info("node=%d state transfer interrupted: %s", source.node, error)
             await trio.sleep(self._pause_s)
         if why := _reason_in(answer, "gone"):
             raise _Gone(why)
@@ -276,7 +276,7 @@ class _Loader:
         self.bytes += len(block.rows)
 
     def _corrupt(self, cause: str) -> Corrupt:
-        return Corrupt("a snapshot on its way", self.bytes, cause, "it is fetched again")
+        return Corrupt("a state transfer on its way", self.bytes, cause, "it is fetched again")
 
 
 def _reason_in(answer: Any, name: str) -> str:
@@ -298,9 +298,9 @@ def _source(node: int, answer: Any, min_index: int) -> _Source:
             if digest != DIGEST:
                 raise _bad_answer(node, f"it names states by {digest}, this release by {DIGEST}")
             if index < min_index:
-                raise _bad_answer(node, f"it offers a snapshot of entry {index}, asked for {min_index}")
+                raise _bad_answer(node, f"it offers a state transfer of entry {index}, asked for {min_index}")
             return _Source(node, number, index, term, configuration, count, size)
-    raise _bad_answer(node, "it offers what is no snapshot")
+    raise _bad_answer(node, "it offers what is no state transfer")
 
 
 def _block(node: int, answer: Any) -> _Block:
@@ -309,11 +309,11 @@ def _block(node: int, answer: Any) -> _Block:
             if not block and not end:
                 raise _bad_answer(node, "a block without rows is not the last one")
             return _Block(block, last, digest, end)
-    raise _bad_answer(node, "it sends what is no block of a snapshot")
+    raise _bad_answer(node, "it sends what is no block of a state transfer")
 
 
 def _bad_answer(node: int, cause: str) -> Corrupt:
-    return Corrupt(f"a snapshot of node {node}", 0, cause, "do all nodes run the same release?")
+    return Corrupt(f"a state transfer of node {node}", 0, cause, "do all nodes run the same release?")
 
 
 # --- installing ---

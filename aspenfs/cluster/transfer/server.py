@@ -134,7 +134,7 @@ class StateTransferServer:
     def _end(self, number: bytes, why: str) -> None:
         pin = self._pins.pop(number)
         pin.end(why)
-        logger.info("snapshot ended to=%d index=%d: %s", pin.node, pin.index, why)
+        logger.info("state transfer ended to=%d index=%d: %s", pin.node, pin.index, why)
 
     # --- requests ---
 
@@ -149,7 +149,7 @@ class StateTransferServer:
         if (refusal := self._refusal()) is not None:
             return {"refused": str(refusal)}
         if len(self._pins) >= TRANSFERS_MAX:
-            return {"refused": f"{TRANSFERS_MAX} other nodes are being sent a snapshot"}
+            return {"refused": f"{TRANSFERS_MAX} other nodes are being sent a state transfer"}
         if self._free_bytes() < TRANSFER_FREE_BYTES_MIN:
             return {"refused": "the disk of the sender is nearly full"}
         pin = _Transfer(node, self._state)
@@ -159,7 +159,7 @@ class StateTransferServer:
         number = self._entropy.random_bytes(_ID_BYTES)
         self._pins[number] = pin
         rows, size = pin.read_view.size()
-        logger.info("snapshot begins to=%d index=%d rows=%d bytes=%d", node, pin.index, rows, size)
+        logger.info("state transfer begins to=%d index=%d rows=%d bytes=%d", node, pin.index, rows, size)
         return {
             "id": number,
             "index": pin.index,
@@ -177,7 +177,7 @@ class StateTransferServer:
         after, most = _bytes(body, "after"), _natural(body, "max")
         pin = self._pin(node, body)
         if pin is None:
-            return {"gone": "there is no such snapshot any more"}
+            return {"gone": "there is no such state transfer any more"}
         async with pin.lock:
             if not pin.ended and after in pin.hashers:
                 most = min(most, TRANSFER_BLOCK_BYTES)

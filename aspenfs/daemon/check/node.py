@@ -69,12 +69,12 @@ def check_offline(
 
     Calls `done` with the totals if the check reaches its end. Raises Busy if the state directory is in use.
     """
-    with StateLock.acquire(directory, patience_s=ENDING_S):
+    with StateLock.acquire(directory, wait_s=ENDING_S):
         disk = RealDisk(directory.path)
         try:
             state_swap.recover(disk)  # first: it may finish a pending replacement of the log or state
             identity.check_data_present(directory.path)
-            blobs = ChunkStore.open(disk)
+            chunk_store = ChunkStore.open(disk)
         except errors.StorageError as error:
             yield CheckFinding("blobs", "", str(error))
             return
@@ -83,39 +83,41 @@ def check_offline(
             return
         try:
             if repair:
-                for where, text in repair_state(directory.path, lambda: _open_store(directory.path, blobs)):
+                for where, text in repair_state(
+                    directory.path, lambda: _open_store(directory.path, chunk_store)
+                ):
                     yield CheckFinding("state", where, text, True, True)
-            store = _open_store(directory.path, blobs)
+            store = _open_store(directory.path, chunk_store)
         except errors.StorageError as error:
-            blobs.close()
+            chunk_store.close()
             yield CheckFinding("log", "", str(error))
             return
         unnamed: list[bytes] = []
         try:
-            yield from _verify_opened(store, blobs, repair, done, unnamed)
+            yield from _verify_opened(store, chunk_store, repair, done, unnamed)
         finally:
             try:
                 store.close()
                 # Only after the close can no restart replay an entry that refers to these chunks. While a
                 # damaged state file is kept, they may be all that is left of a file, so they stay.
-                blobs.delete([] if salvage.kept_files(directory.path) else unnamed)
+                chunk_store.delete([] if salvage.kept_files(directory.path) else unnamed)
             finally:
-                blobs.close()
+                chunk_store.close()
 
 
-def _open_store(path: Path, blobs: ChunkStore) -> NodeStore:
+def _open_store(path: Path, chunk_store: ChunkStore) -> NodeStore:
     return NodeStore.open(
         path,
         SystemClock(),
         SystemEntropy(),
         background=False,
-        verify_entry=partial(has_chunks_of, blobs.has),
+        verify_entry=partial(has_chunks_of, chunk_store.has),
     )
 
 
 def _verify_opened(
     store: NodeStore,
-    blobs: ChunkStore,
+    chunk_store: ChunkStore,
     repair: bool,
     done: Callable[[CheckTotals], None],
     unnamed: list[bytes],
@@ -128,7 +130,7 @@ def _verify_opened(
     with store.read_view() as read_view:
         yield from _damaged_rows(read_view, seen)
     chunks = 0
-    for digest, damage in blobs.verify(quarantine=repair):
+    for digest, damage in chunk_store.verify(quarantine=repair):
         chunks += 1
         if damage is not None:
             yield CheckFinding("blobs", digest.hex() if digest else damage.file, str(damage), True, repair)
@@ -137,7 +139,7 @@ def _verify_opened(
         return
 
     def is_kept(digest: bytes) -> bool:
-        return blobs.has(digest) or location_in(store.get(CHUNK_PREFIX + digest)) is not None
+        return chunk_store.has(digest) or location_in(store.get(CHUNK_PREFIX + digest)) is not None
 
     look = TreesCheck(store, is_kept)
     for _ in range(PASSES_MAX if repair else 0):
@@ -152,7 +154,7 @@ def _verify_opened(
     yield from look.findings()
     if repair:
         # A crash between storing a chunk and referencing it leaves a chunk that is never collected.
-        unnamed += unreferenced_chunks(store, _digests(blobs))
+        unnamed += unreferenced_chunks(store, _digests(chunk_store))
     done(CheckTotals(seen.keys, look.files.inodes, chunks))
 
 
@@ -186,8 +188,8 @@ async def _mend(store: NodeStore, mends: list[Any]) -> None:
         await store.txn([], operations)
 
 
-def _digests(blobs: ChunkStore) -> Iterator[bytes]:
-    for digest, damage in blobs.verify():
+def _digests(chunk_store: ChunkStore) -> Iterator[bytes]:
+    for digest, damage in chunk_store.verify():
         if digest is not None and damage is None:
             yield digest
 
@@ -198,8 +200,8 @@ class OnlineCheck:
     Its only repair is to fetch missing or damaged chunks from other nodes or an object store.
     """
 
-    def __init__(self, store: NodeStore, blobs: ChunkStore, replicas: Replicas | None = None) -> None:
-        self.store, self.blobs, self.replicas = store, blobs, replicas or NoReplicas()
+    def __init__(self, store: NodeStore, chunk_store: ChunkStore, replicas: Replicas | None = None) -> None:
+        self.store, self.chunk_store, self.replicas = store, chunk_store, replicas or NoReplicas()
         self._running = False
 
     async def handle(self, call: Call) -> dict[str, int]:
@@ -241,7 +243,7 @@ class OnlineCheck:
                 await call.item([*finding])
         gone: set[bytes] = set()
         for count, digest in enumerate(named):
-            if not self.blobs.has(digest) and needs_disks(self.store.get(CHUNK_PREFIX + digest)):
+            if not self.chunk_store.has(digest) and needs_disks(self.store.get(CHUNK_PREFIX + digest)):
                 # In a cluster the chunk may still be replicating to this node, which is no finding.
                 lost = await self._fetched(digest, "bytes are lost: there is no such blob")
                 if lost:
@@ -252,7 +254,7 @@ class OnlineCheck:
         for finding in await trio.to_thread.run_sync(self._files_with, gone) if gone else ():
             await call.item([*finding])
         chunks = 0
-        for found, damage in self.blobs.verify():
+        for found, damage in self.chunk_store.verify():
             chunks += 1
             if damage is not None:
                 lost = await self._fetched(found, "") if found and self._is_named(found) else "not named"
@@ -267,11 +269,11 @@ class OnlineCheck:
         if not self.replicas.is_clustered and not is_uploaded:
             return otherwise or "this node is alone"
         try:
-            if not self.blobs.has(digest):  # a good copy may lie beside a damaged one
+            if not self.chunk_store.has(digest):  # a good copy may lie beside a damaged one
                 await self.replicas.fetch(digest)
         except (errors.Unavailable, errors.BucketError) as error:
             return str(error)
-        return "" if is_uploaded or self.blobs.has(digest) else "there is no room to keep it"
+        return "" if is_uploaded or self.chunk_store.has(digest) else "there is no room to keep it"
 
     def _is_named(self, digest: bytes) -> bool:
         """Returns whether the chunk is still referenced now; it may have become garbage during the check."""

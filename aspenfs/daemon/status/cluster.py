@@ -48,11 +48,11 @@ class ClusterFacts(NamedTuple):
     lags: ReplicationLag
     consensus: Consensus
     peering: PeerServicePort
-    blobs: Callable[[], ChunkFacts]
-    snapshot: Callable[[], StateTransferProgress | None]  # of this node's incoming state transfer
+    chunk_store: Callable[[], ChunkFacts]
+    transfer: Callable[[], StateTransferProgress | None]  # of this node's incoming state transfer
     states: Callable[[], StateFacts]
     clocks: ClockRates
-    troubles: Callable[[], Sequence[ClusterProblem]]  # of this node
+    health_checks: Callable[[], Sequence[ClusterProblem]]  # of this node
     reports: MemberReports  # the problems that other members report
     upgrades: LevelUpgrader
 
@@ -80,15 +80,15 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
     name = partial(overview.name_of, members)
     problems = overview.state_problems(verdict, quarantine, facts.node, name) + problems
     reports = facts.reports.latest
-    problems += facts.troubles()
+    problems += facts.health_checks()
     problems += _reported_problems(reports, name, {problem.cause for problem in problems})
     ahead_ns = {facts.node: 0, **{node: report.ahead_ns for node, report in reports.items()}}
     problems += wall_clock_problems(ahead_ns, facts.node, name)
-    network, certificates, blobs = peering.network, peering.certificates, facts.blobs()
+    network, certificates, chunk_store = peering.network, peering.certificates, facts.chunk_store()
     if (problem := overview.clock_problem(facts.clocks.doubts, name)) is not None:
         problems.append(problem)
-    if blobs.unavailable:
-        problems.append(_unavailable(blobs.unavailable))
+    if chunk_store.unavailable:
+        problems.append(_unavailable(chunk_store.unavailable))
     shown = [member_for_display(row) for row in rows if row["state"] != "removed"]
     fields: dict[str, Any] = {
         "node": facts.node,
@@ -112,7 +112,7 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
     if verdict is not None:
         result = "no majority" if not verdict.digest else "differ" if verdict.differing else "equal"
         fields["states_compared"] = {"result": result, "entry": verdict.index, "at": utc(verdict.time_ns)}
-    progress = facts.snapshot()
+    progress = facts.transfer()
     if progress is not None:
         fields["snapshot"] = {
             "from": overview.name_of(members, progress.source),
@@ -126,8 +126,8 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
         "members": len(shown),
         "members_unreachable": sum(row["state"] == "unreachable" for row in shown),
         "members_in_trouble": sum(bool(report.problems) for report in reports.values()),
-        "blobs_missing": blobs.missing,
-        "blobs_unavailable": blobs.unavailable,
+        "blobs_missing": chunk_store.missing,
+        "blobs_unavailable": chunk_store.unavailable,
         "quarantine": int(quarantine is not None),
         "feature_level": level,
         **_comparison_metrics(verdict),

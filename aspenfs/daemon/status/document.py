@@ -28,7 +28,7 @@ NOTHING: Final[Mapping[str, int]] = {}
 def describe(
     options: MountOptions,
     store: NodeStore,
-    blobs: ChunkStore,
+    chunk_store: ChunkStore,
     volume: Volume,
     filesystem: FileSystem,
     notifier: Notifier,
@@ -42,7 +42,7 @@ def describe(
     for one application's dead letters.
     """
     figures = dict(store.status())
-    chunks, notified = blobs.stats(), notifier.statistics()
+    chunks, notified = chunk_store.stats(), notifier.statistics()
     others = describe_cluster(cluster, time.time_ns()) if cluster is not None else ClusterStatus({}, [], {})
     state = str(figures.pop("state"))
     name = str(figures["cluster"])

@@ -34,7 +34,7 @@ class HealthChecks:
         self,
         directory: Path,
         store: NodeStore,
-        blobs: ChunkStore,
+        chunk_store: ChunkStore,
         members: MemberManager,
         peering: PeerService,
         clock: Clock,
@@ -44,7 +44,7 @@ class HealthChecks:
         has_network: bool,
         component_problems: Callable[[], Sequence[ClusterProblem]] = tuple,
     ) -> None:
-        self._directory, self._store, self._chunks, self._members = directory, store, blobs, members
+        self._directory, self._store, self._chunks, self._members = directory, store, chunk_store, members
         self._damaged, self._has_network, self._component_problems = damaged, has_network, component_problems
         self._peering, self._clock, self._missing = peering, clock, missing
 

@@ -25,7 +25,7 @@ class ObservedMember(NamedTuple):
     name: str
     role: str  # voter or learner
     is_up: bool
-    snapshot: int = 0  # the revision of its last state transfer
+    transferred_revision: int = 0  # the revision of its last state transfer
 
 
 class ObservedCluster(NamedTuple):
@@ -64,7 +64,9 @@ async def log_changes(store: Store, seen: ObservedCluster) -> None:
         if new is None:
             del reached[node]
         else:
-            reached[node] = new._replace(snapshot=max(new.snapshot, old.snapshot if old else 0))
+            reached[node] = new._replace(
+                transferred_revision=max(new.transferred_revision, old.transferred_revision if old else 0)
+            )
     if (seen.leader, reached) != (logged.leader, logged.members):
         puts = [put(NOTICE + bytes([place]), notice) for place, notice in enumerate(notices)]
         view = put(VIEW, seen._replace(members=reached).pack())
@@ -79,8 +81,8 @@ def _differences(node: int, old: ObservedMember | None, new: ObservedMember | No
         yield _notice("cluster.membership_change", node, member, roles)
     if new and new.is_up != bool(old and old.is_up):
         yield _notice("cluster.node_up" if new.is_up else "cluster.node_down", node, new, {})
-    if new and new.snapshot > (old.snapshot if old else 0):
-        yield _notice("raft.snapshot", node, new, {"snapshot_revision": new.snapshot})
+    if new and new.transferred_revision > (old.transferred_revision if old else 0):
+        yield _notice("raft.snapshot", node, new, {"snapshot_revision": new.transferred_revision})
 
 
 def _notice(kind: str, node: int, member: ObservedMember, more: Mapping[str, Any]) -> bytes:

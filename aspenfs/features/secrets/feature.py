@@ -143,14 +143,14 @@ async def _run(resources: Resources, tree: SecretsTree) -> None:
 
     from aspenfs.features.secrets.core.maintenance import SecretsMaintenance
 
-    upkeep = SecretsMaintenance(tree.core)
+    maintenance = SecretsMaintenance(tree.core)
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_trail(tree).run)
             while True:
                 await trio.sleep(LOOK_S)
                 try:
-                    await upkeep.take_turn()
+                    await maintenance.take_turn()
                 except errors.AspenError as error:
                     log.warning("secrets: left to the next turn: %s", error)
     finally:

@@ -77,10 +77,10 @@ async def _run(resources: Resources, tree: TopicsTree) -> None:
     from aspenfs.features.topics.core.maintenance import TopicMaintenance
 
     log = logging.getLogger(__name__)
-    upkeep = TopicMaintenance(tree.topics, lambda error: log.debug("topics: upkeep waits: %s", error))
+    maintenance = TopicMaintenance(tree.topics, lambda error: log.debug("topics: upkeep waits: %s", error))
     while True:
         try:
-            await upkeep.run()
+            await maintenance.run()
         except Exception:
             log.exception("topics: upkeep failed, and starts again in a minute")
             await trio.sleep(60)

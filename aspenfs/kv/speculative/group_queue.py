@@ -268,8 +268,8 @@ class GroupQueue:
         if not self._link.has_leader or type(error) is not type(self.stall):
             self._stalled_ns = now_ns
         self.stall, self._must_repeat = error, True
-        patience_ms = limits.AHEAD_NO_SPACE_MS if isinstance(error, errors.NoSpace) else limits.AHEAD_STALL_MS
-        if now_ns - self._stalled_ns >= patience_ms * _NS_PER_MS:
+        wait_ms = limits.AHEAD_NO_SPACE_MS if isinstance(error, errors.NoSpace) else limits.AHEAD_STALL_MS
+        if now_ns - self._stalled_ns >= wait_ms * _NS_PER_MS:
             self.abandon(error)
 
     def _groups(self, batch: Sequence[AcceptedTxn]) -> list[tuple[Command, bytes]]:

@@ -28,11 +28,11 @@ _OF_AN_INODE: Final = (layout.INODE_PREFIX, layout.DIRENT_PREFIX, layout.XATTR_P
 
 @dataclass(slots=True)
 class AcceptedTxnRecord:
-    """A transaction that a host accepted speculatively. `life` is its writer epoch: the lease of the writer
+    """A transaction that a host accepted speculatively. `epoch` is its writer epoch: the lease of the writer
     row.
     """
 
-    life: int
+    epoch: int
     events: Sequence[Event]
     is_committed: bool = False
     is_reported_lost: bool = False
@@ -44,7 +44,7 @@ class DelegationChecker:
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self._rows: dict[bytes, Record] = {}
-        self._lives: dict[int, list[AcceptedTxnRecord]] = {}
+        self._epochs: dict[int, list[AcceptedTxnRecord]] = {}
         self.answers: dict[SimFilesMount, list[AcceptedTxnRecord]] = {}
         cluster.applied.append(self._on_applied)
 
@@ -70,7 +70,7 @@ class DelegationChecker:
         ahead = host.store.ahead
         self._cluster.trace(f"node {host.node} accepts {ahead.position}: inodes {_inodes(events)}")
         self.answers[host].append(AcceptedTxnRecord(ahead.lease, _of_inodes(events)))
-        self._lives[ahead.lease] = self.answers[host]
+        self._epochs[ahead.lease] = self.answers[host]
         is_revoked = writers.key_of(host.node) not in self._rows
         if is_revoked and not host.store.is_current(_inodes(events)):
             return  # without a lease, a revocation may overtake the barrier; `_take_next` keeps this work out
@@ -101,15 +101,15 @@ class DelegationChecker:
             else:
                 self._rows[key] = record
 
-    def _take_next(self, node: int, life: int, after: int, last: int) -> list[AcceptedTxnRecord]:
+    def _take_next(self, node: int, epoch: int, after: int, last: int) -> list[AcceptedTxnRecord]:
         """Marks a batch as committed and returns it. It must be the oldest uncommitted work of the current
         writer epoch.
         """
-        answers, writer = self._lives[life], writers.find(self._rows, node)
+        answers, writer = self._epochs[epoch], writers.find(self._rows, node)
         group = answers[after:last]
-        skips = any(one.life == life and not one.is_committed for one in answers[:after][-1:])
+        skips = any(one.epoch == epoch and not one.is_committed for one in answers[:after][-1:])
         repeats = any(one.is_committed or one.is_reported_lost for one in group)
-        if skips or repeats or writer is None or writer.lease != life:
+        if skips or repeats or writer is None or writer.lease != epoch:
             raise Violation("files-prefix", f"{after + 1} to {last} of node {node} take effect at {writer}")
         for one in group:
             one.is_committed = True

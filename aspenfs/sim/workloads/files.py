@@ -71,7 +71,7 @@ class FileWorkload:
 
     def __init__(self, cluster: SimCluster, streams: RandomStreams, mix: FileMix) -> None:
         self.cluster, self.mix, self.rng = cluster, mix, streams.stream("files")
-        self.ledger, self.history, self.unique = DelegationChecker(cluster), CallHistory(), UniqueValues()
+        self.checker, self.history, self.unique = DelegationChecker(cluster), CallHistory(), UniqueValues()
         self.returned: list[ReturnedCall] = []
         self.stopped = False
         self._hosts: dict[int, SimFilesMount] = {}
@@ -85,7 +85,7 @@ class FileWorkload:
                 self.cluster.trace(f"node {process.node} mounts, nowsync={nowsync}")
                 host = SimFilesMount(self.cluster, process, self._hosts, self.rng, nowsync=nowsync)
                 self._hosts[process.node] = host
-                self.ledger.follow(host)
+                self.checker.follow(host)
                 for _ in range(_PROGRAMS):
                     self._programs.append(SimProgram(self, host))
                     host.store.spawn(self._programs[-1].run)
@@ -101,17 +101,17 @@ class FileWorkload:
 
     def figures(self) -> Counter[str]:
         """Returns the delegation metrics summed over all hosts, without those that are 0."""
-        return sum((Counter(host.volume.delegations.figures()) for host in self.ledger.answers), Counter())
+        return sum((Counter(host.volume.delegations.figures()) for host in self.checker.answers), Counter())
 
     def check(self) -> None:
-        for host in self.ledger.answers:
-            self.ledger.check_losses(host)
+        for host in self.checker.answers:
+            self.checker.check_losses(host)
         for problem in FilesystemCheck(self.cluster.members()[0].engine, None).problems():
             raise Violation("files-rows", str(problem))
         # A call that made or saw work which was lost later has an unknown outcome. All others count.
         operations = self.history.operations()
         for call, host, after, last in self.returned:
-            if not self.ledger.has_committed(host, after, last):
+            if not self.checker.has_committed(host, after, last):
                 operations[call.position] = operations[call.position]._replace(returned=NEVER)
         _check_order([one for one in operations if one.name in ("append", "read")], AppendListModel())
         _check_order([one for one in operations if one.name not in ("append", "read")], DirectoryModel())
@@ -261,6 +261,6 @@ class SimProgram:
         except errors.Lost:
             self._synced = self._ahead.settled
             raise
-        if not self._workload.ledger.has_committed(self.host, self._synced, last):
+        if not self._workload.checker.has_committed(self.host, self._synced, last):
             raise Violation("files-fsync", f"node {self.host.node}: not all up to {last} is committed")
         self._synced = last

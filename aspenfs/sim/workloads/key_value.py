@@ -491,9 +491,9 @@ class SimClient:
         connection broke.
         """
         self._waits = (process, tell)
-        life = (process.node, process.machine.incarnation)
-        if life not in self._hears_of:
-            self._hears_of.add(life)
+        epoch = (process.node, process.machine.incarnation)
+        if epoch not in self._hears_of:
+            self._hears_of.add(epoch)
             process.deaths.append(lambda: self._dead(process))
 
     def _dead(self, process: SimProcess) -> None:

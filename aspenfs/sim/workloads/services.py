@@ -155,8 +155,8 @@ class SimClientTasks:
         """
 
         def begin(done: Done) -> None:
-            patience_ns = (20 if self.stopped else 2) * SECOND
-            self.cluster.scheduler.after(patience_ns, partial(done, errors.NoQuorum()), "service")
+            wait_ns = (20 if self.stopped else 2) * SECOND
+            self.cluster.scheduler.after(wait_ns, partial(done, errors.NoQuorum()), "service")
             if members := self.cluster.members():
                 send(self.rng.choice(members), done)
 

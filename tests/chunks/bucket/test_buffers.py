@@ -39,7 +39,7 @@ def _frees(bucket: S3Bucket) -> bool:
 def test_failed_attempts_keep_no_data() -> None:
     with Rclone() as store, Proxy(store) as proxy:
         address = BucketAddress(BUCKET, "p", proxy.endpoint)
-        with closing(S3Bucket(address, lambda: LOGIN, patience_s=50)) as bucket:
+        with closing(S3Bucket(address, lambda: LOGIN, retry_window_s=50)) as bucket:
             trio.run(_put, bucket)  # loads the client
             for faults in [lost_answer], [full], [lost_answer, error(503, "SlowDown", "3600")]:
                 proxy.once.extend(faults)

@@ -68,7 +68,7 @@ def web_identity(supplier: Proxy, tmp_path: Path) -> dict[str, str]:
 
 def read(endpoint: str, shell: dict[str, str], *, awaits_role: bool = False) -> bytes:
     login, address = logins.from_environment(shell), BucketAddress(BUCKET, "p", endpoint)
-    with closing(S3Bucket(address, lambda: login, patience_s=50, awaits_role=awaits_role)) as bucket:
+    with closing(S3Bucket(address, lambda: login, retry_window_s=50, awaits_role=awaits_role)) as bucket:
         return trio.run(bucket.get, "x")
 
 
@@ -152,7 +152,7 @@ def test_the_request_that_meets_replaced_keys_succeeds(
     store: Rclone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saved = [LOGIN, {**LOGIN, "AWS_SECRET_ACCESS_KEY": "old"}]
-    with closing(S3Bucket(store.address("p"), saved.pop, patience_s=60)) as bucket:
+    with closing(S3Bucket(store.address("p"), saved.pop, retry_window_s=60)) as bucket:
         with pytest.raises(errors.BucketRefused):
             trio.run(bucket.get, "x")
         monotonic = time.monotonic

@@ -55,8 +55,10 @@ def proxy(store: Rclone) -> Iterator[Proxy]:
         yield made
 
 
-def opened(proxy: Proxy, login: Login = LOGIN, patience_s: float = 50) -> "closing[S3Bucket]":
-    return closing(S3Bucket(BucketAddress(BUCKET, "p", proxy.endpoint), lambda: login, patience_s=patience_s))
+def opened(proxy: Proxy, login: Login = LOGIN, retry_window_s: float = 50) -> "closing[S3Bucket]":
+    return closing(
+        S3Bucket(BucketAddress(BUCKET, "p", proxy.endpoint), lambda: login, retry_window_s=retry_window_s)
+    )
 
 
 def unmeasured_half(request: Request) -> Answer:
@@ -168,7 +170,7 @@ def test_a_slow_transfer_outlasts_the_patience_in_one_attempt(proxy: Proxy) -> N
         if seen != [True, True]:
             raise errors.BucketUnavailable("not in one attempt")
 
-    with opened(proxy, patience_s=0.6) as bucket:
+    with opened(proxy, retry_window_s=0.6) as bucket:
         assert wait_for(lambda: succeeds(put_and_watch, bucket), 60)
         assert wait_for(lambda: succeeds(bucket.get, "slow", 0, len(data)), 60)
 
@@ -183,7 +185,7 @@ def test_an_upload_that_stalls_is_given_up(proxy: Proxy) -> None:
 
 def test_a_proxy_that_takes_a_body_at_once_gets_time_to_pass_it_on(proxy: Proxy) -> None:
     proxy.always = lambda request: None if request.released.wait(0.5) else request.forward()
-    with opened(proxy, patience_s=0.4) as bucket:
+    with opened(proxy, retry_window_s=0.4) as bucket:
         assert wait_for(lambda: succeeds(bucket.put, "buffered", DATA * 4), 60)
 
 
@@ -210,7 +212,7 @@ def test_retry_after_is_waited_for(proxy: Proxy) -> None:
 
 def test_a_pause_beyond_the_patience_fails_all_requests_at_once(proxy: Proxy) -> None:
     proxy.once.append(error(503, "SlowDown", formatdate(time.time() + 3600, usegmt=True)))
-    with opened(proxy, patience_s=30) as bucket:
+    with opened(proxy, retry_window_s=30) as bucket:
         for cause in ("503 SlowDown", "asks for a pause"):
             with pytest.raises(errors.BucketUnavailable, match=cause):
                 trio.run(bucket.get, "x")
@@ -254,7 +256,10 @@ def test_a_silent_store_ends_the_attempt_and_the_call(proxy: Proxy) -> None:
     single = S3Requests(BucketAddress(BUCKET, "p", proxy.endpoint), LOGIN, 0.05)
     with closing(single), pytest.raises(errors.BucketUnavailable, match="does not answer in time"):
         single.get("x", 0, None)
-    with opened(proxy, patience_s=0.3) as bucket, pytest.raises(errors.BucketUnavailable, match="in time"):
+    with (
+        opened(proxy, retry_window_s=0.3) as bucket,
+        pytest.raises(errors.BucketUnavailable, match="in time"),
+    ):
         trio.run(bucket.get, "x")
 
 
@@ -332,7 +337,7 @@ def test_a_login_overrides_the_environment_and_follows_its_file(
         except errors.BucketError as failure:
             return type(failure)
 
-    with opened(proxy, logins.from_environment({"HOME": str(tmp_path)}), patience_s=2) as bucket:
+    with opened(proxy, logins.from_environment({"HOME": str(tmp_path)}), retry_window_s=2) as bucket:
         assert wait_for(lambda: outcome() is errors.BucketRefused, 60)
         file.write_text(profile + SECRET_KEY)
         assert wait_for(lambda: outcome() is bytes, 60)

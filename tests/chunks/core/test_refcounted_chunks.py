@@ -23,6 +23,8 @@ def test_a_chunk_of_two_pushes_is_pinned_until_both_release_it() -> None:
 async def test_a_node_alone_reports_the_damage_of_a_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     volume = Setup().volume
     chunks = RefcountedChunks(volume)
-    monkeypatch.setattr(volume.blobs, "get", Mock(side_effect=errors.Corrupt("segment", 0, "flipped", "")))
+    monkeypatch.setattr(
+        volume.chunk_store, "get", Mock(side_effect=errors.Corrupt("segment", 0, "flipped", ""))
+    )
     with pytest.raises(errors.Corrupt, match="flipped"):
         await chunks.read(chunks.put(b"data"), 0, 4)

@@ -114,7 +114,7 @@ class Site:
 
     def drop_caches(self):
         for node in self:
-            node.blobs.delete(list(node.blobs.digests()))
+            node.chunk_store.delete(list(node.chunk_store.digests()))
 
     async def remove(self, name):
         await self[1].tree.unlink(1, name)

@@ -53,7 +53,7 @@ async def test_a_move_from_a_store_that_is_gone_takes_what_any_node_has_cached()
         for number in range(9):
             await s.store(**{f"f{number}": [chunk(number), chunk(100 + number)]})
         for number in range(9):
-            s[2].blobs.put(chunk(number))
+            s[2].chunk_store.put(chunk(number))
         s.bucket.failure = errors.BucketUnavailable("gone")
         await s.change(target=2)
         await trio.sleep(4)

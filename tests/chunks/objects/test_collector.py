@@ -148,7 +148,7 @@ async def test_chunks_move_to_a_store_to_another_and_back_across_failures():
         assert await s[2].objects.progress() == (131, 0, 0, "", 130)
         await moved(s[2])
         assert sorted(pieces[:100], key=s.location) == pieces[:100]
-        await until(lambda: all(node.blobs.total_bytes < CACHE_BYTES for node in s))
+        await until(lambda: all(node.chunk_store.total_bytes < CACHE_BYTES for node in s))
 
         s.buckets[2].failure = errors.BucketFull("full")
         await s.change(target=2)

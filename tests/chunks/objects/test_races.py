@@ -101,7 +101,7 @@ async def test_a_chunk_that_is_written_twice_is_queued_once():
 @virtual
 async def test_unqueued_chunks_are_uploaded_on_demand_and_only_the_latest_are_remembered():
     async with site(cache_bytes=64 * MIB) as s:
-        digests = [s[1].blobs.put(b"%d" % number) for number in range(CHUNK_FACTS_MAX + 1)]
+        digests = [s[1].chunk_store.put(b"%d" % number) for number in range(CHUNK_FACTS_MAX + 1)]
         uploader = s[1].objects.tier.uploader
         for some in digests[:1], digests[1:]:
             assert await uploader.secure(some)
@@ -128,7 +128,7 @@ async def test_a_probe_of_an_unknown_place_is_refused():
 async def test_a_read_gives_up_on_a_file_that_is_rewritten_during_every_fetch():
     async with site(3, connected=False) as s:
         ino, fetch = await s[1].create(b"f", chunk(0)), s[3].replicator.fetch
-        s[3].blobs.delete([digest_of(chunk(0))])
+        s[3].chunk_store.delete([digest_of(chunk(0))])
         s[3].full, writer = True, FileWriter(s[1].volume, FileContent(s[1].volume))
 
         async def overtaken(digest, ahead):

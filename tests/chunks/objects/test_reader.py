@@ -98,7 +98,7 @@ async def test_a_new_node_lacks_only_what_is_not_uploaded():
         await trio.sleep(1)
         assert await s[1].replicator.lacking(3) == (0, True)
         await s[1].create(b"g", chunk(9))
-        s[3].blobs.delete([digest_of(chunk(9))])
+        s[3].chunk_store.delete([digest_of(chunk(9))])
         assert await s[3].read(b"g") == chunk(9)
         assert not s.bucket.requests["get"]
 
@@ -125,7 +125,7 @@ async def test_a_fetched_chunk_is_freed_without_a_collection_of_cycles():
         gc.disable()
         try:
             data, fresh = await s[1].read(b"f"), chunk(2)
-            assert data is s[1].blobs.recall(digest_of(data))
+            assert data is s[1].chunk_store.recall(digest_of(data))
             await trio.sleep(1)
             s.drop_caches()
             counts = sys.getrefcount(data), sys.getrefcount(fresh)
@@ -143,7 +143,7 @@ async def test_a_reader_leaves_only_its_latest_chunks_in_memory_if_the_disk_has_
         s[1].full = is_full
         for piece in pieces:
             await s[1].replicator.fetch(digest_of(piece))
-        assert [piece for piece in pieces if s[1].blobs.recall(digest_of(piece))] == pieces[-kept:]
+        assert [piece for piece in pieces if s[1].chunk_store.recall(digest_of(piece))] == pieces[-kept:]
 
 
 async def check(node, *, read):

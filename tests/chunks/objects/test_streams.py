@@ -20,7 +20,7 @@ LARGE = chunk(1, SMALL_CHUNK_BYTES)
 
 
 def holders(s, data):
-    return [node.number for node in s if on_disk(node.blobs, data)]
+    return [node.number for node in s if on_disk(node.chunk_store, data)]
 
 
 async def write_ahead(node, first):
@@ -116,7 +116,7 @@ async def test_only_a_cluster_with_a_store_syncs_its_log_without_its_chunks(vote
 async def test_a_node_syncs_before_it_reports_that_it_lacks_nothing():
     async with site(3) as s:
         await trio.sleep(0.1)
-        s[3].blobs.put(LARGE)
+        s[3].chunk_store.put(LARGE)
         assert await s[1].replicator.lacking(3) == (0, True)
         assert holders(s, LARGE) == [3]
 

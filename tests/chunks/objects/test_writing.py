@@ -62,7 +62,7 @@ async def test_small_disks_take_in_more_than_they_hold_while_the_store_restarts(
         handle = await s.open(b"f")
         for number, piece in enumerate(LARGE):
             await handle.write(number * len(piece), piece)
-            assert max(node.blobs.total_bytes for node in s) < CACHE_BYTES * 1.25
+            assert max(node.chunk_store.total_bytes for node in s) < CACHE_BYTES * 1.25
         await trio.sleep(3)
         assert await s[voters].read(b"f") == b"".join(LARGE)
         assert not any(node.replicator.status().missing or node.objects.failure for node in s)
@@ -89,7 +89,7 @@ async def test_chunks_that_cannot_be_uploaded_show_until_they_are():
 async def test_the_store_stands_in_for_nodes_with_smaller_caches():
     async with site(3, caches={1: 64 * MIB}) as s:
         await s[1].create(b"f", *LARGE)
-        assert s[2].blobs.total_bytes < CACHE_BYTES * 1.25
+        assert s[2].chunk_store.total_bytes < CACHE_BYTES * 1.25
         assert all(s.location(piece) or s[2].has(piece) or s[3].has(piece) for piece in LARGE)
 
 
@@ -101,7 +101,7 @@ async def test_deleted_chunks_that_are_still_pinned_do_not_fill_the_cache():
             await s.remove(b"f")
         await trio.sleep(3)
         assert s[2].replicator.is_pinned(digest_of(LARGE[0]))
-        assert max(node.blobs.total_bytes for node in s) < CACHE_BYTES
+        assert max(node.chunk_store.total_bytes for node in s) < CACHE_BYTES
 
 
 @pytest.mark.parametrize("failure", [GONE, errors.BucketFull("the store is full")])
@@ -254,8 +254,8 @@ async def test_a_chunk_that_is_pinned_during_the_barrier_is_not_evicted():
 async def test_eviction_waits_for_another_compaction():
     async with site() as s:
         await s.store(f=LARGE[:3])
-        s[1].blobs.sync()
-        compaction = s[1].blobs.collect()
+        s[1].chunk_store.sync()
+        compaction = s[1].chunk_store.collect()
         next(compaction)
         await s[1].create(b"g", *LARGE[3:16])
         await trio.sleep(3)

@@ -175,10 +175,10 @@ class Node:
 
     def start(self) -> None:
         """Also again, after the death of the process: what is in memory only is new."""
-        self.blobs = ChunkStore.open(self.disk, segment_bytes=1 << 20)
+        self.chunk_store = ChunkStore.open(self.disk, segment_bytes=1 << 20)
         garbage = GarbageCandidates(self.store)
         self.replicator = ChunkReplicator(
-            self.blobs,
+            self.chunk_store,
             self.store,
             Port(self.cluster.network, self.number),
             lambda: self.cluster.configuration,
@@ -214,7 +214,7 @@ class Node:
 
     async def _sync(self) -> None:
         await trio.lowlevel.checkpoint()
-        self.blobs.sync()
+        self.chunk_store.sync()
 
     # --- for tests ---
 
@@ -234,7 +234,7 @@ class Node:
             await handle.release()
 
     def has(self, *chunks: bytes) -> bool:
-        return all(self.blobs.has(digest_of(chunk)) for chunk in chunks)
+        return all(self.chunk_store.has(digest_of(chunk)) for chunk in chunks)
 
     async def collect(self) -> int:
         """What `GarbageCollection` does every other second, until nothing is left to do."""
@@ -294,25 +294,25 @@ async def until(condition: Callable[[], bool], seconds: float = 60.0) -> None:
             await trio.sleep(0.01)
 
 
-def on_disk(blobs: ChunkStore, data: bytes) -> bool:
+def on_disk(chunk_store: ChunkStore, data: bytes) -> bool:
     """Would it be there after the power failed now?"""
-    segments = blobs._segments.segments
+    segments = chunk_store._segments.segments
     return any(
         location >> 32 in segments
         and segments[location >> 32].synced >= (location & 0xFFFFFFFF) + record_size(len(data))
-        for location in blobs._index.find(prefix_of(digest_of(data)))
+        for location in chunk_store._index.find(prefix_of(digest_of(data)))
     )
 
 
 def damage(node: Node, data: bytes) -> None:
     """Flips a bit of the only copy on that disk."""
-    blobs = node.blobs
+    chunk_store = node.chunk_store
     (location,) = (
         place
-        for place in blobs._index.find(prefix_of(digest_of(data)))
-        if blobs._segments.files.header(place).digest == digest_of(data)
+        for place in chunk_store._index.find(prefix_of(digest_of(data)))
+        if chunk_store._segments.files.header(place).digest == digest_of(data)
     )
-    node.disk.flip(blobs._segments.segments[location >> 32].path, (location & 0xFFFFFFFF) + 100, 3)
+    node.disk.flip(chunk_store._segments.segments[location >> 32].path, (location & 0xFFFFFFFF) + 100, 3)
 
 
 def chunk(number: int, size: int = 20 * KIB) -> bytes:

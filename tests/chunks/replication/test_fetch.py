@@ -26,7 +26,7 @@ async def written_without_node_3(nodes: Cluster, *pieces: bytes) -> None:
 
 
 def lose(node: Node, *pieces: bytes) -> None:
-    node.blobs.delete([digest_of(piece) for piece in pieces])
+    node.chunk_store.delete([digest_of(piece) for piece in pieces])
 
 
 def test_a_chunk_that_is_not_here_is_read_from_a_peer_and_kept() -> None:
@@ -64,8 +64,8 @@ def test_a_damaged_copy_is_healed_from_a_peer() -> None:
             await until(lambda: nodes[2].has(chunk(1), chunk(2)), 5)
             damage(nodes[2], chunk(1))
             assert await nodes[2].read(b"f") == chunk(1) + chunk(2)
-            assert nodes[2].blobs.get(digest_of(chunk(1))) == chunk(1)
-            nodes[2].blobs.sync()
+            assert nodes[2].chunk_store.get(digest_of(chunk(1))) == chunk(1)
+            nodes[2].chunk_store.sync()
             again = ChunkStore.open(nodes[2].disk, segment_bytes=1 << 20)
             assert again.get(digest_of(chunk(1))) == chunk(1)
 
@@ -78,10 +78,10 @@ def test_a_peer_with_a_damaged_copy_passes_it_on_to_nobody_and_heals_its_own() -
             await written_without_node_3(nodes, chunk(1))
             for number in (1, 2):
                 damage(nodes[number], chunk(1))
-            nodes[2].blobs.put(chunk(9))
+            nodes[2].chunk_store.put(chunk(9))
             with pytest.raises(errors.Unavailable):
                 await nodes[3].read(b"f")
-            nodes[3].blobs.put(chunk(1))
+            nodes[3].chunk_store.put(chunk(1))
             await until(lambda: nodes[1].has(chunk(1)) and nodes[2].has(chunk(1)), 120)
 
     run(test)
@@ -272,7 +272,7 @@ def test_a_request_for_more_than_fits_is_answered_in_parts() -> None:
         async with cluster(3) as nodes:
             pieces = [chunk(number, MIB) for number in range(10)]
             for piece in pieces:
-                nodes[1].blobs.put(piece)
+                nodes[1].chunk_store.put(piece)
             lacking = await nodes[2].replicator.fetcher.fill(map(digest_of, [*pieces, chunk(99)]))
             assert lacking == ([digest_of(chunk(99))], [])
             assert nodes[2].has(*pieces)

@@ -112,7 +112,8 @@ def test_a_name_that_comes_after_the_bytes_went_is_noticed_and_repaired() -> Non
             await written_everywhere(nodes, b"f", chunk(1))
             await trio.sleep(AFTER_PINS_S)
             for number in (2, 3):
-                nodes[number].blobs.delete([digest_of(chunk(1))])  # as collection may, at an unlucky moment
+                # As collection may, at an unlucky moment.
+                nodes[number].chunk_store.delete([digest_of(chunk(1))])
             await nodes[1].create(b"g", chunk(1))
             await until(lambda: nodes[2].has(chunk(1)) and nodes[3].has(chunk(1)), 5)
 
@@ -206,7 +207,7 @@ def test_a_node_that_was_away_while_names_and_rows_went_finds_what_it_has_too_mu
     run(test)
 
 
-def test_after_a_snapshot_what_the_state_does_not_name_goes() -> None:
+def test_after_a_state_transfer_what_the_state_does_not_name_goes() -> None:
     async def test() -> None:
         async with cluster(3) as nodes:
             await written_everywhere(nodes, b"f", chunk(1))
@@ -253,7 +254,7 @@ def test_more_candidates_than_memory_holds_are_found_by_the_next_sweep() -> None
             for _ in range(20):
                 await nodes[2].collect()
                 await trio.sleep(PERIOD_S)
-            assert nodes[2].blobs.stats().chunks == 0
+            assert nodes[2].chunk_store.stats().chunks == 0
 
     run(test)
 
@@ -262,7 +263,7 @@ def test_a_sweep_that_a_quarantine_interrupts_starts_again(monkeypatch: pytest.M
     async def test() -> None:
         async with cluster(2) as nodes:
             node = nodes[2]
-            digests = {node.blobs.put(chunk(number, 4)) for number in range(2 * ROWS + 1)}
+            digests = {node.chunk_store.put(chunk(number, 4)) for number in range(2 * ROWS + 1)}
             monkeypatch.setattr(node.store, "get", Mock(side_effect=errors.Diverged("in quarantine")))
             await trio.sleep(AFTER_PINS_S)
             assert not node.volume.garbage.candidates
@@ -276,7 +277,7 @@ def test_a_sweep_spares_the_chunk_of_a_damaged_row_and_continues(monkeypatch: py
     async def test() -> None:
         async with cluster(2) as nodes:
             node, get = nodes[2], nodes[2].store.get
-            damaged, *others = (node.blobs.put(chunk(number)) for number in range(3))
+            damaged, *others = (node.chunk_store.put(chunk(number)) for number in range(3))
 
             def get_or_fail(key: bytes) -> object:
                 if key == CHUNK_PREFIX + damaged:

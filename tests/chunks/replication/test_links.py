@@ -19,22 +19,22 @@ from tests.cluster.peers.nodes import CLOCK, ENTROPY, Node, in_trio, make_nodes,
 
 class Host:
     def __init__(self, directory: Path, node: Node) -> None:
-        self.blobs = ChunkStore.open(RealDisk(directory))
+        self.chunk_store = ChunkStore.open(RealDisk(directory))
         store = MemoryStore(CLOCK, ENTROPY, trio.Event)
         self.replicator = ChunkReplicator(
-            self.blobs,
+            self.chunk_store,
             store,
             node.network,
             lambda: Configuration((1, 2, 3)),
             NodeId(node.id),
             CLOCK,
             GarbageCandidates(store),
-            sync=GroupSync(self.blobs.sync, lambda: self.blobs.dirty),
+            sync=GroupSync(self.chunk_store.sync, lambda: self.chunk_store.dirty),
             leads=lambda: node.id == 1,
         )
 
     def has(self, data: bytes) -> bool:
-        return self.blobs.has(digest_of(data))
+        return self.chunk_store.has(digest_of(data))
 
 
 @in_trio
@@ -51,12 +51,12 @@ async def test_chunks_of_all_sizes_are_pushed_and_fetched_over_tls(tmp_path: Pat
             digests = [first.replicator.put(piece) for piece in pieces]
             await first.replicator.pusher.ensure(digests)
             for piece in pieces:  # on a majority, not of all the same one
-                assert sum(on_disk(host.blobs, piece) for host in hosts) >= 2
+                assert sum(on_disk(host.chunk_store, piece) for host in hosts) >= 2
             await until(lambda: all(map(second.has, pieces)) and all(map(third.has, pieces)), "pushed")
-            third.blobs.delete(digests)
+            third.chunk_store.delete(digests)
             assert await third.replicator.fetch(digests[0], digests[1:]) == pieces[0]
             await until(lambda: all(map(third.has, pieces)), "fetched ahead")
             assert await first.replicator.lacking(NodeId(3)) == (0, True)
     finally:
         for host in hosts:
-            host.blobs.close()
+            host.chunk_store.close()

@@ -209,7 +209,7 @@ def test_what_is_named_already_is_guarded() -> None:
     async def test(setup: Setup) -> None:
         _, handle = await setup.tree.create(1, b"f", 0o644, 2, CALLER)
         await handle.write(0, bytes(20_000))
-        digest = next(iter(setup.blobs.chunks))
+        digest = next(iter(setup.chunk_store.chunks))
         guards = references.guards(
             setup.store, [extent(9, digest), extent(10, digest), extent(11, b"x" * 32)]
         )

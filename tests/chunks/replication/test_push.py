@@ -18,7 +18,7 @@ TIMEOUT_S = PROPOSAL_TIMEOUT_MS / 1000
 
 
 def holders(nodes: Cluster, data: bytes) -> set[int]:
-    return {number for number, node in nodes.nodes.items() if on_disk(node.blobs, data)}
+    return {number for number, node in nodes.nodes.items() if on_disk(node.chunk_store, data)}
 
 
 def test_a_majority_of_each_half_is_what_counts() -> None:
@@ -212,7 +212,7 @@ def test_a_receiver_takes_no_bytes_that_are_not_those_of_the_digest() -> None:
             )
             assert not nodes[2].has(chunk(1))
             assert not nodes[2].has(chunk(2))
-            assert on_disk(nodes[2].blobs, chunk(3))
+            assert on_disk(nodes[2].chunk_store, chunk(3))
 
     run(test)
 
@@ -221,15 +221,15 @@ def test_a_damaged_copy_counts_for_nothing_and_is_replaced_by_what_is_sent() -> 
     async def test() -> None:
         async with cluster(3, off={3}) as nodes:
             for node in (nodes[1], nodes[2]):
-                node.blobs.put(chunk(1))
+                node.chunk_store.put(chunk(1))
             damage(nodes[2], chunk(1))
             await nodes[1].create(b"f", chunk(1))
             assert nodes.network.asked(2, wire.PUT) == 1
-            assert nodes[2].blobs.get(digest_of(chunk(1))) == chunk(1)
-            nodes[2].blobs.put(chunk(2))
+            assert nodes[2].chunk_store.get(digest_of(chunk(1))) == chunk(1)
+            nodes[2].chunk_store.put(chunk(2))
             damage(nodes[2], chunk(2))
             await nodes[1].create(b"g", chunk(2))
-            assert nodes[2].blobs.get(digest_of(chunk(2))) == chunk(2)
+            assert nodes[2].chunk_store.get(digest_of(chunk(2))) == chunk(2)
 
     run(test)
 
@@ -309,7 +309,7 @@ def test_a_chunk_that_is_named_already_is_neither_sent_nor_asked_for() -> None:
             await handle.write(5000, b"x")
             assert len(nodes.network.requests) == requests
             assert nodes.named(chunk(1)) == 5, "three files have it whole, the fourth in two pieces"
-            nodes[3].blobs.delete([digest_of(chunk(1))])
+            nodes[3].chunk_store.delete([digest_of(chunk(1))])
             await nodes[3].create(b"j", chunk(1))
             await trio.sleep(1)
             assert len(nodes.network.requests) == requests, "though it was not here, the others have it"
@@ -321,8 +321,8 @@ def test_what_was_here_but_is_not_named_is_asked_for_before_it_is_sent() -> None
     async def test() -> None:
         async with cluster(3) as nodes:
             for number in (1, 2, 3):
-                nodes[number].blobs.put(chunk(1))  # left by transactions that failed
-            nodes[1].blobs.put(chunk(2))
+                nodes[number].chunk_store.put(chunk(1))  # left by transactions that failed
+            nodes[1].chunk_store.put(chunk(2))
             await nodes[1].create(b"f", chunk(1))
             assert nodes.network.asked(2, wire.PUT) == 0
             assert len(holders(nodes, chunk(1))) >= 2, "an answer means on disk, not in the page cache"
@@ -340,7 +340,7 @@ def test_an_answer_is_not_relied_on_for_longer_than_the_peer_spares_the_chunk() 
             await until(lambda: nodes[3].has(chunk(1)), 1)
             await trio.sleep(2 * CHUNK_PIN_S)
             for number in (2, 3):
-                nodes[number].blobs.delete([digest])
+                nodes[number].chunk_store.delete([digest])
             await nodes[1].replicator.pusher.ensure([digest])
             assert len(holders(nodes, chunk(1))) >= 2
 
@@ -421,10 +421,10 @@ def test_a_push_to_nodes_that_went_away_is_repeated_when_one_returns() -> None:
 def test_a_chunk_that_this_node_lacks_counts_only_if_the_others_have_it() -> None:
     async def test() -> None:
         async with cluster(3) as nodes:
-            digest = nodes[2].blobs.put(chunk(1))
+            digest = nodes[2].chunk_store.put(chunk(1))
             with pytest.raises(errors.NoQuorum):
                 await nodes[1].replicator.pusher.ensure([digest])
-            nodes[3].blobs.put(chunk(1))
+            nodes[3].chunk_store.put(chunk(1))
             await nodes[1].replicator.pusher.ensure([digest])
 
     run(test)

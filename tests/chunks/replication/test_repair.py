@@ -81,7 +81,7 @@ def test_a_node_that_was_away_or_new_gets_everything_it_lacks() -> None:
     run(test)
 
 
-def test_after_a_snapshot_the_same() -> None:
+def test_after_a_state_transfer_the_same() -> None:
     async def test() -> None:
         async with cluster(3) as nodes:
             nodes.network.down.add(3)
@@ -89,7 +89,7 @@ def test_after_a_snapshot_the_same() -> None:
             pieces = await many_files(nodes)
             nodes.network.down.remove(3)
             forget, nodes[3]._forget = nodes[3]._forget, lambda: None
-            forget()  # a snapshot tells observers nothing
+            forget()  # a state transfer tells observers nothing
             nodes[3].store.follow()
             await trio.sleep(5)
             assert not nodes[3].has(pieces[0])
@@ -109,7 +109,7 @@ def test_repair_goes_on_after_a_restart_without_fetching_anything_twice() -> Non
             nodes.network.delay_s = {1: 0.1, 2: 0.1}
             nodes.network.down.remove(3)
             await until(lambda: sum(map(nodes[3].has, pieces)) > COUNT // 3, 60)
-            nodes[3].blobs.sync()
+            nodes[3].chunk_store.sync()
             got = sum(map(nodes[3].has, pieces))
             assert got < COUNT
             nodes.network.requests.clear()
@@ -131,7 +131,7 @@ def test_what_nobody_has_is_counted_and_comes_when_somebody_has_it() -> None:
             nodes.network.down.remove(3)
             await trio.sleep(5)
             assert nodes[3].replicator.status().missing == 1
-            nodes[2].blobs.delete([digest_of(chunk(1))])
+            nodes[2].chunk_store.delete([digest_of(chunk(1))])
             nodes.network.down.remove(2)
             await until(lambda: nodes[3].replicator.status().unavailable == 1, 5)
             nodes.network.down.remove(1)
@@ -171,7 +171,7 @@ def test_what_nobody_has_stays_so_while_the_disk_is_full() -> None:
             nodes.network.down.add(3)
             await nodes[1].create(b"f", chunk(1))
             for number in (1, 2):
-                nodes[number].blobs.delete([digest_of(chunk(1))])
+                nodes[number].chunk_store.delete([digest_of(chunk(1))])
             nodes.network.down.remove(3)
             await until(lambda: nodes[3].replicator.status().unavailable == 1, 5)
             nodes[3].full = True
@@ -201,7 +201,7 @@ def test_damage_that_is_found_is_repaired_unasked() -> None:
         async with cluster(3) as nodes:
             await nodes[1].create(b"f", chunk(1))
             await until(lambda: nodes[2].has(chunk(1)), 5)
-            nodes[2].blobs.delete([digest_of(chunk(1))])
+            nodes[2].chunk_store.delete([digest_of(chunk(1))])
             nodes[2].replicator.damaged(digest_of(chunk(1)))
             await until(lambda: nodes[2].has(chunk(1)), 5)
 
@@ -240,7 +240,7 @@ def test_repair_gives_way_to_those_who_read_and_write() -> None:
 
             nodes.network.down.remove(3)
             idle = await seconds()
-            nodes[3].blobs.delete([digest_of(chunk(number)) for number in range(COUNT)])
+            nodes[3].chunk_store.delete([digest_of(chunk(number)) for number in range(COUNT)])
             nodes[3].replicator.state_replaced()
             async with trio.open_nursery() as nursery:
 

@@ -128,7 +128,7 @@ class Disk:
         self.sync = None
 
     def reset(self, index: int, term: int) -> None:
-        """A snapshot has been installed, durably; the hard state stays."""
+        """A state transfer has been installed, durably; the hard state stays."""
         for image in (self.view, self.durable):
             image.reset(index, term)
         self.durable.hard_state = self.view.hard_state
@@ -288,7 +288,7 @@ class Node:
         self.raft.compact(index)
         self.disk.trim(index)
 
-    # --- snapshots ---
+    # --- state transfers ---
 
     def install(self, source: "Node", index: int | None = None) -> StatePosition:
         """Fetches the state of `source`, as of now or of `index`, and takes it."""
@@ -398,7 +398,9 @@ class Cluster:
                 self.settle()
 
     def settle(self) -> None:
-        """Until nobody has anything to do, but for the passing of time and the fetching of snapshots."""
+        """Until nobody has anything to do, but for the passing of time and the fetching of state
+        transfers.
+        """
         rounds = 0
         while self.round():
             rounds += 1

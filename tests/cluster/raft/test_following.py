@@ -1,4 +1,6 @@
-"""What a follower does on a leader's word; above all, fetching a snapshot, and all that may come between."""
+"""What a follower does on a leader's word; above all, fetching a state transfer, and all that may come
+between.
+"""
 
 import pytest
 
@@ -27,12 +29,12 @@ def lagging(*, voters: int = 3, learners: tuple[int, ...] = ()) -> Cluster:
 
 
 def fetching(cluster: Cluster) -> StatePosition:
-    """Ticks until 3 knows that it needs a snapshot."""
+    """Ticks until 3 knows that it needs a state transfer."""
     for _ in range(10):
         cluster.tick(HEARTBEAT_TICKS)
         if cluster[3].fetching is not None:
             return cluster[3].fetching
-    raise AssertionError("3 was offered no snapshot")
+    raise AssertionError("3 was offered no state transfer")
 
 
 def sent_to_3(cluster: Cluster, ticks: int) -> list[MessageType]:
@@ -51,7 +53,7 @@ def sent_to_3(cluster: Cluster, ticks: int) -> list[MessageType]:
     return kinds
 
 
-def test_who_lacks_what_is_compacted_fetches_a_snapshot_and_goes_on() -> None:
+def test_who_lacks_what_is_compacted_fetches_a_state_transfer_and_goes_on() -> None:
     cluster = lagging()
     position = fetching(cluster)
     assert position == StatePosition(11, 1, Configuration((1, 2, 3)))
@@ -84,13 +86,13 @@ def test_an_earlier_state_than_the_one_asked_for_is_a_mistake() -> None:
         cluster[3].raft.state_installed(StatePosition(10, 1, Configuration((1, 2, 3))))
 
 
-def test_a_snapshot_that_nobody_asked_for_is_a_mistake() -> None:
+def test_a_state_transfer_that_nobody_asked_for_is_a_mistake() -> None:
     cluster = Cluster(1)
     with pytest.raises(AssertionError):
         cluster[1].raft.state_installed(StatePosition(10, 1, Configuration((1,))))
 
 
-def test_a_snapshot_that_the_log_has_overtaken_is_followed_by_another() -> None:
+def test_a_state_transfer_that_the_log_has_overtaken_is_followed_by_another() -> None:
     cluster = lagging()
     fetching(cluster)
     state = cluster[1].state.index
@@ -113,7 +115,7 @@ def test_nothing_is_sent_to_who_fetches_but_heartbeats() -> None:
     assert set(sent_to_3(cluster, 10 * HEARTBEAT_TICKS)) == {MessageType.HEARTBEAT}
 
 
-def test_nothing_is_applied_or_appended_while_a_snapshot_is_fetched() -> None:
+def test_nothing_is_applied_or_appended_while_a_state_transfer_is_fetched() -> None:
     """The log will be replaced: what it acknowledged now would be lost with it."""
     cluster = lagging()
     fetching(cluster)
@@ -135,7 +137,7 @@ def test_a_fetch_that_failed_is_offered_again() -> None:
     assert cluster[3].data == cluster[1].data
 
 
-def test_a_node_that_dies_while_it_fetches_is_offered_a_snapshot_again() -> None:
+def test_a_node_that_dies_while_it_fetches_is_offered_a_state_transfer_again() -> None:
     cluster = lagging()
     fetching(cluster)
     cluster[3].crash()
@@ -217,7 +219,7 @@ def test_who_fetches_stands_for_no_election() -> None:
     assert cluster[3].raft.role is Role.FOLLOWER
 
 
-def test_a_snapshot_of_what_is_here_already_is_not_fetched() -> None:
+def test_a_state_transfer_of_what_is_here_already_is_not_fetched() -> None:
     cluster = Cluster(2)
     cluster.elect(1)
     cluster.propose(1, b"x")
@@ -229,7 +231,7 @@ def test_a_snapshot_of_what_is_here_already_is_not_fetched() -> None:
     assert [(message.type, message.index) for message in cluster.mail] == [(MessageType.APP_RESP, 2)]
 
 
-def test_a_snapshot_that_the_log_agrees_with_tells_what_is_committed() -> None:
+def test_a_state_transfer_that_the_log_agrees_with_tells_what_is_committed() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.propose(1, b"x")
@@ -247,7 +249,7 @@ def test_a_snapshot_that_the_log_agrees_with_tells_what_is_committed() -> None:
     assert cluster[2].fetching is None
 
 
-def test_a_log_that_contradicts_the_snapshot_is_replaced_on_disk_too() -> None:
+def test_a_log_that_contradicts_the_state_transfer_is_replaced_on_disk_too() -> None:
     cluster = Cluster(3)
     cluster.elect(3)
     cluster.isolate(3)
@@ -270,7 +272,7 @@ def test_a_log_that_contradicts_the_snapshot_is_replaced_on_disk_too() -> None:
     assert cluster[3].data == cluster[1].data
 
 
-def test_a_snapshot_brings_the_configuration() -> None:
+def test_a_state_transfer_brings_the_configuration() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.isolate(3)
@@ -286,7 +288,7 @@ def test_a_snapshot_brings_the_configuration() -> None:
     assert cluster[3].raft.configuration == Configuration((1, 2, 3), learners=(4,))
 
 
-def test_a_node_that_joins_a_compacted_cluster_begins_with_a_snapshot() -> None:
+def test_a_node_that_joins_a_compacted_cluster_begins_with_a_state_transfer() -> None:
     cluster = Cluster(1)
     cluster.elect(1)
     cluster.propose(1, *[b"x"] * 5)

@@ -69,7 +69,7 @@ def test_replication_runs_ahead_until_it_is_full() -> None:
     assert replicate.next == 14
 
 
-def test_nothing_is_sent_to_who_fetches_a_snapshot() -> None:
+def test_nothing_is_sent_to_who_fetches_a_state_transfer() -> None:
     assert progress(ProgressState.STATE_TRANSFER).is_paused
 
 

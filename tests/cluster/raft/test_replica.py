@@ -147,7 +147,7 @@ def test_a_full_queue_does_not_grow_and_loses_nothing(
     assert leader.applied == [b"written", b"queued", b"own", b"foreign"]
 
 
-# --- snapshots ---
+# --- state transfers ---
 
 
 def test_entries_are_accepted_again_after_a_failed_fetch(cluster: Replicas) -> None:

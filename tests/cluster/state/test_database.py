@@ -54,7 +54,7 @@ def db(tmp_path: Path) -> Iterator[StateDb]:
 
 
 def use_two_states_within_39_bits(directory: str) -> None:
-    """Two at once, as while a snapshot is taken in."""
+    """Two at once, as while a read view is taken in."""
     resource.setrlimit(resource.RLIMIT_AS, (1 << 39, 1 << 39))
     for db in [StateDb(Path(directory, name)) for name in ("state", "newer")]:
         in_thread(partial(db.apply, [(b"k/a", record(b"a"))], 1))
@@ -369,7 +369,7 @@ def test_readers_go_on_in_the_state_that_is_adopted(tmp_path: Path, db: StateDb)
     assert db.verify() == (51, 10, db.verify().value_bytes, 0, 0, ())
 
 
-def test_a_snapshot_in_a_thread_outlives_an_adoption_and_a_close(tmp_path: Path, db: StateDb) -> None:
+def test_a_read_view_in_a_thread_outlives_an_adoption_and_a_close(tmp_path: Path, db: StateDb) -> None:
     db.apply([(b"k/%04d" % n, record(b"old")) for n in range(2000)], 5)
     reading, go_on = threading.Event(), threading.Event()
     seen: list[bytes] = []

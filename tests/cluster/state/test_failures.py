@@ -63,7 +63,7 @@ def test_eio_while_loading_onto_a_full_disk_is_no_space(state: Any, monkeypatch:
 
 
 @pytest.mark.parametrize("interrupted", ["snapshot", "adopt"])
-def test_a_snapshot_that_races_with_a_replacement_is_of_the_new_state(
+def test_a_read_view_that_races_with_a_replacement_is_of_the_new_state(
     state: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interrupted: str
 ) -> None:
     newer, old, indices = database.StateDb(tmp_path / "newer"), state._environment, []
@@ -78,7 +78,7 @@ def test_a_snapshot_that_races_with_a_replacement_is_of_the_new_state(
         state.adopt(newer)
         return old.take()
 
-    def retire_and_snapshot(_: object) -> None:
+    def retire_and_read(_: object) -> None:
         monkeypatch.undo()
         old.retire()
         read_view()
@@ -87,6 +87,6 @@ def test_a_snapshot_that_races_with_a_replacement_is_of_the_new_state(
         monkeypatch.setattr(type(old), "take", adopt_and_take)
         read_view()
     else:
-        monkeypatch.setattr(type(old), "retire", retire_and_snapshot)
+        monkeypatch.setattr(type(old), "retire", retire_and_read)
         state.adopt(newer)
     assert indices == [7]

@@ -25,7 +25,7 @@ from tests.kv.subject import FakeClock, FakeEntropy
 from tests.mount.load_model import Model, Operation, Seen, pattern
 
 WAL_SEGMENT_BYTES = 1 << 16  # so that the log rolls over and is trimmed
-BLOB_SEGMENT_BYTES = 1 << 18
+SEGMENT_BYTES = 1 << 18
 O_RDWR, O_EXCL, O_APPEND = 0o2, 0o200, 0o2000
 
 
@@ -34,23 +34,23 @@ class Stack:
 
     def __init__(self, directory: Path, disk: SimDisk) -> None:
         self.clock = FakeClock()
-        self.blobs = ChunkStore.open(disk, segment_bytes=BLOB_SEGMENT_BYTES)
+        self.chunk_store = ChunkStore.open(disk, segment_bytes=SEGMENT_BYTES)
         self.store = NodeStore.open(
             directory,
             self.clock,
             FakeEntropy(),
             disk=disk,
-            pre_sync=[self.blobs.sync],
-            verify_entry=lambda command, _: all(map(self.blobs.has, layout.named_digests(command))),
+            pre_sync=[self.chunk_store.sync],
+            verify_entry=lambda command, _: all(map(self.chunk_store.has, layout.named_digests(command))),
             segment_bytes=WAL_SEGMENT_BYTES,
             background=False,
         )
-        self.volume = Volume(self.store, self.blobs, self.clock)
+        self.volume = Volume(self.store, self.chunk_store, self.clock)
         self.tree = FilesTree(self.volume, lambda: Usage(4096, 100, 50, 0, 0))
 
     def close(self) -> None:
         self.store.close()
-        self.blobs.close()
+        self.chunk_store.close()
 
     # --- what the daemon does by itself now and then ---
 
@@ -60,9 +60,9 @@ class Stack:
             pass
         self.store.pipeline.apply_now()
         await ChunkCollector(self.volume).collect()
-        for step in self.blobs.collect(step_bytes=1 << 16):
+        for step in self.chunk_store.collect(step_bytes=1 << 16):
             if step.needs_sync:
-                self.blobs.sync()
+                self.chunk_store.sync()
 
     # --- operations, by path ---
 
@@ -179,10 +179,10 @@ class Stack:
 
     def assert_sound(self) -> None:
         """Every invariant holds, and every blob that an extent names is read and verified."""
-        check = FilesystemCheck(self.store, self.blobs.has)
+        check = FilesystemCheck(self.store, self.chunk_store.has)
         assert list(check.problems()) == []
         for digest in check.references:
-            assert self.blobs.get(digest)
+            assert self.chunk_store.get(digest)
 
 
 def script(seed: int, count: int) -> Iterator[Operation]:

@@ -1,4 +1,4 @@
-"""Work accepted ahead of the log on real stores: leaders, chunks, snapshots, quarantine, membership."""
+"""Work accepted ahead of the log on real stores: leaders, chunks, state transfers, quarantine, membership."""
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -120,7 +120,7 @@ async def test_after_full_disks_elsewhere_no_life_begins_until_a_chunk_has_found
 
 
 async def fall_behind(cluster: ComparedCluster, store: NodeStore, *, is_revoked: bool) -> None:
-    """b"a" is committed and b"b" is not, and the store finds that out from a snapshot."""
+    """b"a" is committed and b"b" is not, and the store finds that out from a state transfer."""
     other = cluster.stores[2]
     store.consensus.replica.raft.suspend()  # it proposes, and applies nothing
     write(store, b"a")
@@ -137,7 +137,7 @@ async def fall_behind(cluster: ComparedCluster, store: NodeStore, *, is_revoked:
 
 
 @with_a_life
-async def test_after_a_snapshot_only_the_rest_takes_effect(
+async def test_after_a_state_transfer_only_the_rest_takes_effect(
     cluster: ComparedCluster, store: NodeStore
 ) -> None:
     await fall_behind(cluster, store, is_revoked=False)
@@ -145,7 +145,7 @@ async def test_after_a_snapshot_only_the_rest_takes_effect(
 
 
 @with_a_life
-async def test_a_snapshot_without_the_writer_row_ends_the_life(
+async def test_a_state_transfer_without_the_writer_row_ends_the_life(
     cluster: ComparedCluster, store: NodeStore
 ) -> None:
     await fall_behind(cluster, store, is_revoked=True)

@@ -27,7 +27,7 @@ class TestNodeStore(Conformance):
         await nursery.start(run)
 
         async def expire() -> None:
-            await store.chores.expire_leases()
+            await store.maintenance.expire_leases()
 
         async def close() -> None:
             running.cancel()

@@ -70,7 +70,7 @@ def test_who_reads_it_gets_eio_and_nobody_else_does(tmp_path: Path) -> None:
     trio.run(main)
 
 
-def test_it_does_not_get_into_digests_and_snapshots(tmp_path: Path) -> None:
+def test_it_does_not_get_into_digests_and_state_transfers(tmp_path: Path) -> None:
     async def main() -> None:
         await filled(tmp_path)
         damage(tmp_path, b"k/4")
@@ -95,21 +95,21 @@ def test_the_nodes_own_chores_live_with_a_damaged_row(tmp_path: Path, key: bytes
                 for number in range(3):
                     await store.txn([], [put(b"k/%d" % number, b"new")])
                     await store.applied(await store.committed())
-            await _chores_have_run(store)
+            await _maintenance_has_run(store)
             assert store.status()["state"] == "ok"
         store.close()
 
     trio.run(main)
 
 
-async def _chores_have_run(store: NodeStore) -> None:
-    again, expire = trio.Event(), store.chores.expire_leases
+async def _maintenance_has_run(store: NodeStore) -> None:
+    again, expire = trio.Event(), store.maintenance.expire_leases
 
     async def noted() -> None:
         again.set()
         await expire()
 
-    store.chores.expire_leases = noted  # type: ignore[method-assign]
+    store.maintenance.expire_leases = noted  # type: ignore[method-assign]
     with trio.fail_after(10):
         await again.wait()
 

@@ -155,7 +155,7 @@ def test_a_chore_that_waits_is_not_started_again_and_does_not_delay_applying(
 
     async def main() -> None:
         store = open_store(tmp_path)
-        monkeypatch.setattr(store.chores, "expire_leases", without_quorum)
+        monkeypatch.setattr(store.maintenance, "expire_leases", without_quorum)
         async with running(store):
             await until(lambda: started)
             await store.txn([], [put(b"k/a", b"1")])

@@ -135,7 +135,7 @@ def test_small_rows_are_deleted_with_less_room_than_their_tree_takes(tmp_path: P
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_holes_spare_every_page_that_a_snapshot_or_the_state_needs(
+def test_holes_spare_every_page_that_a_read_view_or_the_state_needs(
     disk: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(database, "_RELEASE_PAUSE", 0)

@@ -391,7 +391,7 @@ def test_status_has_the_indices_in_order(tmp_path: Path) -> None:
 
 
 def test_the_state_keeps_the_term_of_its_last_entry(tmp_path: Path) -> None:
-    """Of a node that is alone, too: from it others get a snapshot, and go on with the log behind it."""
+    """Of a node that is alone, too: from it others get a state transfer, and go on with the log behind it."""
 
     async def main() -> None:
         for life in (1, 2):

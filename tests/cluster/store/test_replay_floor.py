@@ -28,18 +28,18 @@ class Node:
 
     def __init__(self, directory: Path, segment_bytes: int = WAL_SEGMENT_BYTES) -> None:
         disk, clock = RealDisk(directory), FakeClock()
-        self.blobs = ChunkStore.open(disk)
+        self.chunk_store = ChunkStore.open(disk)
         self.store = NodeStore.open(
             directory,
             clock,
             FakeEntropy(),
             disk=disk,
-            pre_sync=[self.blobs.sync],
-            verify_entry=partial(has_chunks_of, self.blobs.has),
+            pre_sync=[self.chunk_store.sync],
+            verify_entry=partial(has_chunks_of, self.chunk_store.has),
             background=False,
             segment_bytes=segment_bytes,
         )
-        self.volume = Volume(self.store, self.blobs, clock)
+        self.volume = Volume(self.store, self.chunk_store, clock)
         self.tree = FilesTree(self.volume, lambda: Usage(4096, 100, 50, 0, 0))
 
     async def make_and_remove(self, name: bytes, data: bytes) -> None:
@@ -54,7 +54,7 @@ class Node:
 
     def close(self) -> None:
         self.store.close()
-        self.blobs.close()
+        self.chunk_store.close()
 
 
 @contextmanager
@@ -101,7 +101,7 @@ def test_a_node_killed_after_a_write_into_a_lost_chunk_starts_again(tmp_path: Pa
             await handle.write(0, bytes(200_000))
             await handle.release()
         node = Node(tmp_path)
-        node.blobs.delete(list(node.blobs.digests()))
+        node.chunk_store.delete(list(node.chunk_store.digests()))
         handle = await node.tree.open(attr.ino, 2, CALLER)
         await handle.write(100_000, b"new")
         await handle.release()
@@ -126,7 +126,7 @@ def test_garbage_of_an_earlier_daemon_is_found_and_goes(tmp_path: Path) -> None:
             while at is not None:
                 at = ChunkCollector(again.volume).find_garbage(at, 2)
             assert await ChunkCollector(again.volume).collect() == 4
-            assert again.blobs.stats().chunks == 1
+            assert again.chunk_store.stats().chunks == 1
             assert next(again.store.scan(layout.CHUNK_PREFIX, b"f/c"))[1].value == layout.I64(1)
 
     trio.run(test)
@@ -138,13 +138,13 @@ def test_bytes_wait_until_the_log_cannot_ask_for_them(tmp_path: Path) -> None:
             await node.volume.format()
             await node.make_and_remove(b"f", bytes(20_000))
             assert await ChunkCollector(node.volume).collect() == 0
-            assert node.blobs.stats().chunks == 1
+            assert node.chunk_store.stats().chunks == 1
             while node.store.replay_floor < node.store.revision - 1:
                 await node.volume.txn([], [])
                 await node.store.committed()
                 node.store.pipeline.apply_now()
             assert await ChunkCollector(node.volume).collect() == 1
-            assert node.blobs.stats().chunks == 0
+            assert node.chunk_store.stats().chunks == 0
             assert list(node.store.scan(layout.CHUNK_PREFIX, b"f/c")) == []
 
     trio.run(test)
@@ -167,6 +167,6 @@ def test_bytes_that_are_spared_go_when_they_are_not_any_more(tmp_path: Path) -> 
 
             node.volume.garbage.protect(spares)
             assert [await ChunkCollector(node.volume).collect() for _ in range(3)] == [0, 0, 1]
-            assert node.blobs.stats().chunks == 0
+            assert node.chunk_store.stats().chunks == 0
 
     trio.run(test)

@@ -14,7 +14,7 @@ from tests.cluster.store.killed import killed_at
 from tests.cluster.transfer.transfer_wire import filled, record
 
 CLUSTER = b"cluster-id-of-16"
-OLD, SNAPSHOT = 20, 100
+OLD, TRANSFERRED = 20, 100
 VOTE = (7).to_bytes(8, "little")
 
 
@@ -32,7 +32,7 @@ def a_node(place: Path, log_first: int = 1, log_last: int = 30) -> None:
         wal.append(1, 5, index, b"entry %d" % index * 50)
     wal.close()
     filled(place / "state", OLD, count=50).close()
-    filled(place / "state.new", SNAPSHOT, seed=1, count=60).close()
+    filled(place / "state.new", TRANSFERRED, seed=1, count=60).close()
 
 
 def start(place: Path) -> tuple[int, int, int]:
@@ -56,7 +56,7 @@ def start(place: Path) -> tuple[int, int, int]:
 
 def install_it(place: Path) -> None:
     wal = opened_log(place)
-    install(place, wal, SNAPSHOT)
+    install(place, wal, TRANSFERRED)
     wal.close()
 
 
@@ -64,7 +64,7 @@ def install_it(place: Path) -> None:
 def test_the_log_goes_on_behind_the_state_that_was_installed(tmp_path: Path, log_last: int) -> None:
     a_node(tmp_path, log_last=log_last)
     install_it(tmp_path)
-    assert start(tmp_path) == (SNAPSHOT, SNAPSHOT + 1, SNAPSHOT + 1)
+    assert start(tmp_path) == (TRANSFERRED, TRANSFERRED + 1, TRANSFERRED + 1)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["state", "wal"]
 
 
@@ -84,7 +84,7 @@ def test_a_node_killed_at_any_step_starts_with_the_old_state_or_the_new_one(tmp_
         pytest.fail("it never comes to its end")
     assert len(outcomes) > 8
     assert outcomes == sorted(outcomes)
-    assert set(outcomes) == {OLD, SNAPSHOT}
+    assert set(outcomes) == {OLD, TRANSFERRED}
 
 
 def test_the_swap_is_over_only_when_the_log_was_reset_durably(tmp_path: Path) -> None:
@@ -101,7 +101,7 @@ def test_the_swap_is_over_only_when_the_log_was_reset_durably(tmp_path: Path) ->
 
     for name in ("reset", "sync"):
         setattr(wal, name, noted(getattr(wal, name)))
-    install(tmp_path, wal, SNAPSHOT)
+    install(tmp_path, wal, TRANSFERRED)
     assert under_way == [True, True]
     assert not (tmp_path / state_swap.MARKER).exists()
     wal.close()
@@ -113,16 +113,16 @@ def test_readers_see_the_old_state_until_the_new_one_is_adopted(tmp_path: Path) 
     wal = opened_log(tmp_path)
     walk = state.items(b"f/", b"f0")
     first = next(walk)
-    install(tmp_path, wal, SNAPSHOT)
+    install(tmp_path, wal, TRANSFERRED)
     assert state.get(first[0]) == first[1]
     assert state.applied_index == OLD
     newer = StateDb(tmp_path / "state")
     state.adopt(newer)
-    assert (state.applied_index, state.durable_index) == (SNAPSHOT, SNAPSHOT)
+    assert (state.applied_index, state.durable_index) == (TRANSFERRED, TRANSFERRED)
     assert state.get(first[0]) != first[1]
-    wal.append(1, 6, SNAPSHOT + 1, b"entry")
-    state.apply([(b"f/more", record(b"1"))], SNAPSHOT + 1)
+    wal.append(1, 6, TRANSFERRED + 1, b"entry")
+    state.apply([(b"f/more", record(b"1"))], TRANSFERRED + 1)
     state.refresh()
     state.close()
     wal.close()
-    assert start(tmp_path) == (SNAPSHOT + 1, SNAPSHOT + 1, SNAPSHOT + 2)
+    assert start(tmp_path) == (TRANSFERRED + 1, TRANSFERRED + 1, TRANSFERRED + 2)

@@ -1,4 +1,4 @@
-"""What a snapshot may cost its sender, and who may read it."""
+"""What a state transfer may cost its sender, and who may read it."""
 
 import itertools
 import threading
@@ -64,7 +64,7 @@ def test_two_at_a_time_and_one_for_each_node(tmp_path: Path) -> None:
     on(tmp_path, test)
 
 
-def test_a_snapshot_is_read_by_the_node_that_asked_for_it(tmp_path: Path) -> None:
+def test_a_state_transfer_is_read_by_the_node_that_asked_for_it(tmp_path: Path) -> None:
     async def test(setup: Setup) -> None:
         number = (await setup.opened(1))["id"]
         assert "gone" in await setup.read(number, node=2)

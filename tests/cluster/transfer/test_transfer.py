@@ -152,7 +152,7 @@ def test_a_broken_connection_costs_a_block_and_not_the_transfer(tmp_path: Path, 
     on(tmp_path, test)
 
 
-def test_a_snapshot_that_is_gone_is_replaced_by_another_one(tmp_path: Path) -> None:
+def test_a_state_transfer_that_is_gone_is_replaced_by_another_one(tmp_path: Path) -> None:
     async def test(nodes: Nodes) -> None:
         def change(kind: str, answer: Any) -> Any:
             if nodes.wire.count("snapshot.read") == 5 and kind == "snapshot.read":

@@ -1,4 +1,4 @@
-"""What the tests of snapshots share: states to send, and a way between two nodes that can be cut."""
+"""What the tests of state transfers share: states to send, and a way between two nodes that can be cut."""
 
 import random
 from collections.abc import Callable, Mapping, Set

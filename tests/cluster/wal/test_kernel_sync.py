@@ -194,7 +194,7 @@ def noted(monkeypatch: pytest.MonkeyPatch) -> list[Noted]:
 
 
 @pytest.fixture
-def no_chores(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_maintenance(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody asks for a sync but the test, however slow the machine is."""
     monkeypatch.setattr(maintenance, "SYNC_INTERVAL_MS", 1_000_000)
 

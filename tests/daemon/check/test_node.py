@@ -33,8 +33,8 @@ def on_a_node(place: Path, test: Callable[[Node, OnlineCheck, list[Any], Call], 
     async def main() -> None:
         node = Node(place)
         try:
-            node.blobs.__class__ = Asked
-            node.blobs.threads = set()  # type: ignore[attr-defined]
+            node.chunk_store.__class__ = Asked
+            node.chunk_store.threads = set()  # type: ignore[attr-defined]
             await node.volume.format()
             _, handle = await node.tree.create(1, b"f", 0o644, 2, CALLER)
             await handle.write(0, bytes(20_000))
@@ -45,7 +45,7 @@ def on_a_node(place: Path, test: Callable[[Node, OnlineCheck, list[Any], Call], 
                 items.append(item)
 
             call = Call({}, b"", 0, send, lambda: None)
-            await test(node, OnlineCheck(node.store, node.blobs), items, call)
+            await test(node, OnlineCheck(node.store, node.chunk_store), items, call)
         finally:
             node.close()
 
@@ -57,12 +57,12 @@ async def applied(node: Node) -> None:
     node.store.pipeline.apply_now()
 
 
-def test_the_blobs_are_asked_in_the_loop_that_owns_them(tmp_path: Path) -> None:
+def test_the_chunks_are_asked_in_the_loop_that_owns_them(tmp_path: Path) -> None:
     async def test(node: Node, check: OnlineCheck, items: list[Any], call: Call) -> None:
         await applied(node)
         assert (await check.handle(call))["inodes"] == 2
         assert items == []
-        assert node.blobs.threads == {threading.get_ident()}  # type: ignore[attr-defined]
+        assert node.chunk_store.threads == {threading.get_ident()}  # type: ignore[attr-defined]
 
     on_a_node(tmp_path, test)
 
@@ -71,13 +71,13 @@ def test_bytes_that_are_lost_are_found_and_those_that_nobody_names_any_more_are_
     async def test(node: Node, check: OnlineCheck, items: list[Any], call: Call) -> None:
         await applied(node)
         ((key, _),) = node.store.scan(layout.CHUNK_PREFIX, b"f/c")
-        node.blobs.delete([key[3:]])
+        node.chunk_store.delete([key[3:]])
         await check.handle(call)
         assert [item[:2] for item in items] == [["files", key[3:].hex()], ["files", "/f"]]
         items.clear()
 
         async def began_before(revision: int) -> None:
-            """The changes that come now are newer than the snapshot, as if made during the check."""
+            """The changes that come now are newer than the read view, as if made during the check."""
 
         node.store.applied = began_before  # type: ignore[method-assign]
         await node.volume.txn([], [merge(key, add(0, -1))])
@@ -109,8 +109,8 @@ def test_what_another_node_has_is_fetched_and_what_none_has_is_named(tmp_path: P
     async def test(node: Node, check: OnlineCheck, items: list[Any], call: Call) -> None:
         await applied(node)
         ((key, _),) = node.store.scan(layout.CHUNK_PREFIX, b"f/c")
-        peer = check.replicas = Peer(node.blobs)
-        node.blobs.delete([key[3:]])
+        peer = check.replicas = Peer(node.chunk_store)
+        node.chunk_store.delete([key[3:]])
         await check.handle(call)
         assert items[0] == ["files", key[3:].hex(), "node 2 does not have it", False, False]
         assert [item[:2] for item in items[1:]] == [["files", "/f"]]
@@ -118,12 +118,12 @@ def test_what_another_node_has_is_fetched_and_what_none_has_is_named(tmp_path: P
         peer.chunks[key[3:]] = bytes(20_000)
         await check.handle(call)
         assert items == [], "it may have been on its way here"
-        assert node.blobs.has(key[3:])
+        assert node.chunk_store.has(key[3:])
 
     on_a_node(tmp_path, test)
 
 
-def test_a_damaged_blob_is_mended_from_another_node(tmp_path: Path) -> None:
+def test_a_damaged_chunk_is_mended_from_another_node(tmp_path: Path) -> None:
     async def test(node: Node, check: OnlineCheck, items: list[Any], call: Call) -> None:
         await applied(node)
         ((key, _),) = node.store.scan(layout.CHUNK_PREFIX, b"f/c")
@@ -131,7 +131,7 @@ def test_a_damaged_blob_is_mended_from_another_node(tmp_path: Path) -> None:
         with segment.open("r+b") as file:
             file.seek(5_000)
             file.write(b"damage")
-        peer = check.replicas = Peer(node.blobs)
+        peer = check.replicas = Peer(node.chunk_store)
         await check.handle(call)
         assert [(item[0], item[4]) for item in items] == [("blobs", False)]
         items.clear()
@@ -139,7 +139,7 @@ def test_a_damaged_blob_is_mended_from_another_node(tmp_path: Path) -> None:
         await check.handle(call)
         # The first one: found as missing, because its damage is known by now, and fetched.
         assert [(item[0], item[4]) for item in items] == [("blobs", True)]
-        assert node.blobs.get(key[3:]) == bytes(20_000)
+        assert node.chunk_store.get(key[3:]) == bytes(20_000)
 
     on_a_node(tmp_path, test)
 

@@ -50,8 +50,12 @@ def live(directory: Path, segment_bytes: int) -> None:
                 await node.make_and_remove(b"gone", bytes([number]) * 20_000)
                 if number % 10 == 0:
                     await applied(node)
-            node.blobs.delete(
-                [digest for digest in list(node.blobs.digests()) if node.blobs.length(digest) == 20_000]
+            node.chunk_store.delete(
+                [
+                    digest
+                    for digest in list(node.chunk_store.digests())
+                    if node.chunk_store.length(digest) == 20_000
+                ]
             )
             for key, value in KEYS.items():
                 await node.store.txn([], [put(key, value)])
@@ -179,7 +183,7 @@ def test_a_file_without_any_row_gives_an_empty_state_and_keeps_the_chunks(old: P
     assert any("rows may be missing: anywhere" in finding.text for finding in repair(old))
     check(old, repair=True)
     with closing(Node(old, SEGMENT_BYTES)) as node:
-        assert node.blobs.stats().chunks
+        assert node.chunk_store.stats().chunks
     intact(old)
 
 

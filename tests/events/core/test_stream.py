@@ -208,7 +208,7 @@ async def test_a_journal_that_has_lost_its_head_begins_again(world: World) -> No
 
 
 @in_world
-async def test_a_node_that_restarts_or_gets_a_snapshot_at_any_entry_reaches_the_same_state(
+async def test_a_node_that_restarts_or_gets_a_state_transfer_at_any_entry_reaches_the_same_state(
     world: World,
 ) -> None:
     for _ in range(2):
@@ -248,7 +248,7 @@ async def test_only_the_leader_logs_changes_of_the_cluster_and_each_once(world: 
     for world.view in (
         ObservedCluster(2, 1, {1: a._replace(is_up=False), 2: b}),
         ObservedCluster(1, 2, {1: a, 2: b._replace(is_up=False)}),
-        ObservedCluster(1, 2, {1: a, 2: b._replace(snapshot=9)}),
+        ObservedCluster(1, 2, {1: a, 2: b._replace(transferred_revision=9)}),
         ObservedCluster(1, 2, {1: a, 2: b}),
         ObservedCluster(1, 1, {1: a}),  # a restored cluster may count its terms anew
     ):

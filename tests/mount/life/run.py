@@ -78,15 +78,15 @@ def schedule(seed: int, chosen: Collection[str], rounds: int | None) -> Iterator
     """Yields the names of the episodes in order; each round has every chosen one at least once."""
     rng = random.Random(seed)
     for number in itertools.count() if rounds is None else range(rounds):
-        uses, chores = ([name for name in kind if name in chosen] for kind in (USE, ADMINISTRATION))
+        uses, maintenance = ([name for name in kind if name in chosen] for kind in (USE, ADMINISTRATION))
         rng.shuffle(uses)
-        rng.shuffle(chores)
+        rng.shuffle(maintenance)
         if number == 0:  # only a young state has few free pages, so growth and deletion meet it first
             uses.sort(key=lambda name: name != "trickle")
-        for index in range(max(len(uses), len(chores))):
+        for index in range(max(len(uses), len(maintenance))):
             yield from uses[index : index + 1]
-            if chores:
-                yield chores[index % len(chores)]
+            if maintenance:
+                yield maintenance[index % len(maintenance)]
 
 
 class Life:

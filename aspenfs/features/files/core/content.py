@@ -74,7 +74,7 @@ class FileContent:
     """Reads and truncates the files of one volume. Sizes and offsets are in bytes."""
 
     def __init__(self, volume: Volume) -> None:
-        self.volume, self.store, self.blobs = volume, volume.store, volume.blobs
+        self.volume, self.store, self.chunk_store = volume, volume.store, volume.chunk_store
         self._read_ahead = ReadAhead()
 
     # --- reading ---
@@ -110,7 +110,7 @@ class FileContent:
             return extent.data[start - extent.offset : stop - extent.offset]
         at, size = extent.start + start - extent.offset, stop - start
         try:
-            return self.blobs.get(extent.digest, at, size)
+            return self.chunk_store.get(extent.digest, at, size)
         except (errors.NotFound, errors.Corrupt) as error:
             if extent.digest in chunks:
                 return memoryview(chunks[extent.digest])[at : at + size]
@@ -143,7 +143,7 @@ class FileContent:
             if replicas.objects is not None and file_size < SMALL_CHUNK_BYTES:
                 ahead += self._absent_of_small(self._read_ahead.neighbours(ino))
             for at, digest in enumerate(wanted):
-                if not self.blobs.has(digest) and digest not in chunks:  # it may have come meanwhile
+                if not self.chunk_store.has(digest) and digest not in chunks:  # it may have come meanwhile
                     others = [*wanted[at + 1 :], *ahead]
                     chunks[digest] = await replicas.fetch(digest, others)
         raise problem
@@ -156,7 +156,7 @@ class FileContent:
             return []
         extents = self.overlapping(ino, start, end, CHUNK_FETCH_AHEAD_MAX)
         digests = dict.fromkeys(extent.digest for extent in extents if extent.data is None)
-        return [digest for digest in digests if not self.blobs.has(digest)]
+        return [digest for digest in digests if not self.chunk_store.has(digest)]
 
     def _absent_of_small(self, inodes: range) -> Iterator[bytes]:
         for ino in inodes:

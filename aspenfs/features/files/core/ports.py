@@ -103,7 +103,7 @@ class VolumePort(Protocol):
     """The part of `Volume` that the delegation code uses."""
 
     store: Store
-    blobs: LocalChunks
+    chunk_store: LocalChunks
     replicas: Replicas
     tasks: Tasks | None
     fences: dict[int, int]

@@ -77,7 +77,7 @@ class Volume:
     def __init__(
         self,
         store: Store,
-        blobs: LocalChunks,
+        chunk_store: LocalChunks,
         clock: Clock,
         *,
         replicas: Replicas | None = None,
@@ -92,7 +92,7 @@ class Volume:
         locally applied state. `yield_to_loop` is awaited between the steps of long work, so that other tasks
         can run. For `peers` and `nowsync` see `Delegations`.
         """
-        self.store, self.blobs = store, blobs
+        self.store, self.chunk_store = store, chunk_store
         self.replicas: Replicas = replicas or NoReplicas()
         self.now, self.monotonic_ns = clock.time_ns, clock.monotonic_ns
         self.tasks, self.is_member, self.yield_to_loop = tasks, is_member, yield_to_loop
@@ -106,7 +106,7 @@ class Volume:
         self.garbage = garbage or GarbageCandidates(store)
         self.delegations = Delegations(self, peers, nowsync=nowsync)
         sleep = None if tasks is None else lambda seconds: tasks.wait(tasks.event(), seconds)
-        self.ledger = QuotaAccounting(store, clock.monotonic_ns, sleep)
+        self.quota_accounting = QuotaAccounting(store, clock.monotonic_ns, sleep)
 
     async def format(self, mode: int = 0o40755, uid: int = 0, gid: int = 0) -> None:
         """Makes the root directory if there is none."""
@@ -200,7 +200,7 @@ class Volume:
         """
         if charges:
             run = partial(self.txn, compares, fences=fences, is_maintenance=is_maintenance)
-            return self.ledger.txn(run, then, charges, allowance)
+            return self.quota_accounting.txn(run, then, charges, allowance)
         if not self.store.alone:
             return self.delegations.txn(compares, then, fences=fences, is_maintenance=is_maintenance)
         if self.replicas.is_clustered:

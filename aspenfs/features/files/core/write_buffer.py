@@ -82,7 +82,7 @@ class WriteBuffer:
         invalidate: Callable[[int], None],
     ) -> None:
         self._writer, self._on_failure, self._invalidate = writer, on_failure, invalidate
-        self._volume, self._ledger = writer.volume, writer.volume.ledger
+        self._volume, self._accounting = writer.volume, writer.volume.quota_accounting
         self.runs: Final[dict[int, _Run]] = {}  # by inode
         self._streaks: dict[int, tuple[int, int]] = {}  # inode -> end and number of its consecutive writes
 
@@ -106,7 +106,9 @@ class WriteBuffer:
         if offset + len(data) > FILE_BYTES_MAX:
             raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
         while (run := self.runs.get(ino)) is not None:
-            if run.can_take(offset, len(data), appends, fence) and self._ledger.fits(run.quota, len(data)):
+            if run.can_take(offset, len(data), appends, fence) and self._accounting.fits(
+                run.quota, len(data)
+            ):
                 break
             await (self._write(run) if run.is_open else run.written.wait())
             if run.failure is not None:  # these bytes would land after a gap
@@ -118,7 +120,7 @@ class WriteBuffer:
             is_shared = self._volume.delegations.policy.is_contended(ino)
             run = _Run(ino, offset, appends, tasks, fence=fence, quota=quota, is_shared=is_shared)
             self.runs[ino] = run
-            may_defer = may_defer and self._ledger.fits(quota, len(data))
+            may_defer = may_defer and self._accounting.fits(quota, len(data))
         elif run.end - run.parts_start >= CHUNK_BYTES_MAX:
             self._cut_piece(run)
         run.parts.append(data)
@@ -128,7 +130,7 @@ class WriteBuffer:
         is_full = run.end_max - run.end <= (SPLIT_ROOM_BYTES if is_splittable else 0)
         streams = self._extend_streak(run, offset) and not (is_full or run.is_due)
         if run.is_answered or (may_defer and (streams or run.is_split)):
-            self._ledger.reserve(run.quota, len(data))
+            self._accounting.reserve(run.quota, len(data))
             run.reserved_bytes += len(data)
         streams = streams and may_defer and self._may_stream(run)
         if not (streams or (may_defer and run.is_split and self._has_disk_room(run, 0))):
@@ -139,7 +141,7 @@ class WriteBuffer:
 
     def _may_stream(self, run: _Run) -> bool:
         """Whether the run may stay open: its quota, this node's disk and a majority's disks have room."""
-        if self._ledger.must_commit(run.quota):
+        if self._accounting.must_commit(run.quota):
             return False
         return run.is_answered or (
             self._has_disk_room(run, STREAM_FREE_BYTES) and self._volume.replicas.poll_room()
@@ -226,7 +228,7 @@ class WriteBuffer:
     def _end(self, run: _Run, written_at: int | None) -> None:
         run.is_open = False
         del self.runs[run.ino]
-        self._ledger.release(run.quota, run.reserved_bytes)
+        self._accounting.release(run.quota, run.reserved_bytes)
         for piece in run.pieces:
             self._writer.done_with(piece)
         if written_at != run.start:

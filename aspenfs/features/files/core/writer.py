@@ -114,7 +114,7 @@ class _Plan:
         self.changed: set[int] = set()
         self.operations: list[Operation] = []
         self.references = References()
-        self.allocated = self.size = self.inline_bytes = self.blobs = 0
+        self.allocated = self.size = self.inline_bytes = self.chunk_store = 0
         self.sealed: list[bytes] = []
 
     def has_room(self, start: int, piece: WritePiece) -> bool:
@@ -122,7 +122,7 @@ class _Plan:
         end = start + piece.length
         return (
             all(end <= low or high <= start for low, high in self.spans)
-            and self.blobs < NEW_CHUNKS_MAX
+            and self.chunk_store < NEW_CHUNKS_MAX
             and self.inline_bytes + len(piece.data) <= INLINE_BYTES_MAX
         )
 
@@ -142,7 +142,7 @@ class _Plan:
         self.allocated += step.allocated
         self.size = max(self.size, start + piece.length)
         self.inline_bytes += len(piece.data) + step.put_back
-        self.blobs += bool(piece.digest or step.sealed)
+        self.chunk_store += bool(piece.digest or step.sealed)
         if step.sealed:
             self.sealed.append(step.sealed)
         return True
@@ -152,7 +152,12 @@ class FileWriter:
     """Writes to the files of one volume."""
 
     def __init__(self, volume: Volume, content: FileContent) -> None:
-        self.volume, self.store, self.content, self.blobs = volume, volume.store, content, volume.blobs
+        self.volume, self.store, self.content, self.chunk_store = (
+            volume,
+            volume.store,
+            content,
+            volume.chunk_store,
+        )
 
     async def write(self, ino: int, offset: int | None, data: bytes, fence: Fence = None) -> int:
         """Writes all of `data` at `offset`, or at the end if that is None (O_APPEND). Returns the offset
@@ -332,7 +337,7 @@ class FileWriter:
     # --- pins on chunks that are not referenced yet ---
 
     def _pin(self, data: bytes) -> bytes:
-        digest = self.blobs.put(data)
+        digest = self.chunk_store.put(data)
         self._keep(digest)
         return digest
 

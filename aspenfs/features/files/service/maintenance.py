@@ -69,7 +69,7 @@ async def run(resources: Resources, tree: FilesTree) -> None:
         nursery.start_soon(repeat, REAP_S, partial(_reap, tree))
         nursery.start_soon(repeat, ATIMES_S, tree.stats.flush_atimes)
         nursery.start_soon(repeat, TIDY_S, tree.locks.tidy)
-        for work in (tree.trash.expire, tree.quotas.upkeep):
+        for work in (tree.trash.expire, tree.quotas.maintain):
             nursery.start_soon(repeat, CARE_S, partial(_on_maintenance_node, tree, work))
         if resources.has_network:
             nursery.start_soon(repeat, PUBLISH_S, partial(_publish, tree))

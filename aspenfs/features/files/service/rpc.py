@@ -50,7 +50,7 @@ class _Request:
 
     def _quota(self, directory: int, path: bytes) -> dict[str, Any]:
         limits = quota_rows.limits_of(self._store, directory) or quota_rows.NOTHING
-        used = self._tree.volume.ledger.usage(directory)
+        used = self._tree.volume.quota_accounting.usage(directory)
         return {
             "path": path,
             "bytes": used.bytes,

@@ -15,7 +15,7 @@ def within_quota(volume: Volume, ino: int, usage: Usage) -> Usage:
     limits = limits_of(volume.store, quota)
     if limits is None:
         return usage
-    used = volume.ledger.usage(quota)
+    used = volume.quota_accounting.usage(quota)
     if limits.bytes:
         blocks, taken = (-(-size // usage.block_bytes) for size in (limits.bytes, used.bytes))
         blocks = min(blocks, taken + usage.blocks_free)
@@ -30,4 +30,4 @@ async def check_quota(volume: Volume, ino: int, offset: int, length: int) -> Non
     inode = volume.opened(ino)
     missing = length - min(inode.allocated, max(0, inode.size - offset))
     if inode.quota and missing > 0:
-        await volume.ledger.admit(inode.quota, QuotaAmount(missing))
+        await volume.quota_accounting.admit(inode.quota, QuotaAmount(missing))

@@ -307,7 +307,7 @@ class FilesTree(Tree):
             self.stats.keep_deleted(ino, inode)
         elif not inode.nlink:
             self.orphans.removed(ino)
-            self.volume.ledger.note_orphan(ino, inode)
+            self.volume.quota_accounting.note_orphan(ino, inode)
 
     def on_change(self, event: Event, own: bool) -> None:
         key, record, previous = event

@@ -36,14 +36,14 @@ class TrackerClient:
     as_json: bool
     kind: str
 
-    def ask(self, method: str, /, *, patience_s: float = 0, **params: Any) -> ControlResponse:
+    def ask(self, method: str, /, *, wait_s: float = 0, **params: Any) -> ControlResponse:
         """Calls a tracker method of the daemon. It never retries, because that could open a second issue."""
         items: list[Any] = []
         params |= {"name": self.name, "user": self.user, "kind": self.kind}
         for name, value in params.items():
             if _NOT_UTF8.search("".join(value) if isinstance(value, (str, tuple)) else ""):
                 raise Failure(f"{name}: is not UTF-8", advice="check the terminal's encoding")
-        with failures(), self.settings.client(timeout_s=max(patience_s, self.settings.timeout_s)) as client:
+        with failures(), self.settings.client(timeout_s=max(wait_s, self.settings.timeout_s)) as client:
             try:
                 return ControlResponse(client.follow(f"tracker.{method}", items.append, **params), items)
             except errors.Stale as error:

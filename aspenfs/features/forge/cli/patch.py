@@ -28,7 +28,7 @@ _head = click.option("--head", metavar="COMMIT", help="Do nothing unless this is
 @with_text("The message of the new commit.")
 def merge(asking: TrackerClient, number: int, method: str, head: str | None, text: str | None) -> None:
     """Merge a patch into its branch, if the policy allows it."""
-    item = asking.ask("merge", patience_s=GIT_S, number=number, how=method, head=head, message=text).result
+    item = asking.ask("merge", wait_s=GIT_S, number=number, how=method, head=head, message=text).result
     asking.print(item, f"patch {number}: merged; {item['branch']} is at {item['merged_as'][:12]}")
 
 
@@ -37,7 +37,7 @@ def merge(asking: TrackerClient, number: int, method: str, head: str | None, tex
 @click.option("--revision", type=NUMBER, metavar="N", help="Of this revision, not of the latest.")
 def diff(asking: TrackerClient, number: int, revision: int | None) -> None:
     """Print the changes of a patch as a unified diff."""
-    result, parts = asking.ask("diff", patience_s=GIT_S, number=number, revision=revision)
+    result, parts = asking.ask("diff", wait_s=GIT_S, number=number, revision=revision)
     if result["cut"]:
         raise Failure(
             "the diff is too large", advice=f"`git fetch origin refs/patches/{number}/head` gets it"

@@ -37,9 +37,9 @@ class ConcurrencyLimit:
         out.
         """
         is_crowded = self._free.statistics().tasks_waiting >= WAITING_MAX
-        with trio.move_on_after(0 if is_crowded else WAITING_S) as patience:
+        with trio.move_on_after(0 if is_crowded else WAITING_S) as time_limit:
             await self._free.acquire()
-        if patience.cancelled_caught:
+        if time_limit.cancelled_caught:
             raise errors.Overloaded(f"this host runs too many {self._work}: try again, or use another host")
         try:
             yield

@@ -113,9 +113,9 @@ class ForwardLink:
         if self._stream is None:
             assert self._context is not None, "send before use"
             self._stream = TlsStream(await addresses.connect(address), self._context, server=False)
-            with trio.move_on_after(PEER_HANDSHAKE_S) as patience:
+            with trio.move_on_after(PEER_HANDSHAKE_S) as time_limit:
                 await self._stream.handshake()
-            if patience.cancelled_caught:
+            if time_limit.cancelled_caught:
                 raise errors.PeerUnreachable(f"no handshake in {PEER_HANDSHAKE_S} s")
             self._stream.peer_certificate(time.time_ns(), "this host")
         await self._stream.send([frame])

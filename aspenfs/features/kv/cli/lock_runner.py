@@ -84,22 +84,22 @@ class LockRunner:
                 )
             if claim.failure is not None:
                 raise claim.failure
-            holder, patience_s = claim.holder, _FIRST_ANSWER_S
+            holder, wait_s = claim.holder, _FIRST_ANSWER_S
             cause = "the cluster does not answer"
             if holder is not None and holder.key != claim.key:
-                cause, patience_s = f"it is held by {escape_bytes(holder.value or b'', limit=200)}", 0
+                cause, wait_s = f"it is held by {escape_bytes(holder.value or b'', limit=200)}", 0
             elif holder is not None and claim.spent < _START_BEFORE:
                 return holder
-            if timeout_s is not None and now_s() - begun_s >= max(timeout_s, patience_s):
+            if timeout_s is not None and now_s() - begun_s >= max(timeout_s, wait_s):
                 raise Failure(
                     f"did not get {self._title} within {timeout_s:g} s: {cause}",
                     exit_code=EXIT_TIMEOUT,
                     name="WouldBlock",
                 )
-            if announces and not patience_s:
+            if announces and not wait_s:
                 announces = False
                 click.echo(f"aspen: waiting for {self._title}: {cause}", err=True)
-            left_s = math.inf if timeout_s is None else begun_s + max(timeout_s, patience_s) - now_s()
+            left_s = math.inf if timeout_s is None else begun_s + max(timeout_s, wait_s) - now_s()
             if (received := self._wait(left_s)) is not None:
                 sys.exit(_SIGNALLED + received.si_signo)
 

@@ -55,7 +55,7 @@ def kv_commands(store: Store, clock: Clock) -> dict[str, Command]:
     keys, leases = _Keys(store, clock), _Leases(store)
     return {
         "kv.range": Command(keys.range),
-        "kv.txn": Command(keys.txn, ordered=True, shortcut=keys.start_txn),
+        "kv.txn": Command(keys.txn, ordered=True, fast_path=keys.start_txn),
         "kv.delete_range": Command(keys.delete_range, ordered=True),
         "kv.compact": Command(keys.compact),
         "kv.watch": Command(keys.watch, lasting=True),
@@ -229,7 +229,7 @@ class _Keys:
         revision = await self._store.barrier()
         if asked > revision:
             raise errors.FutureRevision(f"revision {asked} is not there yet; the newest is {revision}")
-        revision, snapshot, count = asked or revision, True, 0
+        revision, is_one_revision, count = asked or revision, True, 0
         while True:
             room = min(limit - count, CONTROL_PAGE_KEYS) if limit else CONTROL_PAGE_KEYS
             if not room:
@@ -237,12 +237,12 @@ class _Keys:
                 break
             await call.wait_room()
             try:
-                at = revision if snapshot else None
+                at = revision if is_one_revision else None
                 page = next(_pages(self._first(start, end, room, at, keys_only), keys_only=keys_only), None)
             except errors.Compacted:
                 if asked or not count:
                     raise
-                snapshot = False
+                is_one_revision = False
                 continue
             if page is None:
                 more = False
@@ -254,7 +254,7 @@ class _Keys:
                     record[1] = None
             await call.item({"revision": revision, "records": page})
             del page  # the wait for the next one may be long
-        return {"revision": revision, "count": count, "more": more, "snapshot": snapshot}
+        return {"revision": revision, "count": count, "more": more, "snapshot": is_one_revision}
 
     def _first(
         self, start: bytes, end: bytes, room: int, revision: int | None, keys_only: bool

@@ -69,9 +69,9 @@ class TopicMaintenance:
         for name in [name for name, due_ms in self._due_ms.items() if due_ms <= now_ms]:
             del self._due_ms[name]
             with suppress(errors.NotFound, errors.Corrupt):  # deleted; or damaged, and the others go on
-                chores = list(self._scheduled_requests(name))
-                self._due_ms[name] = min(due_ms for due_ms, _ in chores)
-                due += [request for due_ms, request in chores if due_ms <= now_ms]
+                maintenance = list(self._scheduled_requests(name))
+                self._due_ms[name] = min(due_ms for due_ms, _ in maintenance)
+                due += [request for due_ms, request in maintenance if due_ms <= now_ms]
         if len(self._names) > len(self._due_ms):
             self._names = {prefix: name for prefix, name in self._names.items() if name in self._due_ms}
         sweep_ms = retention.sweep_due_ms(store)

@@ -161,7 +161,7 @@ def topic_commands(topics: Topics) -> Mapping[str, Command]:
         "topic.show": _command(methods.show),
         "topic.groups": _command(methods.groups),
         "topic.publish": _command(methods.publish)._replace(
-            ordered=True, shortcut=methods.start_publish, shortcut_keeps_order=True
+            ordered=True, fast_path=methods.start_publish, fast_path_keeps_order=True
         ),
         "topic.report_gap": _command(methods.report_gap),
         "topic.download": _command(methods.download),

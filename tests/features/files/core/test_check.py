@@ -120,10 +120,12 @@ def test_a_second_repair_adopts_inodes_whatever_became_of_lost_and_found(earlier
 def test_chunks_of_other_trees_are_checked_and_uncounted_chunks_are_listed() -> None:
     async def test(setup: Setup) -> None:
         await filled(setup)
-        stray = setup.blobs.put(b"stray")
-        assert list(unreferenced_chunks(setup.store, setup.blobs.chunks)) == [stray]
+        stray = setup.chunk_store.put(b"stray")
+        assert list(unreferenced_chunks(setup.store, setup.chunk_store.chunks)) == [stray]
         await setup.store.txn([], [put(b"k/pack", bytes(32))])
-        check = FilesystemCheck(setup.store, setup.blobs.has, {b"k/": lambda key, record: [record.value]})
+        check = FilesystemCheck(
+            setup.store, setup.chunk_store.has, {b"k/": lambda key, record: [record.value]}
+        )
         assert Problem("k/pack", f"bytes are lost: no blob {bytes(32).hex()}", None) in check.problems()
 
     run(test)
@@ -218,7 +220,7 @@ def test_damage_in_many_directories_is_named_in_bounded_memory() -> None:
             await at.mkdir(b"%d" % number)
             attr = await at.create(b"%d/f" % number)
             await setup.store.txn([], [put(xattr_key(attr.ino, b"user.a"), b"")])
-        check = FilesystemCheck(setup.store, setup.blobs.has)
+        check = FilesystemCheck(setup.store, setup.chunk_store.has)
         assert [problem.where for problem in check.problems()] == paths
         assert len(check._names) == NAMES_KEPT
         await repair(setup)

@@ -65,7 +65,7 @@ def test_a_file_reads_as_the_bytes_that_were_written(steps: list[tuple[str, int,
         await setup.tree.reap()
         while await ChunkCollector(setup.volume).collect():
             pass
-        assert setup.blobs.chunks == {}, "a file that is gone leaves no bytes behind"
+        assert setup.chunk_store.chunks == {}, "a file that is gone leaves no bytes behind"
         assert setup.volume.inode_count() == 1
 
     run(test)
@@ -84,7 +84,7 @@ def test_a_write_over_many_small_extents_is_split_to_fit_transactions() -> None:
     run(test)
 
 
-def test_many_distinct_blob_pieces_under_one_write_fit_transactions() -> None:
+def test_many_distinct_chunk_pieces_under_one_write_fit_transactions() -> None:
     async def test(setup: Setup) -> None:
         ino, _ = await new_file(setup)
         expected = bytearray(299 * 4096 + 16 * KIB)
@@ -111,7 +111,7 @@ def test_holes_take_no_space_and_read_as_zeros() -> None:
     run(test)
 
 
-def test_small_appends_are_sealed_into_blobs() -> None:
+def test_small_appends_are_sealed_into_chunks() -> None:
     async def test(setup: Setup) -> None:
         ino, _ = await new_file(setup)
         for _ in range(100):
@@ -119,7 +119,7 @@ def test_small_appends_are_sealed_into_blobs() -> None:
         assert await read_all(setup, ino) == b"a" * 400_000
         extents = list(setup.store.scan(layout.extent_key(ino, 0), layout.extent_key(ino, 1 << 60)))
         assert len(extents) <= 7
-        assert setup.blobs.chunks
+        assert setup.chunk_store.chunks
 
     run(test)
 
@@ -143,13 +143,13 @@ def test_identical_chunks_are_stored_once_and_kept_until_the_last_reference() ->
         data = b"same" * 10_000
         await setup.tree.writer.write(one, 0, data)
         await setup.tree.writer.write(two, 0, data)
-        assert len(setup.blobs.chunks) == 1
+        assert len(setup.chunk_store.chunks) == 1
         await setup.tree.setattr(one, SetAttr(size=0), CALLER)
         await ChunkCollector(setup.volume).collect()
         assert await read_all(setup, two) == data
         await setup.tree.setattr(two, SetAttr(size=0), CALLER)
         await ChunkCollector(setup.volume).collect()
-        assert setup.blobs.chunks == {}
+        assert setup.chunk_store.chunks == {}
 
     run(test)
 

@@ -94,11 +94,11 @@ def test_bytes_that_are_lost_are_EIO_not_ENOENT() -> None:
     async def test(setup: Setup) -> None:
         _, handle = await setup.tree.create(1, b"f", 0o644, 2, CALLER)
         await handle.write(0, b"z" * 20_000)
-        held = dict(setup.blobs.chunks)
-        setup.blobs.chunks.clear()
+        held = dict(setup.chunk_store.chunks)
+        setup.chunk_store.chunks.clear()
         with pytest.raises(errors.Corrupt):
             await handle.read(0, 20_000)
-        setup.blobs.chunks.update(held)
+        setup.chunk_store.chunks.update(held)
 
     run(test)
 
@@ -117,7 +117,7 @@ def test_what_the_memory_of_garbage_cannot_hold_is_found_later() -> None:
             ChunkCollector(setup.volume).find_garbage(b"", 1000)
             while await ChunkCollector(setup.volume).collect():
                 pass
-        assert setup.blobs.chunks == {}
+        assert setup.chunk_store.chunks == {}
 
     run(test)
 
@@ -240,7 +240,7 @@ def test_a_read_in_a_cluster_gives_up_on_a_chunk_that_stays_damaged() -> None:
         await at.create(b"f", b"z" * 20_000)
         with (
             patch.object(setup.volume.replicas, "is_clustered", True),
-            patch.object(setup.blobs, "get", side_effect=errors.Corrupt("blobs", 0, "bad sector", "")),
+            patch.object(setup.chunk_store, "get", side_effect=errors.Corrupt("blobs", 0, "bad sector", "")),
             pytest.raises(errors.Corrupt, match="bad sector"),
         ):
             await at.read(b"f")
@@ -264,6 +264,10 @@ def test_a_chunk_that_is_written_again_during_its_collection_stays_and_the_other
         while await collector.collect():
             pass
         assert await at.read(b"a") == b"a" * 20_000
-        assert len(setup.store.range(CHUNK_PREFIX, prefix_end(CHUNK_PREFIX))) == len(setup.blobs.chunks) == 1
+        assert (
+            len(setup.store.range(CHUNK_PREFIX, prefix_end(CHUNK_PREFIX)))
+            == len(setup.chunk_store.chunks)
+            == 1
+        )
 
     run(test)

@@ -121,7 +121,7 @@ def test_files_read_as_a_model_of_them(steps: list[tuple[str, int, int, int]], s
         await setup.tree.reap()
         while await ChunkCollector(setup.volume).collect():
             pass
-        assert setup.blobs.chunks == {}, "files that are gone leave no bytes behind"
+        assert setup.chunk_store.chunks == {}, "files that are gone leave no bytes behind"
 
     run(test)
 
@@ -143,10 +143,10 @@ def test_a_copy_stores_no_bytes() -> None:
         one, other = await File.make(setup, b"one"), await File.make(setup, b"other")
         for index in range(64):
             await one.write(index * MIB, random.Random(index).randbytes(MIB))
-        chunks = set(setup.blobs.chunks)
+        chunks = set(setup.chunk_store.chunks)
         transactions = _counting(setup)
         await one.copy_to(other, 0, 0, 64 * MIB)
-        assert set(setup.blobs.chunks) == chunks
+        assert set(setup.chunk_store.chunks) == chunks
         assert transactions[0] <= 3
         await other.check()
         assert (await setup.tree.getattr(other.ino)).blocks == 64 * MIB // 512

@@ -51,14 +51,14 @@ class Setup:
     def __init__(self) -> None:
         self.clock = StepClock()
         self.store = MemoryStore(self.clock, CountingEntropy(), trio.Event)
-        self.blobs = MemoryChunks()
-        self.volume = Volume(self.store, self.blobs, self.clock)
+        self.chunk_store = MemoryChunks()
+        self.volume = Volume(self.store, self.chunk_store, self.clock)
         self.mount = TestMount()
         self.tree = FilesTree(self.volume, lambda: Usage(4096, 100, 50, 0, 0), self.mount)
         self.shown = self.mount.show(self.tree)  # for a FileSystem
 
     def problems(self) -> list[Problem]:
-        return list(FilesystemCheck(self.store, self.blobs.has).problems())
+        return list(FilesystemCheck(self.store, self.chunk_store.has).problems())
 
 
 def run(test: Callable[[Setup], Awaitable[None]]) -> None:

@@ -29,7 +29,7 @@ class Node:
         self.store = MemoryStore(self.clock, FakeEntropy(), trio.Event)
         self.chunks: Any = ChunksHere(self.store)
         self.topics = Topics(self.store, self.chunks, self.clock, FakeEntropy(), self)
-        self.upkeep = TopicMaintenance(self.topics, lambda error: pytest.fail(str(error)))
+        self.maintenance = TopicMaintenance(self.topics, lambda error: pytest.fail(str(error)))
 
     def event(self) -> Signal:
         return trio.Event()
@@ -72,7 +72,7 @@ class Node:
         self.clock.advance_ms(ms)
         for _ in range(20):
             revision = self.store.revision
-            await self.upkeep.turn()
+            await self.maintenance.turn()
         assert revision == self.store.revision
         assert not list(check.faults(self.store))
 

@@ -87,7 +87,7 @@ async def test_each_gap_is_reported_once_to_each_group(node: Node, topics: Topic
     await prepare(topics, b"abcde", mode=COMPETING)
     await topics.create_group("t", "p", mode=PARTITIONED)
     await topics.configure("t", max_messages=2)
-    await node.upkeep.turn()  # the messages are removed, but the groups have not skipped them yet
+    await node.maintenance.turn()  # the messages are removed, but the groups have not skipped them yet
     assert [await topics.report_gap("t", group) for group in "ggp"] == [3, 0, 3]
     await topics.publish("t", [TopicMessage(b"f")])
     await node.after(0)

@@ -219,10 +219,10 @@ def test_damage_is_reported_and_stops_no_other_topic(prefix: bytes, damage: Any,
         assert TREE.figures is not None
         TREE.figures(SimpleNamespace(topics=topics))  # the status must not fail
         node.clock.advance_ms(1000)
-        upkeep = TopicMaintenance(topics, lambda _: None)
+        maintenance = TopicMaintenance(topics, lambda _: None)
         for _ in range(20):
             revision = node.store.revision
-            await upkeep.turn()
+            await maintenance.turn()
         assert (topics.describe("sound")["messages"], node.store.revision) == (0, revision)
 
     alone(check)()

@@ -98,7 +98,7 @@ class Delegations:
         self._may_hold = peers is not None
         if peers is not None:
             self.holder.register(peers)
-            self._store.ahead.ended.append(self._on_life_ended)
+            self._store.ahead.ended.append(self._on_epoch_ended)
 
     # --- reading ---
 
@@ -287,7 +287,7 @@ class Delegations:
         if footprint.may_name_chunks and (digests := list(layout.named_by(then))):
             # A chunk that cannot reach a majority would lose the whole queue. A copy or a cut may name one
             # that this node lacks.
-            can_push = all(map(self._volume.blobs.has, digests)) and self._volume.replicas.poll_room()
+            can_push = all(map(self._volume.chunk_store.has, digests)) and self._volume.replicas.poll_room()
             return mark if can_push else 0
         return mark
 
@@ -460,7 +460,7 @@ class Delegations:
             self.own.close(grant.number)
             self.holder.spawn(self.end_closed)
 
-    def _on_life_ended(self, loss: EpochEnd) -> None:
+    def _on_epoch_ended(self, loss: EpochEnd) -> None:
         self.own.close_all()
         if loss.count:
             for report in self.on_loss:

@@ -54,13 +54,13 @@ class Recalls:
             await self._store.barrier(inodes)
             return
         if self._peers is None or grant.holder not in self._peers.connected():
-            patience_ms = limits.RECALL_UNREACHABLE_MS
+            wait_ms = limits.RECALL_UNREACHABLE_MS
         else:
-            patience_ms = limits.RECALL_SILENT_MS
+            wait_ms = limits.RECALL_SILENT_MS
         if kind == COMMIT or answer == BUSY:
-            patience_ms *= 2  # a mere read, or a holder that is alive, is less reason to lose work
+            wait_ms *= 2  # a mere read, or a holder that is alive, is less reason to lose work
         await self._store.txn([exists(grant_key(grant.number))], [grants.set_recalled(grant.number)])
-        if not await self._wait_ended(grant, patience_ms):
+        if not await self._wait_ended(grant, wait_ms):
             await self._force(grant)
 
     async def request(self, kind: str, grant: Grant, inodes: Sequence[int]) -> int:
@@ -79,8 +79,8 @@ class Recalls:
                     break
         return answer
 
-    async def _wait_ended(self, grant: Grant, patience_ms: int) -> bool:
-        """Waits for a grant to end. Returns False if its holder commits nothing for `patience_ms`, or after
+    async def _wait_ended(self, grant: Grant, wait_ms: int) -> bool:
+        """Waits for a grant to end. Returns False if its holder commits nothing for `wait_ms`, or after
         RECALL_WAIT_MS_MAX.
 
         It counts polls, not time: a stall of this node or an election must not count against the holder.
@@ -94,7 +94,7 @@ class Recalls:
                 return True
             before, writer = writer, self._store.get(key)
             silent_ms = silent_ms + _POLL_MS if writer == before else 0
-            if silent_ms > patience_ms:
+            if silent_ms > wait_ms:
                 break
             await tasks.wait(tasks.event(), _POLL_MS / 1000)
         return False

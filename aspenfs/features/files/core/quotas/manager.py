@@ -34,7 +34,7 @@ class Quotas:
 
     def __init__(self, names: Namespace) -> None:
         self._names, self._volume, self._store = names, names.volume, names.store
-        self._last_pending: tuple[bytes, Record] | None = None  # as of the last call of `upkeep`
+        self._last_pending: tuple[bytes, Record] | None = None  # as of the last call of `maintain`
 
     def directories(self) -> list[int]:
         """Returns the inode numbers of the directories that have a quota."""
@@ -101,7 +101,7 @@ class Quotas:
         while pending := self._first_pending():
             await self._walk_directory(*pending, progress)
 
-    async def upkeep(self) -> None:
+    async def maintain(self) -> None:
         """Finishes a walk that has made no progress since the last call, and deletes usage rows that are
         zero.
         """

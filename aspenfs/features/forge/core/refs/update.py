@@ -120,7 +120,7 @@ class _Attempt:
         self._repository, self._who, self._now_ns, self._after = repository, who, now_ns, after
         self._settings, self._plan = repository.settings, TxnBuilder([repository.same_settings()])
         self._settings.check_exists()
-        self._ledger = IssueStore(repository)
+        self._issues = IssueStore(repository)
         self._all_refs_same = unchanged(repository.store, rows.CHANGES + repository.id)
         self._refs_same: list[Compare] = []
         self._written: list[RefChange] = []
@@ -182,10 +182,10 @@ class _Attempt:
         """
         if change.new is not None or change.name not in self._repository.refs.known:
             raise self._refusal(change, "it belongs to a patch: push to refs/for/<branch>")
-        patch = self._ledger.item(int(change.name.split(b"/")[2]))
+        patch = self._issues.item(int(change.name.split(b"/")[2]))
         if patch.state == OPEN or not self._settings.may_administer(self._who):
             raise self._refusal(change, "it belongs to a patch: an admin can delete it once that is closed")
-        self._plan.compares.append(self._ledger.same(patch))
+        self._plan.compares.append(self._issues.same(patch))
 
     async def _check_value(self, change: RefChange) -> None:
         repository, (name, _, new) = self._repository, change
@@ -231,7 +231,7 @@ class _Attempt:
         """Checks the required approvals and check results, and marks the commit's patch as merged, if it has
         one.
         """
-        ledger, settings = self._ledger, self._settings
+        ledger, settings = self._issues, self._settings
         patches: list[TrackerItem] = []
         if change.name.startswith(HEADS) and ledger.marked(change.name, limit=1):
             self.with_patches.append(change)

@@ -75,7 +75,7 @@ class PatchPush:
         """
         if change.new is None or change.new.startswith(SYMBOLIC):
             raise errors.InvalidArgument("refs/for/ takes commits only; `aspen patch close` ends a patch")
-        self._repository, self._ledger, self._who = repository, IssueStore(repository), who
+        self._repository, self._issues, self._who = repository, IssueStore(repository), who
         self._name, self._commit, self._number = change.name, change.new, NUMBER_MAX if trial else 0
         self._trial = trial
         path = check_text("refs/for/", change.name.removeprefix(FOR).decode(errors="surrogateescape"))
@@ -107,7 +107,7 @@ class PatchPush:
         former = await self._find(plan, base, marks)
         title, body = self._options.get("title"), self._options.get("description")
         if former is None:
-            self._number = self._number or await self._ledger.take_number()
+            self._number = self._number or await self._issues.take_number()
             item = TrackerItem(
                 self._number,
                 PATCH,
@@ -122,7 +122,7 @@ class PatchPush:
             item, events = former._replace(title=title or former.title), []
             if item.title != former.title:
                 events.append(ItemEvent("retitled", author, now_ns, {"old": former.title, "new": item.title}))
-            if body not in (None, self._ledger.body(item.number)):
+            if body not in (None, self._issues.body(item.number)):
                 events.append(ItemEvent("edited", author, now_ns, {}))
         changes = []
         if item.head != commit:
@@ -136,7 +136,7 @@ class PatchPush:
         if events:
             if item.author != author and not repository.settings.may_write(self._who):
                 raise errors.NotPermitted(f"only {item.author} and writers may update patch {item.number}")
-            self._ledger.write(plan, former, item, events, body)
+            self._issues.write(plan, former, item, events, body)
         action = "opened" if former is None else "updated" if events else "unchanged"
         return changes, PatchPushResult(self._name, item.number, len(item.revisions), action)
 
@@ -160,7 +160,7 @@ class PatchPush:
         Adds compares to `plan` that fail if a patch with one of the same lookup keys is opened before the
         commit.
         """
-        ledger, wanted = self._ledger, self._options.get("patch")
+        ledger, wanted = self._issues, self._options.get("patch")
         if wanted is not None:
             return None if wanted == "new" else self._named(wanted)
         explicit = [marks[kind] for kind in ("topic", "change") if kind in marks]
@@ -179,7 +179,7 @@ class PatchPush:
         if not re.fullmatch(r"[0-9]{1,10}", number):
             raise errors.InvalidArgument(f"patch={number}: expected the number of a patch, or `new`")
         try:
-            item = self._ledger.item(int(number), PATCH)
+            item = self._issues.item(int(number), PATCH)
         except errors.NotFound as error:  # git takes ENOENT for a missing directory, and tries again
             raise errors.InvalidArgument(str(error)) from None
         if item.state != OPEN:

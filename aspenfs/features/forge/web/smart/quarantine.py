@@ -32,7 +32,7 @@ class PushQuarantine:
 
         Raises TooLarge, NoSpace, or InvalidArgument if the pack is missing or does not arrive in time.
         """
-        with trio.move_on_after(LONG_S) as patience:
+        with trio.move_on_after(LONG_S) as time_limit:
             while piece := await exchange.read(MIB):
                 self._is_empty = not self._size and piece.startswith(_EMPTY_PACK)
                 self._size += len(piece)
@@ -41,7 +41,7 @@ class PushQuarantine:
                         f"a push may have {PACK_BYTES_MAX // GIB} GiB: push older commits first"
                     )
                 await append(self._file, piece)
-        if patience.cancelled_caught or not self._size:
+        if time_limit.cancelled_caught or not self._size:
             raise errors.InvalidArgument("the pack of the push is missing, or did not come in time")
 
     async def complete(self) -> Path | None:

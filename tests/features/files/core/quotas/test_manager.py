@@ -37,7 +37,7 @@ async def test_quota_counts_what_is_there_and_leaves_no_row_when_removed(a: Admi
     await (await a.open(b"q/1")).write(0, b"overwrite")
     await a.call("quota.remove", path=b"files/q")
     await a.append(b"q/sub/0", b"x")
-    await a.files.quotas.upkeep()
+    await a.files.quotas.maintain()
     assert not set(a.kinds_of_rows()) & set(b"pqv")
 
 
@@ -175,7 +175,7 @@ def test_another_host_finishes_the_walk_of_one_that_died() -> None:
         assert await b.call("quota.list") == {"counting": True}
         assert hosts.problems() == []
         for _ in range(2):
-            await b.files.quotas.upkeep()
+            await b.files.quotas.maintain()
         assert await b.usage() == {b"q": (5, 3)}
 
     run(test)

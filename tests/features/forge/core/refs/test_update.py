@@ -249,7 +249,7 @@ async def test_the_reflog_keeps_the_latest_and_the_young(
 
 
 @in_trio
-async def test_a_repository_in_use_follows_a_snapshot(tmp_path: Path) -> None:
+async def test_a_repository_in_use_follows_a_state_transfer(tmp_path: Path) -> None:
     ahead = await Hosted(tmp_path).create()
     await ahead.push("gone", commit_of(b"old"))
     store = ahead.forge.store

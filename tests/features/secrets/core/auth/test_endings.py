@@ -217,15 +217,15 @@ async def test_an_expired_token_takes_its_descendants_and_their_leases_along() -
     batch = await create(secrets, grandchild, ttl="1h", type="batch")
     issued = [await issue(secrets, token) for token in (grandchild, batch)]
     assert [one.lease.duration_s for one in issued] == [10 * HOUR_S, HOUR_S]
-    upkeep = SecretsMaintenance(secrets.core)
-    assert await upkeep.take_turn()
+    maintenance = SecretsMaintenance(secrets.core)
+    assert await maintenance.take_turn()
 
     secrets.clock.advance_ms(5_000)
     assert not any(await works(secrets, child, grandchild, batch))
     with pytest.raises(errors.InvalidArgument, match="invalid lease"):
         await secrets("update", "sys/leases/lookup", {"lease_id": issued[0].lease.id})
     secrets.clock.advance_ms(1_000)
-    assert not await upkeep.take_turn()
+    assert not await maintenance.take_turn()
     assert [await is_revoked(secrets, one) for one in issued] == [True, True]
 
 
