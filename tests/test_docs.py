@@ -50,7 +50,9 @@ def test_links_lead_somewhere(page: Path) -> None:
         assert not anchor or anchor in anchors(target), link
 
 
-@pytest.mark.parametrize("page", sorted((ROOT / "docs/adr").glob("[0-9]*.md")), ids=lambda page: page.stem)
+@pytest.mark.parametrize(
+    "page", sorted((ROOT / "docs/dev/adr").glob("[0-9]*.md")), ids=lambda page: page.stem
+)
 def test_each_decision_has_a_status(page: Path) -> None:
     assert re.search(r"^Status: \w+", page.read_text(encoding="utf-8"), re.MULTILINE)
 

@@ -23,7 +23,7 @@ def functions_of(path: str) -> set[str]:
 
 
 def test_the_path_of_a_write_names_functions_that_exist() -> None:
-    page = (ROOT / "docs/design/write-path.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/dev/design/write-path.md").read_text(encoding="utf-8")
     named = re.findall(r"`([\w.]+)`\s+\(`([\w/]+\.py)`\)", page)
     assert len(named) == page.count(".py`") > 0
     assert not [(name, path) for name, path in named if name not in functions_of(path)]

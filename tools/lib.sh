@@ -84,7 +84,7 @@ install_missing() {
 
 # A Python that can make an environment and compile extensions: $PYTHON, else the first of the usual names. The system's
 # comes first: distributions build theirs with profile-guided optimization, and one built without it costs the daemon an
-# eighth of its speed (docs/dependencies.md).
+# eighth of its speed (docs/dev/dependencies.md).
 find_python() {
     local candidate
     for candidate in ${PYTHON:-/usr/bin/python3 python3 python3.13 python3.12 python3.11}; do

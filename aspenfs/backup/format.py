@@ -1,4 +1,4 @@
-"""Encodes and decodes the frames of a backup file, which form a chain of digests (docs/design/backup.md).
+"""Encodes and decodes the frames of a backup file, which form a chain of digests (docs/dev/design/backup.md).
 
     file    magic "ASPENBAK", format u32, zero u32, then frames
     frame   length of the payload u32, kind u8, three zeros, digest 32 bytes, payload

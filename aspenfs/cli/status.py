@@ -3,7 +3,7 @@ runs.
 
 This module prints the verdict and the summary. `status_verbose.py` prints the details, `status_diagnosis.py`
 explains why no daemon responds, and `status_damage.py` scans a stopped node. The daemon's response is
-described in `docs/design/control-socket.md`.
+described in `docs/dev/design/control-socket.md`.
 """
 
 import os

@@ -63,7 +63,7 @@ class PeerServicePort(Protocol):
 
 
 class ClusterControl:
-    """The handlers of the cluster's control methods; see `docs/design/control-socket.md`."""
+    """The handlers of the cluster's control methods; see `docs/dev/design/control-socket.md`."""
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
 """The node's budget for answers that control clients have not read yet.
 
 Belongs here: the sum over all connections, waiting for it to fall, and disconnecting clients that keep it
-high. Not here: what one connection counts (`outbox.py`). See docs/design/control-socket.md.
+high. Not here: what one connection counts (`outbox.py`). See docs/dev/design/control-socket.md.
 """
 
 import logging

@@ -1,7 +1,7 @@
 """The wire format of the control socket: frames, greeting, requests, replies and errors.
 
 Belongs here: what both ends must agree on. Not here: sockets, trio, what a request does. The client
-imports this file and must start fast, so it imports nothing heavy. `docs/design/control-socket.md`
+imports this file and must start fast, so it imports nothing heavy. `docs/dev/design/control-socket.md`
 is the same in prose.
 
 A frame is a big-endian u32 length and that many bytes of msgpack: always one map with text keys.

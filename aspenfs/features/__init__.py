@@ -1,4 +1,4 @@
-"""The trees of a mount: one record says everything about each (docs/adding-a-tree.md).
+"""The trees of a mount: one record says everything about each (docs/dev/adding-a-tree.md).
 
 Belongs here: the list of records. The daemon, the control socket, the `aspen` command, `aspen check` and
 the figures loop over it. A record's module is imported by its name, so that this package stays quick to

@@ -1,7 +1,7 @@
 """Commands: the payloads of the store's log entries, with their encoding and validation.
 
 Every check that needs only the command is here. A command that has passed `check_size` or `decode` is
-well-formed, and evaluation (`apply.py`) trusts it. The bytes are specified in docs/design/store.md.
+well-formed, and evaluation (`apply.py`) trusts it. The bytes are specified in docs/dev/design/store.md.
 """
 
 from collections.abc import Sequence

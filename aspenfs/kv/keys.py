@@ -2,7 +2,7 @@
 
 They share the ordered keyspace with all other keys, under the prefix 0x00 that no user key may have. So state
 transfers, state hashes and replays cover them without special code. This module builds and parses the keys
-(docs/design/store.md); their values are defined in `history.py`, `leases.py` and `dedup.py`.
+(docs/dev/design/store.md); their values are defined in `history.py`, `leases.py` and `dedup.py`.
 """
 
 from aspenfs import errors

@@ -1,7 +1,7 @@
 """Checks that no node could serve stale data under a read lease, even when no client is reading.
 
-It inspects the running processes at the critical moments (docs/design/leases.md). Actual reads are checked in
-`client_requests.py` and `consistency/`.
+It inspects the running processes at the critical moments (docs/dev/design/leases.md). Actual reads are
+checked in `client_requests.py` and `consistency/`.
 """
 
 from collections import Counter

@@ -1,6 +1,6 @@
 """What the kernel may keep in its caches, and for how long, while other nodes change the same files.
 
-The protocol and its guarantees: docs/design/coherence.md. There are three modes:
+The protocol and its guarantees: docs/dev/design/coherence.md. There are three modes:
 
     open     a lookup, open or opendir shows everything that was committed anywhere before it; names and
              attributes in the kernel's cache are at most SHARED_TIMEOUT_S old, normally a few milliseconds

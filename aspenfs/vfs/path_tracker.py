@@ -5,7 +5,7 @@ module records the names that the kernel was given. When another node changes a 
 *outdated* for a few seconds. A request that may have come through an outdated name is refused with ESTALE,
 once: the kernel then looks up the whole path again and repeats the call (`retry_estale` in fs/namei.c).
 
-The rule, its races and its limits are in docs/design/coherence.md, "Calls by path". Invalidations
+The rule, its races and its limits are in docs/dev/design/coherence.md, "Calls by path". Invalidations
 (`coherence.py`) only shorten the time in which the kernel uses such a name.
 """
 

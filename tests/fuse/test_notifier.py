@@ -452,7 +452,7 @@ while True:
 @pytest.mark.mount
 @pytest.mark.skipif(not expiry.is_supported(), reason="this kernel takes the flag for padding")
 def test_what_is_mounted_on_a_name_stays_until_the_name_means_another_inode(mountpoint: Path) -> None:
-    """The kernel's own rules, which `expiry.py` and docs/design/coherence.md rely on."""
+    """The kernel's own rules, which `expiry.py` and docs/dev/design/coherence.md rely on."""
     with ToyDaemon(mountpoint, "--timeout", "60") as toy:
         toy.ask("grow f 10")
         with toy.client(MOUNTED_OVER, stdin=True) as client:

@@ -13,7 +13,7 @@ from tests.mount.mounting import Mount
 from tests.mount.posix.calls import EXCHANGE, NOREPLACE, error, renameat2
 
 MIB: Final = 1 << 20
-RENAME_KEYS_MAX: Final = 58  # docs/design/kv-paths.md
+RENAME_KEYS_MAX: Final = 58  # docs/dev/design/kv-paths.md
 Shell = Callable[[str], str]
 
 

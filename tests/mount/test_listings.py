@@ -141,7 +141,7 @@ def test_changes_by_the_command_line_show_in_kv(mount: Mount) -> None:
         descriptor = os.open(kv / top / "implicit", os.O_RDONLY)
         mount.aspen("kv", "delete", "--prefix", f"{top}/implicit/")
         assert shows(kv / top, [])
-        # docs/design/kv-paths.md: until there is such a key again.
+        # docs/dev/design/kv-paths.md: until there is such a key again.
         assert error(os.listdir, descriptor) == "ENOENT"
         os.close(descriptor)
     mount.aspen("kv", "put", f"{top}-beside", "x")

@@ -5,7 +5,7 @@
     tools/stress boot --wait                  the same host without a shell; prints how to enter it
 
 The host is a container with a private network; this machine's system is not changed. Needs root, FUSE, and
-Debian with the packages systemd-container and debootstrap. docs/stress.md is the manual.
+Debian with the packages systemd-container and debootstrap. docs/dev/stress.md is the manual.
 """
 
 import argparse

@@ -4,7 +4,7 @@
                       [--episodes NAME,...] [--without NAME,...] [--wheel FILE] [--json FILE]
 
 It prints each finding, goes on, and exits 1 if there was one. Needs root. The seed decides the choices of a
-run, not its timing. docs/stress.md is the manual.
+run, not its timing. docs/dev/stress.md is the manual.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""Content-addressed chunks in segment files on this node's disk (docs/design/blobs.md).
+"""Content-addressed chunks in segment files on this node's disk (docs/dev/design/chunks.md).
 
 store          ChunkStore: put, get, has, delete, sync; start here
 compaction     reclaims the space of deleted chunks, in small steps

@@ -1,4 +1,4 @@
-"""The on-disk format of segment files and their tables (docs/design/blobs.md, format 1).
+"""The on-disk format of segment files and their tables (docs/dev/design/chunks.md, format 1).
 
 This module only encodes and decodes; it does no file access. Decoders return None for damaged bytes. All
 numbers are little-endian.

@@ -1,4 +1,4 @@
-"""Keeps chunks in an object store, with the local disk as their cache (docs/design/objects.md).
+"""Keeps chunks in an object store, with the local disk as their cache (docs/dev/design/objects.md).
 
 service         ObjectService: the daemon's interface; loads the rest once the cluster has an object store
 tier            connects the parts below, and decides when callers wait

@@ -1,4 +1,5 @@
-"""Replicates chunks between the nodes of a cluster, outside the Raft log (docs/design/chunk-replication.md).
+"""Replicates chunks between the nodes of a cluster, outside the Raft log
+(docs/dev/design/chunk-replication.md).
 
 replicator  ChunkReplicator: the interface for the file system, the store and the daemon; start here
 push        sends new chunks to the other nodes, until a majority has them on disk

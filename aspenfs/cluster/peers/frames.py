@@ -1,4 +1,4 @@
-"""The wire format between nodes: frames, greetings, requests and errors (`docs/design/peers.md`).
+"""The wire format between nodes: frames, greetings, requests and errors (`docs/dev/design/peers.md`).
 
 Belongs here: encoding, decoding and validation, for both ends. Not here: sockets (`tls_stream.py`), the order
 of frames (`links.py`, `server.py`).

@@ -1,4 +1,4 @@
-"""PeerNetwork: Raft messages and requests to the other members, over TLS links (docs/design/peers.md).
+"""PeerNetwork: Raft messages and requests to the other members, over TLS links (docs/dev/design/peers.md).
 
 Belongs here: the links to each member, the choice of link for a request, and the checks of a connecting peer.
 Not here: connections (`links.py`, `server.py`), bytes (`frames.py`), addresses (`address_book.py`), joins

@@ -95,7 +95,9 @@ Send = Callable[[int, Message], None]
 
 
 class Ready(NamedTuple):
-    """The owner's work after a turn of the core, to be carried out in this order (docs/design/cluster.md)."""
+    """The owner's work after a turn of the core, to be carried out in this order
+    (docs/dev/design/cluster.md).
+    """
 
     truncate_after: int | None  # drop the log's entries after this index
     entries: Sequence[Entry]  # to append

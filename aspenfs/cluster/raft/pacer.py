@@ -1,7 +1,8 @@
 """The work that a busy leader defers, so that a commit costs fewer messages and syncs.
 
 Belongs here: which members need entries and commits at once (`Pacer`), and whether proposals wait for a
-commit (`CommitTimer`). Not here: sending (`leader.py`), periods (the owner). Rules: docs/design/cluster.md.
+commit (`CommitTimer`). Not here: sending (`leader.py`), periods (the owner). Rules:
+docs/dev/design/cluster.md.
 
 A deferred append is like a slow one, so safety does not depend on anything in this file.
 """

@@ -1,7 +1,7 @@
 """Read leases: while a follower's lease runs, nothing is committed that is not in the follower's log.
 
 Belongs here: the leader's side (`ReadLeaseTable`) and the follower's (`FollowerLease`). Not here: the
-leader's own lease and reads under either (`reads.py`). Rules and reasons: docs/design/leases.md.
+leader's own lease and reads under either (`reads.py`). Rules and reasons: docs/dev/design/leases.md.
 
 A read lease never outlasts the leader lease, so it ends before another leader can be elected.
 """

@@ -59,7 +59,8 @@ class Configuration(NamedTuple):
 
 
 class StatePosition(NamedTuple):
-    """The index, term and configuration of a state, as offered for a state transfer (docs/design/cluster.md).
+    """The index, term and configuration of a state, as offered for a state transfer
+    (docs/dev/design/cluster.md).
 
     It is the metadata of the Raft paper's InstallSnapshot; the rows are fetched separately.
     """

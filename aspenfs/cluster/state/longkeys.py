@@ -1,7 +1,7 @@
 """Stores keys of any length in byte order in LMDB, whose own keys are limited to 511 bytes.
 
 A key is cut into parts of KEY_PART_BYTES. Two LMDB databases hold the resulting trie
-(docs/design/key-layout.md):
+(docs/dev/design/key-layout.md):
 
     root    a key shorter than one part         -> its value
             the first part of longer keys       -> the id of a node (8 bytes)

@@ -21,7 +21,7 @@ from aspenfs.kv import records
 from aspenfs.kv.rows import Row
 from aspenfs.kv.types import Record
 
-# The meta values that `StateDb.apply` stores beside the applied index (docs/design/state-store.md).
+# The meta values that `StateDb.apply` stores beside the applied index (docs/dev/design/state-store.md).
 TERM: Final = "term"  # of the entry at the applied index, 8 bytes, big-endian
 CONFIGURATION: Final = "configuration"  # as of the applied index
 SEALS_FROM: Final = "seals-from"  # wall clock in ns from which a node alone writes checksums

@@ -1,7 +1,7 @@
 """Decides when to compact the history of keys, and proposes the entries.
 
 The history is limited in revisions, and in bytes by the free disk space. `kv/history_size.py` measures it,
-and `kv/history.py` defines what an entry drops. See docs/design/store.md.
+and `kv/history.py` defines what an entry drops. See docs/dev/design/store.md.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,7 @@
 """The write-ahead log: entries, term and vote in one sequence of frames, durable with one fdatasync.
 
 This is the log's interface: append, sync, truncate, trim, replay. The bytes are in `format.py`, reading a
-directory back in `recovery.py` and `startup.py`, segment files in `segments.py`, and `docs/design/wal.md`
+directory back in `recovery.py` and `startup.py`, segment files in `segments.py`, and `docs/dev/design/wal.md`
 describes all of it.
 
 Guarantees:

@@ -6,7 +6,7 @@ findings (`startup.py`).
 An invalid frame was either torn by a power failure before it was acknowledged (cut the log there), or was
 durable and is damaged now (refuse to open). To tell the two apart, each frame records how far the log was
 durable when it was written. If any intact frame claims durability beyond the first bad frame, that frame had
-been durable. `docs/design/wal.md` has the steps.
+been durable. `docs/dev/design/wal.md` has the steps.
 """
 
 from collections.abc import Iterator
@@ -144,7 +144,8 @@ class RecoveredLog:
 
 
 def recover(disk: Disk, directory: str, cluster_id: bytes | None) -> RecoveredLog:
-    """Reads the log in `directory` (steps 1-6 of docs/design/wal.md). `cluster_id` None accepts any cluster.
+    """Reads the log in `directory` (steps 1-6 of docs/dev/design/wal.md). `cluster_id` None accepts any
+    cluster.
 
     Raises Corrupt for damage, StorageError for a log of another cluster or a newer format.
     """

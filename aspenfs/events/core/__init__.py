@@ -1,4 +1,4 @@
-"""The stream of events: what the log changed, in one order on all nodes (docs/design/events.md).
+"""The stream of events: what the log changed, in one order on all nodes (docs/dev/design/events.md).
 
 envelope.py        an event, its position, and its CloudEvents form
 selection.py       the filter by type and subject

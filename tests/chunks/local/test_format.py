@@ -1,4 +1,4 @@
-"""The bytes on disk: each field where docs/design/blobs.md says, and nothing believed unchecked."""
+"""The bytes on disk: each field where docs/dev/design/chunks.md says, and nothing believed unchecked."""
 
 from unittest.mock import patch
 

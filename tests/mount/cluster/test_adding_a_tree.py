@@ -1,4 +1,6 @@
-"""docs/adding-a-tree.md, step by step: its module and its line, in a copy of the source, on three mounts."""
+"""docs/dev/adding-a-tree.md, step by step: its module and its line, in a copy of the source, on
+three mounts.
+"""
 
 import compileall
 import json
@@ -15,7 +17,7 @@ from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import ROOT
 
 pytestmark = pytest.mark.mount
-PAGE = ROOT / "docs/adding-a-tree.md"
+PAGE = ROOT / "docs/dev/adding-a-tree.md"
 PIN_S = 12  # instead of two minutes: after that only a count keeps a chunk
 
 

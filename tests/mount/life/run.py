@@ -1,9 +1,9 @@
 """Months of use in an hour: the episodes of `tools/stress life`, their order, and what they found.
 
 A round has every chosen episode of use once, in an order that the seed decides, and an episode of
-administration after each. After every episode one mount is compared with the model, and the logs are read.
-A finding that leaves the cluster unusable ends it, and the run goes on with a new one. docs/stress.md is the
-manual.
+administration after each. After every episode one mount is compared with the model, and the logs are read. A
+finding that leaves the cluster unusable ends it, and the run goes on with a new one. docs/dev/stress.md is
+the manual.
 """
 
 import itertools

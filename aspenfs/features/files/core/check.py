@@ -1,4 +1,4 @@
-"""The consistency check of files/: verifies its invariants row by row (docs/design/files.md, Invariants).
+"""The consistency check of files/: verifies its invariants row by row (docs/dev/design/files.md, Invariants).
 
 It scans a State or Store that does not change meanwhile and yields problems, each with the operations that
 repair it if that needs no guessing. It changes nothing itself. A serving daemon runs it too, so it keeps only

@@ -19,7 +19,7 @@ class LocalChunks(Protocol):
 
 
 class ObjectTier(Protocol):
-    """The operations that file writes need from the cluster's object stores (docs/design/objects.md)."""
+    """The operations that file writes need from the cluster's object stores (docs/dev/design/objects.md)."""
 
     @property
     def writes_through(self) -> bool:
@@ -45,7 +45,9 @@ class ObjectTier(Protocol):
 
 
 class Replicas(Protocol):
-    """The operations that the file system needs from chunk replication (docs/design/chunk-replication.md)."""
+    """The operations that the file system needs from chunk replication
+    (docs/dev/design/chunk-replication.md).
+    """
 
     @property
     def is_clustered(self) -> bool:

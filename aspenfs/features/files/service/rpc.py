@@ -1,4 +1,4 @@
-"""The methods `quota.*` and `trash.*` of the control socket (docs/design/control-socket.md).
+"""The methods `quota.*` and `trash.*` of the control socket (docs/dev/design/control-socket.md).
 
 This module checks parameters and builds replies. Long work sends an empty item each second, so that the
 client does not time out.

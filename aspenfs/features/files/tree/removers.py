@@ -1,4 +1,4 @@
-"""Identifies the process that removes a name, to record it in the trash item (docs/design/trash.md).
+"""Identifies the process that removes a name, to record it in the trash item (docs/dev/design/trash.md).
 
 While the trash is off, nothing is recorded or read. `features/files/core/trash/removals.py` groups items by
 their remover.

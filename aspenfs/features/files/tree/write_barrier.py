@@ -2,7 +2,7 @@
 
 Under a delegation a change is accepted at once and committed later
 (`features/files/core/delegations/manager.py`). The write barrier decides which calls wait for that commit, by
-the table in docs/design/writes.md. Without a delegation the transaction itself has waited, and nothing is
+the table in docs/dev/design/writes.md. Without a delegation the transaction itself has waited, and nothing is
 left to wait for.
 
 `daemon/status/lost_changes.py` reports lost changes to the operator.

@@ -1,4 +1,4 @@
-"""The keys and values of the forge's keyspace g/. docs/design/forge.md describes them byte by byte."""
+"""The keys and values of the forge's keyspace g/. docs/dev/design/forge.md describes them byte by byte."""
 
 import struct
 from collections.abc import Iterable, Sequence
@@ -19,7 +19,7 @@ LOOSE: Final = KEYSPACE + b"o"  # id, object id -> StorageRecord
 PART: Final = KEYSPACE + b"q"  # id, name of a pack or object, number -> time, digests
 COLLECTION: Final = KEYSPACE + b"C"  # id -> the state of its garbage collection
 MIRROR: Final = KEYSPACE + b"M"  # id -> its mirroring
-# Issues and patches: docs/design/forge-tracker.md.
+# Issues and patches: docs/dev/design/forge-tracker.md.
 COUNTS: Final = KEYSPACE + b"t"  # id -> the last number given, and how many items each listing has
 ITEM: Final = KEYSPACE + b"i"  # id, number -> an issue or patch
 BODY: Final = KEYSPACE + b"d"  # id, number -> its description

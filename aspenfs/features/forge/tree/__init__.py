@@ -1,4 +1,4 @@
-"""The directory forge/ of the mount (docs/design/forge.md).
+"""The directory forge/ of the mount (docs/dev/design/forge.md).
 
 tree.py                 passes the kernel's calls to nodes
 nodes.py                the base class of nodes, and their inode numbers

@@ -1,4 +1,4 @@
-"""The rules and rows of hooks, without processes or sockets (docs/design/hooks.md).
+"""The rules and rows of hooks, without processes or sockets (docs/dev/design/hooks.md).
 
 declaration.py  a hook's TOML file: its events, handler and retry policy
 allowlist.py    the host's file: the programs and addresses that hooks may use on that host

@@ -1,5 +1,5 @@
-"""The keys and values of hooks, in the keyspace `h/` (docs/design/hooks.md). Their cursors are rows of the
-event stream.
+"""The keys and values of hooks, in the keyspace `h/` (docs/dev/design/hooks.md). Their cursors are rows of
+the event stream.
 """
 
 from dataclasses import asdict, dataclass, fields

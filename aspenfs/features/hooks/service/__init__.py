@@ -1,4 +1,4 @@
-"""Runs hooks in the daemon (docs/design/hooks.md). Their rules and rows are in `../core/`.
+"""Runs hooks in the daemon (docs/dev/design/hooks.md). Their rules and rows are in `../core/`.
 
 service.py           the daemon's entry point: nothing runs until there is a hook or a ticket
 scheduler.py         a task for each hook

@@ -1,4 +1,5 @@
-"""The forward handler: sends events to a topic of another cluster, over mutual TLS (docs/design/hooks.md).
+"""The forward handler: sends events to a topic of another cluster, over mutual TLS
+(docs/dev/design/hooks.md).
 
 The ticket holds the CAs of that cluster, and a key with a self-signed certificate. No cluster's CA has signed
 it, so only `forward_receiver.py` accepts it, by comparing its bytes.

@@ -1,4 +1,4 @@
-"""The methods `hook.*` of the control socket (docs/design/hooks.md)."""
+"""The methods `hook.*` of the control socket (docs/dev/design/hooks.md)."""
 
 import json
 from collections.abc import Mapping

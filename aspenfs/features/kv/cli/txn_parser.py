@@ -1,4 +1,4 @@
-"""Parses a transaction, written as lines or as JSON, into the form of `docs/design/control-socket.md`.
+"""Parses a transaction, written as lines or as JSON, into the form of `docs/dev/design/control-socket.md`.
 
 Anything that cannot be parsed is refused, with its line or clause. Skipping a field, a word or a line would
 run a different transaction from the one that was written.

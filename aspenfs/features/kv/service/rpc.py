@@ -1,9 +1,10 @@
 """The methods `kv.*` and `lease.*` of the control socket: checks requests, calls the store, and encodes the
 results.
 
-It defines the wire form of compares, operations and records (`docs/design/control-socket.md`). Clients see
-user keys only; in the store these have the prefix `k/`. Every write waits until it is committed, and every
-read for a barrier. Long results are sent in pages that fit a frame, and other tasks run between two pages.
+It defines the wire form of compares, operations and records (`docs/dev/design/control-socket.md`). Clients
+see user keys only; in the store these have the prefix `k/`. Every write waits until it is committed, and
+every read for a barrier. Long results are sent in pages that fit a frame, and other tasks run between two
+pages.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

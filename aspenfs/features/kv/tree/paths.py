@@ -1,4 +1,5 @@
-"""Translates between keys and paths below `kv/` (docs/design/kv-paths.md). Pure: it does not read the store.
+"""Translates between keys and paths below `kv/` (docs/dev/design/kv-paths.md). Pure: it does not read the
+store.
 
 A key is split at "/" into components; each component is a name, escaped where necessary. A directory is
 identified by its *prefix*, the bytes that all keys below it begin with: b"" for the root, b"a/b/" for a/b. A

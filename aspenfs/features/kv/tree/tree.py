@@ -2,7 +2,7 @@
 
 It dispatches the tree's operations to `namespace.py` and `rename.py` (names), `open_file.py` (contents),
 `listing.py` (directories) and `invalidations.py` (changes made elsewhere). All share one `KeySpace`. The
-rules that a user sees are in docs/design/kv-paths.md.
+rules that a user sees are in docs/dev/design/kv-paths.md.
 
 These modules await only transactions, so everything read between two transactions is one state of the store.
 """

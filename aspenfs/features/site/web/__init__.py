@@ -1,4 +1,4 @@
-"""The framework for web pages, to which features add their sections (docs/design/forge-pages.md).
+"""The framework for web pages, to which features add their sections (docs/dev/design/forge-pages.md).
 
 In the daemon:
 

@@ -1,4 +1,5 @@
-"""The keys and values of topics, in the keyspace `q/`, and functions that read them (docs/design/topics.md).
+"""The keys and values of topics, in the keyspace `q/`, and functions that read them
+(docs/dev/design/topics.md).
 
 `requests.py` changes them.
 """

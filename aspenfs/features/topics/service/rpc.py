@@ -1,4 +1,4 @@
-"""The methods `topic.*` of the control socket (docs/design/topics.md).
+"""The methods `topic.*` of the control socket (docs/dev/design/topics.md).
 
 Most call the method of `Topics` with the same parameters, which checks their values. This module checks the
 names of parameters, and converts messages to and from their wire form.

@@ -7,7 +7,7 @@ Any other transaction recalls its inodes from their holders, waits for its commi
 on the way.
 
 Only this module records which inodes have uncommitted changes on this node. The protocol and the states of an
-inode are in docs/design/delegations.md.
+inode are in docs/dev/design/delegations.md.
 """
 
 from collections import Counter

@@ -1,4 +1,5 @@
-"""Stores file locks in rows `f/l <inode> <node>`, and decides which rows are valid (docs/design/locks.md).
+"""Stores file locks in rows `f/l <inode> <node>`, and decides which rows are valid
+(docs/dev/design/locks.md).
 
 A row holds one node's locks and waiting requests on one file, and names that node's session. It is void once
 the session has ended; no lease or clock is consulted. A change of a file's locks compares all of the file's

@@ -1,1 +1,1 @@
-"""Limits on the bytes and inodes below a directory (docs/design/quotas.md)."""
+"""Limits on the bytes and inodes below a directory (docs/dev/design/quotas.md)."""

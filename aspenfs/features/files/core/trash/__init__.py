@@ -1,1 +1,1 @@
-"""The trash, which keeps removed files for a while and restores them (docs/design/trash.md)."""
+"""The trash, which keeps removed files for a while and restores them (docs/dev/design/trash.md)."""

@@ -1,4 +1,5 @@
-"""Groups trash items into *removals*: what one command, such as one `rm -r`, deleted (docs/design/trash.md).
+"""Groups trash items into *removals*: what one command, such as one `rm -r`, deleted
+(docs/dev/design/trash.md).
 
 Programs delete journals and lock files all the time, and restoring one does harm: SQLite rolls a committed
 transaction back, and git refuses to work. So these are left out. `features/files/tree/removers.py` identifies

@@ -1,4 +1,4 @@
-"""Restores one file or one tree from the trash (docs/design/trash.md).
+"""Restores one file or one tree from the trash (docs/dev/design/trash.md).
 
 An item returns to the directory that it was removed from, never to another one of the same name, whose
 permissions may be wider. Nothing is overwritten. Each name is one transaction. `removals.py`

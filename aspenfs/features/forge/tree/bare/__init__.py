@@ -1,1 +1,1 @@
-"""The directory forge/NAME.git/: a bare repository that git uses by path (docs/design/forge.md)."""
+"""The directory forge/NAME.git/: a bare repository that git uses by path (docs/dev/design/forge.md)."""

@@ -1,3 +1,3 @@
 """The directory forge/NAME/: history, issues, patches and the policy as plain files
-(docs/design/forge-files.md).
+(docs/dev/design/forge-files.md).
 """

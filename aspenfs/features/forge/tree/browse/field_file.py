@@ -1,5 +1,5 @@
 """Presents an editable field as a file, and decides when written text is committed
-(docs/design/forge-files.md).
+(docs/dev/design/forge-files.md).
 
 Each open file has its own copy of the text, so writes never interleave and readers never see half a change.
 """

@@ -1,4 +1,4 @@
-"""Git's smart protocol over HTTP, below /forge/<repo>.git/ (docs/design/forge-http.md).
+"""Git's smart protocol over HTTP, below /forge/<repo>.git/ (docs/dev/design/forge-http.md).
 
 router.py         the routes: authentication, finding the repository, errors as HTTP statuses
 exchange.py       request and response bodies as streams

@@ -5,7 +5,7 @@
     next      unseals like the current set; its holders may never have received it
     former    unseals nothing, but `undo` restores it if the response with the current set was lost
 
-The spare set is deleted when shares of the new set are used (docs/design/secrets.md). Release 0.2.0 reads
+The spare set is deleted when shares of the new set are used (docs/dev/design/secrets.md). Release 0.2.0 reads
 only `s/c/seal`, and accepts no additional field in it. Shares are verified in `state.py`.
 """
 
