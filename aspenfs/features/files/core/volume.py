@@ -5,6 +5,7 @@ compares cover what it relied on. On a single node, or under a delegation, no ot
 between. Otherwise a compare may fail, and the operation starts over. So this package takes no locks.
 """
 
+import warnings
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -107,6 +108,12 @@ class Volume:
         self.delegations = Delegations(self, peers, nowsync=nowsync)
         sleep = None if tasks is None else lambda seconds: tasks.wait(tasks.event(), seconds)
         self.quota_accounting = QuotaAccounting(store, clock.monotonic_ns, sleep)
+
+    @property
+    def blobs(self) -> LocalChunks:
+        """The name that `chunk_store` had in release 0.2.0. Deprecated."""
+        warnings.warn("Volume.blobs is now Volume.chunk_store", DeprecationWarning, stacklevel=2)
+        return self.chunk_store
 
     async def format(self, mode: int = 0o40755, uid: int = 0, gid: int = 0) -> None:
         """Makes the root directory if there is none."""
