@@ -247,6 +247,7 @@ def _exec_in_namespace(arguments: argparse.Namespace) -> NoReturn:
             arguments.spec,
             os.path.abspath(arguments.mountpoint),
             *(word for word, is_given in given.items() if is_given),
+            *(["--unit", arguments.unit] if arguments.unit else []),
             *(word for options in arguments.options for word in ("-o", options)),
         ],
     )

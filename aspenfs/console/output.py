@@ -200,7 +200,7 @@ def flush() -> None:
 def format_size(count: int) -> str:
     """Formats a byte count with three significant digits and a binary unit, such as "1.5 MiB"."""
     number, units = float(count), ["B", "KiB", "MiB", "GiB", "TiB", "PiB"]
-    while number >= 1000 and len(units) > 1:
+    while number >= 999.5 and len(units) > 1:
         number /= 1024
         units.pop(0)
     return f"{number:.3g} {units[0]}"

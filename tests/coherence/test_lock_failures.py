@@ -12,7 +12,7 @@ from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.locks import rows as lock_rows
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.kv.types import put
-from aspenfs.limits import LOCK_HOSTS_MAX, LOCKS_MAX
+from aspenfs.limits import LOCKS_MAX
 from aspenfs.vfs.lock_table import Lock
 from tests.coherence.hosts import Host, Hosts, run, together, until
 from tests.coherence.test_locks import CUT_OFF_S, lock, tries, with_hosts
@@ -162,11 +162,6 @@ def test_a_node_without_a_majority_refuses_its_first_lock() -> None:
             errors.NoLocks,
             "locked ranges",
         ),
-        (
-            lambda session: {10 + n: lock_rows.pack(session, []) for n in range(LOCK_HOSTS_MAX + 1)},
-            errors.NoLocks,
-            "hosts have locks",
-        ),
     ],
 )
 def test_a_blocking_request_fails_at_a_limit_or_an_unknown_format(
@@ -181,6 +176,20 @@ def test_a_blocking_request_fails_at_a_limit_or_an_unknown_format(
         assert not a.tree.may_have_locks(INO)
 
     with_hosts(test)
+
+
+def test_one_host_too_many_is_refused_and_the_others_can_still_unlock():
+    async def test(hosts, a, b, c):
+        shared = lock(write=False)
+        assert [await tries(host, INO, shared) for host in (a, b)] == [True, True]
+        with pytest.raises(errors.NoLocks, match="2 hosts have locks"):
+            await tries(c, INO, shared)
+        assert await tries(b, INO, lock(2, write=False))
+        await a.tree.unlock(INO, shared)
+        assert await tries(c, INO, shared)
+
+    with patch.object(lock_rows, "LOCK_HOSTS_MAX", 2):
+        with_hosts(test)
 
 
 def test_a_lock_on_a_key_shows_on_other_nodes_and_fences_writes() -> None:

@@ -30,7 +30,7 @@ from aspenfs.features.secrets.service.audit.trail import DIRECTORY, files
 
 _LOOK_S: Final = 0.25  # between two looks for new records
 _FINDINGS_MAX: Final = 100
-_IN_CLEAR: Final = ("sys/init", "sys/unseal")  # recorded before the key for hashes can be read
+_IN_CLEAR: Final = ("sys/init", "sys/unseal", "sys/rekey/undo")  # recorded without the key for hashes
 _KINDS: Final = ("data", "metadata", "subkeys", "delete", "undelete", "destroy")  # of paths of one secret
 
 

@@ -10,8 +10,8 @@ import stat
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.router import Authorizer, SecretsCore
-from aspenfs.features.secrets.core.system.rekey import read_share
+from aspenfs.features.secrets.core.request import SecretsOperation
+from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials, SecretsCore
 from aspenfs.features.secrets.tree.engine_view import (
     EngineView,
     FrozenFile,
@@ -49,7 +49,8 @@ class SystemView(EngineView):
         if path == "seal" and flags & os.O_ACCMODE == os.O_RDONLY:
             return FrozenFile(self._status())
         if path == "unseal" and flags & os.O_ACCMODE == os.O_WRONLY:
-            return UnsealFile(self._core)
+            user = who.identity
+            return UnsealFile(self._core, CallerCredentials(uid=user.uid, gid=user.gid, pid=user.pid))
         raise errors.AccessDenied(path)
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
@@ -63,8 +64,8 @@ class UnsealFile(OpenFile):
 
     direct_io = True
 
-    def __init__(self, core: SecretsCore) -> None:
-        self._core = core
+    def __init__(self, core: SecretsCore, caller: CallerCredentials) -> None:
+        self._core, self._caller = core, caller
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
@@ -73,5 +74,5 @@ class UnsealFile(OpenFile):
             raise errors.InvalidArgument("a share is much shorter")
         for line in data.decode(errors="replace").split("\n"):
             if line.strip():
-                await self._core.seal.unseal(read_share(line))
+                await self._core.request(self._caller, SecretsOperation.UPDATE, "sys/unseal", {"key": line})
         return len(data)

@@ -16,9 +16,13 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.features.secrets.core.auth.policy import Acl
 from aspenfs.features.secrets.core.kv.mount_options import kind_of
-from aspenfs.features.secrets.core.request import CallerIdentity
 from aspenfs.features.secrets.core.revision_cache import RevisionCache
-from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials, SecretsCore
+from aspenfs.features.secrets.core.router import (
+    Authorizer,
+    CallerCredentials,
+    SecretsCore,
+    anonymous_identity,
+)
 from aspenfs.features.secrets.tree import engine_view as areas
 from aspenfs.features.secrets.tree.engine_view import EngineView, ViewStat, directory
 from aspenfs.features.secrets.tree.inodes import ROOT, SecretInodes, UserPath
@@ -28,7 +32,7 @@ from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree
 
 SYSTEM: Final = "sys"
 KEYSPACE: Final = b"s/"
-NOBODY: Final = Authorizer(CallerIdentity(name="anybody"), Acl([]))
+_NO_RIGHTS: Final = Acl([])
 ViewFactory = Callable[[areas.ViewContext], EngineView]
 
 
@@ -79,13 +83,10 @@ class SecretsTree(Tree):
     async def _at(self, place: UserPath, pid: int = 0) -> tuple[EngineView, Authorizer, str]:
         """Returns the view for a path, the user's `Authorizer`, and the path relative to the view."""
         area, below = await self._area(place.path)
+        caller = CallerCredentials(uid=place.uid, gid=place.gid, pid=pid)
         if area is self._system:
-            return area, NOBODY, below
-        return (
-            area,
-            await self.core.authorizer(CallerCredentials(uid=place.uid, gid=place.gid, pid=pid)),
-            below,
-        )
+            return area, Authorizer(anonymous_identity(caller), _NO_RIGHTS), below
+        return area, await self.core.authorizer(caller), below
 
     async def _area(self, path: str) -> tuple[EngineView, str]:
         """Returns the view for `path` and the path relative to it. Raises Sealed, or NotFound if no mount

@@ -4,6 +4,7 @@ import base64
 import json
 import os
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -324,6 +325,23 @@ def test_shares_that_are_written_to_sys_unseal_open_the_node() -> None:
         assert (status["sealed"], status["progress"]) == (True, 1)
         await root.write("sys/unseal", "\n".join(root.api.shares[1:]).encode())  # one more than needed
         assert await root.read("secret/a") == b"x"
+
+    as_root(main)
+
+
+def test_a_share_in_sys_unseal_is_audited_and_a_cut_one_spoils_nothing():
+    async def main(root):
+        await root.api("update", "sys/seal")
+        root.api.core.audit = audit = Mock()
+        await root.write("sys/unseal", root.api.shares[0].encode())
+        with pytest.raises(errors.InvalidArgument, match="copy all of it"):
+            await root.write("sys/unseal", root.api.shares[1][:-8].encode())
+        await root.write("sys/unseal", root.api.shares[1].encode())
+        assert root.api.core.seal.is_open
+        records = [call.args[0] for call in audit.write.call_args_list]
+        assert [(record.path, record.uid, record.pid) for record in records] == [
+            ("sys/unseal", 0, root.pid)
+        ] * 3
 
     as_root(main)
 

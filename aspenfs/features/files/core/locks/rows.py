@@ -88,9 +88,11 @@ class LockRows(NamedTuple):
 
     def operations(self, table: Table, own: int, session: int) -> list[Operation]:
         """Returns the operations that store `table`, a changed copy of `self.table`. The row of node `own`
-        gets `session`, and void rows are deleted.
+        gets `session`, and void rows are deleted. Raises NoLocks if that row would be one too many.
         """
         after = {host: [lock for lock in table if lock.host == host] for host in {own, *self.records}}
+        if after[own] and own not in self.parts and len(self.parts) >= LOCK_HOSTS_MAX:
+            raise errors.NoLocks(f"{len(self.parts)} hosts have locks on inode {self.ino} already")
         operations = []
         for host, locks in after.items():
             if host in self.parts and (host not in self.counted or tuple(locks) == self.parts[host]):
@@ -104,16 +106,12 @@ class LockRows(NamedTuple):
 
 
 def read(volume: Volume, ino: int, *, alone: bool = False) -> LockRows:
-    """Reads the locks of a file. With `alone`, only this node's locks count. Raises NoLocks if too many nodes
-    have locks on it.
-    """
+    """Reads the locks of a file. With `alone`, only this node's locks count."""
     prefix = lock_prefix(ino)
     records = {
         int.from_bytes(key[11:19], "big"): record
         for key, record in volume.store.range(prefix, prefix_end(prefix))
     }
-    if len(records) > LOCK_HOSTS_MAX:
-        raise errors.NoLocks(f"more than {LOCK_HOSTS_MAX} hosts have locks on inode {ino}")
     sessions, parts = dict[int, int](), dict[int, Table]()
     for host, record in records.items():
         session, table = unpack(host, record.value)

@@ -50,6 +50,8 @@ def plain(text: str) -> Value:
     """Resolves an unquoted, untagged scalar to null, a boolean, a number, a time or a string."""
     if text in _WORDS:
         return _WORDS[text]
+    if text.startswith("_"):
+        return text
     digits = text.replace("_", "")
     if found := _INT.fullmatch(digits):
         sign, hexadecimal, binary, octal, decimal = found.groups()

@@ -60,6 +60,12 @@ def read_yaml(data: bytes) -> Any:
     return repr(YAML(typ="safe", pure=True).load(data))
 
 
+def test_digits_after_an_underscore_stay_text():
+    plain = b"a: _2024_01\n"
+    assert original(original(plain, "encrypt", "yaml", "--age", RECIPIENTS[0]), "decrypt") == plain
+    assert original(sealed(plain.decode()), "decrypt") == plain
+
+
 @settings(max_examples=25, deadline=None)
 @given(yaml_texts())
 def test_the_original_reads_yaml_that_we_encrypt(plain: str) -> None:
