@@ -19,10 +19,10 @@ from aspenfs.chunks.bucket import ownership, settings
 from aspenfs.chunks.bucket.port import Bucket, BucketAddress
 from aspenfs.chunks.bucket.settings import KEY_BYTES, LOCAL, BucketPlace
 from aspenfs.chunks.core.locations import LOCATION_AT, location_in
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.format import seal
 from aspenfs.chunks.objects.rows import Manifest
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.kv import levels
 from aspenfs.kv.engine import Engine

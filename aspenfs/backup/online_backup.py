@@ -28,12 +28,12 @@ from aspenfs.backup.format import (
     BackupTrailer,
 )
 from aspenfs.backup.verification import is_carried
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.cluster.state.read_view import ReadView
 from aspenfs.cluster.transfer.blocks import next_block
 from aspenfs.control.command import Call
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
-from aspenfs.features.files.core.volume import Volume
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.limits import BACKUP_DIGESTS_BYTES, TRANSFER_AGE_MAX_S, TRANSFER_BLOCK_BYTES
 from aspenfs.seams import Clock
@@ -66,7 +66,7 @@ class _Source(NamedTuple):
     """The node that is backed up."""
 
     store: BackupSourceStore
-    volume: Volume
+    chunks: RefcountedChunks
     chunk_store: ChunkStore
     clock: Clock
     directory: Path
@@ -81,20 +81,21 @@ class OnlineBackup:
     def __init__(
         self,
         store: BackupSourceStore,
-        volume: Volume,
+        chunks: RefcountedChunks,
         chunk_store: ChunkStore,
         clock: Clock,
         directory: Path,
         release: str,
+        commit_delegated: Callable[[], Awaitable[None]],
         keeping: PinObjects = lambda _: nullcontext(),
     ) -> None:
         """Registers with chunk garbage collection. A list of digests that outgrows memory spills into
-        `directory`.
+        `directory`. `commit_delegated` has all nodes commit the changes that they have accepted.
         """
-        self._store, self._keeping = store, keeping
-        self._source = _Source(store, volume, chunk_store, clock, directory, release)
+        self._store, self._commit_delegated, self._keeping = store, commit_delegated, keeping
+        self._source = _Source(store, chunks, chunk_store, clock, directory, release)
         self._needed_above: bytes | None = None  # chunks with greater names must stay; None: no backup runs
-        volume.garbage.protect(self._needs)
+        chunks.garbage.protect(self._needs)
 
     def _needs(self, digest: bytes) -> bool:
         return self._needed_above is not None and digest > self._needed_above
@@ -132,7 +133,7 @@ class OnlineBackup:
 
     async def _catch_up(self) -> None:
         """Waits until the state database has everything that was written on any node before this call."""
-        await self._source.volume.delegations.ask_all()
+        await self._commit_delegated()
         revision = await self._store.committed()
         with trio.move_on_after(APPLIED_WITHIN_S):
             await self._store.applied(revision)
@@ -256,7 +257,7 @@ class _Run:
         except (errors.NotFound, errors.Corrupt):
             pass
         try:
-            return await self._source.volume.replicas.fetch(digest, ahead)
+            return await self._source.chunks.replicas.fetch(digest, ahead)
         except errors.Unavailable:
             if self._skip_damaged:
                 return b""

@@ -19,6 +19,7 @@ from aspenfs.backup import new_cluster
 from aspenfs.backup.chunk_placement import borrowed_prefixes
 from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.chunks.core.locations import needs_disks
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.cluster.members import manager
 from aspenfs.cluster.raft.types import Configuration
@@ -27,7 +28,6 @@ from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.scrubber import before_start
 from aspenfs.cluster.transfer.client import reset_log
 from aspenfs.cluster.wal.log import Wal
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.identity import CLUSTER_ID_BYTES, NodeIdentity

@@ -14,8 +14,8 @@ from aspenfs.backup import format as fmt
 from aspenfs.backup.format import DIGEST_BYTES, BackupFrame, BackupFrameKind, BackupHeader, BackupTrailer
 from aspenfs.chunks.core.locations import needs_disks
 from aspenfs.chunks.core.references import count_in
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.errors import Corrupt
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.kv import records, rows
 from aspenfs.kv.rows import Row
 from aspenfs.limits import MIB

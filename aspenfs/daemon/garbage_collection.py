@@ -7,8 +7,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.chunks.core.collector import ChunkCollector
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.chunks.local.store import ChunkStore
-from aspenfs.features.files.core.volume import Volume
 from aspenfs.host.periodic import repeat
 
 PERIOD_S: Final = 2.0
@@ -26,12 +26,12 @@ class GarbageCollection:
 
     def __init__(
         self,
-        volume: Volume,
+        chunks: RefcountedChunks,
         chunk_store: ChunkStore,
         on_compaction: Callable[[errors.NoSpace | None], object],
     ) -> None:
-        self.garbage, self.chunk_store, self.on_compaction = volume.garbage, chunk_store, on_compaction
-        self._collector = ChunkCollector(volume)
+        self.garbage, self.chunk_store, self.on_compaction = chunks.garbage, chunk_store, on_compaction
+        self._collector = ChunkCollector(chunks)
         self._must_compact = True
         self._next_row: bytes | None = b""  # of the search for candidates under way; None: there is none
 

@@ -21,6 +21,8 @@ from aspenfs.backup.online_backup import OnlineBackup
 from aspenfs.chunks.bucket.buckets import Buckets, s3_opener
 from aspenfs.chunks.core.garbage import GarbageCandidates
 from aspenfs.chunks.core.locations import has_chunks_of
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.objects.service import ESSENTIAL, ObjectService
 from aspenfs.chunks.replication.group_sync import GroupSync
@@ -66,7 +68,6 @@ from aspenfs.daemon.tasks import BackgroundTasks, pause
 from aspenfs.daemon.trees import Trees
 from aspenfs.events.core import cluster_events
 from aspenfs.features import records
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.resources import Resources
 from aspenfs.features.status.tree.tree import metrics as metrics_text
@@ -134,14 +135,15 @@ class Node:
             )
         self._make_cluster_parts(disk, incarnation)
         self.tasks = BackgroundTasks()
+        self.chunks = RefcountedChunks(
+            self.store, self.replicator, self.replicator, self.garbage, trio.lowlevel.checkpoint
+        )
         self.volume = Volume(
             self.store,
-            self.replicator,
+            self.chunks,
             clock,
-            replicas=self.replicator,
             peers=self.peers,
             nowsync=options.nowsync,
-            garbage=self.garbage,
             tasks=self.tasks,
             is_member=self._is_member,
             yield_to_loop=trio.lowlevel.checkpoint,
@@ -157,7 +159,7 @@ class Node:
             sync=self.chunk_sync,
             disk_size=self._disk_size,
         )
-        self.chunks = ChunksControl(
+        self.chunks_control = ChunksControl(
             self.store,
             self.buckets,
             self.objects,
@@ -171,6 +173,8 @@ class Node:
             Resources(
                 store=self.store,
                 volume=self.volume,
+                chunks=self.chunks,
+                tasks=self.tasks,
                 clock=clock,
                 status=self.status,
                 metrics=self.metrics,
@@ -212,7 +216,7 @@ class Node:
             owners_shown=self.overrides.shows_owners,
             page_bytes=mmap.PAGESIZE,
         )
-        self.collection = GarbageCollection(self.volume, self.chunk_store, self.store.space.note_collection)
+        self.collection = GarbageCollection(self.chunks, self.chunk_store, self.store.space.note_collection)
         self.expiry = CacheExpiry(filesystem, notifier)
         self.store.replaced.append(self.filesystem.replaced)
         self.store.ahead.ended.append(lambda loss: filesystem.on_change(loss.events, own=False))
@@ -285,7 +289,7 @@ class Node:
             has_network=self.has_network,
             component_problems=lambda: [
                 *self.losses.problems(),
-                *self.chunks.problems(),
+                *self.chunks_control.problems(),
                 *self._acl_problems(),
                 *self.trees.problems(),
             ],
@@ -315,7 +319,7 @@ class Node:
         await self.replicator.before_propose(command)
 
     def _is_in_use(self, digest: bytes) -> bool:
-        return digest in self.volume.pinned or self.store.ahead.needs_chunk(digest)
+        return digest in self.chunks.pinned or self.store.ahead.needs_chunk(digest)
 
     def _disk_size(self) -> tuple[int, int]:
         disk = os.statvfs(self.directory.path)
@@ -347,7 +351,12 @@ class Node:
             [*self.trees.warnings(), *self.objects.warnings(), *self.front.warnings()],
         )
         losses = self.losses.rows(with_paths=with_paths)
-        return {**status, **self.chunks.summary(), "losses": losses, "events": self.events.for_status()}
+        return {
+            **status,
+            **self.chunks_control.summary(),
+            "losses": losses,
+            "events": self.events.for_status(),
+        }
 
     def metrics(self) -> Metrics:
         return for_prometheus({**self.status()["figures"], **self.trees.series()})
@@ -408,7 +417,7 @@ class Node:
                 await nursery.start(self.tasks.run)
                 await nursery.start(self.replicator.run)
                 await nursery.start(self.objects.run)
-                nursery.start_soon(self.chunks.run)
+                nursery.start_soon(self.chunks_control.run)
                 nursery.start_soon(self.damaged.run)
                 nursery.start_soon(self.clocks.run)
                 nursery.start_soon(self.reports.run)
@@ -430,14 +439,15 @@ class Node:
                     SystemEntropy(),
                 )
                 check = OnlineCheck(self.store, self.chunk_store, self.replicator)
-                objects_check = ObjectsCheck(self.store, self.objects, self.chunks)
+                objects_check = ObjectsCheck(self.store, self.objects, self.chunks_control)
                 backup = OnlineBackup(
                     self.store,
-                    self.volume,
+                    self.chunks,
                     self.chunk_store,
                     self.clock,
                     self.directory.path,
                     installed.release(),
+                    self.volume.delegations.ask_all,
                     partial(pin_objects, self.store, self.objects),
                 )
                 handlers = {
@@ -448,7 +458,7 @@ class Node:
                     "state.compare": self._compare,
                     "chunks.check": with_keepalive(objects_check.handle),
                     **cluster.handlers,
-                    **self.chunks.handlers,
+                    **self.chunks_control.handlers,
                 }
                 self._control = control = ControlServer(
                     partial(self.status, with_paths=True),
@@ -563,7 +573,7 @@ class Node:
         try:
             self.store.consensus.retire()
             await self.members.step_down()
-            await self.chunks.log_out_if_removed()
+            await self.chunks_control.log_out_if_removed()
         except errors.SyncFailed:
             raise  # nothing may be built upon what was written
         except Exception:

@@ -5,8 +5,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.events.core.cluster_events import ObservedCluster
-from aspenfs.features.files.core.volume import Volume
+from aspenfs.features.files.core.volume import Tasks, Volume
 from aspenfs.kv.store import Store
 from aspenfs.seams import Clock, PeerCallbacks
 from aspenfs.vfs.mount import Mount
@@ -18,7 +19,8 @@ class Resources:
     """What a tree gets to stand on."""
 
     store: Store
-    volume: Volume
+    chunks: RefcountedChunks
+    volume: Volume  # of files/
     clock: Clock
     status: Callable[[], Mapping[str, Any]]  # see status/tree/tree.py
     usage: Callable[[], Usage]  # of the disk under the state directory
@@ -32,6 +34,7 @@ class Resources:
     gid: int = 0
     node_names: Callable[[], Mapping[int, str]] = dict  # of all members, by node id
     has_network: bool = False  # other nodes can join this one while it is mounted
+    tasks: Tasks | None = None  # starts work in the background
     peers: PeerCallbacks | None = None  # asking other nodes
     unseal: str | None = None  # file with what opens the secrets at the start
     hooks_file: str = ""  # says what hooks may do on this host

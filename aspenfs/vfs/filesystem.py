@@ -12,7 +12,6 @@ from functools import partial
 from typing import Final, TypeVar
 
 from aspenfs import errors
-from aspenfs.features.files.core.rename import RENAME_EXCHANGE
 from aspenfs.kv.types import Event
 from aspenfs.kv.watch import Signal
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
@@ -22,6 +21,7 @@ from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.path_tracker import Name, PathTracker
+from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
 
 # Errors that may come from a state that lags behind the leader; see `_retrying`.

@@ -67,7 +67,15 @@ async def applied(node: Node) -> None:
 
 
 def backup_of(node: Node, directory: Path) -> OnlineBackup:
-    return OnlineBackup(node.store, node.volume, node.chunk_store, FakeClock(), directory, "test")
+    return OnlineBackup(
+        node.store,
+        node.volume.chunks,
+        node.chunk_store,
+        FakeClock(),
+        directory,
+        "test",
+        node.volume.delegations.ask_all,
+    )
 
 
 async def taken(

@@ -14,9 +14,9 @@ from aspenfs.backup import online_backup
 from aspenfs.backup.format import BackupFrameKind, BackupFrameReader
 from aspenfs.backup.verification import BackupProgress, read
 from aspenfs.chunks.core.collector import ChunkCollector
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.cache import ChunkCache
 from aspenfs.control.command import Call
-from aspenfs.features.files.core import layout
 from aspenfs.kv import rows
 from aspenfs.kv.apply import state_hash
 from aspenfs.kv.types import put
@@ -55,7 +55,7 @@ def test_it_is_one_revision_with_its_chunks_whatever_happens_meanwhile(tmp_path:
             while node.store.replay_floor < node.store.revision - 1:
                 await node.volume.txn([], [])
                 await applied(node)
-            while await ChunkCollector(node.volume).collect():
+            while await ChunkCollector(node.volume.chunks).collect():
                 pass
             number += 1
 
@@ -65,8 +65,8 @@ def test_it_is_one_revision_with_its_chunks_whatever_happens_meanwhile(tmp_path:
         assert (end.blobs, end.lost) == (4, 0)
         assert number > 3
         # And what it held back goes.
-        kept = {key[3:] for key, row in node.store.scan(layout.CHUNK_PREFIX, b"f/c") if any(row.value[:8])}
-        while await ChunkCollector(node.volume).collect():
+        kept = {key[3:] for key, row in node.store.scan(CHUNK_PREFIX, b"f/c") if any(row.value[:8])}
+        while await ChunkCollector(node.volume.chunks).collect():
             pass
         assert set(node.chunk_store.digests()) == kept
 
@@ -79,7 +79,7 @@ def test_chunks_that_were_taken_may_go_while_it_goes_on(tmp_path: Path) -> None:
         spared: list[int] = []
 
         async def meanwhile(item: dict[str, Any]) -> None:
-            spared.append(sum(map(node.volume.garbage.is_protected, node.chunk_store.digests())))
+            spared.append(sum(map(node.volume.chunks.garbage.is_protected, node.chunk_store.digests())))
 
         for number in range(30):
             await write_file(node, b"file%d" % number, b"%d" % number * 60_000)
@@ -97,14 +97,14 @@ def test_there_is_one_at_a_time_and_one_that_is_cancelled_holds_nothing_back(tmp
         with trio.CancelScope() as scope:
 
             async def meanwhile(item: dict[str, Any]) -> None:
-                assert any(map(node.volume.garbage.is_protected, node.chunk_store.digests()))
+                assert any(map(node.volume.chunks.garbage.is_protected, node.chunk_store.digests()))
                 with pytest.raises(errors.Busy):
                     await taken(backup)
                 scope.cancel()
 
             await taken(backup, meanwhile)
         assert scope.cancelled_caught
-        assert not any(map(node.volume.garbage.is_protected, node.chunk_store.digests()))
+        assert not any(map(node.volume.chunks.garbage.is_protected, node.chunk_store.digests()))
         assert node.store.state._environment._read_view_count == 0
         await taken(backup)
 
@@ -191,7 +191,7 @@ def test_a_chunk_that_is_not_here_comes_from_another_node(tmp_path: Path) -> Non
                 assert wanted == digest
                 return FILES[b"two"]
 
-        node.volume.replicas = Others()
+        node.volume.chunks.replicas = Others()
         _, result = await taken(backup_of(node, tmp_path))
         assert (result["blobs"], result["lost"]) == (4, 0)
 

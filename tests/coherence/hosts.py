@@ -19,8 +19,9 @@ import trio
 import trio.testing
 
 from aspenfs import errors
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+from aspenfs.chunks.core.rows import named_by
 from aspenfs.features.files.core.check import FilesystemCheck, Problem
-from aspenfs.features.files.core.layout import named_by
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.kv import commands
@@ -324,7 +325,7 @@ class Host:
         self.tasks = Beside()
         self.volume = Volume(
             self.store,
-            hosts.chunk_store,
+            RefcountedChunks(self.store, hosts.chunk_store),
             hosts.clock,
             tasks=self.tasks,
             is_member=self.is_member,
@@ -428,7 +429,8 @@ class Hosts:
                 await host.store.barrier()
 
     def volume(self, node_id: int, delay_s: float = 0.002) -> Volume:
-        return Volume(self.store(node_id, delay_s), self.chunk_store, self.clock)
+        store = self.store(node_id, delay_s)
+        return Volume(store, RefcountedChunks(store, self.chunk_store), self.clock)
 
     async def end_leases(self) -> None:
         """What the leader does now and then."""

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from aspenfs import errors, limits
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.delegations import grants
 from aspenfs.features.files.core.delegations import ids as marks
@@ -265,7 +266,7 @@ def test_a_copy_of_a_chunk_that_this_node_lacks_waits_for_its_commit() -> None:
         hosts.chunk_store.delete([digest])
         extent = layout.pack_extent(layout.Extent(0, 1, None, 0, digest))
         sizes = merge(layout.inode_key(copy), patch(layout.SIZE, layout.I64(1) * 2))
-        count = merge(layout.CHUNK_PREFIX + digest, add(0, 1))
+        count = merge(CHUNK_PREFIX + digest, add(0, 1))
         await a.volume.txn([], [put(layout.extent_key(copy, 0), extent), sizes, count])
         assert not a.delegations.is_under_way(copy)
         hosts.chunk_store.put(data)
@@ -381,7 +382,7 @@ def test_cutting_a_chunk_that_this_node_lacks_waits_for_its_commit() -> None:
 def test_without_room_on_a_majority_only_changes_with_chunks_wait_for_their_commit() -> None:
     async def test(hosts: Hosts) -> None:
         a, d = await workers(hosts, count=1)
-        a.volume.replicas.poll_room = lambda: False
+        a.volume.chunks.replicas.poll_room = lambda: False
         large, small = await a.create(d, b"large", b"x" * 20_000), await a.create(d, b"small", b"x")
         assert [a.delegations.is_under_way(ino) for ino in (large, small)] == [False, True]
 

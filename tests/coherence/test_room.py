@@ -98,7 +98,9 @@ def test_no_stream_is_answered_from_memory_near_a_full_disk(mode: str, flags: in
     async def test(a: Admin, b: Admin) -> None:
         file, volume = await new_file(a, b"f", flags), a.files.volume
         size = 1024 if full == "here" else 1001  # only the former ends at pages, as a split append does
-        with patch.object(volume.replicas, "room_bytes" if full == "here" else "poll_room", return_value=0):
+        with patch.object(
+            volume.chunks.replicas, "room_bytes" if full == "here" else "poll_room", return_value=0
+        ):
             for n in range(30):
                 await file.write(n * size, b"x" * size, False)
                 assert volume.inode(file.ino).size == (n + 1) * size

@@ -68,7 +68,7 @@ def test_large_appends_to_a_shared_file_are_committed_whole_and_several_chunks_a
         await a.store.barrier()
         assert a.tree.content.read(ino, 0, max(sizes), max(sizes)) == record * 90
         assert not b.store.ahead.position  # these were runs, not groups under a delegation
-        assert not b.volume.pinned
+        assert not b.volume.chunks.pinned
 
     run(test)
 

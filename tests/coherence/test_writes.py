@@ -225,7 +225,7 @@ def test_nothing_is_held_for_writes_that_failed() -> None:
         a.store.cut = True
         with pytest.raises(errors.NoQuorum):
             await file.write(0, b"x" * MIB)
-        assert not a.volume.pinned
+        assert not a.volume.chunks.pinned
         a.store.go_on()
         await file.release()
 

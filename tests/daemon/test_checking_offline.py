@@ -10,12 +10,12 @@ import pytest
 
 from aspenfs.chunks.bucket import settings
 from aspenfs.chunks.bucket.port import BucketAddress
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.format import digest_of
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.objects.rows import Manifest, registration
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.daemon.check.node import CheckFinding, check_offline
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.paths import StateDirectory
 from tests.backup.backed_up import FILES, applied, on_a_node

@@ -36,7 +36,7 @@ def test_a_sync_that_failed_is_passed_on(chunk_store: ChunkStore) -> None:
 
         chunk_store.collect = collect  # type: ignore[method-assign,assignment]
         with pytest.RaisesGroup(errors.SyncFailed):
-            await GarbageCollection(setup.volume, chunk_store, nothing).run()
+            await GarbageCollection(setup.volume.chunks, chunk_store, nothing).run()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
@@ -57,7 +57,7 @@ def test_compaction_that_found_no_room_says_so_and_is_tried_again(chunk_store: C
 
         chunk_store.collect = collect  # type: ignore[method-assign,assignment]
         with trio.move_on_after(60):
-            await GarbageCollection(setup.volume, chunk_store, told.append).run()
+            await GarbageCollection(setup.volume.chunks, chunk_store, told.append).run()
         assert calls == 2
         assert list(map(str, told)) == ["full", "None"]
 
@@ -75,10 +75,10 @@ def test_garbage_of_earlier_lives_and_beyond_memory_is_collected(chunk_store: Ch
             await setup.tree.unlink(1, b"f")
         while await setup.tree.reap():
             pass
-        setup.volume.garbage.candidates.clear()  # as after a restart
-        setup.volume.garbage.most = 7
+        setup.volume.chunks.garbage.candidates.clear()  # as after a restart
+        setup.volume.chunks.garbage.most = 7
         with trio.move_on_after(120):
-            await GarbageCollection(setup.volume, chunk_store, nothing).run()
+            await GarbageCollection(setup.volume.chunks, chunk_store, nothing).run()
         assert setup.chunk_store.chunks == {}
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
@@ -93,7 +93,7 @@ def test_a_compaction_that_meets_another_is_tried_again_without_a_complaint(
         setup = Setup()
         await setup.volume.format()
         with trio.move_on_after(60):
-            await GarbageCollection(setup.volume, chunk_store, nothing).run()
+            await GarbageCollection(setup.volume.chunks, chunk_store, nothing).run()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert chunk_store.collect.call_count == 2

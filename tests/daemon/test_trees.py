@@ -32,6 +32,7 @@ def mounted(monkeypatch: pytest.MonkeyPatch, *records: TreeRecord) -> trees.Tree
     made = trees.Trees(
         Resources(
             store=setup.store,
+            chunks=setup.volume.chunks,
             volume=setup.volume,
             clock=setup.clock,
             status=dict,

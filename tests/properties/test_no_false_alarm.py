@@ -40,7 +40,7 @@ async def shrink(node: Node, draw: random.Random, files: dict[bytes, bytes]) -> 
         del files[name]
     if draw.random() < 0.7:
         await applied(node)
-    await ChunkCollector(node.volume).collect()
+    await ChunkCollector(node.volume.chunks).collect()
     list(node.chunk_store.collect())
 
 

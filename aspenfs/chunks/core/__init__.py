@@ -1,1 +1,4 @@
-"""The rules of chunks: their reference counts, their locations, and when one may be collected."""
+"""The rules of chunks: their reference counts, their locations, and when one may be collected.
+
+Features use them through `refcounted_chunks.py`.
+"""

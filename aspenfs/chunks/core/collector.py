@@ -6,17 +6,17 @@ The reference counts decide (`references.py`); `garbage.py` tracks which chunks 
 from itertools import islice
 
 from aspenfs.chunks.core.locations import location_in
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.chunks.core.references import count_in
-from aspenfs.features.files.core.layout import CHUNK_PREFIX, I64
-from aspenfs.features.files.core.volume import Volume
+from aspenfs.chunks.core.rows import CHUNK_PREFIX, I64
 from aspenfs.kv.types import EQUAL, compare_value, delete, prefix_end
 
 
 class ChunkCollector:
-    """Deletes the unreferenced chunks of one volume from this node's disk."""
+    """Deletes the unreferenced chunks from this node's disk."""
 
-    def __init__(self, volume: Volume) -> None:
-        self.volume, self.store, self.chunk_store = volume, volume.store, volume.chunk_store
+    def __init__(self, chunks: RefcountedChunks) -> None:
+        self.chunks, self.store = chunks, chunks.store
 
     def find_garbage(self, start: bytes, limit: int) -> bytes | None:
         """Scans up to `limit` reference count rows from `start` (b"" at first) and adds the unreferenced
@@ -25,7 +25,7 @@ class ChunkCollector:
         This finds candidates that the previous daemon left behind, and those that did not fit in memory.
         """
         rows = self.store.range(start or CHUNK_PREFIX, prefix_end(CHUNK_PREFIX), limit=limit)
-        self.volume.unreference(key[len(CHUNK_PREFIX) :] for key, row in rows if not count_in(row))
+        self.chunks.unreference(key[len(CHUNK_PREFIX) :] for key, row in rows if not count_in(row))
         return rows[-1][0] + b"\0" if len(rows) == limit else None
 
     async def collect(self, most: int = 100) -> int:
@@ -36,7 +36,7 @@ class ChunkCollector:
         after the chunk, so that `find_garbage` can find the chunk until then. Chunk deletions are synced
         before the log's own entries.
         """
-        volume, replicas, candidates = self.volume, self.volume.replicas, self.volume.garbage.candidates
+        chunks, replicas, candidates = self.chunks, self.chunks.replicas, self.chunks.garbage.candidates
         if not candidates or not replicas.may_collect:
             return 0
         # Without a quorum this node does not know the current references. There is no other await between the
@@ -47,10 +47,10 @@ class ChunkCollector:
         rows: list[bytes] = []
         for digest in list(islice(candidates, most)):
             noticed = candidates.pop(digest)
-            if digest in volume.pinned or replicas.is_pinned(digest):
+            if digest in chunks.pinned or replicas.is_pinned(digest):
                 continue  # losing the pin makes it a candidate again
             row = self.store.get(CHUNK_PREFIX + digest)
-            if volume.garbage.is_protected(digest) or (noticed if row is None else row.mod_revision) > floor:
+            if chunks.garbage.is_protected(digest) or (noticed if row is None else row.mod_revision) > floor:
                 candidates[digest] = noticed  # behind the others
             elif not count_in(row):
                 to_delete[digest] = noticed
@@ -58,10 +58,10 @@ class ChunkCollector:
                 if row is not None and replicas.removes_rows and location_in(row) is None:
                     rows.append(CHUNK_PREFIX + digest)
         try:
-            self.chunk_store.delete(list(to_delete))
+            chunks.local.delete(list(to_delete))
             if rows:
                 compares = [compare_value(key, EQUAL, I64(0)) for key in rows]
-                if not (await volume.txn(compares, [delete(key) for key in rows])).succeeded:
+                if not (await self.store.txn(compares, [delete(key) for key in rows])).succeeded:
                     candidates.update(to_delete)
         except BaseException:
             candidates.update(to_delete)

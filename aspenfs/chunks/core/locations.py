@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from aspenfs.chunks.core.references import count_in
-from aspenfs.features.files.core.layout import CHUNK_PREFIX, named_digests
+from aspenfs.chunks.core.rows import CHUNK_PREFIX, named_digests
 from aspenfs.kv.commands import Command
 from aspenfs.kv.types import Record
 

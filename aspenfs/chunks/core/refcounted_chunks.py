@@ -1,65 +1,98 @@
-"""Stores and reads chunks for a feature, and updates their reference counts in the feature's transactions.
+"""The one port through which features store, read and reference chunks (`Resources.chunks`).
 
-It implements the chunk interface of `features/forge/core/ports.py`.
+A chunk's life: `put` stores and pins it, a transaction counts a reference to it, `release` ends the pin. When
+it has neither pin nor reference, `collector.py` deletes it. Where its bytes are is left to `backends.py`.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 from aspenfs import errors
 from aspenfs.chunks.core import references
+from aspenfs.chunks.core.backends import LocalChunks, NoReplicas, Replicas
+from aspenfs.chunks.core.garbage import GarbageCandidates
 from aspenfs.chunks.core.references import References
-from aspenfs.features.files.core.volume import Volume
+from aspenfs.kv.store import Store
 from aspenfs.kv.types import Compare, Operation, TxnResult
 
 
+async def no_pause() -> None:
+    """Does nothing: the default `yield_to_loop`, where there are no concurrent tasks."""
+
+
 class RefcountedChunks:
-    def __init__(self, volume: Volume) -> None:
-        self._volume = volume
+    """The chunks of one node. Without `replicas`, that is a single node with no object store.
+
+    Await `yield_to_loop` between the steps of long work, so that other tasks can run.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        local: LocalChunks,
+        replicas: Replicas | None = None,
+        garbage: GarbageCandidates | None = None,
+        yield_to_loop: Callable[[], Awaitable[None]] = no_pause,
+    ) -> None:
+        self.store, self.local, self.yield_to_loop = store, local, yield_to_loop
+        self.replicas: Replicas = replicas or NoReplicas()
+        self.garbage = garbage or GarbageCandidates(store)
+        # Chunks that were stored but that no accepted transaction names yet: they must not be collected.
+        self.pinned: dict[bytes, int] = {}
 
     def put(self, data: bytes) -> bytes:
-        volume = self._volume
-        digest = volume.chunk_store.put(data)
-        volume.pinned[digest] = volume.pinned.get(digest, 0) + 1
+        """Stores a chunk of up to 1 MiB, pins it until `release`, and returns its digest. Raises NoSpace."""
+        digest = self.local.put(data)
+        self.pin(digest)
         return digest
 
-    def release(self, digests: Sequence[bytes]) -> None:
-        pinned = self._volume.pinned
+    def pin(self, digest: bytes) -> None:
+        """Keeps a chunk until `release`, even if it loses its last reference."""
+        self.pinned[digest] = self.pinned.get(digest, 0) + 1
+
+    def release(self, digests: Iterable[bytes]) -> None:
+        """Unpins chunks. Each `put` and each `pin` needs exactly one release."""
         for digest in digests:
-            if pinned[digest] == 1:
-                del pinned[digest]
+            if pins := self.pinned[digest] - 1:
+                self.pinned[digest] = pins
             else:
-                pinned[digest] -= 1
-        self._volume.unreference(digests)  # cheap to look at again, costly to forget
+                del self.pinned[digest]
+                self.garbage.add((digest,))  # cheap to look at again, costly to forget
 
     async def read(self, digest: bytes, offset: int, size: int) -> bytes:
-        volume = self._volume
-        if volume.chunk_store.has(digest):
+        """Reads part of a chunk, from another node or an object store if necessary.
+
+        Raises Unavailable if none can supply it, and Corrupt if the only copy is damaged.
+        """
+        if self.local.has(digest):
             try:
-                return bytes(volume.chunk_store.get(digest, offset, size))
+                return bytes(self.local.get(digest, offset, size))
             except errors.Corrupt:
-                if not volume.replicas.is_clustered and volume.replicas.objects is None:
+                if not self.replicas.is_clustered and self.replicas.objects is None:
                     raise
-        return (await volume.replicas.fetch(digest))[offset : offset + size]
+        return (await self.replicas.fetch(digest))[offset : offset + size]
 
     async def txn(
         self, compares: Sequence[Compare], then: Sequence[Operation], named: Mapping[bytes, int]
     ) -> TxnResult:
-        volume, counts = self._volume, References()
-        objects = volume.replicas.objects
-        if objects is not None and (new := [one for one in named if named[one] > 0 and one in volume.pinned]):
+        """Runs a transaction like `Store.txn`, which also adds the deltas in `named`, by digest, to the
+        reference counts of chunks.
+        """
+        objects, counts = self.replicas.objects, References()
+        if objects is not None and (new := [one for one in named if named[one] > 0 and one in self.pinned]):
             await objects.wait_for_room()
             if objects.writes_through:
                 await objects.secure(new)
         for digest, delta in named.items():
             counts.change(digest, delta)
         operations = [*then, *counts.operations()]
-        if volume.replicas.is_clustered:
-            compares = [*compares, *references.guards(volume.store, operations)]
+        if self.replicas.is_clustered:
+            compares = [*compares, *references.guards(self.store, operations)]
         # Without an origin: other users' inodes of the same directory are out of date, too.
-        result = await volume.store.txn(compares, operations)
+        result = await self.store.txn(compares, operations)
         if result.succeeded:
-            volume.unreference(counts.lost())
+            self.unreference(counts.lost())
         return result
 
-    async def yield_to_loop(self) -> None:
-        await self._volume.yield_to_loop()
+    def unreference(self, digests: Iterable[bytes]) -> None:
+        """Makes chunks that have lost a reference candidates for garbage collection. `txn` does so itself."""
+        self.garbage.add(digests)

@@ -8,7 +8,7 @@ the chunk. So such a transaction compares that the count is above 0 (docs/dev/de
 
 from collections.abc import Sequence
 
-from aspenfs.features.files.core.layout import CHUNK_PREFIX, named_by
+from aspenfs.chunks.core.rows import CHUNK_PREFIX, named_by
 from aspenfs.kv.commands import TXN, Command
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import (

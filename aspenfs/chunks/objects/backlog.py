@@ -13,11 +13,11 @@ import trio
 
 from aspenfs import errors
 from aspenfs.chunks.core.locations import needs_disks
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.objects.catalog import PAGE_PAUSE_S, PAGE_ROWS, ObjectCatalog
 from aspenfs.chunks.objects.uploader import ObjectUploader
 from aspenfs.chunks.replication import wire
 from aspenfs.chunks.replication.replicator import ChunkReplicator
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.kv.types import Record
 from aspenfs.limits import OBJECT_BYTES, OBJECT_QUEUE_MAX
 from aspenfs.seams import PeerRequests

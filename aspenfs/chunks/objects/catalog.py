@@ -15,10 +15,10 @@ from aspenfs.chunks.bucket import settings
 from aspenfs.chunks.bucket.buckets import Buckets
 from aspenfs.chunks.core.locations import LOCATION_AT, Location, location_in
 from aspenfs.chunks.core.references import count_in
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.objects import format as fmt
 from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.rows import ID_BYTES, TAG_BYTES, Manifest
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import (
     EQUAL,

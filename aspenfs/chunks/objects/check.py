@@ -16,11 +16,11 @@ from aspenfs import errors
 from aspenfs.chunks.bucket.port import ListedObject
 from aspenfs.chunks.core.locations import location_in
 from aspenfs.chunks.core.references import count_in
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.objects import orphan_objects, rows
 from aspenfs.chunks.objects.catalog import TRANSIENT_ERRORS, ObjectCatalog, Page
 from aspenfs.chunks.objects.rows import Manifest
 from aspenfs.chunks.replication.replicator import ChunkReplicator
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.limits import OBJECT_UPLOADS_MAX
 
 

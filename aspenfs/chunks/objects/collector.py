@@ -18,11 +18,11 @@ from aspenfs import errors
 from aspenfs.chunks.bucket import settings
 from aspenfs.chunks.core.locations import LOCATION_AT, Location, location_in
 from aspenfs.chunks.core.references import count_in
+from aspenfs.chunks.core.rows import CHUNK_PREFIX, I64
 from aspenfs.chunks.objects import generations, rows
 from aspenfs.chunks.objects.catalog import PAGE_PAUSE_S, PAGE_ROWS, TRANSIENT_ERRORS, ObjectCatalog, points_at
 from aspenfs.chunks.objects.rows import Manifest
 from aspenfs.chunks.replication.replicator import ChunkReplicator
-from aspenfs.features.files.core.layout import CHUNK_PREFIX, I64
 from aspenfs.kv import types as kv
 from aspenfs.kv.types import Compare, Record
 from aspenfs.limits import OBJECT_GRACE_S, OBJECT_QUEUE_MAX, OBJECT_UPLOADS_MAX

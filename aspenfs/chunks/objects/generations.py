@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.chunks.core.rows import I64
 from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.catalog import ObjectCatalog
-from aspenfs.features.files.core.layout import I64
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import put
 

@@ -8,8 +8,8 @@ from collections import Counter
 
 from aspenfs.chunks.bucket import settings
 from aspenfs.chunks.core.locations import LOCATION
+from aspenfs.chunks.core.rows import CHUNK_PREFIX, I64
 from aspenfs.chunks.objects import rows
-from aspenfs.features.files.core.layout import CHUNK_PREFIX, I64
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import NO_ATTRIBUTES, Record, RowReader
 

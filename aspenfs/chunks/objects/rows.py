@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from aspenfs.chunks.core.locations import LOCATION, LOCATION_AT, Location
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import Operation, Record, RowReader, add, delete, merge, patch, prefix_end, put
 

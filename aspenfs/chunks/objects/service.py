@@ -14,9 +14,9 @@ from aspenfs.chunks.bucket import settings
 from aspenfs.chunks.bucket.buckets import Buckets
 from aspenfs.chunks.core.locations import location_in
 from aspenfs.chunks.core.references import count_in
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.objects import rows
 from aspenfs.chunks.replication.replicator import ChunkReplicator
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.host.periodic import repeat
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.types import put

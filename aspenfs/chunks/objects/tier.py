@@ -1,6 +1,6 @@
 """The object tier of a node: connects the parts of this package, and decides when callers wait for a store.
 
-It implements the file system's `ObjectTier` and the replicator's `RemoteTier`. Writers wait only when the
+It implements `backends.ObjectTier` and the replicator's `RemoteTier`. Writers wait only when the
 cache is full, and with upload=through in close(2) and fsync(2). Readers wait only for chunks that are not
 cached.
 """
@@ -18,6 +18,7 @@ from aspenfs import errors
 from aspenfs.chunks.bucket import settings
 from aspenfs.chunks.core import references
 from aspenfs.chunks.core.locations import LOCATION_AT, Location, location_in
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.objects import generations, orphan_objects, rows
 from aspenfs.chunks.objects.backlog import UploadBacklog
 from aspenfs.chunks.objects.bypass import ReplicationBypass
@@ -28,7 +29,6 @@ from aspenfs.chunks.objects.reader import ObjectReader
 from aspenfs.chunks.objects.uploader import ObjectUploader
 from aspenfs.chunks.replication.push import Recipients
 from aspenfs.chunks.replication.replicator import ChunkReplicator
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.host.periodic import repeat
 from aspenfs.kv.types import Event, cut, exists, merge
 from aspenfs.limits import OBJECT_CHUNKS_MAX, OBJECT_GRACE_S, OBJECT_QUEUE_MAX, OBJECT_WAIT_S

@@ -18,9 +18,9 @@ import trio
 from aspenfs import errors
 from aspenfs.chunks.core import references
 from aspenfs.chunks.core.locations import needs_disks
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.replication.fetch import ChunkFetcher
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.kv.store import Store
 from aspenfs.limits import CHUNK_MISSING_MAX
 

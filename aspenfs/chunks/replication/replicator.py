@@ -1,6 +1,6 @@
 """ChunkReplicator: the chunk store of a cluster member.
 
-It implements the file system's ports for local chunks and replicas, delays proposals until their chunks are
+It implements `LocalChunks` and `Replicas` (`core/backends.py`), delays proposals until their chunks are
 replicated, and observes applied changes. On a single node it passes calls through to the local store.
 docs/dev/design/chunk-replication.md explains why the parts are safe together.
 """
@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import trio
 
 from aspenfs.chunks.core import references
+from aspenfs.chunks.core.backends import ObjectTier
 from aspenfs.chunks.core.garbage import GarbageCandidates
 from aspenfs.chunks.core.locations import location_in
 from aspenfs.chunks.local.format import digest_of
@@ -26,7 +27,6 @@ from aspenfs.chunks.replication.receive import ChunkReceiver
 from aspenfs.chunks.replication.repair import DELAY_S, ChunkRepair
 from aspenfs.cluster.raft.types import Configuration, NodeId
 from aspenfs.errors import ClusterError, Corrupt, NoSpace, NotFound, Unavailable
-from aspenfs.features.files.core.volume import ObjectTier
 from aspenfs.kv.commands import Command
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Event
@@ -108,7 +108,7 @@ class ChunkReplicator:
         """Creates the parts of chunk replication. Call it inside the event loop.
 
         `configuration` returns the current Raft configuration: the same object until it changes. `garbage`
-        holds the volume's candidates for collection. `sync` waits until stored chunks are durable
+        holds the candidates for collection. `sync` waits until stored chunks are durable
         (`GroupSync`). `refusal` returns the error for writes while the disk is full, and `free_bytes` the
         disk's free space.
         """
@@ -133,7 +133,7 @@ class ChunkReplicator:
         self.objects: RemoteTier | None = None
         self.get, self.has, self.delete = chunk_store.get, chunk_store.has, chunk_store.delete
 
-    # --- for the file system ---
+    # --- for `RefcountedChunks` ---
 
     @property
     def is_clustered(self) -> bool:

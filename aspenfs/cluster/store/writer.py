@@ -13,12 +13,12 @@ from typing import Final
 import trio
 
 from aspenfs.chunks.core import references
+from aspenfs.chunks.core.rows import named_by
 from aspenfs.cluster.store.disk_space import DiskSpace
 from aspenfs.cluster.store.health import StoreHealth
 from aspenfs.cluster.store.pipeline import FLUSH_BYTES, Pipeline
 from aspenfs.cluster.wal.log import Wal, WalFrameKind
 from aspenfs.errors import AspenError, NoQuorum, NoSpace, SyncFailed
-from aspenfs.features.files.core import layout
 from aspenfs.kv import commands
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
@@ -119,7 +119,7 @@ class CommandWriter:
             self._space.check(operations)
 
     def is_prepared(self, operations: Sequence[Operation]) -> bool:
-        return not (self._is_congested or any(layout.named_by(operations)))
+        return not (self._is_congested or any(named_by(operations)))
 
     async def prepare(self, operations: Sequence[Operation]) -> None:
         await self._prepare(Command(commands.TXN, 0, None, ((), operations, ())))

@@ -17,7 +17,9 @@ from typing import Any, NamedTuple
 import trio
 
 from aspenfs import errors
+from aspenfs.chunks.core.backends import NoReplicas, Replicas
 from aspenfs.chunks.core.locations import has_chunks_of, location_in, needs_disks
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.cluster.state.check import StateCheckSummary
 from aspenfs.cluster.state.read_view import ReadView
@@ -29,8 +31,6 @@ from aspenfs.daemon.state_lock import ENDING_S, StateLock
 from aspenfs.features import records
 from aspenfs.features.files.core.check import ChunksOf, FilesystemCheck, Scannable, unreferenced_chunks
 from aspenfs.features.files.core.damage import describe_rows
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
-from aspenfs.features.files.core.volume import NoReplicas, Replicas
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.paths import StateDirectory

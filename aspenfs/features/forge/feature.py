@@ -24,7 +24,6 @@ TIDY_S: Final = 60  # between two looks for what killed pushes have left
 def _make(resources: Resources) -> ForgeTree:
     from pathlib import Path
 
-    from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
     from aspenfs.features.forge.core.repositories import Forge
     from aspenfs.features.forge.service.host import GitHost
     from aspenfs.features.forge.service.merge import GitMerger
@@ -39,7 +38,7 @@ def _make(resources: Resources) -> ForgeTree:
         return resources.node_names().get(store.node_id, "")
 
     host = GitHost(Path(resources.state_directory) / "forge")
-    chunks, merger = RefcountedChunks(resources.volume), GitMerger(host, resources.clock)
+    chunks, merger = resources.chunks, GitMerger(host, resources.clock)
     forge = Forge(store, chunks, resources.clock, SystemEntropy(), host_name, merger)
     store.observe(forge.apply, (KEYSPACE,))
     people = PrincipalResolver(resources.clock.monotonic_ns, host_name)

@@ -19,13 +19,12 @@ if TYPE_CHECKING:
 
 
 def _make(resources: Resources) -> TopicsTree:
-    from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
     from aspenfs.features.topics.core.api import Topics
     from aspenfs.features.topics.service.host import ENVELOPE, WAITERS, DaemonTopicHost
     from aspenfs.features.topics.tree.tree import TopicsTree
     from aspenfs.host.system import SystemEntropy
 
-    chunks = RefcountedChunks(resources.volume)
+    chunks = resources.chunks
     topics = Topics(resources.store, chunks, resources.clock, SystemEntropy(), DaemonTopicHost(resources))
     if resources.peers is not None:
         resources.peers.handle_at_once(ENVELOPE, lambda _, fields, done: topics.sequencer.post(fields, done))

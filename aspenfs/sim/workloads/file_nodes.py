@@ -11,7 +11,9 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 from aspenfs import errors
-from aspenfs.features.files.core.volume import LocalChunks, Volume
+from aspenfs.chunks.core.backends import LocalChunks
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.kv import commands
 from aspenfs.kv.commands import Command
@@ -116,7 +118,7 @@ class SimFilesMount(Mount):
         self.store = SimMemberStore(process)
         self.volume = Volume(
             cast("Store", self.store),
-            cast("LocalChunks", None),
+            RefcountedChunks(cast("Store", self.store), cast("LocalChunks", None)),
             process.machine.clock,
             tasks=self.store,
             is_member=lambda node: node in process.configuration.members,

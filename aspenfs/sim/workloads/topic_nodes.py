@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, cast
 
 from aspenfs import errors
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.maintenance import TopicMaintenance
-from aspenfs.features.topics.core.ports import TopicChunks
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Compare, Operation
 from aspenfs.sim.cluster import SimCluster
@@ -58,7 +58,7 @@ class SimTopicNode(ProcessStore):
         super().__init__(process)
         self._nodes = nodes
         self.topics = Topics(
-            cast("Store", self), cast("TopicChunks", self), process.machine.clock, self, self
+            cast("Store", self), cast("RefcountedChunks", self), process.machine.clock, self, self
         )
         self.spawn(TopicMaintenance(self.topics, lambda error: None).run)
 

@@ -1,30 +1,29 @@
-"""The chunk store as the forge uses it."""
+"""The port through which features store and read chunks."""
 
 from unittest.mock import Mock
 
 import pytest
 
 from aspenfs import errors
-from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from tests.features.files.core.volumes import Setup
 from tests.features.forge.hosted import in_trio
 
 
 def test_a_chunk_of_two_pushes_is_pinned_until_both_release_it() -> None:
     volume = Setup().volume
-    chunks = RefcountedChunks(volume)
+    chunks = volume.chunks
     for digest in [chunks.put(b"same"), chunks.put(b"same")]:
-        assert digest in volume.pinned
+        assert digest in volume.chunks.pinned
         chunks.release([digest])
-    assert not volume.pinned
+    assert not volume.chunks.pinned
 
 
 @in_trio
 async def test_a_node_alone_reports_the_damage_of_a_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     volume = Setup().volume
-    chunks = RefcountedChunks(volume)
+    chunks = volume.chunks
     monkeypatch.setattr(
-        volume.chunk_store, "get", Mock(side_effect=errors.Corrupt("segment", 0, "flipped", ""))
+        volume.chunks.local, "get", Mock(side_effect=errors.Corrupt("segment", 0, "flipped", ""))
     )
     with pytest.raises(errors.Corrupt, match="flipped"):
         await chunks.read(chunks.put(b"data"), 0, 4)

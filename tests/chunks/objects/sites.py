@@ -14,10 +14,10 @@ from aspenfs.chunks.bucket import ownership, settings
 from aspenfs.chunks.bucket.buckets import Buckets
 from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.chunks.core.locations import location_in
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.format import digest_of
 from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.service import ObjectService
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.limits import KIB, MIB, OBJECT_GRACE_S
 from tests.chunks.bucket.memory import MemoryBucket
 from tests.chunks.replication.chunk_cluster import TrioClock, chunk, cluster, run
@@ -70,7 +70,7 @@ class Site:
             self.network.ports[node.number],
             TrioClock(),
             self.entropy,
-            is_in_use=node.volume.pinned.__contains__,
+            is_in_use=node.volume.chunks.pinned.__contains__,
             leads=lambda: node.leads,
             sync=node._sync,
             disk_size=lambda: self.disk_size,

@@ -5,10 +5,9 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.format import digest_of
 from aspenfs.daemon.status.metric_help import HELP
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.kv.types import add, merge
 from aspenfs.limits import KIB, MIB, OBJECT_CHUNKS_MAX, OBJECT_WAIT_S
 from aspenfs.vfs.tree import Usage
@@ -155,7 +154,7 @@ async def test_through_waits_at_close_and_fsync_for_the_chunks_of_that_file():
 @virtual
 async def test_through_uploads_packs_and_messages_before_they_are_named():
     async with site(upload="through") as s:
-        counted = RefcountedChunks(s[1].volume)
+        counted = s[1].volume.chunks
         for _ in range(2):
             digest = counted.put(chunk(1))
             await counted.txn([], [], {digest: 1})

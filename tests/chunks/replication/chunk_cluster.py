@@ -14,11 +14,12 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.chunks.core.collector import ChunkCollector
 from aspenfs.chunks.core.garbage import GarbageCandidates
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.format import digest_of, prefix_of, record_size
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.replication.replicator import ChunkReplicator
 from aspenfs.cluster.raft.types import Configuration, NodeId
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.kv import commands
@@ -192,7 +193,7 @@ class Node:
         )
         self.store.before_propose = self.replicator.before_propose
         self.volume = Volume(
-            self.store, self.replicator, TrioClock(), replicas=self.replicator, garbage=garbage
+            self.store, RefcountedChunks(self.store, self.replicator, self.replicator, garbage), TrioClock()
         )
         self.tree = FilesTree(self.volume, lambda: Usage(4096, 100, 50, 0, 0), atime=False)
         self.scope = trio.CancelScope()
@@ -239,7 +240,7 @@ class Node:
     async def collect(self) -> int:
         """What `GarbageCollection` does every other second, until nothing is left to do."""
         total = 0
-        while found := await ChunkCollector(self.volume).collect():
+        while found := await ChunkCollector(self.volume.chunks).collect():
             total += found
         return total
 

@@ -7,10 +7,10 @@ import trio
 
 from aspenfs import errors
 from aspenfs.chunks.core.collector import ChunkCollector
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.format import digest_of
 from aspenfs.chunks.replication import wire
 from aspenfs.chunks.replication.garbage import PERIOD_S, ROWS
-from aspenfs.features.files.core.layout import CHUNK_PREFIX
 from aspenfs.limits import CHUNK_PIN_S
 from tests.chunks.replication.chunk_cluster import Cluster, chunk, cluster, run, until
 
@@ -40,7 +40,7 @@ def test_every_node_deletes_its_copy_and_the_leader_the_row() -> None:
             await nodes[1].collect()
             assert nodes.named(chunk(1)) == -1
             await collected(nodes)
-            assert all(not node.volume.garbage.candidates for node in nodes.nodes.values())
+            assert all(not node.volume.chunks.garbage.candidates for node in nodes.nodes.values())
 
     run(test)
 
@@ -79,7 +79,7 @@ def test_a_receiver_that_restarted_keeps_what_it_promised_before() -> None:
             await until(lambda: nodes[2].has(chunk(1)), 5)
             await nodes[2].restart(nodes.nursery)
             await trio.sleep(CHUNK_PIN_S - 10)
-            nodes[2].volume.unreference([digest])
+            nodes[2].volume.chunks.unreference([digest])
             await nodes[2].collect()
             assert nodes[2].has(chunk(1))
             await trio.sleep(AFTER_PINS_S)
@@ -145,7 +145,7 @@ def test_what_is_pinned_by_a_write_under_way_is_not_collected_on_its_own_node() 
             with pytest.raises(errors.NoQuorum):
                 await nodes[1].create(b"f", chunk(1))
             # Its outcome may be unknown: nothing goes before the log has moved on without it.
-            assert nodes[1].volume.garbage.candidates
+            assert nodes[1].volume.chunks.garbage.candidates
             await nodes[1].collect()
             assert nodes[1].has(chunk(1))
             await trio.sleep(AFTER_PINS_S)
@@ -233,8 +233,8 @@ def test_a_new_leader_looks_for_rows_that_the_last_one_left() -> None:
             await nodes[2].collect()
             nodes[1].leads, nodes[2].leads = False, True
             await trio.sleep(2 * PERIOD_S)
-            assert nodes[2].volume.garbage.overlooked
-            ChunkCollector(nodes[2].volume).find_garbage(b"", 1000)
+            assert nodes[2].volume.chunks.garbage.overlooked
+            ChunkCollector(nodes[2].volume.chunks).find_garbage(b"", 1000)
             await nodes[2].collect()
             assert nodes.named(chunk(1)) == -1
 
@@ -247,7 +247,7 @@ def test_more_candidates_than_memory_holds_are_found_by_the_next_sweep() -> None
             for number in range(20):
                 await written_everywhere(nodes, b"%d" % number, chunk(number))
             await trio.sleep(AFTER_PINS_S)
-            nodes[2].volume.garbage.most = 5
+            nodes[2].volume.chunks.garbage.most = 5
             for number in range(20):
                 await nodes[1].tree.unlink(1, b"%d" % number)
             await nodes[1].collect()
@@ -266,9 +266,9 @@ def test_a_sweep_that_a_quarantine_interrupts_starts_again(monkeypatch: pytest.M
             digests = {node.chunk_store.put(chunk(number, 4)) for number in range(2 * ROWS + 1)}
             monkeypatch.setattr(node.store, "get", Mock(side_effect=errors.Diverged("in quarantine")))
             await trio.sleep(AFTER_PINS_S)
-            assert not node.volume.garbage.candidates
+            assert not node.volume.chunks.garbage.candidates
             monkeypatch.undo()
-            await until(lambda: set(node.volume.garbage.candidates) == digests)
+            await until(lambda: set(node.volume.chunks.garbage.candidates) == digests)
 
     run(test)
 
@@ -286,6 +286,6 @@ def test_a_sweep_spares_the_chunk_of_a_damaged_row_and_continues(monkeypatch: py
 
             monkeypatch.setattr(node.store, "get", get_or_fail)
             await trio.sleep(AFTER_PINS_S)
-            assert set(node.volume.garbage.candidates) == set(others)
+            assert set(node.volume.chunks.garbage.candidates) == set(others)
 
     run(test)

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from aspenfs import errors
 from aspenfs.chunks.core import references
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.replication import wire
 from aspenfs.chunks.replication.group_sync import GroupSync
 from aspenfs.chunks.replication.pins import ChunkPins
@@ -193,7 +194,7 @@ def extent(number: int, digest: bytes) -> tuple[Any, ...]:
 
 def test_a_compare_guards_what_is_named_if_it_holds_and_nothing_else() -> None:
     one, two, three = bytes(32), b"2" * 32, b"3" * 32
-    guard = compare_field(layout.CHUNK_PREFIX + one, 0, GREATER, 0)
+    guard = compare_field(CHUNK_PREFIX + one, 0, GREATER, 0)
     then = [extent(1, one), extent(2, two), put(b"k/x", b"y")]
     assert references.unguarded(Command(TXN, 0, None, ([], then, []))) == [one, two]
     assert references.unguarded(Command(TXN, 0, None, ([guard, absent(b"x")], then, []))) == [two]
@@ -201,7 +202,7 @@ def test_a_compare_guards_what_is_named_if_it_holds_and_nothing_else() -> None:
         one,
         three,
     ], "what runs when the compare does not hold is not guarded by it"
-    weak = compare_field(layout.CHUNK_PREFIX + one, 8, GREATER, 0)
+    weak = compare_field(CHUNK_PREFIX + one, 8, GREATER, 0)
     assert references.unguarded(Command(TXN, 0, None, ([weak], then, []))) == [one, two]
 
 
@@ -213,7 +214,7 @@ def test_what_is_named_already_is_guarded() -> None:
         guards = references.guards(
             setup.store, [extent(9, digest), extent(10, digest), extent(11, b"x" * 32)]
         )
-        assert guards == [compare_field(layout.CHUNK_PREFIX + digest, 0, GREATER, 0)]
+        assert guards == [compare_field(CHUNK_PREFIX + digest, 0, GREATER, 0)]
         await handle.release()
 
     run_on_volume(test)

@@ -11,9 +11,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from aspenfs.chunks.core.collector import ChunkCollector
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+from aspenfs.chunks.core.rows import named_digests
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.check import FilesystemCheck
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
@@ -41,11 +42,11 @@ class Stack:
             FakeEntropy(),
             disk=disk,
             pre_sync=[self.chunk_store.sync],
-            verify_entry=lambda command, _: all(map(self.chunk_store.has, layout.named_digests(command))),
+            verify_entry=lambda command, _: all(map(self.chunk_store.has, named_digests(command))),
             segment_bytes=WAL_SEGMENT_BYTES,
             background=False,
         )
-        self.volume = Volume(self.store, self.chunk_store, self.clock)
+        self.volume = Volume(self.store, RefcountedChunks(self.store, self.chunk_store), self.clock)
         self.tree = FilesTree(self.volume, lambda: Usage(4096, 100, 50, 0, 0))
 
     def close(self) -> None:
@@ -59,7 +60,7 @@ class Stack:
         while await self.tree.reap():
             pass
         self.store.pipeline.apply_now()
-        await ChunkCollector(self.volume).collect()
+        await ChunkCollector(self.volume.chunks).collect()
         for step in self.chunk_store.collect(step_bytes=1 << 16):
             if step.needs_sync:
                 self.chunk_store.sync()

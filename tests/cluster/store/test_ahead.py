@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from aspenfs import errors, limits
+from aspenfs.chunks.core.rows import CHUNK_PREFIX, named_digests
 from aspenfs.cluster.raft.configuration_changes import ChangeKind
 from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.cluster.store.node_store import NodeStore
@@ -48,7 +49,7 @@ async def value(store: NodeStore) -> bytes | None:
 def naming(number: int) -> list[Operation]:
     digest = bytes([number]) * 32
     extent = layout.CHUNK_EXTENT.pack(layout.EXTENT_CHUNK, limits.MIB, 0, digest)
-    return [put(layout.extent_key(20, number), extent), merge(layout.CHUNK_PREFIX + digest, add(0, 1))]
+    return [put(layout.extent_key(20, number), extent), merge(CHUNK_PREFIX + digest, add(0, 1))]
 
 
 def hold_groups_back(store: NodeStore) -> trio.Event:
@@ -102,7 +103,7 @@ async def test_after_full_disks_elsewhere_no_life_begins_until_a_chunk_has_found
     cluster: ComparedCluster, store: NodeStore
 ) -> None:
     async def refuse(command: Command) -> None:
-        if any(layout.named_digests(command)):
+        if any(named_digests(command)):
             raise errors.NoSpace("no room for blobs")
 
     store._writer._before_propose = refuse

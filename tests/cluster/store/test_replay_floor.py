@@ -9,6 +9,8 @@ import trio
 
 from aspenfs.chunks.core.collector import ChunkCollector
 from aspenfs.chunks.core.locations import has_chunks_of
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.objects.rows import Manifest, registration
 from aspenfs.cluster.store.node_store import NodeStore
@@ -39,7 +41,7 @@ class Node:
             background=False,
             segment_bytes=segment_bytes,
         )
-        self.volume = Volume(self.store, self.chunk_store, clock)
+        self.volume = Volume(self.store, RefcountedChunks(self.store, self.chunk_store), clock)
         self.tree = FilesTree(self.volume, lambda: Usage(4096, 100, 50, 0, 0))
 
     async def make_and_remove(self, name: bytes, data: bytes) -> None:
@@ -69,7 +71,7 @@ def test_a_node_killed_after_collecting_garbage_starts_again(tmp_path: Path) -> 
         node = Node(tmp_path)
         await node.volume.format()
         await node.make_and_remove(b"f", bytes(20_000))
-        await ChunkCollector(node.volume).collect()
+        await ChunkCollector(node.volume.chunks).collect()
         await node.store.committed()
         node.die()
         with opened(tmp_path) as again:
@@ -83,12 +85,12 @@ def test_an_entry_that_names_an_evicted_chunk_is_replayed(tmp_path: Path) -> Non
     async def test() -> None:
         node, digest = Node(tmp_path), bytes(32)
         await node.store.txn([], registration(Manifest.of_chunks(1, bytes(16), [(digest, b"evicted")])))
-        await node.store.txn([], [merge(layout.CHUNK_PREFIX + digest, add(0, 1))])
+        await node.store.txn([], [merge(CHUNK_PREFIX + digest, add(0, 1))])
         revision = await node.store.committed()
         node.die()
         with opened(tmp_path) as again:
             assert again.store.revision >= revision
-            assert next(again.store.scan(layout.CHUNK_PREFIX, b"f/c"))[1].value[:8] == layout.I64(1)
+            assert next(again.store.scan(CHUNK_PREFIX, b"f/c"))[1].value[:8] == layout.I64(1)
 
     trio.run(test)
 
@@ -124,10 +126,10 @@ def test_garbage_of_an_earlier_daemon_is_found_and_goes(tmp_path: Path) -> None:
             await handle.write(0, bytes([3]) * 20_000)
             at: bytes | None = b""
             while at is not None:
-                at = ChunkCollector(again.volume).find_garbage(at, 2)
-            assert await ChunkCollector(again.volume).collect() == 4
+                at = ChunkCollector(again.volume.chunks).find_garbage(at, 2)
+            assert await ChunkCollector(again.volume.chunks).collect() == 4
             assert again.chunk_store.stats().chunks == 1
-            assert next(again.store.scan(layout.CHUNK_PREFIX, b"f/c"))[1].value == layout.I64(1)
+            assert next(again.store.scan(CHUNK_PREFIX, b"f/c"))[1].value == layout.I64(1)
 
     trio.run(test)
 
@@ -137,15 +139,15 @@ def test_bytes_wait_until_the_log_cannot_ask_for_them(tmp_path: Path) -> None:
         with opened(tmp_path) as node:
             await node.volume.format()
             await node.make_and_remove(b"f", bytes(20_000))
-            assert await ChunkCollector(node.volume).collect() == 0
+            assert await ChunkCollector(node.volume.chunks).collect() == 0
             assert node.chunk_store.stats().chunks == 1
             while node.store.replay_floor < node.store.revision - 1:
                 await node.volume.txn([], [])
                 await node.store.committed()
                 node.store.pipeline.apply_now()
-            assert await ChunkCollector(node.volume).collect() == 1
+            assert await ChunkCollector(node.volume.chunks).collect() == 1
             assert node.chunk_store.stats().chunks == 0
-            assert list(node.store.scan(layout.CHUNK_PREFIX, b"f/c")) == []
+            assert list(node.store.scan(CHUNK_PREFIX, b"f/c")) == []
 
     trio.run(test)
 
@@ -165,8 +167,8 @@ def test_bytes_that_are_spared_go_when_they_are_not_any_more(tmp_path: Path) -> 
                 asked.append(digest)
                 return len(asked) < 3
 
-            node.volume.garbage.protect(spares)
-            assert [await ChunkCollector(node.volume).collect() for _ in range(3)] == [0, 0, 1]
+            node.volume.chunks.garbage.protect(spares)
+            assert [await ChunkCollector(node.volume.chunks).collect() for _ in range(3)] == [0, 0, 1]
             assert node.chunk_store.stats().chunks == 0
 
     trio.run(test)

@@ -9,11 +9,11 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.chunks.core.backends import NoReplicas
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.control.command import Call
 from aspenfs.daemon.check.node import OnlineCheck
-from aspenfs.features.files.core import layout
-from aspenfs.features.files.core.volume import NoReplicas
 from aspenfs.kv.types import add, delete, merge
 from tests.cluster.store.test_replay_floor import Node
 from tests.features.files.core.volumes import CALLER
@@ -70,7 +70,7 @@ def test_the_chunks_are_asked_in_the_loop_that_owns_them(tmp_path: Path) -> None
 def test_bytes_that_are_lost_are_found_and_those_that_nobody_names_any_more_are_not(tmp_path: Path) -> None:
     async def test(node: Node, check: OnlineCheck, items: list[Any], call: Call) -> None:
         await applied(node)
-        ((key, _),) = node.store.scan(layout.CHUNK_PREFIX, b"f/c")
+        ((key, _),) = node.store.scan(CHUNK_PREFIX, b"f/c")
         node.chunk_store.delete([key[3:]])
         await check.handle(call)
         assert [item[:2] for item in items] == [["files", key[3:].hex()], ["files", "/f"]]
@@ -108,7 +108,7 @@ class Peer(NoReplicas):
 def test_what_another_node_has_is_fetched_and_what_none_has_is_named(tmp_path: Path) -> None:
     async def test(node: Node, check: OnlineCheck, items: list[Any], call: Call) -> None:
         await applied(node)
-        ((key, _),) = node.store.scan(layout.CHUNK_PREFIX, b"f/c")
+        ((key, _),) = node.store.scan(CHUNK_PREFIX, b"f/c")
         peer = check.replicas = Peer(node.chunk_store)
         node.chunk_store.delete([key[3:]])
         await check.handle(call)
@@ -126,7 +126,7 @@ def test_what_another_node_has_is_fetched_and_what_none_has_is_named(tmp_path: P
 def test_a_damaged_chunk_is_mended_from_another_node(tmp_path: Path) -> None:
     async def test(node: Node, check: OnlineCheck, items: list[Any], call: Call) -> None:
         await applied(node)
-        ((key, _),) = node.store.scan(layout.CHUNK_PREFIX, b"f/c")
+        ((key, _),) = node.store.scan(CHUNK_PREFIX, b"f/c")
         (segment,) = (tmp_path / "blobs").glob("*.segment")
         with segment.open("r+b") as file:
             file.seek(5_000)
@@ -185,7 +185,7 @@ def test_a_deep_chain_made_from_the_bottom_up_is_walked_once(tmp_path: Path, dep
 
 def test_a_wrong_count_of_references_is_reported_as_mendable(tmp_path: Path) -> None:
     async def test(node: Node, check: OnlineCheck, items: list[Any], call: Call) -> None:
-        ((key, _),) = node.store.scan(layout.CHUNK_PREFIX, b"f/c")
+        ((key, _),) = node.store.scan(CHUNK_PREFIX, b"f/c")
         await node.volume.txn([], [merge(key, add(0, 1))])
         await applied(node)
         await check.handle(call)

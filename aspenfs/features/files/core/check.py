@@ -13,6 +13,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.delegations import grants, ids
 from aspenfs.features.files.core.layout import Extent, Inode, dirent_key, inode_key, orphan_key
@@ -329,7 +330,7 @@ class FilesystemCheck:
 
     def _chunks(self) -> Iterator[Problem]:
         counted = 0
-        for key, record in self._rows(layout.CHUNK_PREFIX):
+        for key, record in self._rows(CHUNK_PREFIX):
             found = int.from_bytes(record.value[:8], "little", signed=True)
             right = self.references.get(key[3:], 0)
             counted += right > 0
@@ -340,7 +341,7 @@ class FilesystemCheck:
         if counted == len(self.references):
             return
         for digest, right in self.references.items():
-            key = layout.CHUNK_PREFIX + digest
+            key = CHUNK_PREFIX + digest
             if self.state.get(key) is None:
                 yield Problem(f"blob {digest.hex()}", f"not counted, named {right} times", [_set(key, right)])
 
@@ -411,7 +412,7 @@ def unreferenced_chunks(state: Scannable, digests: Iterable[bytes]) -> Iterator[
     leaves such chunks.
     """
     for digest in digests:
-        if state.get(layout.CHUNK_PREFIX + digest) is None:
+        if state.get(CHUNK_PREFIX + digest) is None:
             yield digest
 
 

@@ -74,7 +74,7 @@ class FileContent:
     """Reads and truncates the files of one volume. Sizes and offsets are in bytes."""
 
     def __init__(self, volume: Volume) -> None:
-        self.volume, self.store, self.chunk_store = volume, volume.store, volume.chunk_store
+        self.volume, self.store, self.chunk_store = volume, volume.store, volume.chunks.local
         self._read_ahead = ReadAhead()
 
     # --- reading ---
@@ -125,7 +125,7 @@ class FileContent:
         """Repeats a `read` that failed with `problem`, fetching the missing chunks from other nodes or the
         object store. Raises Unavailable or BucketError if a fetch fails.
         """
-        replicas = self.volume.replicas
+        replicas = self.volume.chunks.replicas
         if not replicas.is_clustered and replicas.objects is None:
             raise problem
         chunks: dict[bytes, bytes] = {}  # kept until the end of this call: the disk may have no room
@@ -274,7 +274,7 @@ class FileContent:
             if not result.succeeded:
                 failures += 1
                 continue
-            self.volume.unreference(references.lost())
+            self.volume.chunks.unreference(references.lost())
             if step.reached == goal:
                 return inode, step
             offset = step.reached

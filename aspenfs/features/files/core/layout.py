@@ -12,7 +12,7 @@
     f/k <host>          kept      the host keeps its locks outside the store (`locks/rows.py`)
     f/g <number>        grant     the holder of the inodes with this delegation id (`delegations/grants.py`)
     f/w <host>          writer    how much of the node's work is committed (`kv/speculative/writers.py`)
-    f/b digest          chunk     number of extents that reference it, i64
+    f/b digest          chunk     its reference count (`chunks/core/rows.py`)
     f/n                 counter   the last inode id handed out to a host, i64
     f/u                 usage     number of inodes, i64
     f/q, f/v, f/p <id>  quota     a directory's limits, its usage, a pending walk (`quotas/rows.py`)
@@ -22,11 +22,11 @@
 """
 
 import struct
-from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from aspenfs.kv.commands import Command, operations_of
-from aspenfs.kv.types import ADD, MERGE, PUT, Edit, Operation
+from aspenfs.chunks.core.rows import CHUNK_EXTENT as CHUNK_EXTENT
+from aspenfs.chunks.core.rows import EXTENT_CHUNK as EXTENT_CHUNK
+from aspenfs.chunks.core.rows import EXTENT_PREFIX as EXTENT_PREFIX
 
 ROOT: Final = 1
 FIRST_ID: Final = 16  # ids below are reserved
@@ -34,14 +34,12 @@ FIRST_ID: Final = 16  # ids below are reserved
 INODE_PREFIX: Final = b"f/i"
 DIRENT_PREFIX: Final = b"f/d"
 XATTR_PREFIX: Final = b"f/x"
-EXTENT_PREFIX: Final = b"f/e"
 ORPHAN_PREFIX: Final = b"f/o"
 HOLD_PREFIX: Final = b"f/h"
 SESSION_PREFIX: Final = b"f/s"
 LOCK_PREFIX: Final = b"f/l"
 KEPT_LOCKS_PREFIX: Final = b"f/k"
 GRANT_PREFIX: Final = b"f/g"
-CHUNK_PREFIX: Final = b"f/b"
 COUNTER_KEY: Final = b"f/n"
 USAGE_KEY: Final = b"f/u"
 QUOTA_PREFIX: Final = b"f/q"
@@ -53,9 +51,7 @@ TRASH_PREFIX: Final = b"f/t"
 FORMAT: Final = 1
 INODE: Final = struct.Struct("<7q4IQBB6x")
 DIRENT: Final = struct.Struct("<QB")
-CHUNK_EXTENT: Final = struct.Struct("<BII32s")
 EXTENT_INLINE: Final = 0
-EXTENT_CHUNK: Final = 1
 
 # Offsets of the fields that merges edit.
 NLINK, SIZE, ALLOCATED, ENTRIES, ATIME, MTIME, CTIME = range(0, 56, 8)
@@ -203,28 +199,3 @@ def slice_extent(extent: Extent, start: int, stop: int) -> Extent:
         data = extent.data[skip : skip + stop - start]
         return Extent(start, len(data), data, 0, b"")
     return Extent(start, stop - start, None, extent.start + skip, extent.digest)
-
-
-def named_digests(command: Command) -> Iterator[bytes]:
-    """Yields the digests of the chunks that a logged transaction references. Its replay needs these
-    chunks.
-    """
-    return named_by(operations_of(command))
-
-
-def named_by(operations: Sequence[Operation]) -> Iterator[bytes]:
-    """Yields the digests of the chunks that these operations reference, possibly repeated: those in extents
-    that they put, and, for any tree, those whose reference count they increase.
-    """
-    for operation in operations:
-        code, key = operation[:2]
-        if code == PUT and key.startswith(EXTENT_PREFIX):
-            value = operation[2]
-            if value[0] == EXTENT_CHUNK:
-                yield CHUNK_EXTENT.unpack(value)[3]
-        elif code == MERGE and key.startswith(CHUNK_PREFIX) and _increments(operation[2]):
-            yield key[len(CHUNK_PREFIX) :]
-
-
-def _increments(edits: Sequence[Edit]) -> bool:
-    return any(edit[0] == ADD and edit[2] > 0 for edit in edits)

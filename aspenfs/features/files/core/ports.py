@@ -1,88 +1,11 @@
-"""The interfaces that the file system depends on: local and remote chunks, background tasks, and
-the volume.
-"""
+"""The interfaces that the file system depends on: background tasks, and the volume."""
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Protocol
 
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.kv.store import Store
 from aspenfs.kv.watch import Signal
-
-
-class LocalChunks(Protocol):
-    """The operations that the file system needs from this node's chunk store."""
-
-    def put(self, data: bytes) -> bytes: ...
-    def get(self, digest: bytes, offset: int = 0, size: int | None = None) -> bytes | memoryview: ...
-    def has(self, digest: bytes) -> bool: ...
-    def delete(self, digests: Sequence[bytes]) -> None: ...
-
-
-class ObjectTier(Protocol):
-    """The operations that file writes need from the cluster's object stores (docs/dev/design/objects.md)."""
-
-    @property
-    def writes_through(self) -> bool:
-        """Whether a file counts as written only when its chunks are in the object store."""
-
-    async def wait_for_room(self) -> None:
-        """Waits while the cache is full of chunks that are not uploaded yet; otherwise does not suspend. May
-        raise NoSpace.
-        """
-
-    def track(self, ino: int, digests: Iterable[bytes]) -> None:
-        """Records that a file now references these chunks, so that `flush` waits for them."""
-
-    async def flush(self, ino: int) -> None:
-        """Waits until a file's tracked chunks are in the object store. Raises BucketError if the upload
-        fails.
-        """
-
-    async def secure(self, digests: Sequence[bytes]) -> bool:
-        """Waits until chunks that are about to be referenced are in the object store. Returns False if the
-        cluster uploads nothing.
-        """
-
-
-class Replicas(Protocol):
-    """The operations that the file system needs from chunk replication
-    (docs/dev/design/chunk-replication.md).
-    """
-
-    @property
-    def is_clustered(self) -> bool:
-        """Whether other nodes collect chunks too. A transaction must then compare each reference count that
-        it relies on.
-        """
-
-    @property
-    def objects(self) -> ObjectTier | None:
-        """The object stores, or None if the cluster has never had one."""
-
-    @property
-    def may_collect(self) -> bool:
-        """Whether unreferenced chunks may be deleted at the moment."""
-
-    @property
-    def removes_rows(self) -> bool:
-        """Whether this node is the one that deletes the reference count rows of collected chunks."""
-
-    def poll_room(self) -> bool:
-        """Whether a majority has lately reported room for more chunks. Requests new reports when due."""
-
-    def room_bytes(self) -> int:
-        """Returns the free space on this node's disk, or 0 while the node refuses writes."""
-
-    def is_pinned(self, digest: bytes) -> bool:
-        """Whether this node has promised another to keep the chunk. When the pin ends, the chunk becomes a
-        candidate for collection again.
-        """
-
-    async def fetch(self, digest: bytes, ahead: Sequence[bytes] = ()) -> bytes:
-        """Fetches a chunk that cannot be read locally from another node, and stores it if there is room.
-
-        Also prefetches the missing chunks among `ahead`. Raises Unavailable if the chunk cannot be fetched.
-        """
 
 
 class Tasks(Protocol):
@@ -105,8 +28,7 @@ class VolumePort(Protocol):
     """The part of `Volume` that the delegation code uses."""
 
     store: Store
-    chunk_store: LocalChunks
-    replicas: Replicas
+    chunks: RefcountedChunks
     tasks: Tasks | None
     fences: dict[int, int]
     monotonic_ns: Callable[[], int]

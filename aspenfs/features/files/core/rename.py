@@ -41,10 +41,8 @@ from aspenfs.kv.types import (
     patch,
     put,
 )
+from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT
 
-RENAME_NOREPLACE: Final = 1
-RENAME_EXCHANGE: Final = 2
-RENAME_WHITEOUT: Final = 4
 RENAME_LOCK: Final = b"f/r"  # changed by every move of a directory to another parent
 _RENAME_FLAGS: Final = (
     0,

@@ -72,5 +72,5 @@ class Transaction:
         )
         if result.succeeded:
             for references in self.references:
-                volume.unreference(references.lost())
+                volume.chunks.unreference(references.lost())
         return result.succeeded

@@ -13,12 +13,10 @@ from typing import Final
 
 from aspenfs import errors, limits
 from aspenfs.chunks.core import references
-from aspenfs.chunks.core.garbage import GarbageCandidates
+from aspenfs.chunks.core.backends import LocalChunks, Replicas
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks, no_pause
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.delegations.manager import Delegations
-from aspenfs.features.files.core.ports import LocalChunks as LocalChunks
-from aspenfs.features.files.core.ports import ObjectTier as ObjectTier
-from aspenfs.features.files.core.ports import Replicas as Replicas
 from aspenfs.features.files.core.ports import Tasks as Tasks
 from aspenfs.features.files.core.quotas.accounting import QuotaAccounting
 from aspenfs.features.files.core.quotas.rows import NO_CHARGES, Charges
@@ -44,30 +42,6 @@ ATTEMPTS: Final = 64  # at a transaction whose compares fail, before Conflict
 Fence = int | None
 
 
-class NoReplicas:
-    """The `Replicas` of a single node: there are no other copies of its chunks."""
-
-    is_clustered, may_collect, removes_rows = False, True, True
-    objects = None
-
-    def poll_room(self) -> bool:
-        return True
-
-    def room_bytes(self) -> int:
-        return limits.FILE_BYTES_MAX
-
-    def is_pinned(self, digest: bytes) -> bool:
-        return False
-
-    async def fetch(self, digest: bytes, ahead: Sequence[bytes] = ()) -> bytes:
-        advice = "`aspen check` names the files; restore them from a backup"
-        raise errors.Unavailable(f"chunk {digest.hex()}, which a file names, can not be read: {advice}")
-
-
-async def _no_pause() -> None:
-    """Does nothing: the default `yield_to_loop`, for a volume without concurrent tasks."""
-
-
 def _always_member(_: int) -> bool:
     return True
 
@@ -78,23 +52,20 @@ class Volume:
     def __init__(
         self,
         store: Store,
-        chunk_store: LocalChunks,
+        chunks: RefcountedChunks,
         clock: Clock,
         *,
-        replicas: Replicas | None = None,
-        garbage: GarbageCandidates | None = None,
         tasks: Tasks | None = None,
         is_member: Callable[[int], bool] = _always_member,
-        yield_to_loop: Callable[[], Awaitable[None]] = _no_pause,
+        yield_to_loop: Callable[[], Awaitable[None]] = no_pause,
         peers: PeerRequests | None = None,
         nowsync: bool = False,
     ) -> None:
-        """`replicas` gives access to the chunks on other nodes. `is_member` tests cluster membership in the
-        locally applied state. `yield_to_loop` is awaited between the steps of long work, so that other tasks
-        can run. For `peers` and `nowsync` see `Delegations`.
+        """`is_member` tests cluster membership in the locally applied state. `yield_to_loop` is awaited
+        between the steps of long work, so that other tasks can run. For `peers` and `nowsync` see
+        `Delegations`.
         """
-        self.store, self.chunk_store = store, chunk_store
-        self.replicas: Replicas = replicas or NoReplicas()
+        self.store, self.chunks = store, chunks
         self.now, self.monotonic_ns = clock.time_ns, clock.monotonic_ns
         self.tasks, self.is_member, self.yield_to_loop = tasks, is_member, yield_to_loop
         self._next_id = self._last_id = 0
@@ -102,18 +73,9 @@ class Volume:
         # Files that this node has locks on -> the revision that made the session under which it has them.
         self.fences: dict[int, int] = {}
         self.forfeited: set[int] = set()  # files that a process may still write under a lost lock
-        # Chunks that were stored but that no accepted transaction names yet: they must not be collected.
-        self.pinned: dict[bytes, int] = {}
-        self.garbage = garbage or GarbageCandidates(store)
         self.delegations = Delegations(self, peers, nowsync=nowsync)
         sleep = None if tasks is None else lambda seconds: tasks.wait(tasks.event(), seconds)
         self.quota_accounting = QuotaAccounting(store, clock.monotonic_ns, sleep)
-
-    @property
-    def blobs(self) -> LocalChunks:
-        """The name that `chunk_store` had in release 0.2.0. Deprecated."""
-        warnings.warn("Volume.blobs is now Volume.chunk_store", DeprecationWarning, stacklevel=2)
-        return self.chunk_store
 
     async def format(self, mode: int = 0o40755, uid: int = 0, gid: int = 0) -> None:
         """Makes the root directory if there is none."""
@@ -210,7 +172,7 @@ class Volume:
             return self.quota_accounting.txn(run, then, charges, allowance)
         if not self.store.alone:
             return self.delegations.txn(compares, then, fences=fences, is_maintenance=is_maintenance)
-        if self.replicas.is_clustered:
+        if self.chunks.replicas.is_clustered:
             compares = [*compares, *references.guards(self.store, then)]
         return self.store.txn([*compares, *fences] if fences else compares, then, origin=self)
 
@@ -255,13 +217,29 @@ class Volume:
             raise errors.LockLost(f"the locks on inode {ino} were lost while this host was cut off")
         return [compare_create_revision(key, EQUAL, created)]
 
-    def unreference(self, digests: Iterable[bytes]) -> None:
-        """Makes chunks that have lost a reference candidates for garbage collection."""
-        self.garbage.add(digests)
-
     def inode_count(self) -> int:
         record = self.store.get(layout.USAGE_KEY)
         return 0 if record is None else int.from_bytes(record.value[:8], "little", signed=True)
+
+    # --- deprecated: trees that were written for release 0.2.0 reach chunks through the volume ---
+
+    @property
+    def blobs(self) -> LocalChunks:
+        _warn_moved("blobs", "local")
+        return self.chunks.local
+
+    @property
+    def replicas(self) -> Replicas:
+        _warn_moved("replicas", "replicas")
+        return self.chunks.replicas
+
+    def unreference(self, digests: Iterable[bytes]) -> None:
+        _warn_moved("unreference", "unreference")
+        self.chunks.unreference(digests)
+
+
+def _warn_moved(old: str, new: str) -> None:
+    warnings.warn(f"Volume.{old} is now Resources.chunks.{new}", DeprecationWarning, stacklevel=3)
 
 
 def conflict(what: str) -> errors.Conflict:

@@ -144,7 +144,7 @@ class WriteBuffer:
         if self._accounting.must_commit(run.quota):
             return False
         return run.is_answered or (
-            self._has_disk_room(run, STREAM_FREE_BYTES) and self._volume.replicas.poll_room()
+            self._has_disk_room(run, STREAM_FREE_BYTES) and self._volume.chunks.replicas.poll_room()
         )
 
     def _has_disk_room(self, run: _Run, spare_bytes: int) -> bool:
@@ -152,7 +152,7 @@ class WriteBuffer:
         if run.is_answered:
             return True
         wanted_bytes = sum(each.end_max - each.parts_start for each in self.runs.values())
-        return self._volume.replicas.room_bytes() >= wanted_bytes + spare_bytes
+        return self._volume.chunks.replicas.room_bytes() >= wanted_bytes + spare_bytes
 
     def _cut_piece(self, run: _Run) -> None:
         """Turns the run's next bytes, at most one chunk, into a `WritePiece`. If that raises NoSpace, the run

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.chunks.core.references import References
+from aspenfs.chunks.core.rows import named_by
 from aspenfs.features.files.core.content import EXTENTS_A_STEP, OPS_ROOM, FileContent
 from aspenfs.features.files.core.layout import (
     ALLOCATED,
@@ -27,7 +28,6 @@ from aspenfs.features.files.core.layout import (
     Inode,
     extent_key,
     inode_key,
-    named_by,
     unpack_inode,
 )
 from aspenfs.features.files.core.quotas.rows import growth_charges
@@ -114,7 +114,7 @@ class _Plan:
         self.changed: set[int] = set()
         self.operations: list[Operation] = []
         self.references = References()
-        self.allocated = self.size = self.inline_bytes = self.chunk_store = 0
+        self.allocated = self.size = self.inline_bytes = self.chunk_count = 0
         self.sealed: list[bytes] = []
 
     def has_room(self, start: int, piece: WritePiece) -> bool:
@@ -122,7 +122,7 @@ class _Plan:
         end = start + piece.length
         return (
             all(end <= low or high <= start for low, high in self.spans)
-            and self.chunk_store < NEW_CHUNKS_MAX
+            and self.chunk_count < NEW_CHUNKS_MAX
             and self.inline_bytes + len(piece.data) <= INLINE_BYTES_MAX
         )
 
@@ -142,7 +142,7 @@ class _Plan:
         self.allocated += step.allocated
         self.size = max(self.size, start + piece.length)
         self.inline_bytes += len(piece.data) + step.put_back
-        self.chunk_store += bool(piece.digest or step.sealed)
+        self.chunk_count += bool(piece.digest or step.sealed)
         if step.sealed:
             self.sealed.append(step.sealed)
         return True
@@ -152,12 +152,7 @@ class FileWriter:
     """Writes to the files of one volume."""
 
     def __init__(self, volume: Volume, content: FileContent) -> None:
-        self.volume, self.store, self.content, self.chunk_store = (
-            volume,
-            volume.store,
-            content,
-            volume.chunk_store,
-        )
+        self.volume, self.store, self.content, self.chunks = volume, volume.store, content, volume.chunks
 
     async def write(self, ino: int, offset: int | None, data: bytes, fence: Fence = None) -> int:
         """Writes all of `data` at `offset`, or at the end if that is None (O_APPEND). Returns the offset
@@ -180,16 +175,16 @@ class FileWriter:
         """
         if len(data) < INLINE_WRITE_BYTES_MAX:
             return WritePiece(time, offset, data)
-        return WritePiece(time, offset, b"", self._pin(data), 0, len(data))
+        return WritePiece(time, offset, b"", self.chunks.put(data), 0, len(data))
 
     def shared(self, time: int, offset: int, digest: bytes, start: int, length: int) -> WritePiece:
         """Makes a piece from `length` bytes at `start` of an already referenced chunk, and pins the chunk."""
-        self._keep(digest)
+        self.chunks.pin(digest)
         return WritePiece(time, offset, b"", digest, start, length)
 
     def done_with(self, piece: WritePiece) -> None:
         if piece.digest:
-            self._unpin(piece.digest)
+            self.chunks.release((piece.digest,))
 
     async def write_some(
         self, ino: int, pieces: Sequence[WritePiece], fence: Fence = None, *, is_reserved: bool = False
@@ -224,12 +219,12 @@ class FileWriter:
                     ino, same, operations, charges, fence, is_reserved=is_reserved
                 )
             finally:
-                for digest in sealed:
-                    self._unpin(digest)
+                if sealed:
+                    self.chunks.release(sealed)
             if result.succeeded:
                 if references.deltas:
-                    self.volume.unreference(references.lost())
-                    if (objects := self.volume.replicas.objects) is not None and objects.writes_through:
+                    self.chunks.unreference(references.lost())
+                    if (objects := self.chunks.replicas.objects) is not None and objects.writes_through:
                         objects.track(ino, named_by(operations))
                 return starts
         raise conflict(f"write to inode {ino}")
@@ -280,7 +275,7 @@ class FileWriter:
 
     def _drop(self, step: _Step | None) -> None:
         if step is not None and step.sealed:
-            self._unpin(step.sealed)
+            self.chunks.release((step.sealed,))
 
     def _step(
         self, ino: int, inode: Inode, start: int, piece: WritePiece, references: References
@@ -329,25 +324,7 @@ class FileWriter:
         if len(record.value) - 1 + len(data) <= INLINE_EXTENT_BYTES_MAX:
             return _Step([merge(key, append(data))], len(data), {offset})
         joined = record.value[1:] + data
-        digest = self._pin(joined)
+        digest = self.chunks.put(joined)
         references.change(digest, 1)
         value = CHUNK_EXTENT.pack(EXTENT_CHUNK, len(joined), 0, digest)
         return _Step([put(key, value)], len(data), {offset}, sealed=digest)
-
-    # --- pins on chunks that are not referenced yet ---
-
-    def _pin(self, data: bytes) -> bytes:
-        digest = self.chunk_store.put(data)
-        self._keep(digest)
-        return digest
-
-    def _keep(self, digest: bytes) -> None:
-        self.volume.pinned[digest] = self.volume.pinned.get(digest, 0) + 1
-
-    def _unpin(self, digest: bytes) -> None:
-        pins = self.volume.pinned[digest] - 1
-        if pins:
-            self.volume.pinned[digest] = pins
-        else:
-            del self.volume.pinned[digest]
-            self.volume.unreference((digest,))  # cheap to look at again, costly to forget

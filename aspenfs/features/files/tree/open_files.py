@@ -196,7 +196,7 @@ class OpenInode(ErrorReportingFile):
         self.writer: tuple[int, int] | None = None  # in `OpenFiles.writers`
         self.appends = bool(flags & os.O_APPEND)
         self.direct_io = must_append_whole(flags, files.store.alone)
-        objects = files.volume.replicas.objects
+        objects = files.volume.chunks.replicas.objects
         self.needs_flush = objects is not None and bool(flags & os.O_ACCMODE) and objects.writes_through
 
     async def read(self, offset: int, size: int) -> bytes:
@@ -224,7 +224,7 @@ class OpenInode(ErrorReportingFile):
             self.raise_late_error()
         if unprivileged is None:
             unprivileged = self.unprivileged
-        objects = files.volume.replicas.objects
+        objects = files.volume.chunks.replicas.objects
         if objects is not None and offset + len(data) >= INLINE_WRITE_BYTES_MAX:  # else it makes no chunk
             await objects.wait_for_room()
         if (self.direct_io or unprivileged) and not mapped:
@@ -344,7 +344,7 @@ class OpenInode(ErrorReportingFile):
 
     async def _upload(self) -> None:
         """With upload=through, waits until the chunks that this node wrote are in the object store."""
-        if (objects := self.files.volume.replicas.objects) is not None:
+        if (objects := self.files.volume.chunks.replicas.objects) is not None:
             await objects.flush(self.ino)
 
     async def sync(self, data_only: bool) -> None:

@@ -1,34 +1,6 @@
-"""Interfaces and value types at the forge's boundary: chunk storage, byte sources, ref changes and users."""
+"""Interfaces and value types at the forge's boundary: byte sources, ref changes and users."""
 
-from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
-
-from aspenfs.kv.types import Compare, Operation, TxnResult
-
-
-class ForgeChunks(Protocol):
-    """The chunk store, with transactions that update the reference counts of chunks."""
-
-    def put(self, data: bytes) -> bytes:
-        """Stores a chunk of up to 1 MiB, pins it until `release`, and returns its digest. Raises NoSpace."""
-
-    def release(self, digests: Sequence[bytes]) -> None:
-        """Unpins chunks. Each `put` needs exactly one release."""
-
-    async def read(self, digest: bytes, offset: int, size: int) -> bytes:
-        """Reads part of a chunk, from another node if necessary. Raises Unavailable if no node can
-        supply it.
-        """
-
-    async def txn(
-        self, compares: Sequence[Compare], then: Sequence[Operation], named: Mapping[bytes, int]
-    ) -> TxnResult:
-        """Runs a transaction like `Store.txn`, which also adds the deltas in `named` to the chunks' reference
-        counts.
-        """
-
-    async def yield_to_loop(self) -> None:
-        """Lets other tasks run. Call it between the steps of long work."""
 
 
 class ByteSource(Protocol):

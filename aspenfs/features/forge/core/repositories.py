@@ -6,6 +6,7 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from aspenfs import errors
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.forge.core import policy_file, rows
 from aspenfs.features.forge.core.names import HEADS, check_ref, check_repository
 from aspenfs.features.forge.core.policy import (
@@ -14,7 +15,7 @@ from aspenfs.features.forge.core.policy import (
     pack_settings,
     read_settings,
 )
-from aspenfs.features.forge.core.ports import ForgeChunks, Principal
+from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.refs.default_branch import DEFAULT_BRANCH
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
@@ -50,7 +51,7 @@ class Forge:
     def __init__(
         self,
         store: Store,
-        chunks: ForgeChunks,
+        chunks: RefcountedChunks,
         clock: Clock,
         entropy: Entropy,
         host: Callable[[], str],

@@ -10,12 +10,13 @@ from typing import Final
 from sortedcontainers import SortedDict
 
 from aspenfs import errors
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.objects import gc_state
 from aspenfs.features.forge.core.objects.pack_format import GitObject, PackIndex, read_loose, read_packed
 from aspenfs.features.forge.core.objects.storage import ATTEMPTS, GitObjectStore, Guard, StoredBytes
 from aspenfs.features.forge.core.policy import RepositorySettings, read_settings
-from aspenfs.features.forge.core.ports import ByteSource, ForgeChunks
+from aspenfs.features.forge.core.ports import ByteSource
 from aspenfs.features.forge.core.refs import packed
 from aspenfs.features.forge.core.rows import LOOSE, OBJECT_BYTES, PACK, StorageRecord
 from aspenfs.kv.store import Store
@@ -80,7 +81,7 @@ class Refs:
 class Repository:
     """One repository's refs, settings and objects. Its methods take object ids as 20 bytes, not in hex."""
 
-    def __init__(self, store: Store, chunks: ForgeChunks, identity: bytes) -> None:
+    def __init__(self, store: Store, chunks: RefcountedChunks, identity: bytes) -> None:
         self.store, self.chunks, self.id = store, chunks, identity
         self.refs = Refs(store, identity)
         self.git_objects = GitObjectStore(store, chunks, identity, exists(rows.SETTINGS + identity))

@@ -30,7 +30,7 @@ async def run(service: ForgeService) -> None:
         nursery.start_soon(_run_mirrors, service)
         while True:
             await trio.sleep(INTERVAL_S)
-            if service.resources.volume.replicas.removes_rows:
+            if service.resources.chunks.replicas.removes_rows:
                 with _logged("repositories"):
                     await maintain_repositories(service.forge, service.host)
 

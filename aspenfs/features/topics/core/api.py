@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.topics.core import model, rows
 from aspenfs.features.topics.core.batching_client import BatchingClient
 from aspenfs.features.topics.core.catalog import TopicCatalog, page
@@ -24,7 +25,7 @@ from aspenfs.features.topics.core.model import (
     TopicSettings,
     check_number,
 )
-from aspenfs.features.topics.core.ports import Done, TopicChunks, TopicHost
+from aspenfs.features.topics.core.ports import Done, TopicHost
 from aspenfs.features.topics.core.sequencer import Sequencer
 from aspenfs.features.topics.core.waitlist import WaitingConsumer
 from aspenfs.kv.store import Store
@@ -40,7 +41,7 @@ _ID: Final = re.compile("([0-9]{1,3})-([0-9]{1,18})-([0-9]{1,18})")
 
 class Topics(TopicCatalog):
     def __init__(
-        self, store: Store, chunks: TopicChunks, clock: Clock, entropy: Entropy, host: TopicHost
+        self, store: Store, chunks: RefcountedChunks, clock: Clock, entropy: Entropy, host: TopicHost
     ) -> None:
         super().__init__(store, host)
         self._chunks, self._clock, self._entropy = chunks, clock, entropy

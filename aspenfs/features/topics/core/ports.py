@@ -2,10 +2,10 @@
 them.
 """
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Protocol
 
-from aspenfs.kv.types import Compare, Operation, TxnResult
+from aspenfs.kv.types import Compare, Operation
 from aspenfs.kv.watch import Signal
 
 Done = Callable[[Any], object]  # gets a result or an exception, once; must not raise
@@ -44,17 +44,3 @@ class TopicHost(Protocol):
 
         Raises PeerUnreachable after a few seconds without a reply.
         """
-
-
-class TopicChunks(Protocol):
-    def put(self, data: bytes) -> bytes:
-        """Stores a chunk on this node, and keeps it until `release`. Returns its digest."""
-
-    def release(self, digests: Sequence[bytes]) -> None: ...
-
-    async def read(self, digest: bytes, offset: int, size: int) -> bytes: ...
-
-    async def txn(
-        self, compares: Sequence[Compare], then: Sequence[Operation], named: Mapping[bytes, int]
-    ) -> TxnResult:
-        """Runs a transaction that also adds `named`, by digest, to the reference counts of chunks."""

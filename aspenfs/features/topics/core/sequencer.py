@@ -10,9 +10,10 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.topics.core import requests, rows
 from aspenfs.features.topics.core.pending_txn import PendingTxn
-from aspenfs.features.topics.core.ports import Done, TopicChunks, TopicHost
+from aspenfs.features.topics.core.ports import Done, TopicHost
 from aspenfs.features.topics.core.waitlist import Waitlist
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.store import Store
@@ -107,7 +108,7 @@ class LogTime:
 
 
 class Sequencer:
-    def __init__(self, store: Store, chunks: TopicChunks, clock: Clock, host: TopicHost) -> None:
+    def __init__(self, store: Store, chunks: RefcountedChunks, clock: Clock, host: TopicHost) -> None:
         self._store, self._chunks, self._clock, self._host = store, chunks, clock, host
         self.time = LogTime(store, clock)
         self._waiting: dict[int, tuple[RequestBatch, Done]] = {}  # the newest of each node

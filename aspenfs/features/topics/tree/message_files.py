@@ -7,10 +7,10 @@ import math
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import MessageDelivery, StoredMessage
-from aspenfs.features.topics.core.ports import TopicChunks
 from aspenfs.features.topics.tree.layout import TopicPath
 from aspenfs.kv.watch import Signal
 from aspenfs.limits import CHUNK_BYTES_MAX
@@ -37,7 +37,7 @@ class PayloadFile(OpenFile):
 
     direct_io = True
 
-    def __init__(self, topics: Topics, chunks: TopicChunks, message: StoredMessage) -> None:
+    def __init__(self, topics: Topics, chunks: RefcountedChunks, message: StoredMessage) -> None:
         self._store, self._chunks, self._message = topics.store, chunks, message
 
     async def read(self, offset: int, size: int) -> bytes:
@@ -65,7 +65,7 @@ class NextFile(OpenFile):
 
     direct_io = endless = True
 
-    def __init__(self, topics: Topics, chunks: TopicChunks, place: TopicPath) -> None:
+    def __init__(self, topics: Topics, chunks: RefcountedChunks, place: TopicPath) -> None:
         if topics.group(place.topic, place.group)[0].is_partitioned:
             raise errors.NotSupported("a partitioned group needs members: use `aspen topic consume`")
         self._topics, self._chunks, self._place = topics, chunks, place
@@ -130,7 +130,7 @@ class ReceiveFile(NextFile):
     A delivery that was requested in time is awaited; otherwise it would reach nobody and count as failed.
     """
 
-    def __init__(self, topics: Topics, chunks: TopicChunks, place: TopicPath, clock: Clock) -> None:
+    def __init__(self, topics: Topics, chunks: RefcountedChunks, place: TopicPath, clock: Clock) -> None:
         super().__init__(topics, chunks, place)
         self._clock, self._deadline_ns = clock, clock.monotonic_ns() + place.number * 1_000_000
         self._is_empty = False

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.resources import Resources
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import StoredMessage, TopicMessage
@@ -39,7 +38,7 @@ class TopicsTree(Tree):
 
     def __init__(self, topics: Topics, resources: Resources) -> None:
         self.topics, self._resources = topics, resources
-        self._chunks = RefcountedChunks(resources.volume)
+        self._chunks = resources.chunks
         self._inodes, self._budget, self._streams = (
             TopicInodes(),
             UnpublishedBudget(),

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.check import (
     NAMES_KEPT,
@@ -23,7 +24,7 @@ from tests.features.subject import Mounted
 
 TOP, SUB, FILE = range(layout.FIRST_ID + 1, layout.FIRST_ID + 4)
 DATA = b"x" * 20_000
-COUNT = layout.CHUNK_PREFIX + MemoryChunks().put(DATA)
+COUNT = CHUNK_PREFIX + MemoryChunks().put(DATA)
 
 
 async def filled(setup: Setup) -> Mounted:

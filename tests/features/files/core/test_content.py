@@ -63,7 +63,7 @@ def test_a_file_reads_as_the_bytes_that_were_written(steps: list[tuple[str, int,
         await handle.release()  # type: ignore[attr-defined]
         await setup.tree.unlink(1, b"f")
         await setup.tree.reap()
-        while await ChunkCollector(setup.volume).collect():
+        while await ChunkCollector(setup.volume.chunks).collect():
             pass
         assert setup.chunk_store.chunks == {}, "a file that is gone leaves no bytes behind"
         assert setup.volume.inode_count() == 1
@@ -145,10 +145,10 @@ def test_identical_chunks_are_stored_once_and_kept_until_the_last_reference() ->
         await setup.tree.writer.write(two, 0, data)
         assert len(setup.chunk_store.chunks) == 1
         await setup.tree.setattr(one, SetAttr(size=0), CALLER)
-        await ChunkCollector(setup.volume).collect()
+        await ChunkCollector(setup.volume.chunks).collect()
         assert await read_all(setup, two) == data
         await setup.tree.setattr(two, SetAttr(size=0), CALLER)
-        await ChunkCollector(setup.volume).collect()
+        await ChunkCollector(setup.volume.chunks).collect()
         assert setup.chunk_store.chunks == {}
 
     run(test)

@@ -8,8 +8,9 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.chunks.core.collector import ChunkCollector
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.features.files.core.content import EXTENTS_A_STEP
-from aspenfs.features.files.core.layout import CHUNK_PREFIX, orphan_key
+from aspenfs.features.files.core.layout import orphan_key
 from aspenfs.kv.types import prefix_end, put
 from aspenfs.limits import (
     FILE_BYTES_MAX,
@@ -105,17 +106,17 @@ def test_bytes_that_are_lost_are_EIO_not_ENOENT() -> None:
 
 def test_what_the_memory_of_garbage_cannot_hold_is_found_later() -> None:
     async def test(setup: Setup) -> None:
-        setup.volume.garbage.most = 10
+        setup.volume.chunks.garbage.most = 10
         _, handle = await setup.tree.create(1, b"f", 0o644, 2, CALLER)
         for index in range(50):
             await handle.write(index * 16384, index.to_bytes(2, "big") * 8192)
         await handle.release()
         await setup.tree.unlink(1, b"f")
-        assert len(setup.volume.garbage.candidates) == 10
-        while setup.volume.garbage.overlooked:
-            setup.volume.garbage.begin_search()
-            ChunkCollector(setup.volume).find_garbage(b"", 1000)
-            while await ChunkCollector(setup.volume).collect():
+        assert len(setup.volume.chunks.garbage.candidates) == 10
+        while setup.volume.chunks.garbage.overlooked:
+            setup.volume.chunks.garbage.begin_search()
+            ChunkCollector(setup.volume.chunks).find_garbage(b"", 1000)
+            while await ChunkCollector(setup.volume.chunks).collect():
                 pass
         assert setup.chunk_store.chunks == {}
 
@@ -197,7 +198,7 @@ async def write_together(setup: Setup, ino: int, *writes: tuple[int, bytes]) -> 
     for offset, data in writes:
         expected[offset : offset + len(data)] = data
     assert await at.read(b"f") == expected
-    assert not setup.volume.pinned
+    assert not setup.volume.chunks.pinned
     return calls
 
 
@@ -239,7 +240,7 @@ def test_a_read_in_a_cluster_gives_up_on_a_chunk_that_stays_damaged() -> None:
         at = Mounted(setup.tree)
         await at.create(b"f", b"z" * 20_000)
         with (
-            patch.object(setup.volume.replicas, "is_clustered", True),
+            patch.object(setup.volume.chunks.replicas, "is_clustered", True),
             patch.object(setup.chunk_store, "get", side_effect=errors.Corrupt("blobs", 0, "bad sector", "")),
             pytest.raises(errors.Corrupt, match="bad sector"),
         ):
@@ -250,17 +251,17 @@ def test_a_read_in_a_cluster_gives_up_on_a_chunk_that_stays_damaged() -> None:
 
 def test_a_chunk_that_is_written_again_during_its_collection_stays_and_the_others_go() -> None:
     async def test(setup: Setup) -> None:
-        at, collector = Mounted(setup.tree), ChunkCollector(setup.volume)
+        at, collector = Mounted(setup.tree), ChunkCollector(setup.volume.chunks)
         for name in (b"a", b"b"):
             await at.create(name, name * 20_000)
             await at.unlink(name)
 
         async def overtaken(*parts: Any) -> Any:
-            del setup.volume.txn
+            del setup.store.txn
             await at.create(b"a", b"a" * 20_000)
-            return await setup.volume.txn(*parts)
+            return await setup.store.txn(*parts)
 
-        setup.volume.txn = overtaken  # type: ignore[method-assign,assignment]
+        setup.store.txn = overtaken  # type: ignore[method-assign,assignment]
         while await collector.collect():
             pass
         assert await at.read(b"a") == b"a" * 20_000

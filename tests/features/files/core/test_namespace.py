@@ -6,6 +6,7 @@ import stat
 import pytest
 
 from aspenfs import errors
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
@@ -124,7 +125,7 @@ def test_an_orphan_of_a_killed_daemon_is_reaped_at_the_next_start() -> None:
         _, handle = await setup.tree.create(1, b"f", 0o644, 2, CALLER)
         await handle.write(0, b"x" * 100)
         await setup.tree.unlink(1, b"f")
-        volume = Volume(setup.store, setup.chunk_store, setup.clock)
+        volume = Volume(setup.store, RefcountedChunks(setup.store, setup.chunk_store), setup.clock)
         again = FilesTree(volume, setup.tree.usage)
         assert again.orphans.recover() == 1
         assert await again.reap() == 1
@@ -231,7 +232,7 @@ def test_extended_attributes_come_back_and_go_with_the_inode() -> None:
 
 def test_two_hosts_do_not_give_the_same_inode_id() -> None:
     async def test(setup: Setup) -> None:
-        other = Volume(setup.store, setup.chunk_store, setup.clock)
+        other = Volume(setup.store, RefcountedChunks(setup.store, setup.chunk_store), setup.clock)
         ids = [await volume.new_id() for _ in range(5000) for volume in (setup.volume, other)]
         assert len(set(ids)) == len(ids)
 

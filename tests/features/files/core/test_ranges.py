@@ -119,7 +119,7 @@ def test_files_read_as_a_model_of_them(steps: list[tuple[str, int, int, int]], s
         await setup.tree.unlink(1, b"one")
         await setup.tree.unlink(1, b"other")
         await setup.tree.reap()
-        while await ChunkCollector(setup.volume).collect():
+        while await ChunkCollector(setup.volume.chunks).collect():
             pass
         assert setup.chunk_store.chunks == {}, "files that are gone leave no bytes behind"
 

@@ -126,7 +126,7 @@ def test_a_call_that_loses_every_race_gives_up_and_can_be_repeated(tree: str, ca
         setup.store.txn = lambda compares, *rest, **named: txn([never], *rest, **named)  # type: ignore[method-assign]
         with pytest.raises(errors.Conflict):
             await IN_FILES[call](it)
-        assert not setup.volume.pinned
+        assert not setup.volume.chunks.pinned
         setup.store.txn = txn  # type: ignore[method-assign]
         await IN_FILES[call](it)
 

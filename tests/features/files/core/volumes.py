@@ -8,6 +8,7 @@ import blake3
 import trio
 
 from aspenfs import errors
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.files.core.check import FilesystemCheck, Problem
 from aspenfs.features.files.core.layout import USAGE_KEY
 from aspenfs.features.files.core.volume import Volume
@@ -52,7 +53,7 @@ class Setup:
         self.clock = StepClock()
         self.store = MemoryStore(self.clock, CountingEntropy(), trio.Event)
         self.chunk_store = MemoryChunks()
-        self.volume = Volume(self.store, self.chunk_store, self.clock)
+        self.volume = Volume(self.store, RefcountedChunks(self.store, self.chunk_store), self.clock)
         self.mount = TestMount()
         self.tree = FilesTree(self.volume, lambda: Usage(4096, 100, 50, 0, 0), self.mount)
         self.shown = self.mount.show(self.tree)  # for a FileSystem

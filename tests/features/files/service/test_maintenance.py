@@ -18,6 +18,7 @@ from tests.features.files.core.volumes import CALLER, Setup, run
 def resources(setup: Setup, *, has_network: bool = False) -> Resources:
     return Resources(
         store=setup.store,
+        chunks=setup.volume.chunks,
         volume=setup.volume,
         clock=setup.clock,
         status=dict,

@@ -9,6 +9,7 @@ that inode: a directory's entries, extents, extended attributes, the orphan row 
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.layout import (
     DELEGATION_ID,
@@ -39,7 +40,7 @@ _OF_AN_INODE: Final = frozenset(
     (INODE_PREFIX, layout.DIRENT_PREFIX, layout.XATTR_PREFIX, layout.EXTENT_PREFIX, layout.ORPHAN_PREFIX,
      layout.TRASH_PREFIX)
 )  # fmt: skip
-_COUNTERS: Final = (layout.USAGE_KEY, layout.CHUNK_PREFIX, layout.QUOTA_USAGE_PREFIX)
+_COUNTERS: Final = (layout.USAGE_KEY, CHUNK_PREFIX, layout.QUOTA_USAGE_PREFIX)
 
 
 class Footprint(NamedTuple):
@@ -75,7 +76,7 @@ def footprint(compares: Sequence[Compare], then: Sequence[Operation]) -> Footpri
                 may_name_chunks = True
         elif code != MERGE or kind not in _COUNTERS:
             is_coverable = False
-        elif kind == layout.CHUNK_PREFIX:
+        elif kind == CHUNK_PREFIX:
             may_name_chunks = True
     if not inodes:
         return None

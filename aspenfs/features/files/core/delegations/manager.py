@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from aspenfs.chunks.core import references
+from aspenfs.chunks.core.rows import named_by
 from aspenfs.features.files.core import layout, scopes
 from aspenfs.features.files.core.delegations import grants, ids
 from aspenfs.features.files.core.delegations.grants import Grant, OwnGrants
@@ -284,10 +285,12 @@ class Delegations:
             if mark not in own or ino in closed:
                 return 0
             own[mark].note()
-        if footprint.may_name_chunks and (digests := list(layout.named_by(then))):
+        if footprint.may_name_chunks and (digests := list(named_by(then))):
             # A chunk that cannot reach a majority would lose the whole queue. A copy or a cut may name one
             # that this node lacks.
-            can_push = all(map(self._volume.chunk_store.has, digests)) and self._volume.replicas.poll_room()
+            can_push = (
+                all(map(self._volume.chunks.local.has, digests)) and self._volume.chunks.replicas.poll_room()
+            )
             return mark if can_push else 0
         return mark
 
@@ -361,7 +364,7 @@ class Delegations:
         return [*then, *(ids.write(ino, self.own.use_current()) for ino in taken)]
 
     async def _propose(self, compares: list[Compare], then: Sequence[Operation]) -> TxnResult:
-        if self._volume.replicas.is_clustered:
+        if self._volume.chunks.replicas.is_clustered:
             compares += references.guards(self._store, then)
         return await self._store.txn(compares, then, origin=self._volume)
 

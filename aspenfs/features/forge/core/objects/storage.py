@@ -11,8 +11,9 @@ from dataclasses import replace
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.forge.core import rows
-from aspenfs.features.forge.core.ports import ByteSource, ForgeChunks
+from aspenfs.features.forge.core.ports import ByteSource
 from aspenfs.features.forge.core.rows import (
     DIGESTS_MAX,
     StorageRecord,
@@ -47,7 +48,7 @@ class GitObjectStore:
     `spare` is a compare that the repository still exists.
     """
 
-    def __init__(self, store: Store, chunks: ForgeChunks, repository: bytes, spare: Compare) -> None:
+    def __init__(self, store: Store, chunks: RefcountedChunks, repository: bytes, spare: Compare) -> None:
         self._store, self._chunks, self._id, self._spare = store, chunks, repository, spare
 
     def find(self, kind: bytes, name: bytes) -> StorageRecord | None:
@@ -245,7 +246,7 @@ class StoredBytes:
     """Reads the stored bytes of a loose object, or of a pack followed by its index."""
 
     def __init__(
-        self, stored: StorageRecord, chunks: ForgeChunks, digests: Callable[[], Sequence[bytes]]
+        self, stored: StorageRecord, chunks: RefcountedChunks, digests: Callable[[], Sequence[bytes]]
     ) -> None:
         self.stored, self._chunks, self._load = stored, chunks, digests
         self._digests: Sequence[bytes] | None = None

@@ -11,8 +11,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.files.core.quotas import rows as quota_rows
-from aspenfs.features.files.core.rename import RENAME_EXCHANGE, RENAME_WHITEOUT
 from aspenfs.kv.types import put
+from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_WHITEOUT
 from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, SetAttr, Usage
 from tests.coherence.hosts import Hosts, run, together
 from tests.features.files.core.administration import HOUR_MS, Admin, admins, alone_and_in_a_cluster
