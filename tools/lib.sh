@@ -10,7 +10,7 @@ DEBIAN_RUN=(
     "gcc            command -v gcc"
     "libc6-dev      test -e /usr/include/stdio.h"
     "libfuse3-dev   pkg-config --exists fuse3"
-    "attr           command -v getfattr" # for the session in the README
+    "attr           command -v getfattr" # for the session in docs/getting-started.md
 )
 DEBIAN_DEV=(
     "acl            command -v setfacl"

@@ -1,5 +1,5 @@
 # Alert rules for Prometheus, on what nodes serve with -o metrics=HOST:PORT. The scrape job is called "aspenfs".
-# What each one means, and what to do: docs/operations.md.
+# What each one means, and what to do: docs/monitoring.md.
 groups:
   - name: aspenfs
     rules:

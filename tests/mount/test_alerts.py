@@ -13,7 +13,7 @@ from tests.mount.mounting import ROOT, Mount, wait_for
 from tests.mount.networks import free_port
 
 RULES: Final = (SYSTEM_FILES / "alerts.yml").read_text(encoding="utf-8")
-PAGE: Final = (ROOT / "docs/operations.md").read_text(encoding="utf-8")
+PAGE: Final = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
 
 
 def test_every_alert_is_explained() -> None:

@@ -212,8 +212,9 @@ def test_a_complete_backup_needs_no_old_object(hosts: Cluster, store: Rclone, bu
         local.call("chunks.login")
 
 
-def test_the_example_of_the_readme_runs_on_seaweedfs() -> None:
-    (example,) = re.findall(r"(?s)```sh\nexport AWS_.*?\n(.*?)```", (ROOT / "README.md").read_text())
+def test_the_example_of_the_manual_runs_on_seaweedfs() -> None:
+    page = (ROOT / "docs/object-store.md").read_text()
+    (example,) = re.findall(r"(?s)```sh\nexport AWS_.*?\n(.*?)```", page)
     command = [sys.executable, "-m", "tests.chunks.bucket.servers"]  # what tools/object_store runs
     with (
         subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as server,

@@ -1,4 +1,4 @@
-"""The README's session on three hosts, line by line, as newcomers would type it.
+"""The sessions on three hosts, line by line: docs/getting-started.md makes the cluster, the README uses it.
 
 Each host has a network, a name and a view of the file system of its own, so the lines are typed as they are.
 Where namespaces are not allowed all run on this one, and paths and addresses are put in.
@@ -17,17 +17,19 @@ from typing import NamedTuple
 
 import pytest
 
+from tests.features.forge.gits import PLAIN
 from tests.mount.mounting import BIN, ROOT, alive, wait_for
 from tests.mount.networks import PORT, HostNetwork, Network, usable_network
 
 pytestmark = pytest.mark.mount
-README = Path(__file__).parents[3] / "README.md"
 HOSTS = {"a": 1, "b": 2, "c": 3}
 MOUNTPOINT, STATE = "/mnt/aspen", "/var/lib/aspenfs"
 COMMAND_S = 60
 SETTLES_S = 30  # what is asked for here comes about by itself, but who types it may be quicker
 SETTLING = ("aspen status", "cat /mnt/aspen/cluster/")
 ANYTHING = "…"
+REFUSED = "cat: "  # a line that prints this is meant to fail
+REPOSITORY = "git init -q -b main ~/app; git -C ~/app commit -q --allow-empty -m 'Add settings'"
 
 SET_UP = f"""
 hostname $NAME
@@ -44,15 +46,12 @@ class Step(NamedTuple):
     expected: str
 
 
-def steps() -> list[Step]:
+def steps(page: str) -> list[Step]:
     """Each line that is typed on a host, with what it prints; `…` stands for anything on a line."""
-    (block,) = re.findall(r"```console\n(a\$ .*?)```", README.read_text(), re.DOTALL)
-    found: list[Step] = []
-    for line in block.splitlines(keepends=True):
-        if typed := re.fullmatch(r"([abc])\$ (.*)\n", line):
-            found.append(Step(typed[1], typed[2], ""))
-        else:
-            found[-1] = found[-1]._replace(expected=found[-1].expected + line)
+    blocks = re.findall(r"```console\n(a\$ .*?)```", (ROOT / page).read_text(), re.DOTALL)
+    lines = re.findall(r"^([abc,]+)\$ (.*)\n((?:(?![abc,]+\$ ).*\n)*)", "".join(blocks), re.MULTILINE)
+    found = [Step(host, *line) for hosts, *line in lines for host in hosts.split(",")]
+    assert {step.host for step in found} == set(HOSTS)
     return found
 
 
@@ -63,7 +62,10 @@ class Place:
         self.network, self.number = network, HOSTS[name]
         self.base = base / name
         self.base.mkdir()
-        self.environment = {"PATH": f"{BIN}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT), "HOME": "/root"}
+        home = base / f"home-{name}"
+        home.mkdir()
+        path = f"{BIN}:{os.environ['PATH']}:/usr/sbin"
+        self.environment = {**PLAIN, "PATH": path, "PYTHONPATH": str(ROOT), "HOME": str(home)}
         self.own = isinstance(network, HostNetwork)
         if self.own:
             self.environment |= {"NAME": name, "BASE": str(self.base)}
@@ -74,8 +76,8 @@ class Place:
             addresses = f"--listen {network.listen(self.number)} --advertise {network.advertise(self.number)}"
             self.environment |= {"ASPEN_STATE_DIR": str(self.state), "MORE": f"{addresses} --name {name}"}
 
-    def run(self, command: str) -> str:
-        """What the line printed."""
+    def run(self, command: str, *, fails: bool = False) -> str:
+        """What the line printed; if it is meant to fail, its error too."""
         if not self.own:
             command = command.replace(MOUNTPOINT, f"{self.base}/mnt").replace(STATE, str(self.state))
             command = re.sub(r"^aspen (init|join) .*", r"\g<0> $MORE", command)
@@ -87,8 +89,9 @@ class Place:
             timeout=COMMAND_S,
             check=False,
         )
-        assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
-        return done.stdout if self.own else self._as_on_a_host(done.stdout)
+        assert bool(done.returncode) == fails, f"{command}\n{done.stdout}{done.stderr}"
+        printed = done.stdout + done.stderr if fails else done.stdout
+        return printed if self.own else self._as_on_a_host(printed)
 
     def _as_on_a_host(self, printed: str) -> str:
         pid = self.state / "daemon.pid"
@@ -113,6 +116,7 @@ class Place:
 def places() -> Iterator[dict[str, Place]]:
     network = usable_network(len(HOSTS), whole=True)
     base = Path(tempfile.mkdtemp(prefix="aspen-readme-"))
+    base.chmod(0o755)  # without namespaces, other users pass through it to the mounts
     closing: list[Callable[[], None]] = [network.close]
     try:
         places = {}
@@ -134,7 +138,7 @@ def typed(place: Place, command: str, expected: str) -> str:
     """What the line printed; typed again, if it asks for what is to come, until that is there."""
     end = time.monotonic() + SETTLES_S
     while True:
-        printed = place.run(command)
+        printed = place.run(command, fails=expected.startswith(REFUSED))
         is_right = re.fullmatch(pattern(expected), printed)
         if is_right or not command.startswith(SETTLING) or time.monotonic() > end:
             return printed
@@ -143,9 +147,10 @@ def typed(place: Place, command: str, expected: str) -> str:
         time.sleep(0.1)
 
 
-def test_the_session_on_three_hosts_prints_what_the_readme_says(places: dict[str, Place]) -> None:
-    session = steps()
-    assert {step.host for step in session} == set(HOSTS)
+def test_the_sessions_on_three_hosts_print_what_the_pages_say(places: dict[str, Place]) -> None:
+    places["a"].run(REPOSITORY)
+    session = steps("docs/getting-started.md")
+    session += [step._replace(command=f"cd {MOUNTPOINT}; {step.command}") for step in steps("README.md")]
     ticket = ""
     for host, command, expected in session:
         printed = typed(places[host], command.replace(f"aspen1-{ANYTHING}", ticket), expected)

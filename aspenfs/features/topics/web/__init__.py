@@ -1,1 +1,1 @@
-"""The web pages of topics (docs/events/pages.md), as a section of the site in `features/site/web/site.py`."""
+"""The web pages of topics (docs/events/topics.md), a section of the site in `features/site/web/site.py`."""

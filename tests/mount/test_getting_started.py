@@ -1,4 +1,4 @@
-"""The README's session, line by line, as a newcomer would type it."""
+"""The sessions on one host in docs/getting-started.md, line by line, as a newcomer would type them."""
 
 import os
 import re
@@ -9,14 +9,14 @@ import pytest
 
 from tests.mount.mounting import Mount
 
-README = Path(__file__).parents[2] / "README.md"
+PAGE = Path(__file__).parents[2] / "docs/getting-started.md"
 pytestmark = pytest.mark.mount
 
 
 def steps() -> list[tuple[str, str]]:
     """(command, expected output) of each `$ ` line of the session."""
     # Those with the name of a host before the $ are for tests/mount/cluster/test_readme.py.
-    blocks = re.findall(r"```console\n(\$ .*?)```", README.read_text(), re.DOTALL)
+    blocks = re.findall(r"```console\n(\$ .*?)```", PAGE.read_text(), re.DOTALL)
     found: list[tuple[str, str]] = []
     for line in "".join(blocks).splitlines():
         if line.startswith("$ "):
@@ -26,7 +26,7 @@ def steps() -> list[tuple[str, str]]:
     return found
 
 
-def test_the_session_prints_what_the_readme_says(own_mount: Mount) -> None:
+def test_the_session_prints_what_the_page_says(own_mount: Mount) -> None:
     session = steps()
     assert len(session) > 15
     marker = "--- done ---"
@@ -46,6 +46,6 @@ def test_the_session_prints_what_the_readme_says(own_mount: Mount) -> None:
     )
     outputs = run.stdout.split(marker + "\n")
     for (command, expected), output in zip(session, outputs, strict=False):
-        assert output == expected, f"{command}\n{run.stderr}"
+        assert output.replace(str(own_mount.mountpoint), "/mnt/aspen") == expected, f"{command}\n{run.stderr}"
     assert run.returncode == 0, run.stderr
     assert run.stderr == ""
