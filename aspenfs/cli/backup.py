@@ -21,8 +21,9 @@ import click
 from aspenfs import errors
 from aspenfs.backup.format import BackupHeader, BackupTrailer
 from aspenfs.backup.verification import BackupProgress, BackupVerifier, read
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.amounts import RETENTION
 from aspenfs.console.client import ControlClient
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
     EXIT_REFUSED,
@@ -34,8 +35,6 @@ from aspenfs.console.output import (
     utc,
 )
 from aspenfs.console.progress import ProgressReporter
-from aspenfs.features.kv.cli.kv import json_option
-from aspenfs.features.topics.cli.options import TIME
 from aspenfs.host.disk import sync_directory
 
 _WAIT_S = 120.0  # for the daemon's next message: it may have to catch up with its log first
@@ -70,7 +69,7 @@ With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "
 @click.option(
     "--keep-objects",
     "keep_ms",
-    type=TIME,
+    type=RETENTION,
     default="0",
     help="Leave out the chunks that the object store has, and keep them there for this time, such as 30d.",
 )

@@ -17,11 +17,11 @@ import click
 
 from aspenfs import errors
 from aspenfs.cli import mount
-from aspenfs.cli.aspen import GlobalOptions
 from aspenfs.cli.mount_advice import mount_line
 from aspenfs.cluster.peers import addresses
 from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.cluster.peers.settings import PeerSettings
+from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure
 from aspenfs.daemon.mount_options import MountOptions, join_options, parse_mount
 from aspenfs.daemon.state_lock import StateLock

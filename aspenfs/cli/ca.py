@@ -2,9 +2,8 @@
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, local_time, print_json, utc
-from aspenfs.features.kv.cli.kv import json_option
 
 _PATIENCE_S = 86_400.0  # it waits for members that are down; Ctrl-C and calling it again do no harm
 

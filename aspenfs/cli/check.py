@@ -7,11 +7,10 @@ from typing import Any
 import click
 
 from aspenfs import errors
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, print_json
 from aspenfs.console.table import print_table
 from aspenfs.daemon.state_lock import holder_pid
-from aspenfs.features.kv.cli.kv import json_option
 
 
 @click.command(

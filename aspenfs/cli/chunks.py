@@ -8,9 +8,9 @@ from typing import Any, Final
 import click
 
 from aspenfs import errors
-from aspenfs.cli.aspen import GlobalOptions
 from aspenfs.cli.bucket_login import access
 from aspenfs.console.client import ControlClient
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
     EXIT_INTERRUPTED,
@@ -23,7 +23,6 @@ from aspenfs.console.output import (
 )
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.daemon.mount_options import given_options
-from aspenfs.features.kv.cli.kv import json_option
 
 _LOOK_S: Final = 0.25
 _STALLED_S: Final = 120.0

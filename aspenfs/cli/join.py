@@ -14,7 +14,6 @@ import trio
 
 from aspenfs import errors
 from aspenfs.cli import mount
-from aspenfs.cli.aspen import GlobalOptions
 from aspenfs.cli.bootstrap import NodeOptions, NodePlan, StateDirectorySetup, node_options
 from aspenfs.cli.bucket_login import log_in_after_join
 from aspenfs.cli.mount_advice import boot_advice, mount_line
@@ -24,11 +23,11 @@ from aspenfs.cluster.peers.join import JoinResult
 from aspenfs.cluster.peers.join import join as ask_to_join
 from aspenfs.cluster.peers.tickets import JoinTicket
 from aspenfs.console.client import ControlClient
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_INTERRUPTED, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.daemon.last_mount import LastMount
 from aspenfs.errors import TicketMalformed
-from aspenfs.features.kv.cli.kv import json_option
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.limits import LEARNER_LAG_MAX, PEER_BACKOFF_MS_MAX
 

@@ -10,10 +10,9 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem
 
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, failures, flush, format_duration, print_json
 from aspenfs.console.table import print_table
-from aspenfs.features.kv.cli.kv import json_option
 from aspenfs.host.display import member_for_display
 
 _HEAD = ("NAME", "ID", "ROLE", "STATE", "LAG", "TOPOLOGY", "ADDRESS", "RELEASE")

@@ -10,13 +10,12 @@ import click
 
 from aspenfs import errors
 from aspenfs.backup.quorum_recovery import NodeInspection, QuorumRecoveryResult, force_new_cluster, inspect
-from aspenfs.cli.aspen import GlobalOptions
 from aspenfs.cli.bucket_login import print_borrowed
 from aspenfs.cli.mount_advice import mount_line
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.daemon.state_lock import ENDING_S, StateLock
-from aspenfs.features.kv.cli.kv import json_option
 from aspenfs.host.paths import StateDirectory, state_directory
 from aspenfs.host.system import SystemClock, SystemEntropy
 

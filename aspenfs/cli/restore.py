@@ -13,13 +13,12 @@ from aspenfs.backup.chunk_placement import RestoreDestination
 from aspenfs.backup.restore import RestoreResult
 from aspenfs.backup.restore import restore as restore_from
 from aspenfs.cli import bucket_login
-from aspenfs.cli.aspen import GlobalOptions
 from aspenfs.cli.backup import describe_backup, open_input, print_lost, progress_callback
 from aspenfs.cli.bootstrap import StateDirectorySetup
 from aspenfs.cli.mount_advice import mount_line
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, format_size, print_json
 from aspenfs.console.progress import ProgressReporter
-from aspenfs.features.kv.cli.kv import json_option
 from aspenfs.host.paths import StateDirectory, state_directory
 from aspenfs.host.system import SystemClock, SystemEntropy
 

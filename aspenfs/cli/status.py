@@ -15,11 +15,11 @@ import click
 from click.core import ParameterSource
 
 from aspenfs import errors
-from aspenfs.cli.aspen import GlobalOptions
 from aspenfs.cli.member import print_members, state_of
 from aspenfs.cli.status_diagnosis import diagnose, is_locked
 from aspenfs.cli.status_verbose import print_details
 from aspenfs.cluster.members.overview import ClusterProblem
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
     EXIT_REFUSED,
@@ -30,7 +30,6 @@ from aspenfs.console.output import (
     print_json,
 )
 from aspenfs.console.table import print_table
-from aspenfs.features.kv.cli.kv import json_option
 from aspenfs.fuse import mounts
 from aspenfs.host import installed
 from aspenfs.host.display import loss_text

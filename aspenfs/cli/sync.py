@@ -2,9 +2,8 @@
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
-from aspenfs.features.kv.cli.kv import json_option
 
 
 @click.command(

@@ -5,9 +5,10 @@ import time
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
 from aspenfs.cluster.peers import addresses
+from aspenfs.console.amounts import Duration
 from aspenfs.console.client import ControlClient
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
     failures,
@@ -18,8 +19,6 @@ from aspenfs.console.output import (
     utc,
 )
 from aspenfs.console.table import print_table
-from aspenfs.features.kv.cli.kv import json_option
-from aspenfs.features.kv.cli.lease import Ttl
 
 _MS_PER_S, _NS_PER_S = 1_000, 1_000_000_000
 
@@ -55,7 +54,11 @@ With --json: {{"ticket", "id", "expires", "command", "learner", "began", "listen
 {EXIT_CODES_HELP}"""
 )
 @click.option(
-    "--ttl", type=Ttl(), default="15m", show_default=True, help="How long it is good: 90s, 15m, 2h, 7d."
+    "--ttl",
+    type=Duration("ttl", allows_zero=False),
+    default="15m",
+    show_default=True,
+    help="How long it is good: 90s, 15m, 2h, 7d.",
 )
 @click.option("--learner", is_flag=True, help="The node shall not vote: it gets all, and counts for nothing.")
 @click.option("--listen", metavar="HOST:PORT", help="Of a node without a network: where others connect to.")

@@ -131,16 +131,6 @@ def escape_bytes(data: bytes, *, limit: int = 0) -> str:
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
 
 
-def json_bytes(name: str, data: bytes) -> dict[str, str]:
-    """Returns JSON fields for bytes: {name: text}, or {name: base64, name_encoding: "base64"} if they are not
-    UTF-8.
-    """
-    try:
-        return {name: data.decode("utf-8")}
-    except UnicodeDecodeError:
-        return {name: binascii.b2a_base64(data, newline=False).decode("ascii"), f"{name}_encoding": "base64"}
-
-
 def from_json_bytes(body: Mapping[str, Any], name: str) -> bytes:
     """Decodes bytes from JSON fields in the format of `json_bytes`. Raises ValueError if they are
     malformed.

@@ -4,8 +4,8 @@
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
 from aspenfs.console.client import ControlClient
+from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure
 
 require_leader_option = click.option(

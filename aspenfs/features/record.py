@@ -12,8 +12,9 @@ if TYPE_CHECKING:  # a record is read by `aspen --help` too, which must stay qui
     from aspenfs.cluster.members.overview import ClusterProblem
     from aspenfs.control.command import Command
     from aspenfs.events.core.decoder import EventDecoder
-    from aspenfs.features.files.core.check import ChunksOf, Problem, Scannable
+    from aspenfs.features.check import ChunksOf, Problem
     from aspenfs.features.resources import Resources
+    from aspenfs.kv.state import Scannable
     from aspenfs.vfs.tree import Tree
 
 

@@ -21,7 +21,8 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.chunks.core.rows import named_by
-from aspenfs.features.files.core.check import FilesystemCheck, Problem
+from aspenfs.features.check import Problem
+from aspenfs.features.files.core.check import FilesystemCheck
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.kv import commands

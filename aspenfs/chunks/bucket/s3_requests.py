@@ -15,7 +15,6 @@ import time
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from email.utils import parsedate_to_datetime
 from typing import Any, Final, TypeVar
 
 import urllib3.exceptions
@@ -29,6 +28,7 @@ from aspenfs.chunks.bucket import logins
 from aspenfs.chunks.bucket.logins import Login
 from aspenfs.chunks.bucket.port import BucketAddress, ListedObject, Read
 from aspenfs.chunks.bucket.session import make_client
+from aspenfs.host.retry_after import retry_after_s
 from aspenfs.limits import BUCKET_ANSWER_BYTES_MAX, BUCKET_PAGE_NAMES, KIB
 
 T = TypeVar("T")
@@ -278,7 +278,8 @@ class S3Requests:
             is_busy = code or status in (408, 429) or status >= 500
             advice = "check the store's load, free space and log" if is_busy else _LOOK_AT_PROXIES
             return errors.BucketUnavailable(
-                f"{self._address} answers {answer}; {advice}", _seconds(headers.get("retry-after", "0"))
+                f"{self._address} answers {answer}; {advice}",
+                retry_after_s(headers.get("retry-after", ""), time.time()),
             )
         if status in expected and status in (400, 501) and code not in _ADVICE:  # perhaps for a header
             return errors.NotSupported(f"{self._address} refuses ({answer})")
@@ -381,15 +382,3 @@ def _base64(data: bytes) -> str:
 
 def _time_ns(date: str) -> int:
     return int(parse_timestamp(date).timestamp() * 1e9)
-
-
-def _seconds(retry_after: str) -> float:
-    """Parses a Retry-After header, a number or a date (RFC 9110 §10.2.3), into seconds; 0 if it is
-    neither.
-    """
-    if retry_after.isdecimal():
-        return float(retry_after)
-    try:
-        return max(0.0, parsedate_to_datetime(retry_after).timestamp() - time.time())
-    except (ValueError, OverflowError):
-        return 0.0

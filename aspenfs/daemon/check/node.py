@@ -29,12 +29,14 @@ from aspenfs.control.command import Call
 from aspenfs.daemon.check.repair import repair_state
 from aspenfs.daemon.state_lock import ENDING_S, StateLock
 from aspenfs.features import records
-from aspenfs.features.files.core.check import ChunksOf, FilesystemCheck, Scannable, unreferenced_chunks
+from aspenfs.features.check import ChunksOf
+from aspenfs.features.files.core.check import FilesystemCheck, unreferenced_chunks
 from aspenfs.features.files.core.damage import describe_rows
 from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemClock, SystemEntropy
+from aspenfs.kv.state import Scannable
 
 CHUNKS_PER_CHECKPOINT = 100  # the online check yields to other tasks after this many lookups
 _LOST_ADVICE = "unless a node that is down has them, remove the file or write it again from a backup"

@@ -1,6 +1,5 @@
 """An event, its position in the stream, and its form as a CloudEvent (CloudEvents 1.0, JSON format)."""
 
-import base64
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -135,13 +134,3 @@ def _attribute(envelope: object, name: str, kind: type) -> Any:
 def subject_of(path: bytes) -> str:
     r"""Returns `path` as text, with \xNN for control characters and for bytes that are not UTF-8."""
     return _CONTROLS.sub(lambda found: f"\\x{ord(found[0]):02x}", path.decode(errors="backslashreplace"))
-
-
-def bytes_field(name: str, value: bytes) -> dict[str, str]:
-    """Encodes bytes as fields of `StreamEvent.data`: as text if they are UTF-8, else as base64, like `aspen
-    kv get --json`.
-    """
-    try:
-        return {name: value.decode()}
-    except UnicodeDecodeError:
-        return {name: base64.b64encode(value).decode(), f"{name}_encoding": "base64"}

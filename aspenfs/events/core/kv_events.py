@@ -3,10 +3,11 @@
 from typing import Any, Final
 
 from aspenfs.events.core.decoder import EventDecoder
-from aspenfs.events.core.envelope import StreamEvent, bytes_field, subject_of
+from aspenfs.events.core.envelope import StreamEvent, subject_of
 from aspenfs.kv.commands import LEASE_EXPIRE
 from aspenfs.kv.journal import Change, JournalEntry
 from aspenfs.kv.keys import KEYS, LEASE
+from aspenfs.text import json_bytes
 
 
 def key_prefix(prefix: str) -> bytes | None:
@@ -32,12 +33,12 @@ async def _decode(entry: JournalEntry) -> list[StreamEvent]:
 def _of_key(entry: JournalEntry, change: Change) -> StreamEvent:
     key = change.key.removeprefix(KEYS)
     subject = subject_of(b"kv/" + key)
-    data: dict[str, Any] = {**bytes_field("key", key), "version": change.version}
+    data: dict[str, Any] = {**json_bytes("key", key), "version": change.version}
     if change.lease:
         data["lease"] = str(change.lease)  # many readers of JSON would round 63 bits
     if change.new is None:
         return StreamEvent("kv.expired" if entry.kind == LEASE_EXPIRE else "kv.delete", subject, data)
-    value = bytes_field("value", change.new) if len(change.new) == change.size else {}
+    value = json_bytes("value", change.new) if len(change.new) == change.size else {}
     return StreamEvent("kv.write", subject, {**data, "size": change.size, **value})
 
 

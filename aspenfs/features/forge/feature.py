@@ -13,10 +13,11 @@ if TYPE_CHECKING:
 
     from aspenfs.control.command import Command
     from aspenfs.events.core.decoder import EventDecoder
-    from aspenfs.features.files.core.check import Problem, Scannable
+    from aspenfs.features.check import Problem
     from aspenfs.features.forge.service.context import ForgeService
     from aspenfs.features.forge.tree.tree import ForgeTree
     from aspenfs.features.resources import Resources
+    from aspenfs.kv.state import Scannable
 
 TIDY_S: Final = 60  # between two looks for what killed pushes have left
 
@@ -86,7 +87,7 @@ async def _run(resources: Resources, tree: ForgeTree) -> None:
 
 
 def _check(state: Scannable) -> list[Problem]:
-    from aspenfs.features.files.core.check import Problem
+    from aspenfs.features.check import Problem
     from aspenfs.features.forge.core.consistency_check import ForgeRowCheck
 
     return [Problem(where, *fault) for where, fault in ForgeRowCheck(state.scan, state.get).faults()]

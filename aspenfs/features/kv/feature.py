@@ -48,7 +48,13 @@ TREE: Final = TreeRecord(
     make=_make,
     events=_events,
     commands={
-        "kv": ("aspenfs.features.kv.cli.kv", "kv", "Keys: get, put, delete, cas, ls, txn, watch, lease.")
+        "kv": ("aspenfs.features.kv.cli.kv", "kv", "Keys: get, put, delete, cas, ls, txn, watch, lease."),
+        "lock": ("aspenfs.features.kv.cli.lock", "lock", "Run a command on one host at a time."),
+        "election": (
+            "aspenfs.features.kv.cli.lock",
+            "election",
+            "A leader among your processes: campaign, observe.",
+        ),
     },
     control=_control,
 )

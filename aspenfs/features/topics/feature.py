@@ -11,10 +11,11 @@ if TYPE_CHECKING:
     from starlette.routing import BaseRoute
 
     from aspenfs.control.command import Command
-    from aspenfs.features.files.core.check import Problem, Scannable
+    from aspenfs.features.check import Problem
     from aspenfs.features.resources import Resources
     from aspenfs.features.site.web.site import Site
     from aspenfs.features.topics.tree.tree import TopicsTree
+    from aspenfs.kv.state import Scannable
     from aspenfs.kv.types import Record
 
 
@@ -86,7 +87,7 @@ async def _run(resources: Resources, tree: TopicsTree) -> None:
 
 
 def _check(state: Scannable) -> list[Problem]:
-    from aspenfs.features.files.core.check import Problem
+    from aspenfs.features.check import Problem
     from aspenfs.features.topics.core.check import faults
 
     return [Problem(where, text, None) for where, text in faults(state)]

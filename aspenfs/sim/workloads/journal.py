@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 from aspenfs import errors
 from aspenfs.events.core import journal_reader, kv_events
 from aspenfs.events.core.cluster_events import ObservedCluster
-from aspenfs.events.core.envelope import GAP, StreamEvent, StreamPosition, bytes_field, from_envelope
+from aspenfs.events.core.envelope import GAP, StreamEvent, StreamPosition, from_envelope
 from aspenfs.events.core.maintenance import JournalMaintenance
 from aspenfs.events.core.selection import EventSelection
 from aspenfs.events.core.stream import FOLLOWERS, EventPage, EventStream
@@ -27,6 +27,7 @@ from aspenfs.sim.invariants import Violation
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.threads import SimSignal
 from aspenfs.sim.workloads.services import Done, ProcessStore, SimClientTasks
+from aspenfs.text import json_bytes
 
 _BYTES_MAX: Final = 1_200  # about ten revisions
 _ROW_BYTES_MAX: Final = 600  # of the simulator's small transactions
@@ -183,7 +184,7 @@ class JournalWorkload:
         self, who: str, events: Sequence[StreamEvent], start: StreamPosition, oldest: int
     ) -> None:
         due = [
-            (revision, ordinal, key[2:].decode(), None if value is None else bytes_field("v", value)["v"])
+            (revision, ordinal, key[2:].decode(), None if value is None else json_bytes("v", value)["v"])
             for revision, change in sorted(self._cluster.log.items())
             if revision >= start.revision
             for ordinal, (key, value) in enumerate(one for one in change.events if one[0].startswith(b"k/"))

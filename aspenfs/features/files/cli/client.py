@@ -7,9 +7,10 @@ from typing import Any, Final
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
 from aspenfs.console.client import ControlClient, ControlResponse
-from aspenfs.console.output import Failure, failures, json_bytes
+from aspenfs.console.options import GlobalOptions
+from aspenfs.console.output import Failure, failures
+from aspenfs.text import json_bytes
 
 PATHS_HELP: Final = "A path is one in this host's mount, or begins with files/."
 _IN_CLUSTER: Final = re.compile("(files|#[0-9]+)(/|$)")

@@ -5,12 +5,11 @@ from typing import Any
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.amounts import SIZE
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, escape_bytes, format_size, print_json
 from aspenfs.console.table import print_table
 from aspenfs.features.files.cli.client import PATHS_HELP, for_json, request
-from aspenfs.features.kv.cli.kv import json_option
-from aspenfs.features.topics.cli.options import SIZE
 
 
 @click.group()

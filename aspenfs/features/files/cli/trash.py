@@ -6,7 +6,8 @@ from typing import Any
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.amounts import RETENTION, TIME, exact_time
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
     EXIT_REFUSED,
@@ -18,8 +19,6 @@ from aspenfs.console.output import (
 )
 from aspenfs.console.table import print_table
 from aspenfs.features.files.cli.client import PATHS_HELP, for_json, request
-from aspenfs.features.kv.cli.kv import json_option
-from aspenfs.features.topics.cli.options import TIME
 
 _PATH = click.Path(readable=False)
 
@@ -37,7 +36,7 @@ Examples:
 
 {EXIT_CODES_HELP}"""
 )
-@click.argument("time", type=TIME, required=False)
+@click.argument("time", type=RETENTION, required=False)
 @json_option
 @click.pass_obj
 def keep(settings: GlobalOptions, time: int | None, as_json: bool) -> None:
@@ -163,7 +162,7 @@ Examples:
 {EXIT_CODES_HELP}"""
 )
 @click.argument("path", type=_PATH, required=False)
-@click.option("--older-than", type=TIME, help="Only what was removed longer ago.")
+@click.option("--older-than", type=RETENTION, help="Only what was removed longer ago.")
 @click.option("--all", "everything", is_flag=True, help="The whole trash.")
 @json_option
 @click.pass_obj
@@ -186,5 +185,5 @@ def _items(count: int) -> str:
 
 def _retention(retention_ms: int) -> str:
     if retention_ms:
-        return f"removed files are kept for {TIME.shown(retention_ms)}"
+        return f"removed files are kept for {exact_time(retention_ms)}"
     return "the trash is off: `aspen trash keep 7d` turns it on"

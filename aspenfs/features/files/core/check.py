@@ -11,9 +11,10 @@ import struct
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
+from aspenfs.features.check import ChunksOf, Problem
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.delegations import grants, ids
 from aspenfs.features.files.core.layout import Extent, Inode, dirent_key, inode_key, orphan_key
@@ -30,18 +31,7 @@ NAMES_KEPT: Final = 16  # directories whose names are kept for paths
 UNKNOWN, ROOTED, UNROOTED, DETACHED = range(4)  # what is known of where an inode's chain of parents ends
 
 
-ChunksOf = Callable[[bytes, Record], Iterable[bytes]]  # the digests that a row names
 NO_OTHERS: Final[Mapping[bytes, ChunksOf]] = {}
-
-
-class Problem(NamedTuple):
-    """One inconsistency. `where` is a path or the name of a row. `mend` holds the operations that repair it,
-    or None if data is lost or a repair would have to guess.
-    """
-
-    where: str
-    text: str
-    mend: list[Operation] | None
 
 
 class _InodeColumns:
@@ -422,6 +412,3 @@ def _set(key: bytes, value: int) -> Operation:
 
 def _text(name: bytes) -> str:
     return name.decode("utf-8", "backslashreplace")
-
-
-__all__ = ["FilesystemCheck", "Problem", "Scannable", "unreferenced_chunks"]

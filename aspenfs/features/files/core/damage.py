@@ -11,9 +11,10 @@ from typing import Final, NamedTuple
 
 from aspenfs.errors import Corrupt
 from aspenfs.features.files.core import layout
-from aspenfs.features.files.core.check import DIRECTORY, Scannable
+from aspenfs.features.files.core.check import DIRECTORY
 from aspenfs.kv import keys
 from aspenfs.kv.keys import KEYS, pack_u64
+from aspenfs.kv.state import Scannable
 from aspenfs.kv.types import NO_ATTRIBUTES, Record, prefix_end
 
 _DEPTH_MAX: Final = 4096

@@ -8,13 +8,14 @@ from typing import Any, Final
 import trio
 
 from aspenfs.events.core.decoder import EventDecoder
-from aspenfs.events.core.envelope import StreamEvent, bytes_field, subject_of
+from aspenfs.events.core.envelope import StreamEvent, subject_of
 from aspenfs.events.service.name_index import NameIndex
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.layout import DIRENT_PREFIX, EXTENT_PREFIX, INODE_PREFIX, XATTR_PREFIX, Inode
 from aspenfs.kv.journal import JournalEntry
 from aspenfs.kv.keys import pack_u64
 from aspenfs.kv.store import Store
+from aspenfs.text import json_bytes
 
 _KINDS: Final = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink"}
 _PATH_BYTES_MAX: Final = 16 * 1024  # four times PATH_MAX; a longer path is cut
@@ -116,9 +117,9 @@ def _event(action: str, paths: list[bytes], file_mode: int, **more: Any) -> Stre
     if any(len(path) > _PATH_BYTES_MAX or path.startswith(b"/") for path in paths):
         paths, more["truncated"] = [path[:_PATH_BYTES_MAX] for path in paths], True
     if action == "rename":
-        more |= bytes_field("old_path", paths[1])
+        more |= json_bytes("old_path", paths[1])
     subjects = [subject_of(b"files/" + path) for path in paths]
-    data = {**bytes_field("path", paths[0]), "kind": _KINDS.get(stat.S_IFMT(file_mode), "special"), **more}
+    data = {**json_bytes("path", paths[0]), "kind": _KINDS.get(stat.S_IFMT(file_mode), "special"), **more}
     moves_tree = stat.S_ISDIR(file_mode) and action == "rename"
     below = [f"{subject}/" for subject in subjects] if moves_tree else []
     return StreamEvent(f"files.{action}", subjects[0], data, also=subjects[1:], below=below)

@@ -12,10 +12,9 @@ import click
 from click.shell_completion import CompletionItem
 
 from aspenfs import errors
-from aspenfs.cli.aspen import GlobalOptions
 from aspenfs.console.client import ControlResponse
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_COMPARE_FAILED, Failure, escape_bytes, failures, print_json
-from aspenfs.features.kv.cli.kv import json_option
 from aspenfs.limits import MIB
 
 FILE_BYTES_MAX: Final = MIB  # more than any text that the daemon takes, also in UTF-16
@@ -97,7 +96,7 @@ def with_text(what: str) -> Callable[[Callback], Callback]:
 
 
 def read_text(file: IO[bytes]) -> str:
-    from aspenfs.features.secrets.core.age.keys import text_of
+    from aspenfs.text import decode_text
 
     with failures():
         data = file.read(FILE_BYTES_MAX + 1)
@@ -105,7 +104,7 @@ def read_text(file: IO[bytes]) -> str:
     if len(data) > FILE_BYTES_MAX:
         raise Failure(f"{name}: more than {FILE_BYTES_MAX} bytes", name="TooLarge")
     try:
-        return text_of(data)
+        return decode_text(data)
     except errors.InvalidArgument as error:
         raise Failure(f"{name}: {error}", advice="save it as UTF-8", name="InvalidArgument") from None
 

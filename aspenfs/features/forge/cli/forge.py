@@ -1,13 +1,13 @@
 """`aspen forge`: commands that create and administer repositories and their access rights."""
 
 import os
-import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions, LazyGroup
+from aspenfs.console.amounts import Duration
+from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
     Failure,
@@ -19,10 +19,8 @@ from aspenfs.console.output import (
     print_json,
 )
 from aspenfs.console.table import print_table
-from aspenfs.features.kv.cli.kv import json_option
 
 LONG_S: Final = 24 * 3_600.0  # for work on all objects
-_UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 COMMANDS: Final = {
     "policy": ("aspenfs.features.forge.cli.policy", "policy", "Print or replace the policy file."),
     "check": ("aspenfs.features.forge.cli.policy", "check", "Report or list results of checks for a commit."),
@@ -78,20 +76,14 @@ def path_of(settings: GlobalOptions, name: str) -> str:
     return os.path.join(mountpoint, "forge", name.removesuffix(".git") + ".git")
 
 
-class Age(click.ParamType[int]):
-    """Parses 0, now, 30s, 15m, 12h, 3d or 2w into seconds. A bare number is refused, since 14 may
-    mean days.
-    """
+class Age(Duration):
+    """Converts a duration with a unit, or `now`, to seconds."""
 
-    name = "age"
+    def __init__(self) -> None:
+        super().__init__("age", needs_unit=True, unit_ms=1000)
 
-    def convert(self, value: str | int, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        if value in ("0", "now"):
-            return 0
-        matched = re.fullmatch(r"([0-9]{1,7})([smhdw])", str(value))
-        if matched is None:
-            self.fail(f"{value!r} is not a time like 30s, 15m, 12h, 3d or 2w", param, ctx)
-        return int(matched[1]) * _UNITS_S[matched[2]]
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        return 0 if value == "now" else super().convert(value, param, ctx)
 
 
 _description = click.option("--description", metavar="TEXT", help="What it is, in a line.")
@@ -341,7 +333,7 @@ def gc(settings: GlobalOptions, name: str, keep_s: int | None, force: bool, as_j
         print_json(found)
         return
     lines = {"objects dropped": str(found["dropped"]), "size": _space(found)}
-    if keep_s is not None and keep_s < _UNITS_S["h"] and not force:
+    if keep_s is not None and keep_s < 3600 and not force:
         lines["spared"] = "objects of the last hour, for pushes under way; --force drops them too"
     print_lines(lines)
 

@@ -5,10 +5,11 @@ from typing import Final
 
 import click
 
-from aspenfs.console.output import EXIT_CODES_HELP, Failure, json_bytes, local_time, print_bytes, print_json
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, local_time, print_bytes, print_json
 from aspenfs.console.table import aligned, print_table
 from aspenfs.features.forge.cli.client import NUMBER, TrackerClient, on_item, safe, with_text
 from aspenfs.features.forge.cli.issue import COMMON, patch_facts
+from aspenfs.text import json_bytes
 
 GIT_S: Final = 600.0  # the daemon may have to copy the repository to its disk first
 

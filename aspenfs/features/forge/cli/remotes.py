@@ -13,7 +13,7 @@ from urllib.parse import unquote
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, escape_bytes, failures, print_json
 from aspenfs.features.forge.cli.forge import (
     Age,
@@ -26,7 +26,6 @@ from aspenfs.features.forge.cli.forge import (
     setting_options,
 )
 from aspenfs.features.forge.core import remotes
-from aspenfs.features.kv.cli.kv import json_option
 
 # Set inside hooks, they would lead git to the caller's repository.
 _OF_A_REPOSITORY: Final = (

@@ -11,10 +11,10 @@ from typing import Final
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.amounts import plain_duration
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
 from aspenfs.features.forge.core.names import check_repository
-from aspenfs.features.kv.cli.kv import json_option
 from aspenfs.features.secrets.cli.secrets import ask
 from aspenfs.features.secrets.core.fields import show_duration
 
@@ -35,7 +35,14 @@ Examples:
 @click.option("--read", "reads", multiple=True, metavar="REPO", help="Clone and browse. Also FOLDER/* or *.")
 @click.option("--write", "writes", multiple=True, metavar="REPO", help="Also push, comment, review, merge.")
 @click.option("--checks", multiple=True, metavar="REPO", help="Clone, and report results of checks.")
-@click.option("--ttl", default="768h", show_default=True, metavar="TIME", help="How long it is valid.")
+@click.option(
+    "--ttl",
+    default="768h",
+    show_default=True,
+    metavar="TIME",
+    callback=plain_duration,
+    help="How long it is valid.",
+)
 @json_option
 @click.pass_obj
 def token(

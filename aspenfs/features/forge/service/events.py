@@ -11,12 +11,13 @@ import msgpack
 import trio
 
 from aspenfs.events.core.decoder import EventDecoder
-from aspenfs.events.core.envelope import StreamEvent, bytes_field, subject_of
+from aspenfs.events.core.envelope import StreamEvent, subject_of
 from aspenfs.events.service.name_index import NameIndex
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.tracker import items
 from aspenfs.kv.journal import Change, JournalEntry
 from aspenfs.kv.store import Store
+from aspenfs.text import json_bytes
 
 _ID_END: Final = len(rows.REF) + rows.ID_BYTES
 _NUMBER_END: Final = _ID_END + 4
@@ -74,7 +75,7 @@ def _of_repositories(changes: Sequence[Change]) -> Iterator[StreamEvent]:
 def _of_ref(repository: str, change: Change, user: str | None) -> StreamEvent:
     ref = change.key[_ID_END:]
     old, new = (value.decode(errors="replace") if value else None for value in (change.old, change.new))
-    data = {"repository": repository, **bytes_field("ref", ref), "old": old, "new": new, "user": user}
+    data = {"repository": repository, **json_bytes("ref", ref), "old": old, "new": new, "user": user}
     return StreamEvent("forge.ref_update", f"forge/{repository}/{subject_of(ref)}", data)
 
 

@@ -7,19 +7,12 @@ from typing import IO, Any, Final
 import click
 
 from aspenfs import errors
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.amounts import plain_duration
 from aspenfs.console.client import ControlResponse
-from aspenfs.console.output import (
-    EXIT_CODES_HELP,
-    Failure,
-    escape_bytes,
-    failures,
-    json_bytes,
-    local_time,
-    print_json,
-)
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, escape_bytes, failures, local_time, print_json
 from aspenfs.console.table import aligned, print_table
-from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.text import json_bytes
 
 _POSITIVE: Final = click.IntRange(1, 2**63 - 1)
 _WEBHOOK_FIELDS: Final = ("url_secret", "certificate_secret", "proxy", "proxy_secret", "dead_on", "pause_on")
@@ -39,10 +32,10 @@ def _ask(settings: GlobalOptions, method: str, **params: Any) -> ControlResponse
 
 
 def _read(file: IO[bytes]) -> str:
-    from aspenfs.features.secrets.core.age.keys import text_of
+    from aspenfs.text import decode_text
 
     with failures():
-        return text_of(file.read(_READ_BYTES_MAX))
+        return decode_text(file.read(_READ_BYTES_MAX))
 
 
 def _line(text: str) -> str:
@@ -113,10 +106,17 @@ Examples:
 @click.option("--pause-on", metavar="STATUS,...", callback=_statuses, help="Pause the hook; usually 410.")
 @click.option("--topic", metavar="TOPIC", help="Publish each event to this topic.")
 @click.option("--forward", metavar="SECRET", help="The path of the secret with another cluster's ticket.")
-@click.option("--timeout", metavar="TIME", help="Of one attempt.  [default: 30s]")
+@click.option("--timeout", metavar="TIME", callback=plain_duration, help="Of one attempt.  [default: 30s]")
 @click.option("--attempts", type=int, help="Then an event is a dead letter.  [default: 10]")
-@click.option("--delay", metavar="TIME", help="After the first failure; it doubles.  [default: 1s]")
-@click.option("--max-delay", metavar="TIME", help="The longest delay.  [default: 5m]")
+@click.option(
+    "--delay",
+    metavar="TIME",
+    callback=plain_duration,
+    help="After the first failure; it doubles.  [default: 1s]",
+)
+@click.option(
+    "--max-delay", metavar="TIME", callback=plain_duration, help="The longest delay.  [default: 5m]"
+)
 @click.option("--jitter", is_flag=True, default=None, help="Shorten each delay by chance, by up to half.")
 @click.pass_obj
 def put(settings: GlobalOptions, /, name: str, file: IO[bytes] | None, **options: Any) -> None:
@@ -353,7 +353,14 @@ def ticket() -> None:
     metavar="HOST:PORT",
     help="Where senders reach this cluster. Default: by this host's forward.listen.",
 )
-@click.option("--ttl", default="365d", show_default=True, metavar="TIME", help="How long it is valid.")
+@click.option(
+    "--ttl",
+    default="365d",
+    show_default=True,
+    metavar="TIME",
+    callback=plain_duration,
+    help="How long it is valid.",
+)
 @json_option
 @click.pass_obj
 def create_ticket(settings: GlobalOptions, /, as_json: bool, **wanted: Any) -> None:

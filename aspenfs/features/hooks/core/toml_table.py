@@ -4,14 +4,11 @@ field.
 An unknown field is an error: a mistyped filter or restriction must never be ignored.
 """
 
-import re
 import tomllib
-from typing import Any, Final
+from typing import Any
 
 from aspenfs import errors
-
-_DURATION: Final = re.compile(r"([0-9]{1,6})(ms|s|m|h)")
-_UNITS_S: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
+from aspenfs.durations import HOOK_FORM, parse_duration_s
 
 
 class TomlTable:
@@ -74,8 +71,8 @@ class TomlTable:
     def seconds(self, name: str, default: float, hours_max: int) -> float:
         if name not in self.values:
             return default
-        found = _DURATION.fullmatch(str(self.values[name]))
-        if not found or not 0.01 <= (seconds := int(found[1]) * _UNITS_S[found[2]]) <= hours_max * 3600:
+        seconds = parse_duration_s(str(self.values[name]), HOOK_FORM)
+        if seconds is None or not 0.01 <= seconds <= hours_max * 3600:
             raise self.refusal(name, f'must be a time from "10ms" to "{hours_max}h", such as "30s" or "5m"')
         return seconds
 

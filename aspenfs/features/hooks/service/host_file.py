@@ -13,8 +13,8 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.hooks.core import allowlist
 from aspenfs.features.hooks.core.allowlist import HostAllowlist
-from aspenfs.features.secrets.core.age.keys import text_of
 from aspenfs.limits import MIB
+from aspenfs.text import decode_text
 
 _LINKS_MAX: Final = 40  # as in path_resolution(7)
 
@@ -46,7 +46,7 @@ def read(path: str) -> str:
             raise errors.NotPermitted(f"other users can write {path}: chown root, chmod go-w")
         if not stat.S_ISREG(status.st_mode) or status.st_size > MIB:
             raise errors.InvalidArgument("must be a regular file of 1 MiB at most")
-        return text_of(file.read())
+        return decode_text(file.read())
 
 
 def check_local(path: str) -> None:

@@ -7,9 +7,7 @@ is ever connected to. Outcomes are stored in clear, so they contain nothing that
 
 import base64
 import binascii
-import calendar
 import contextlib
-import email.utils
 import functools
 import hashlib
 import hmac
@@ -30,6 +28,7 @@ from aspenfs.features.hooks.core.allowlist import HostAllowlist
 from aspenfs.features.hooks.core.declaration import DEAD_ON, Url
 from aspenfs.features.hooks.core.delivery import OUTPUT_BYTES_MAX, DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.service import forward, host_file
+from aspenfs.host.retry_after import retry_after_s
 
 _KEY_PREFIX: Final = "whsec_"
 _BODY_S: Final = 2.0  # for the text of a refusal
@@ -197,18 +196,6 @@ async def _answer(stream: trio.abc.Stream, peer: h11.Connection) -> h11.Response
 def _without_host(text: str, url: Url) -> str:
     """Replaces the host of a secret URL in `text`, because a host name can itself be the token."""
     return re.sub(rf"(?<![\w.-]){re.escape(url.host.rstrip('.'))}\.?(?![\w-])", _HIDDEN, text)
-
-
-def retry_after_s(text: str, now_s: float) -> float:
-    """Parses a Retry-After header, seconds or a date (RFC 9110 §10.2.3), into seconds from now. Returns 0 for
-    anything else.
-    """
-    if re.fullmatch(r"[0-9]+", text):
-        return float(text)
-    try:
-        return max(0.0, calendar.timegm(email.utils.parsedate_to_datetime(text).utctimetuple()) - now_s)
-    except (ValueError, OverflowError):
-        return 0.0
 
 
 async def _connect(checked: Sequence[str], port: int) -> trio.SocketStream:

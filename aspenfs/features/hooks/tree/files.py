@@ -16,9 +16,9 @@ from aspenfs import errors
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX, check_name
 from aspenfs.features.hooks.core.registry import HookRegistry
-from aspenfs.features.secrets.core.age.keys import text_of
-from aspenfs.features.secrets.tree.engine_view import same_process
+from aspenfs.text import decode_text
 from aspenfs.vfs.buffer import Buffer, BufferedFile
+from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
 
 DIRECTORY: Final = 1 << 20  # its inode in cluster/; those of its files follow
@@ -191,7 +191,7 @@ class HookFiles:
             return
         note = name.removesuffix(_SUFFIX)[:200] + b".error"
         try:
-            await self._registry.declare(hook, text_of(content), self._time_ns())
+            await self._registry.declare(hook, decode_text(content), self._time_ns())
         except errors.AspenError as error:
             self._draft(note, f"{error}\n".encode())
             raise

@@ -14,8 +14,8 @@ from functools import partial
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.cli.aspen import GlobalOptions
 from aspenfs.console.client import TRANSIENT, ControlClient, KeyRecord
+from aspenfs.console.options import GlobalOptions
 from aspenfs.kv.types import prefix_end
 
 RENEWALS_PER_TTL: Final = 5

@@ -1,7 +1,7 @@
 """`aspen kv`: the commands get, put, delete, cas, ls and compact, and the arguments that all of `aspen kv`
 shares.
 
-The other commands are in `txn.py`, `features/status/cli/watch.py` and `lease.py`.
+The other commands are in `txn.py`, `watch.py` and `lease.py`.
 """
 
 import binascii
@@ -14,9 +14,8 @@ from typing import Any, TypeVar
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions, LazyGroup
-from aspenfs.cli.completion import KeyParam
 from aspenfs.console.client import ControlClient, KeyRecord
+from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
     EXIT_COMPARE_FAILED,
@@ -24,7 +23,6 @@ from aspenfs.console.output import (
     escape_bytes,
     failures,
     flush,
-    json_bytes,
     local_time,
     print_bytes,
     print_json,
@@ -32,8 +30,10 @@ from aspenfs.console.output import (
 )
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.control.protocol import NUMBER_MAX
+from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.kv.types import prefix_end
 from aspenfs.limits import CONTROL_DELETE_KEYS, TXN_OPS_MAX, VALUE_BYTES_MAX
+from aspenfs.text import json_bytes
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -92,22 +92,6 @@ def kv() -> None:
     Reads see everything that was written anywhere before. What is written is on disk, and in the
     mount, when the command returns.
     """
-
-
-def set_json(ctx: click.Context, param: click.Parameter, asked: bool) -> bool:
-    ctx.find_root().meta["json"] = asked
-    return asked
-
-
-def json_option(command: F) -> F:
-    return click.option(
-        "--json",
-        "as_json",
-        is_flag=True,
-        callback=set_json,
-        is_eager=True,
-        help="Print JSON, one document per line; errors too.",
-    )(command)
 
 
 def base64_option(command: F) -> F:

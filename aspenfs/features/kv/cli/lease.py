@@ -1,40 +1,21 @@
 """`aspen kv lease`: grants, renews, revokes and lists leases."""
 
 import os
-import re
 import time
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.amounts import Duration
 from aspenfs.console.client import TRANSIENT, ControlClient
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import failures, flush, print_bytes, print_json
-from aspenfs.control.protocol import NUMBER_MAX
 from aspenfs.errors import AlreadyExists, LeaseNotFound, Unreachable
-from aspenfs.features.kv.cli.kv import POSITIVE, json_option
+from aspenfs.features.kv.cli.kv import POSITIVE
 from aspenfs.limits import LEASE_TTL_MS_MAX
 
-_UNITS_MS = {"ms": 1, "": 1_000, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+TTL = Duration("ttl", allows_zero=False, ms_max=LEASE_TTL_MS_MAX)
 _RETRY_S = 0.25
 _ID_BITS = 48  # short enough to read aloud; a clash is noticed and another id is drawn
-
-
-class Ttl(click.ParamType[int]):
-    """A click parameter type that converts a duration (30, 30s, 500ms, 5m, 1h, 7d) to milliseconds."""
-
-    name = "ttl"
-
-    def __init__(self, ms_max: int = NUMBER_MAX) -> None:
-        self._ms_max = ms_max
-
-    def convert(self, value: str | int, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        match = re.fullmatch(r"0*([1-9][0-9]*)(ms|s|m|h|d|)", str(value).strip())
-        if match is None:
-            self.fail(f"{value!r} is not a time like 30s, 500ms, 5m, 1h or 7d", param, ctx)
-        time_ms = int(match[1][:20]) * _UNITS_MS[match[2]]  # 20 digits are too many in any unit
-        if time_ms > self._ms_max:
-            self.fail(f"it is too long: the most is {self._ms_max // _UNITS_MS['d']}d", param, ctx)
-        return time_ms
 
 
 @click.group(
@@ -60,7 +41,7 @@ Examples:
   aspen kv lease grant 7d --id 4711
 """
 )
-@click.argument("ttl", type=Ttl(LEASE_TTL_MS_MAX))
+@click.argument("ttl", type=TTL)
 @click.option("--id", "lease_id", type=POSITIVE, help="Choose the id.  [default: a random one]")
 @json_option
 @click.pass_obj

@@ -7,15 +7,16 @@ from typing import Final
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.amounts import TIME
 from aspenfs.console.client import KeyRecord
-from aspenfs.console.output import Failure, escape_bytes, failures, flush, json_bytes, print_bytes, print_json
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import Failure, escape_bytes, failures, flush, print_bytes, print_json
 from aspenfs.console.watch_client import require_leader_option, watching_client
 from aspenfs.features.kv.cli.claims import LockClaim, follow
-from aspenfs.features.kv.cli.kv import json_option
-from aspenfs.features.kv.cli.lease import Ttl
+from aspenfs.features.kv.cli.lease import TTL
 from aspenfs.features.kv.cli.lock_runner import LockRunner
-from aspenfs.limits import LEASE_TTL_MS_MAX, NAME_BYTES_MAX
+from aspenfs.limits import NAME_BYTES_MAX
+from aspenfs.text import json_bytes
 
 LOCKS, ELECTIONS = b"locks/", b"elections/"
 _TTL_MS_MIN: Final = 2_000  # a shorter lease would not outlast a change of leader
@@ -52,7 +53,7 @@ def _ttl(ctx: click.Context, param: click.Parameter, ttl_ms: int) -> int:
 def _timeout(ctx: click.Context, param: click.Parameter, text: str | None) -> float | None:
     if text is None:
         return None
-    return 0 if text in ("0", "0s") else Ttl().convert(text, param, ctx) / 1000
+    return TIME.convert(text, param, ctx) / 1000
 
 
 _name_argument = click.argument("name", callback=_name)
@@ -60,7 +61,7 @@ _command_argument = click.argument("command", nargs=-1, metavar="[-- COMMAND...]
 _ttl_option = click.option(
     "--ttl",
     "ttl_ms",
-    type=Ttl(LEASE_TTL_MS_MAX),
+    type=TTL,
     default="15s",
     show_default=True,
     callback=_ttl,

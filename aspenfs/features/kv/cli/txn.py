@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
 from aspenfs.console.client import ControlResponse, KeyRecord, record
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_COMPARE_FAILED,
     Failure,
@@ -18,7 +18,7 @@ from aspenfs.console.output import (
     print_bytes,
     print_json,
 )
-from aspenfs.features.kv.cli.kv import json_option, record_json
+from aspenfs.features.kv.cli.kv import record_json
 from aspenfs.features.kv.cli.txn_parser import Body, parse
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
 

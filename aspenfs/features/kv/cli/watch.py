@@ -5,14 +5,15 @@ from typing import Any
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
-from aspenfs.cli.completion import KeyParam
 from aspenfs.console.client import KeyEvent
-from aspenfs.console.output import Failure, escape_bytes, failures, flush, json_bytes, print_bytes, print_json
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import Failure, escape_bytes, failures, flush, print_bytes, print_json
 from aspenfs.console.watch_client import require_leader_option, watching_client
 from aspenfs.errors import Compacted
-from aspenfs.features.kv.cli.kv import NATURAL, base64_option, json_option, key_bytes, record_json
+from aspenfs.features.kv.cli.completion import KeyParam
+from aspenfs.features.kv.cli.kv import NATURAL, base64_option, key_bytes, record_json
 from aspenfs.kv.types import prefix_end
+from aspenfs.text import json_bytes
 
 _VALUE_SHOWN_MAX = 200  # characters, on a line for people
 

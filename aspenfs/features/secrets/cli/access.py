@@ -14,10 +14,9 @@ from typing import Any, Final
 import click
 
 from aspenfs import errors
-from aspenfs.cli.aspen import GlobalOptions
-from aspenfs.cli.completion import SecretPath
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_json
-from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.kv import Secret
 from aspenfs.features.secrets.cli.secrets import ask
 from aspenfs.features.secrets.core.age.keys import read_identities, secret_text

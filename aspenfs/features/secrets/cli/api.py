@@ -9,9 +9,8 @@ from typing import Any
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_bytes, print_json
-from aspenfs.features.kv.cli.kv import json_option
 from aspenfs.features.secrets.cli.secrets import ask
 from aspenfs.host import strict_json
 

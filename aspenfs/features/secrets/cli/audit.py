@@ -13,7 +13,7 @@ from typing import Any, Final
 import click
 
 from aspenfs import errors
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
     EXIT_REFUSED,
@@ -23,7 +23,6 @@ from aspenfs.console.output import (
     print_bytes,
     print_json,
 )
-from aspenfs.features.kv.cli.kv import json_option
 from aspenfs.features.secrets.cli.secrets import ask
 from aspenfs.features.secrets.core.audit.chain import ChainFinding, ChainLink, ChainVerifier
 from aspenfs.features.secrets.service.audit.trail import DIRECTORY, files

@@ -6,12 +6,11 @@ from typing import Any, NamedTuple
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
-from aspenfs.cli.completion import SecretPath
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, print_json
 from aspenfs.console.table import print_table
-from aspenfs.features.kv.cli.kv import json_option
 from aspenfs.features.secrets.cli.api import read_fields, show
+from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.secrets import ask
 
 

@@ -14,9 +14,8 @@ from typing import Any, Final
 import click
 
 from aspenfs import errors
-from aspenfs.cli.aspen import GlobalOptions, LazyGroup
+from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
-from aspenfs.features.kv.cli.kv import json_option
 
 _KV, _API, _ACCESS = (
     "aspenfs.features.secrets.cli.kv",

@@ -11,9 +11,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.durations import VAULT_FORM, parse_duration_s
 
-_UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600, "d": 86_400}
-_PART: Final = re.compile(r"(\d+(?:\.\d+)?)(ns|us|µs|ms|s|m|h|d)")
 _TIME: Final = re.compile(
     r"(\d{4}-\d\d-\d\d[Tt]\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?([zZ]|[+-]\d\d:\d\d)", re.ASCII
 )
@@ -110,10 +109,8 @@ def _seconds(value: object) -> int | None:
     word = value.strip().lower()
     if re.fullmatch(r"-?\d{1,20}", word, re.ASCII):
         return int(word)
-    parts = _PART.findall(word) if len(word) < 64 else []
-    if not parts or "".join(number + unit for number, unit in parts) != word:
-        return None
-    return int(sum(float(number) * _UNITS_S[unit] for number, unit in parts))
+    seconds = parse_duration_s(word, VAULT_FORM)
+    return None if seconds is None else int(seconds)
 
 
 def show_duration(seconds: int) -> str:

@@ -5,11 +5,9 @@ an `Authorizer`, which checks the caller's policies and sends its requests. They
 """
 
 import os
-import re
 import stat
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
-from pathlib import Path
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -118,22 +116,6 @@ class FrozenFile(OpenFile):
 
     async def read(self, offset: int, size: int) -> bytes:
         return self._content[offset : offset + size]
-
-
-def same_process(thread: int, other: int) -> bool:
-    """Whether two thread ids belong to the same process. Different ids match only while /proc shows both
-    threads.
-    """
-    return thread == other or _process_of(thread) == _process_of(other) != 0
-
-
-def _process_of(thread: int) -> int:
-    try:
-        status = Path(f"/proc/{thread}/status").read_bytes()
-    except OSError:
-        return 0
-    found = re.search(rb"^Tgid:\s*(\d+)$", status, re.MULTILINE)
-    return int(found[1]) if found is not None else 0
 
 
 VALUE_NAME: Final = "%value"  # the secret `a` where `a` is also a directory, as in kv/

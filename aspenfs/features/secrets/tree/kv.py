@@ -30,11 +30,11 @@ from aspenfs.features.secrets.tree.engine_view import (
     ViewStat,
     directory,
     fixed_names,
-    same_process,
     truncate_flags,
     value_file,
 )
 from aspenfs.vfs.buffer import Buffer, BufferedFile
+from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import OpenFile
 
 EMPTY_MAX: Final = 10_000  # directories, until the next mount

@@ -15,11 +15,11 @@ from aspenfs.features.secrets.tree.engine_view import (
     ViewContext,
     ViewStat,
     directory,
-    same_process,
     truncate_flags,
     value_file,
 )
 from aspenfs.vfs.buffer import Buffer, BufferedFile
+from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import OpenFile
 
 

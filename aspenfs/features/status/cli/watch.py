@@ -6,7 +6,7 @@ from typing import Final
 
 import click
 
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, escape_bytes, failures, flush, print_bytes, print_json, to_json
 from aspenfs.console.watch_client import require_leader_option, watching_client
 from aspenfs.errors import Compacted

@@ -12,6 +12,7 @@ from aspenfs.console import output
 from aspenfs.console.client import ControlClient, ControlResponse
 from aspenfs.features.topics.core import model
 from aspenfs.limits import CHUNK_BYTES_MAX
+from aspenfs.text import json_bytes
 
 Received = dict[str, Any]  # a message as the control socket has it
 PASSING: Final = (
@@ -149,10 +150,8 @@ def printer(*, as_json: bool, null: bool, raw: bool) -> Callable[[TopicClient, R
         numbers = {
             name: message[name] for name in ("partition", "offset", "time_ns", "attempt") if name in message
         }
-        headers = [
-            {"name": name, **output.json_bytes("value", value)} for name, value in message["headers"].items()
-        ]
-        key = output.json_bytes("key", message["key"])
-        output.print_json({**numbers, **key, "headers": headers, **output.json_bytes("payload", payload)})
+        headers = [{"name": name, **json_bytes("value", value)} for name, value in message["headers"].items()]
+        key = json_bytes("key", message["key"])
+        output.print_json({**numbers, **key, "headers": headers, **json_bytes("payload", payload)})
 
     return show

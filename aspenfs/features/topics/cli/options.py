@@ -1,40 +1,17 @@
-"""The arguments and options that several commands of `aspen topic` share, and the formatting of settings."""
+"""The arguments and options that several commands of `aspen topic` share."""
 
 import grp
 import pwd
-import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import click
 
-from aspenfs.features.kv.cli.kv import json_option
+from aspenfs.console.amounts import RETENTION, SIZE, TIME
+from aspenfs.console.options import json_option
 from aspenfs.features.topics.core.model import NUMBER_MAX
 
 Decorator = Callable[[Callable[..., None]], Callable[..., None]]
-
-
-class AmountType(click.ParamType[int]):
-    """A click parameter type for a number with a unit, such as 30s or 500M, or a bare 0."""
-
-    def __init__(self, name: str, units: Mapping[str, int], examples: str) -> None:
-        self.name, self._units, self._examples = name, units, examples
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        found = re.fullmatch("([0-9]{1,18}) ?([A-Za-z]*)", str(value))
-        if found is None or (found[2] not in self._units and value != "0"):
-            self.fail(f"{value!r} is not a {self.name} like {self._examples}", param, ctx)
-        if (amount := int(found[1]) * self._units.get(found[2], 0)) > NUMBER_MAX:
-            self.fail(f"{value!r} is too large; 0 stands for no limit", param, ctx)
-        return amount
-
-    def shown(self, amount: int) -> str:
-        """Formats an amount in the largest unit that gives a whole number."""
-        return next(
-            f"{amount // size}{unit}"
-            for unit, size in reversed(list(self._units.items()))
-            if not amount % size
-        )
 
 
 class NumberType(click.ParamType[int]):
@@ -52,14 +29,6 @@ class NumberType(click.ParamType[int]):
 
 
 NUMBER: Final = NumberType(NUMBER_MAX)
-TIME: Final = AmountType(
-    "time", {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}, "500ms, 30s, 5m, 12h or 7d"
-)
-SIZE: Final = AmountType(
-    "size",
-    {"": 1, "B": 1} | {unit + end: 1024**power for power, unit in enumerate("KMGT", 1) for end in ("", "iB")},
-    "4096, 500M or 2GiB",
-)
 
 
 def _users(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -> list[str] | None:
@@ -101,7 +70,7 @@ of_group: Final = _all(
     click.argument("name", metavar="TOPIC"), click.argument("group"), json_option, click.pass_obj
 )
 topic_settings: Final = _all(
-    click.option("--max-age", "max_age_ms", type=TIME, help="Remove older messages: 7d, say. 0: never."),
+    click.option("--max-age", "max_age_ms", type=RETENTION, help="Remove older messages: 7d, say. 0: never."),
     click.option("--max-messages", type=NUMBER, metavar="N", help="Keep N in each partition."),
     click.option("--max-bytes", type=SIZE, help="Keep so much payload in each partition, such as 500M."),
     click.option(

@@ -11,10 +11,11 @@ from typing import IO, TYPE_CHECKING, Any
 import click
 
 from aspenfs.console import output
+from aspenfs.console.amounts import TIME, exact_size, exact_time
 from aspenfs.console.client import ControlResponse
+from aspenfs.console.options import json_option
 from aspenfs.console.output import Failure, failures, print_json
 from aspenfs.console.table import aligned, print_table
-from aspenfs.features.kv.cli.kv import json_option
 from aspenfs.features.topics.cli import input, messages, options
 from aspenfs.features.topics.cli import workers as topic_workers
 from aspenfs.features.topics.cli.input import InputRecord
@@ -22,7 +23,7 @@ from aspenfs.features.topics.cli.messages import TopicClient
 from aspenfs.features.topics.core import model
 
 if TYPE_CHECKING:
-    from aspenfs.cli.aspen import GlobalOptions
+    from aspenfs.console.options import GlobalOptions
 
 
 @click.group(
@@ -52,7 +53,7 @@ def _change(settings: "GlobalOptions", as_json: bool, method: str, **params: Any
 def _table(found: Sequence[dict[str, Any]], columns: str, as_json: bool, empty: str = "") -> None:
     def cell(name: str, value: Any) -> str:
         if name == "timeout_ms":
-            return options.TIME.shown(value)
+            return exact_time(value)
         return (
             output.format_size(value)
             if name == "bytes"
@@ -123,9 +124,9 @@ def show(settings: "GlobalOptions", name: str, as_json: bool) -> None:
         print_json(found)
         return
     facts = [
-        ("max age", options.TIME.shown(found["max_age_ms"]) if found["max_age_ms"] else "no limit"),
+        ("max age", exact_time(found["max_age_ms"]) if found["max_age_ms"] else "no limit"),
         ("max messages", str(found["max_messages"] or "no limit")),
-        ("max bytes", options.SIZE.shown(found["max_bytes"]) if found["max_bytes"] else "no limit"),
+        ("max bytes", exact_size(found["max_bytes"]) if found["max_bytes"] else "no limit"),
         ("publishers", options.shown_users(found["publishers"])),
         ("consumers", options.shown_users(found["consumers"])),
         ("groups", ", ".join(found["groups"]) or "none"),
@@ -251,7 +252,7 @@ def _needs(needed: str, present: object, chosen: dict[str, object]) -> None:
 )
 @click.option(
     "--retry-delay",
-    type=options.TIME,
+    type=TIME,
     default="1s",
     show_default=True,
     help="After a failed command; doubles with each failure, six times at most.",

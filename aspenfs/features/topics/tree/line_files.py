@@ -12,12 +12,12 @@ from itertools import groupby
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.tree.engine_view import same_process
 from aspenfs.features.topics.core import model, text_encoding
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.tree.drafts import UnpublishedBudget
 from aspenfs.features.topics.tree.layout import TopicPath, TopicPathKind
 from aspenfs.limits import MIB
+from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import OpenFile
 
 LINE_BYTES_MAX: Final = 1 * MIB

@@ -1,6 +1,5 @@
 """Open files that return a fixed text, a stored message, or the next message of a group."""
 
-import base64
 import contextlib
 import json
 import math
@@ -15,6 +14,7 @@ from aspenfs.features.topics.tree.layout import TopicPath
 from aspenfs.kv.watch import Signal
 from aspenfs.limits import CHUNK_BYTES_MAX
 from aspenfs.seams import Clock
+from aspenfs.text import json_bytes
 from aspenfs.vfs.tree import OpenFile
 
 _RETRY_S: Final = 0.1
@@ -147,8 +147,8 @@ class ReceiveFile(NextFile):
             "time_ns": message.time_ns,
             "size": message.size,
             "gap": gap,
-            **_json_bytes("key", message.key),
-            "headers": [{"name": name, **_json_bytes("value", one)} for name, one in message.headers.items()],
+            **json_bytes("key", message.key),
+            "headers": [{"name": name, **json_bytes("value", one)} for name, one in message.headers.items()],
         }
         return f"{delivery.id}\n{json.dumps(facts)}\n".encode()
 
@@ -168,11 +168,3 @@ class ReceiveFile(NextFile):
 
     async def read(self, offset: int, size: int) -> bytes:
         return b"" if self._is_empty else await super().read(offset, size)
-
-
-def _json_bytes(name: str, data: bytes) -> dict[str, str]:
-    """Encodes bytes as JSON fields, in the form of `aspen topic consume --json`."""
-    try:
-        return {name: data.decode()}
-    except UnicodeDecodeError:
-        return {name: base64.b64encode(data).decode(), f"{name}_encoding": "base64"}

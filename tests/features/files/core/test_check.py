@@ -7,17 +7,13 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
+from aspenfs.features.check import Problem
 from aspenfs.features.files.core import layout
-from aspenfs.features.files.core.check import (
-    NAMES_KEPT,
-    FilesystemCheck,
-    Problem,
-    Scannable,
-    unreferenced_chunks,
-)
+from aspenfs.features.files.core.check import NAMES_KEPT, FilesystemCheck, unreferenced_chunks
 from aspenfs.features.files.core.damage import UndamagedRows, describe_rows, replacement_rows
 from aspenfs.features.files.core.layout import DIRENT, I64, ROOT, dirent_key, extent_key, inode_key, xattr_key
 from aspenfs.kv.keys import version_key
+from aspenfs.kv.state import Scannable
 from aspenfs.kv.types import Record, add, delete, merge, patch, put
 from tests.features.files.core.volumes import MemoryChunks, Setup, run
 from tests.features.subject import Mounted

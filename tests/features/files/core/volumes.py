@@ -9,7 +9,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
-from aspenfs.features.files.core.check import FilesystemCheck, Problem
+from aspenfs.features.check import Problem
+from aspenfs.features.files.core.check import FilesystemCheck
 from aspenfs.features.files.core.layout import USAGE_KEY
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree

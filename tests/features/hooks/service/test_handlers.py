@@ -80,11 +80,6 @@ def test_a_host_file_that_others_can_write_allows_nothing(tmp_path: Path) -> Non
         host_file.load(str(path))
 
 
-def test_retry_after_is_seconds_or_a_date() -> None:
-    given = ("120", "Thu, 01 Jan 1970 00:02:00 GMT", "Thu Jan  1 00:00:01 1970", "-1", "soon", "")
-    assert [webhook.retry_after_s(one, 20) for one in given] == [120, 100, 0, 0, 0, 0]
-
-
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.1", "2130706433", "0x7f000001"])
 def test_the_resolved_address_decides_however_it_is_spelled(host: str) -> None:
     """These are numeric, so not even a name server is asked."""

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.options import GlobalOptions
 from aspenfs.features.kv.cli import claims
 from aspenfs.kv.memory_store import MemoryStore
 from tests.control.controlled import DEADLINE_SECONDS, Daemon, short_directory

@@ -20,9 +20,10 @@ from hypothesis import strategies as st
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
 from aspenfs.console.client import ControlClient
-from aspenfs.console.output import escape_bytes, from_json_bytes, json_bytes
+from aspenfs.console.output import escape_bytes, from_json_bytes
 from aspenfs.control import protocol
 from aspenfs.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from aspenfs.text import json_bytes
 from tests.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
 
 MISSING, USAGE, COMPARE_FAILED, UNREACHABLE = 1, 2, 3, 4
@@ -536,7 +537,7 @@ def test_a_long_lease_is_shown_to_the_second(shell: Shell) -> None:
 
 
 def test_a_lease_wants_a_time_and_a_free_id(shell: Shell) -> None:
-    for ttl in ("0", "x", "-1", "5 s", "1y"):
+    for ttl in ("0", "x", "-1", "5 x", "1y"):
         shell("kv", "lease", "grant", "--", ttl, code=USAGE)
     shell("kv", "lease", "grant", "10", "--id", "7")
     shell("kv", "lease", "grant", "10", "--id", "7", code=MISSING)

@@ -9,9 +9,9 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
-from aspenfs.features.secrets.tree.engine_view import same_process
 from aspenfs.features.secrets.tree.request_files import REQUEST_BYTES_MAX
 from aspenfs.features.secrets.tree.tree import SecretsTree
+from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import SetAttr, Usage
 from tests.features.secrets.core.pki.place import certificate, csr
 from tests.features.secrets.tree.user import REPLACE, User, as_root

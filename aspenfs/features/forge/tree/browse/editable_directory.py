@@ -17,7 +17,7 @@ from aspenfs.features.forge.tree.browse.field_file import FieldFile, LimitedBuff
 from aspenfs.features.forge.tree.browse.fields import EditableField
 from aspenfs.features.forge.tree.browse.workspace import EditorDraft
 from aspenfs.features.forge.tree.nodes import ForgeNode
-from aspenfs.features.secrets.core.age.keys import text_of
+from aspenfs.text import decode_text
 from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
 
 _TEMPORARY: Final = re.compile(rb"[.#].*|.*(~|\.bak|\.tmp(\.\w+)*|___jb_\w+)", re.DOTALL)
@@ -119,7 +119,7 @@ class EditableDirectory(BrowseNode):
                 raise errors.ReadOnly(f"{os.fsdecode(name)!r} cannot be written")
             who, base = self.view.who(caller), draft.bases.get(file.key, file.base_for(caller))
             file.field.check(who)
-            await file.field.store(who, text_of(draft.buffer.whole_for_rename()), base)
+            await file.field.store(who, decode_text(draft.buffer.whole_for_rename()), base)
             draft.is_saved = True
 
 

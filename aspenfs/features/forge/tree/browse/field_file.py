@@ -14,9 +14,9 @@ from aspenfs import errors
 from aspenfs.features.forge.core.txn_builder import attempts
 from aspenfs.features.forge.tree.browse.base import UNCACHED, BrowseContext, BrowseNode
 from aspenfs.features.forge.tree.browse.fields import EditableField
-from aspenfs.features.secrets.core.age.keys import text_of
-from aspenfs.features.secrets.tree.engine_view import same_process
+from aspenfs.text import decode_text
 from aspenfs.vfs.buffer import Buffer, BufferedFile
+from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import Attr, Caller, SetAttr
 
 _OWN: Final = "own"  # the key of an open file's base
@@ -183,7 +183,7 @@ class OpenFieldFile(LimitedBufferedFile):
                     self._bases[_OWN], self._stored_bytes = field.base(), len(theirs)
 
     async def _store_once(self, content: bytes) -> None:
-        field, text = self._file.field, text_of(content)
+        field, text = self._file.field, decode_text(content)
         if text.strip() != self._line:  # a newline that comes by itself repeats no command
             self._bases[_OWN] = await field.store(self._who, text, self.base)
             self._line, self._stored_bytes = text.strip() if field.is_line else None, len(content)
@@ -223,6 +223,6 @@ def _check_start_of_text(data: bytes) -> None:
     """
     for rest in (b"", b"\x80", b"\x80\x80", b"\xa0\x80", b"\x80\x80\x80", b"\x90\x80\x80", b"\xdc\xdc"):
         with suppress(errors.InvalidArgument):
-            if "\0" not in text_of(data + rest):
+            if "\0" not in decode_text(data + rest):
                 return
     raise errors.InvalidArgument("this is no text in UTF-8: convert it with iconv(1)")

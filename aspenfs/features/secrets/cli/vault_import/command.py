@@ -16,10 +16,9 @@ from typing import Any, Final
 import click
 
 from aspenfs import errors
-from aspenfs.cli.aspen import GlobalOptions
+from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_REFUSED, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter
-from aspenfs.features.kv.cli.kv import json_option
 from aspenfs.features.secrets.cli.vault_import.importer import (
     DIFFERS,
     FAILED,

@@ -4,13 +4,13 @@ CRLF, a byte order mark, UTF-16 (from PowerShell's `>`), and quotes or blanks ar
 Error messages never quote a line, because it may hold a secret key.
 """
 
-import codecs
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.age import armor, bech32, file, header, hybrid, scrypt, x25519
 from aspenfs.features.secrets.core.age.stream_reader import ByteStreamReader
+from aspenfs.text import decode_text
 
 KeyIdentity = x25519.X25519Identity | hybrid.HybridIdentity
 KeyRecipient = x25519.X25519Recipient | hybrid.HybridRecipient
@@ -24,25 +24,6 @@ _RECIPIENTS: Final[Mapping[str, type[KeyRecipient]]] = {
     x25519.RECIPIENT_PREFIX: x25519.X25519Recipient,
     hybrid.RECIPIENT_PREFIX: hybrid.HybridRecipient,
 }
-_BOMS: Final = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
-
-
-def text_of(data: bytes) -> str:
-    """Decodes a file as UTF-8, or as UTF-16 if its byte order mark says so. Raises InvalidArgument if that
-    fails.
-    """
-    encoding = "utf-8"
-    for bom, name in _BOMS:
-        if data.startswith(bom):
-            data, encoding = data[len(bom) :], name
-    try:
-        return data.decode(encoding)
-    except UnicodeDecodeError as error:
-        raise errors.InvalidArgument(f"not text: byte {error.start} is not {encoding.upper()}") from None
 
 
 def read_identities(data: bytes, passphrase: Callable[[], str] | None = None) -> list[KeyIdentity]:
@@ -61,7 +42,7 @@ def read_identities(data: bytes, passphrase: Callable[[], str] | None = None) ->
             data = b"".join(file.decrypt([data], [scrypt.ScryptIdentity(passphrase())]))
         except errors.AccessDenied:
             raise errors.AccessDenied("this passphrase does not open the identities") from None
-    found = [identity(text, number) for number, text in _lines(text_of(data))]
+    found = [identity(text, number) for number, text in _lines(decode_text(data))]
     if not found:
         raise errors.InvalidArgument("there is no identity in it")
     return found

@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.age.keys import text_of
 from aspenfs.features.secrets.core.sops import (
     dotenv_document,
     flat_metadata,
@@ -19,6 +18,7 @@ from aspenfs.features.secrets.core.sops import (
 )
 from aspenfs.features.secrets.core.sops.document import METADATA, SopsDocument, tree
 from aspenfs.features.secrets.core.sops.values import Value
+from aspenfs.text import decode_text
 
 BINARY: Final = "binary"
 _READERS: Final[Mapping[str, Callable[[str], SopsDocument]]] = {
@@ -40,7 +40,7 @@ def of_file(name: str) -> str:
 
 
 def read_encrypted(format: str, data: bytes) -> SopsDocument:
-    text = text_of(data).replace("\r\n", "\n")
+    text = decode_text(data).replace("\r\n", "\n")
     return _READERS[format](text if "\n" in text else text.replace("\r", "\n"))
 
 

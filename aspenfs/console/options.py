@@ -1,0 +1,107 @@
+"""What every command is built from: the global options, groups that load lazily, and --json.
+
+Each start of `aspen` imports this module, so it must import nothing slow. Times and sizes are in
+`amounts.py`.
+"""
+
+import importlib
+import os
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+import click
+from click.core import ParameterSource
+
+from aspenfs.console.client import ControlClient
+from aspenfs.console.output import failures
+from aspenfs.host.paths import StateDirectory, state_directory
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+COMPLETIONS_MAX: Final = 1_000  # names read for one completion: a shell shows no more to a person
+
+
+class LazyGroup(click.Group):
+    """A click group that imports each command on first use. `table` supplies the short help without an
+    import.
+    """
+
+    def __init__(self, *args: Any, table: dict[str, tuple[str, str, str]], **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.table = table
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return sorted(self.table)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name not in self.table:
+            return None
+        module, attribute, _ = self.table[cmd_name]
+        command: click.Command = getattr(importlib.import_module(module), attribute)
+        _add_state_dir_option(command)
+        return command
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, self.table[name][2]) for name in self.list_commands(ctx)])
+
+
+class GlobalOptions:
+    """The values of the global options, passed to every command as the click context's `obj`."""
+
+    def __init__(self, state_dir: str | None, timeout_s: float) -> None:
+        self._state_dir, self.timeout_s = state_dir, timeout_s
+
+    @property
+    def directory(self) -> StateDirectory:
+        with failures():
+            return state_directory(os.environ, os.geteuid(), self._state_dir)
+
+    def client(self, **options: Any) -> ControlClient:
+        return ControlClient(str(self.directory.control_socket), **{"timeout_s": self.timeout_s, **options})
+
+
+def _add_state_dir_option(command: click.Command) -> None:
+    """Adds a hidden --state-dir option to a command and its subcommands, so that it is also accepted after
+    their names.
+    """
+    # a LazyGroup does this in get_command
+    if isinstance(command, click.Group) and not isinstance(command, LazyGroup):
+        for each in command.commands.values():
+            _add_state_dir_option(each)
+    if not any("--state-dir" in param.opts for param in command.params):
+        command.params.append(
+            click.Option(
+                ["--state-dir"], metavar="DIR", hidden=True, expose_value=False, callback=_choose_state_dir
+            )
+        )
+
+
+def _choose_state_dir(ctx: click.Context, param: click.Parameter, chosen: str | None) -> None:
+    if chosen is not None and isinstance(ctx.obj, GlobalOptions):
+        ctx.obj = GlobalOptions(chosen, ctx.obj.timeout_s)
+        root = ctx.find_root()
+        root.params["state_dir"] = chosen
+        root.set_parameter_source("state_dir", ParameterSource.COMMANDLINE)
+
+
+def set_json(ctx: click.Context, param: click.Parameter, asked: bool) -> bool:
+    ctx.find_root().meta["json"] = asked
+    return asked
+
+
+def json_option(command: F) -> F:
+    return click.option(
+        "--json",
+        "as_json",
+        is_flag=True,
+        callback=set_json,
+        is_eager=True,
+        help="Print JSON, one document per line; errors too.",
+    )(command)
+
+
+def completion_client(ctx: click.Context) -> ControlClient:
+    """Returns a client for shell completion, which runs before `GlobalOptions` exists and must not wait."""
+    path = state_directory(os.environ, os.geteuid(), ctx.find_root().params.get("state_dir"))
+    return ControlClient(str(path.control_socket), timeout_s=2)

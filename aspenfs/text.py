@@ -1,0 +1,37 @@
+"""Converts between bytes and text at the edges: files that people edit, and bytes in JSON."""
+
+import binascii
+import codecs
+from typing import Final
+
+from aspenfs import errors
+
+_BOMS: Final = (
+    (codecs.BOM_UTF8, "utf-8"),
+    (codecs.BOM_UTF16_LE, "utf-16-le"),
+    (codecs.BOM_UTF16_BE, "utf-16-be"),
+)
+
+
+def decode_text(data: bytes) -> str:
+    """Decodes a file as UTF-8, or as UTF-16 if its byte order mark says so. Raises InvalidArgument if that
+    fails.
+    """
+    encoding = "utf-8"
+    for bom, name in _BOMS:
+        if data.startswith(bom):
+            data, encoding = data[len(bom) :], name
+    try:
+        return data.decode(encoding)
+    except UnicodeDecodeError as error:
+        raise errors.InvalidArgument(f"not text: byte {error.start} is not {encoding.upper()}") from None
+
+
+def json_bytes(name: str, data: bytes) -> dict[str, str]:
+    """Returns JSON fields for bytes: {name: text}, or {name: base64, name_encoding: "base64"} if they are not
+    UTF-8.
+    """
+    try:
+        return {name: data.decode("utf-8")}
+    except UnicodeDecodeError:
+        return {name: binascii.b2a_base64(data, newline=False).decode("ascii"), f"{name}_encoding": "base64"}
