@@ -25,6 +25,7 @@ from aspenfs import errors
 from aspenfs.console.client import ControlClient
 from aspenfs.daemon.state_lock import is_dying
 from aspenfs.fuse import mounts
+from tests.mount.forking import forked
 from tests.mount.mounting import BIN, Mount, alive, wait_for
 from tests.mount.networks import Network, usable_network
 
@@ -68,9 +69,10 @@ class Node(Mount):
         self, *command: str, timeout_s: float = COMMAND_S, check: bool = True, stdin: bytes = b""
     ) -> "subprocess.CompletedProcess[bytes]":
         """Runs a command; Ended if it takes longer than `timeout_s`, or fails and `check` is set."""
+        environment = {**os.environ, **self.environment, **self.extra}
         process = subprocess.Popen(
-            [*self.network.place(self.number), *command],
-            env={**os.environ, **self.environment, **self.extra},
+            [*self.network.place(self.number), *forked(command, environment)],
+            env=environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -214,10 +216,10 @@ class Node(Mount):
         """The daemon of a start that should have been refused, if there is one; else 0."""
         try:
             pid = int((self.state / "daemon.pid").read_text())
-            environ = Path(f"/proc/{pid}/environ").read_bytes()
+            opened = {os.path.realpath(link) for link in Path(f"/proc/{pid}/fd").iterdir()}
         except (OSError, ValueError):
             return 0
-        return pid if os.fsencode(f"ASPEN_STATE_DIR={self.state}") in environ.split(b"\0") else 0
+        return pid if os.path.realpath(self.state / "lock") in opened else 0
 
     def close(self) -> None:
         if not self.pid:

@@ -10,6 +10,7 @@ from typing import Final
 
 import pytest
 
+from tests.mount import forking
 from tests.mount.clusters import Cluster
 from tests.mount.mounting import Mount, wait_for
 from tests.mount.places import Place, ext4_directory
@@ -23,6 +24,20 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if here in item.path.parents:
             item.add_marker("mount")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def fork_server() -> Iterator[None]:
+    with forking.serving():
+        yield
+
+
+@pytest.fixture(scope="module")
+def unforked() -> Iterator[None]:
+    """Programs start in the ordinary way, for a file whose tests look at them as processes."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(forking.UNFORKED, "1")
+        yield
 
 
 @pytest.fixture(scope="session" if "ASPEN_TEST_NODES" in os.environ else "module")

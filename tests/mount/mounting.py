@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from aspenfs.fuse import mounts
+from tests.mount.forking import forked
 
 DYING_S = 5.0  # for a killed daemon to end by itself
 ROOT = Path(__file__).parents[2]
@@ -52,9 +53,10 @@ class Mount:
             filter(None, ["create", f"state_dir={self.state}", self.options if options is None else options])
         )
         command = [sys.executable, "-m", "aspenfs.cli.mount", spec, str(self.mountpoint), "-o", chosen]
+        environment = {**os.environ, **self.environment}
         done = subprocess.run(
-            command,
-            env={**os.environ, **self.environment},
+            forked(command, environment),
+            env=environment,
             capture_output=True,
             text=True,
             timeout=60,
@@ -165,9 +167,10 @@ class Mount:
 
     def aspen(self, *arguments: str, stdin: bytes = b"", check: bool = True) -> bytes:
         """Runs the command line program against this mount's daemon; its standard output."""
+        environment = {**os.environ, **self.environment}
         done = subprocess.run(
-            [str(BIN / "aspen"), *arguments],
-            env={**os.environ, **self.environment},
+            forked([str(BIN / "aspen"), *arguments], environment),
+            env=environment,
             input=stdin,
             capture_output=True,
             timeout=60,
@@ -202,4 +205,4 @@ def wait_for(condition: Callable[[], bool], seconds: float) -> bool:
             return True
         if waited_s >= seconds:
             return False
-        time.sleep(min(max(0.02, waited_s / 20), 0.2))  # many polls cost a request to each daemon
+        time.sleep(min(max(0.02, waited_s / 5), 0.2))  # many polls cost a request to each daemon

@@ -26,7 +26,7 @@ from tests.mount.networks import free_port
 from tests.mount.processes import Service
 from tests.mount.torture import Torture
 
-pytestmark = pytest.mark.mount
+pytestmark = pytest.mark.usefixtures("unforked")
 MOUNT_FAILED = 32  # mount(8)
 DEAD = f"{os.strerror(errno.ENOTCONN)}|{os.strerror(errno.ECONNABORTED)}"
 OPERATIONS = 2000  # of five kinds, ten thousand in all

@@ -14,7 +14,7 @@ from tests.mount.mounting import ROOT, Mount, alive, wait_for
 from tests.mount.networks import without_mounts
 from tests.mount.processes import Service
 
-pytestmark = pytest.mark.mount
+pytestmark = pytest.mark.usefixtures("unforked")
 MOUNT_FAILED = 32  # mount(8)
 
 

@@ -192,6 +192,7 @@ def shown(cluster: Cluster) -> Iterator[tuple[str, bytes]]:
                 yield f"{node} {pid} {name}", Path(f"/proc/{pid}/{name}").read_bytes()
 
 
+@pytest.mark.usefixtures("unforked")  # it searches /proc/PID/environ and cmdline
 def test_no_secret_is_in_any_byte_that_three_hosts_keep(own_cluster: Cluster) -> None:
     one, two, three = own_cluster
     canary = Canaries()

@@ -1,0 +1,61 @@
+"""Starts `aspen`, `mount.aspen` and the daemon by a fork of a process that has imported them already.
+
+Imports take four fifths of the CPU time of a daemon's start, and nearly all of a command's. The commands that
+`Mount` and `Node` run for a test therefore go through `client.py` to `server.py`. A forked program has the
+caller's namespaces, descriptors and environment, but the server's /proc/PID/cmdline, /proc/PID/environ and
+memory, and it ends without Python's clean-up. Tests that depend on those use the fixture `unforked`.
+
+Programs start in the ordinary way outside pytest, from a shell script, with another PYTHONPATH (an earlier
+release, a `sitecustomize`), and everywhere with ASPEN_TEST_UNFORKED=1.
+"""
+
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from aspenfs.cli.mount import MALLOC_ENVIRONMENT
+
+UNFORKED: Final = "ASPEN_TEST_UNFORKED"
+_HERE: Final = Path(__file__).parent
+_ROOT: Final = str(_HERE.parents[2])
+_PROGRAMS: Final = {
+    (str(Path(sys.executable).with_name("aspen")),): "aspenfs.cli.aspen",
+    (sys.executable, "-m", "aspenfs.cli.mount"): "aspenfs.cli.mount",
+}
+_sockets: list[str] = []  # of the running server
+
+
+@contextmanager
+def serving() -> Iterator[None]:
+    """Runs the server, so that `forked` uses it."""
+    with (
+        tempfile.TemporaryDirectory(prefix="aspen-fork-") as directory,
+        socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener,
+    ):
+        listener.bind(f"{directory}/socket")
+        listener.listen()
+        command = [sys.executable, "-P", str(_HERE / "server.py")]
+        environment = {**MALLOC_ENVIRONMENT, **os.environ, "PYTHONPATH": _ROOT}
+        with subprocess.Popen(command, stdin=listener, stdout=subprocess.PIPE, env=environment, cwd="/"):
+            _sockets.append(listener.getsockname())
+            listener.close()  # if the server fails, clients are refused and do not wait
+            try:
+                yield
+            finally:
+                _sockets.pop()
+
+
+def forked(command: Sequence[str], environment: Mapping[str, str]) -> Sequence[str]:
+    """Returns a command that does the same through the server, or `command` if there is none."""
+    if _sockets and environment.get("PYTHONPATH") == _ROOT and not environment.get(UNFORKED):
+        for start, module in _PROGRAMS.items():
+            if tuple(command[: len(start)]) == start:
+                client = [sys.executable, "-I", "-S", str(_HERE / "client.py"), _sockets[0]]
+                return [*client, module, *command[len(start) :]]
+    return command
