@@ -1,7 +1,7 @@
 """Deliberate bugs, many of them known from other systems, which prove that the simulator's checks catch them.
 
 A sabotage patches broken code in for the duration of a run, and `search` looks for a seed that exposes it.
-`tests/sim/test_sabotage.py` requires that each one is caught; `tools/simulate --sabotage` runs them by hand.
+`tests/sim/test_sabotage.py` requires that each one is caught, as does `tools/stress simulate --sabotage`.
 """
 
 from collections.abc import Callable, Iterator, Sequence

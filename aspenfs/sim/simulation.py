@@ -1,6 +1,6 @@
 """Plans, runs and shrinks simulations. A run has a phase with faults, then recovery, then the final checks.
 
-`tools/simulate` is the command line. The same seed and options give the same transcript in any interpreter.
+`tools/stress simulate` runs it. The same seed and options give the same transcript in any interpreter.
 """
 
 import functools

@@ -1,4 +1,4 @@
-"""The event-loop hook on real mounts: turns, ends, fairness, and idleness. Speed is `tools/bench_loop`'s."""
+"""The event-loop hook on real mounts: turns, ends, fairness, and idleness. Speed is `tools/bench loop`'s."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""A toy in-memory file system on the real pyfuse3: the daemon of the fuse tests and of `tools/bench_loop`.
+"""A toy in-memory file system on the real pyfuse3: the daemon of the fuse tests and of `tools/bench loop`.
 
     toyfs.py MOUNTPOINT [--stock] [--spin-us N] [--workers N] [--timeout S] [--idle] [--session]
 

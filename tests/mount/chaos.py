@@ -1,6 +1,6 @@
 """Random faults under load on a cluster of real mounts, and what must hold during and after them.
 
-For `tools/chaos` and a short test. A run: load at every mount (`chaos_load.py`), faults one after the
+For `tools/stress chaos` and a short test. A run: load at every mount (`chaos_load.py`), faults one after the
 other (`chaos_faults.py`). After each, every mount must be usable within USABLE_S. Now and then, and at the
 end, the load pauses: the states of all nodes must be alike. At the end everything that was written is
 read once more at every mount, and the histories are judged: nothing acknowledged is lost, nothing happened

@@ -1,6 +1,6 @@
 """The same random calls on ext4 and in files/ have the same outcomes and leave the same trees.
 
-Longer runs: `tools/posix_long --seconds N --seed S`.
+Longer runs: `tools/stress posix --seconds N --seed S`.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The judge of tools/chaos_topics finds what it is there for."""
+"""The judge of tools/stress chaos-topics finds what it is there for."""
 
 import pytest
 

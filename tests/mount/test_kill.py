@@ -6,7 +6,7 @@ from tests.mount.mounting import Mount
 from tests.mount.torture import Torture
 
 pytestmark = pytest.mark.mount
-ROUNDS = 5  # tools/torture does more
+ROUNDS = 5  # tools/stress torture does more
 
 
 @pytest.mark.timeout(400)  # a quarter of a minute on an idle machine

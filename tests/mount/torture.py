@@ -1,4 +1,4 @@
-"""Rounds of load, kill -9, recovery and comparison on one mount: for `test_kill.py` and `tools/torture`.
+"""Rounds of load, kill -9, recovery and comparison, for `test_kill.py` and `tools/stress torture`.
 
 A round: workers change the tree, each its own part of it (some in directories that all share); at a random
 point the daemon is killed; sometimes the next daemon is killed too while it recovers; `aspen check

@@ -1,4 +1,4 @@
-"""files/ with delegations under the simulator's faults. `tools/simulate --files` runs more."""
+"""files/ with delegations under the simulator's faults. `tools/stress simulate --files` runs more."""
 
 from dataclasses import replace
 from unittest.mock import Mock
@@ -25,7 +25,7 @@ STEPS = 10_000
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_all_promises_are_kept(seed: int) -> None:
     result = run(plan(seed, STEPS, files=True))
-    assert not result.failed, f"{result.message}\ntools/simulate --files --seed {seed} --shrink"
+    assert not result.failed, f"{result.message}\ntools/stress simulate --files --seed {seed} --shrink"
 
 
 @pytest.mark.parametrize("nowsync", [0.0, 1.0], ids=["wsync", "nowsync"])

@@ -1,6 +1,6 @@
 """Whole clusters through seeded trouble: all promises are kept. Each block is some seconds of one core.
 
-More of the same: `tools/simulate --seeds 1-10000`. A seed that once failed stays in FOUND.
+More of the same: `tools/stress simulate --seeds 1-10000`. A seed that once failed stays in FOUND.
 """
 
 import pytest
@@ -25,7 +25,7 @@ FOUND = [
 
 def must_hold(chosen: SimPlan) -> None:
     result = run(chosen)
-    again = f"tools/simulate --seed {chosen.seed} --steps {chosen.steps} --shrink"
+    again = f"tools/stress simulate --seed {chosen.seed} --steps {chosen.steps} --shrink"
     assert not result.failed, f"{result.message}\n{again}"
     assert result.committed > 0
 

@@ -100,7 +100,7 @@ def test_plan_is_told_to_people() -> None:
 def test_command_line_runs_a_seed_and_many(tmp_path: Path) -> None:
     def simulate(*options: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [sys.executable, str(ROOT / "tools" / "simulate"), *options],
+            [sys.executable, str(ROOT / "tools" / "stress"), "simulate", *options],
             timeout=500,
             capture_output=True,
             text=True,

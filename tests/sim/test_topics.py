@@ -1,4 +1,4 @@
-"""Topics, retention and the journal under the simulator's faults. `tools/simulate --topics` runs more."""
+"""Topics, retention and the journal under simulated faults. `tools/stress simulate --topics` runs more."""
 
 import random
 from contextlib import closing

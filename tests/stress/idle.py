@@ -11,12 +11,14 @@ import time
 from contextlib import ExitStack, closing
 from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
-from pathlib import Path
 
 from aspenfs.host import descriptors
 from tests.mount.mounting import Mount
 from tests.mount.networks import free_port
 from tests.web.test_certificate import make
+from tools.harness.figures import cpu_s, memory_mib
+
+QUICK = "--connections 10 --seconds 0.1"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -27,11 +29,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def cost(pid: int, seconds: float) -> tuple[float, float]:
     """The share of a core that a process takes meanwhile, and its RssAnon in MiB afterwards."""
-    clock = (~pid << 3) | 2  # what clock_getcpuclockid(3) returns
-    before_s = time.clock_gettime(clock)
+    before_s = cpu_s(pid)
     time.sleep(seconds)
-    share = (time.clock_gettime(clock) - before_s) / seconds
-    return share, int(Path(f"/proc/{pid}/status").read_text().partition("RssAnon:")[2].split()[0]) / 1024
+    return (cpu_s(pid) - before_s) / seconds, memory_mib(pid)
 
 
 def is_answered(connection: HTTPConnection) -> bool:
@@ -64,8 +64,8 @@ def measure(scheme: str, count: int, seconds: float, port: int) -> bool:
         kept = [connection for _ in range(count) if is_answered(connection := connect())]
         after = cost(node.pid, seconds)
         answered = sum(connection.sock is not None and is_answered(connection) for connection in kept)
-    for number, (share, memory_mib) in (0, before), (count, after):
-        print(f"{scheme:5} {number:6,} connections  {share:6.1%} of a core  {memory_mib:5.0f} MiB")
+    for number, (share, mib) in (0, before), (count, after):
+        print(f"{scheme:5} {number:6,} connections  {share:6.1%} of a core  {mib:5.0f} MiB")
     print(f"{scheme:5} {answered:6,} of them answered afterwards")
     return answered == count
 

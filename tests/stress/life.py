@@ -8,21 +8,19 @@ run, not its timing. docs/dev/stress.md is the manual.
 """
 
 import argparse
-import json
 import math
 import os
 import random
 import sys
+from collections import Counter
 from functools import partial
 from pathlib import Path
-
-from rich.console import Console
-from rich.table import Table
 
 from tests.mount.clusters import MODES
 from tests.mount.life.run import EPISODES, Life, Report, possible
 from tests.mount.networks import namespaces_work, without_mounts
 from tests.mount.releases import Release
+from tools.harness.figures import print_table, save
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -68,10 +66,10 @@ def run(arguments: argparse.Namespace) -> int:
     finally:
         if release is not None:
             release.close()
-    Console().print(table_of(report))
-    if arguments.json:
-        findings = [finding._asdict() for finding in report.findings]
-        arguments.json.write_text(json.dumps(report._asdict() | {"findings": findings}, indent=1))
+    print_table(
+        f"seed {report.seed}, {report.seconds:,.0f} s, findings: {len(report.findings)}", rows_of(report)
+    )
+    save(arguments, report._asdict() | {"findings": [finding._asdict() for finding in report.findings]})
     return 1 if report.findings else 0
 
 
@@ -92,12 +90,9 @@ def names(text: str) -> set[str]:
     return chosen
 
 
-def table_of(report: Report) -> Table:
-    table = Table(title=f"seed {report.seed}, {report.seconds:,.0f} s, findings: {len(report.findings)}")
-    table.add_column("episode")
-    for title in ("runs", "seconds", "findings"):
-        table.add_column(title, justify="right")
-    for name, durations in report.episodes.items():
-        findings = sum(finding.episode == name for finding in report.findings)
-        table.add_row(name, str(len(durations)), f"{sum(durations):,.0f}", str(findings))
-    return table
+def rows_of(report: Report) -> dict[str, dict[str, int]]:
+    findings = Counter(finding.episode for finding in report.findings)
+    return {
+        name: {"runs": len(durations), "seconds": round(sum(durations)), "findings": findings[name]}
+        for name, durations in report.episodes.items()
+    }

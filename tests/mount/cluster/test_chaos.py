@@ -1,11 +1,13 @@
-"""A short life of trouble: every kind of fault once, under load. `tools/chaos` does more of it."""
+"""A short life of trouble: every kind of fault once, under load. `tools/stress chaos` does more of it."""
 
 import random
 
 from tests.mount.chaos import Chaos
 
 SEED = 1
-USABLE_S = 60.0  # other tests share the processors; tools/chaos holds a quiet machine to the promised 10 s
+USABLE_S = (
+    60.0  # other tests share the processors; tools/stress chaos holds a quiet machine to the promised 10 s
+)
 KINDS = [
     "kill",
     "isolate",

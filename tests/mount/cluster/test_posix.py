@@ -32,7 +32,7 @@ def test_a_mount_of_several_answers_as_one_alone_does() -> None:
 
 
 def test_random_calls_on_three_strict_mounts_have_the_outcomes_of_ext4(ext4: Path) -> None:
-    """Longer: `tools/posix_long --nodes 3`."""
+    """Longer: `tools/stress posix --nodes 3`."""
     before = os.umask(0o022)
     try:
         with Cluster(3, options="consistency=strict", mode="mixed", deadline_s=300) as cluster:

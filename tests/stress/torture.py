@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
-"""Kills the daemon of a mount of its own under load, again and again, and compares what is there then.
-
-    tools/torture [--rounds 50] [--seed N] [--workers 4] [--json FILE]
+"""Kills a node's daemon under load, again and again, and compares what is there afterwards.
 
 The load: creating, writing, overwriting, appending, truncating, renaming over, exchanging, linking, unlinking
 (also while open), directories, attributes, fsync in files/; writes, renames, transactions and `aspen kv put`
@@ -10,59 +7,45 @@ Stops at the first thing that is not as promised, and exits 1. What is promised:
 """
 
 import argparse
-import json
-import os
 import random
-import sys
 import time
+from contextlib import closing
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-PYTHON = ROOT / ".venv" / "bin" / "python"
-if Path(sys.prefix) != ROOT / ".venv" and PYTHON.exists():
-    os.execv(PYTHON, [str(PYTHON), *sys.argv])
-sys.path.insert(0, str(ROOT))
+from tests.mount.mounting import Mount
+from tests.mount.torture import Damaged, Round, Torture
+from tools.harness.dispatch import CLEANUP
+from tools.harness.figures import print_values, save
 
-from rich.console import Console  # noqa: E402 – the path above comes first
-from rich.table import Table  # noqa: E402 – so too
-
-from tests.mount.mounting import Mount  # noqa: E402 – so too
-from tests.mount.torture import Damaged, Round, Torture  # noqa: E402 – so too
+QUICK = "--rounds 1"
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rounds", type=int, default=50)
     parser.add_argument("--seed", type=int, default=random.SystemRandom().getrandbits(32))
     parser.add_argument("--workers", type=int, default=4)
     parser.add_argument("--json", type=Path)
-    arguments = parser.parse_args()
-    console = Console()
-    console.print(f"seed {arguments.seed}")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    print(f"seed {arguments.seed}")
     rounds: list[Round] = []
     begun = time.monotonic()
-    mount = Mount()
     try:
-        torture = Torture(mount.start(), arguments.seed, workers=arguments.workers)
+        torture = Torture(
+            CLEANUP.enter_context(closing(Mount())).start(), arguments.seed, workers=arguments.workers
+        )
         for number in range(1, arguments.rounds + 1):
             rounds.append(torture.round())
-            console.print(f"round {number}: {rounds[-1]._asdict()}", highlight=False)
+            print(f"round {number}: {rounds[-1]._asdict()}")
         torture.finish()
     except Damaged as damage:
-        console.print(f"[red]round {len(rounds) + 1}[/]: {damage}", markup=True, highlight=False)
+        print(f"round {len(rounds) + 1}: {damage}")
         return 1
-    finally:
-        mount.close()
     summary = summarise(rounds, time.monotonic() - begun)
-    table = Table(title=f"{len(rounds)} rounds of kill -9, all as promised")
-    table.add_column("figure")
-    table.add_column("value", justify="right")
-    for name, value in {**summary, **{f"of it {k}": n for k, n in sorted(torture.kinds.items())}}.items():
-        table.add_row(name, f"{value:,}")
-    console.print(table)
-    if arguments.json:
-        body = {"seed": arguments.seed, **summary, "kinds": torture.kinds}
-        arguments.json.write_text(json.dumps(body, indent=1))
+    kinds = {f"of it {kind}": count for kind, count in sorted(torture.kinds.items())}
+    print_values(f"{len(rounds)} rounds of kill -9, all as promised", summary | kinds)
+    save(arguments, {"seed": arguments.seed, **summary, "kinds": torture.kinds})
     return 0
 
 
@@ -81,7 +64,3 @@ def summarise(rounds: list[Round], seconds: float) -> dict[str, float]:
         "mount after a kill, worst s": round(recoveries[-1], 2),
         "seconds": round(seconds),
     }
-
-
-if __name__ == "__main__":
-    sys.exit(main())

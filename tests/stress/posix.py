@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
-"""Random calls in files/ of a fresh mount and on ext4, seed after seed, until the time is over.
-
-    tools/posix_long [--seconds N] [--seed S] [--steps N] [--nodes 3] [--mode wsync|nowsync|mixed] [--users]
+"""Makes the same random calls in files/ and on ext4, seed after seed, and compares the results.
 
 With several nodes each call is made on one of their mounts (consistency=strict), and all states must be equal
 at the end. Ends with status 1 at the first difference, which it prints with its seed; `--seed` and `--seconds
@@ -10,50 +7,39 @@ at the end. Ends with status 1 at the first difference, which it prints with its
 
 import argparse
 import os
-import signal
-import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-PYTHON = ROOT / ".venv" / "bin" / "python"
-if Path(sys.prefix) != ROOT / ".venv" and PYTHON.exists():
-    os.execv(PYTHON, [str(PYTHON), *sys.argv])
-sys.path.insert(0, str(ROOT))
+from tests.mount.clusters import MODES, Cluster
+from tests.mount.differential import Difference, Differential
+from tests.mount.mounting import Mount
+from tests.mount.places import ext4_directory
+from tools.harness.fixtures import new_mount
 
-from tests.mount.clusters import MODES, Cluster  # noqa: E402 – the path above comes first
-from tests.mount.differential import Difference, Differential  # noqa: E402 – so too
-from tests.mount.mounting import Mount  # noqa: E402 – so too
-from tests.mount.places import ext4_directory  # noqa: E402 – so too
+QUICK = "--seconds 0 --steps 100"
 
 
 @contextmanager
 def mounted(nodes: int, mode: str) -> Iterator[Sequence[Mount]]:
     if nodes == 1:
-        mount = Mount()
-        try:
-            mount.start()
-            yield [mount]
-        finally:
-            mount.close()
+        yield [new_mount().start()]
     else:
         with Cluster(nodes, options="consistency=strict", mode=mode) as cluster:
             yield list(cluster.start())
             assert len(set(cluster.digests().values())) == 1, "the states of the nodes differ"
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description="Random calls on a mount and on ext4 must agree.")
-    parser.add_argument("--seconds", type=float, default=600.0, help="how long (600)")
-    parser.add_argument("--seed", type=int, default=1, help="the first seed (1)")
-    parser.add_argument("--steps", type=int, default=3000, help="calls for each seed (3000)")
-    parser.add_argument("--nodes", type=int, default=1, help="mounts of one tree (1)")
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--seconds", type=float, default=600.0, help="how long")
+    parser.add_argument("--seed", type=int, default=1, help="the first seed")
+    parser.add_argument("--steps", type=int, default=3000, help="calls for each seed")
+    parser.add_argument("--nodes", type=int, default=1, help="mounts of one tree")
     parser.add_argument("--mode", choices=MODES, default="wsync", help="of several mounts (wsync)")
     parser.add_argument("--users", action="store_true", help="calls of several users, not of root alone")
-    options = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that no mount stays behind
+
+
+def run(options: argparse.Namespace) -> int:
     os.umask(0o022)
     end = time.monotonic() + options.seconds
     seed, calls = options.seed, 0
@@ -66,8 +52,10 @@ def main() -> int:
                 places.insert(0, places.pop(seed % len(places)))  # the first one gets the delegations
                 (right / str(seed)).mkdir()
                 places[0].mkdir()
-                run = Differential(right / str(seed), places[0], seed, places[1:], users=options.users)
-                run.run(options.steps)
+                differential = Differential(
+                    right / str(seed), places[0], seed, places[1:], users=options.users
+                )
+                differential.run(options.steps)
                 for mount in mounts:
                     mount.assert_healthy()
                 seed, calls = seed + 1, calls + options.steps
@@ -78,7 +66,3 @@ def main() -> int:
         return 1
     print(f"{calls} calls, seeds {options.seed} to {seed - 1}: no difference")
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

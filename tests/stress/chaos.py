@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
-"""Random faults under load on a cluster of real mounts of its own, and everything that was promised, checked.
-
-    tools/chaos [--minutes 30] [--nodes 3] [--mode wsync|nowsync|mixed] [--seed N] [--json FILE]
+"""Injects random faults into a cluster of real mounts under load, and checks every promise.
 
 Faults: SIGKILL of one node and of all, SIGSTOP longer than a lease, partitions in one direction and both, of
 one node, of a pair, of all; a loss of power, at one node and at all, that tears the log's unsynced tail; a
@@ -21,59 +18,42 @@ seed for its choices, not for its timing: the same seed is the same kinds of tro
 """
 
 import argparse
-import json
-import os
 import random
-import signal
-import sys
-from functools import partial
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-PYTHON = ROOT / ".venv" / "bin" / "python"
-if Path(sys.prefix) != ROOT / ".venv" and PYTHON.exists():
-    os.execv(PYTHON, [str(PYTHON), *sys.argv])
-sys.path.insert(0, str(ROOT))
+from tests.mount.chaos import USABLE_S, Broken, Chaos, Report
+from tests.mount.clusters import MODES
+from tools.harness.figures import print_values, save
 
-from rich.console import Console  # noqa: E402 – the path above comes first
-from rich.table import Table  # noqa: E402 – so too
-
-from tests.mount.chaos import USABLE_S, Broken, Chaos, Report  # noqa: E402 – so too
-from tests.mount.clusters import MODES  # noqa: E402 – so too
+QUICK = "--minutes 0.1 --usable-s 60"
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--minutes", type=float, default=30)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--mode", choices=MODES, default="mixed", help="mixed: nowsync on every second node")
     parser.add_argument("--seed", type=int, default=random.SystemRandom().getrandbits(32))
     parser.add_argument("--usable-s", type=float, default=USABLE_S, help="after a fault; raise it if busy")
     parser.add_argument("--json", type=Path)
-    arguments = parser.parse_args()
-    console = Console()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that nothing is left behind then, too
-    console.print(f"seed {arguments.seed}", highlight=False)
-    say = partial(console.print, highlight=False)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    print(f"seed {arguments.seed}")
     try:
         with Chaos(
-            arguments.seed, nodes=arguments.nodes, mode=arguments.mode, usable_s=arguments.usable_s, say=say
-        ) as run:
-            report = run.run(seconds=60 * arguments.minutes)
+            arguments.seed, nodes=arguments.nodes, mode=arguments.mode, usable_s=arguments.usable_s, say=print
+        ) as chaos:
+            found = chaos.run(seconds=60 * arguments.minutes)
     except Broken as broken:
-        console.print(f"[red]broken[/]: {broken}", markup=True, highlight=False)
+        print(f"broken: {broken}")
         return 1
-    console.print(table_of(report))
-    if arguments.json:
-        arguments.json.write_text(json.dumps(report._asdict(), indent=1))
+    print_values(f"{found.nodes} nodes, {found.seconds:,.0f} s: all as promised", summarise(found))
+    save(arguments, found._asdict())
     return 0
 
 
-def table_of(report: Report) -> Table:
+def summarise(report: Report) -> dict[str, str]:
     usable = sorted(report.usable_s)
-    table = Table(title=f"{report.nodes} nodes, {report.seconds:,.0f} s: all as promised")
-    table.add_column("figure")
-    table.add_column("value", justify="right")
     rows: list[tuple[str, str]] = [
         ("faults", f"{sum(report.faults.values()):,}"),
         *((f"  {kind}", f"{count:,}") for kind, count in sorted(report.faults.items())),
@@ -88,10 +68,4 @@ def table_of(report: Report) -> Table:
         ("revisions watched at every mount", f"{report.revisions_watched:,}"),
         ("judging took", f"{report.judged_s} s"),
     ]
-    for row in rows:
-        table.add_row(*row)
-    return table
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    return dict(rows)

@@ -1,22 +1,18 @@
-#!/usr/bin/env python3
-"""Lets whole clusters live through seeded trouble, in virtual time, and checks everything they promise.
+"""Simulates whole clusters under seeded faults, in virtual time, and checks every promise.
 
-    tools/simulate --seed 7                     one run: what its seed chose, what went wrong, what came of it
-    tools/simulate --seeds 1-1000               many, up to the first that fails (--keep-going: all)
-    tools/simulate --seed 7 --shrink            the same failure with as few faults as possible
-    tools/simulate --seed 7 --transcript FILE   every event and message of it
-    tools/simulate --sabotage                   the ways to break the core, to see that each is caught
+    tools/stress simulate --seed 7                     one run: what its seed chose, its faults, its result
+    tools/stress simulate --seeds 1-1000               many, up to the first that fails (--keep-going: all)
+    tools/stress simulate --seed 7 --shrink            the same failure with as few faults as possible
+    tools/stress simulate --seed 7 --transcript FILE   every event and message of it
+    tools/stress simulate --sabotage                   the ways to break the core, to see that each is caught
 
 Real Raft core, replica, state machine and log; simulated network, disks, clocks and processes. The checks:
 aspenfs/sim/invariants.py after every event, linearizability and watches at the end. Exit code 1: one failed.
 """
 
 import argparse
-import json
 import logging
-import os
 import random
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterable
@@ -24,28 +20,21 @@ from contextlib import ExitStack
 from multiprocessing import Pool
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-PYTHON = ROOT / ".venv" / "bin" / "python"
-if Path(sys.prefix) != ROOT / ".venv" and PYTHON.exists():
-    os.execv(PYTHON, [str(PYTHON), *sys.argv])
-sys.path.insert(0, str(ROOT))
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from rich.console import Console  # noqa: E402 – the path above comes first
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn  # noqa: E402 – so too
-from rich.table import Table  # noqa: E402 – so too
+from aspenfs.sim import sabotage, simulation
+from aspenfs.sim.simulation import SimPlan, SimResult, describe, plan, shrink
+from tools.harness.figures import print_table, print_values, save
 
-from aspenfs.sim import sabotage  # noqa: E402 – so too
-from aspenfs.sim.simulation import SimPlan, SimResult, describe, plan, run, shrink  # noqa: E402 – so too
-
+QUICK = "--steps 800"
 console = Console(highlight=False)
 
 
-def main() -> int:
-    as_it_is = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=as_it_is)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seed", type=int, default=random.SystemRandom().getrandbits(32))
     parser.add_argument("--seeds", type=seeds, metavar="A-B", help="many runs instead of one")
-    parser.add_argument("--steps", type=int, default=10_000, help="events until all faults end (10000)")
+    parser.add_argument("--steps", type=int, default=10_000, help="events until all faults end")
     parser.add_argument("--nodes", type=int, default=0, choices=(0, 1, 3, 5), help="0: as the seed says")
     parser.add_argument("--topics", action="store_true", help="with producers and consumers of a topic")
     parser.add_argument("--files", action="store_true", help="with programs in files/, under delegations")
@@ -61,7 +50,9 @@ def main() -> int:
         metavar="NAME",
         help=f"break it on purpose: {', '.join(sorted(sabotage.SABOTAGES))}",
     )
-    arguments = parser.parse_args()
+
+
+def run(arguments: argparse.Namespace) -> int:
     logging.disable(logging.ERROR)  # nodes complain of what is done to them
     if arguments.sabotage:
         return show_sabotages(arguments.sabotage)
@@ -91,15 +82,14 @@ def run_one(chosen: SimPlan, arguments: argparse.Namespace) -> int:
         if arguments.transcript:
             file = stack.enter_context(arguments.transcript.open("w"))
             sink = lambda line: file.write(line + "\n")  # noqa: E731 – a file's write takes no newline
-        result = run(chosen, sink)
+        result = simulation.run(chosen, sink)
     if result.failed and arguments.shrink:
         chosen, result = shrink_it(chosen)
         if arguments.transcript:
             with arguments.transcript.open("w") as file:
-                run(chosen, lambda line: file.write(line + "\n"))
+                simulation.run(chosen, lambda line: file.write(line + "\n"))
     show(chosen, result)
-    if arguments.json:
-        arguments.json.write_text(json.dumps([as_json(result)], indent=1))
+    save(arguments, [as_json(result)])
     return int(result.failed)
 
 
@@ -123,7 +113,7 @@ def show(chosen: SimPlan, result: SimResult) -> None:
         options = f"--seed {chosen.seed} --steps {chosen.steps} --nodes {chosen.nodes}"
         options += " --topics" if chosen.topics else ""
         options += " --files" if chosen.files else ""
-        console.print(f"again: tools/simulate {options}")
+        console.print(f"again: tools/stress simulate {options}")
     else:
         console.print("[green]all promises kept[/]")
 
@@ -160,10 +150,8 @@ def run_many(arguments: argparse.Namespace) -> int:
             bar.update(task, advance=1, seed=result.seed, failed=len(failures))
             if failures and not arguments.keep_going:
                 break
-    summarise(sums, time.monotonic() - begun)
-    if arguments.json:
-        body = {"sums": sums, "failures": [as_json(result) for result in failures]}
-        arguments.json.write_text(json.dumps(body, indent=1))
+    print_values("figure", {**sums, "seconds": round(time.monotonic() - begun)})
+    save(arguments, {"sums": sums, "failures": [as_json(result) for result in failures]})
     if failures and arguments.shrink:
         chosen, result = shrink_it(plan_of(arguments, failures[0].seed))
         show(chosen, result)
@@ -172,7 +160,7 @@ def run_many(arguments: argparse.Namespace) -> int:
 
 def run_job(chosen: SimPlan) -> SimResult:
     logging.disable(logging.ERROR)
-    return run(chosen)
+    return simulation.run(chosen)
 
 
 def add(sums: Counter[str], result: SimResult) -> None:
@@ -185,15 +173,6 @@ def add(sums: Counter[str], result: SimResult) -> None:
     sums["terms"] += result.terms
     sums["virtual seconds"] += result.virtual_ns // 10**9
     sums.update({name.replace("_", " "): count for name, count in result.figures.items()})
-
-
-def summarise(sums: Counter[str], seconds: float) -> None:
-    table = Table()
-    table.add_column("figure")
-    table.add_column("value", justify="right")
-    for name, value in [*sums.items(), ("seconds", round(seconds))]:
-        table.add_row(name, f"{value:,}")
-    console.print(table)
 
 
 def as_json(result: SimResult) -> dict[str, object]:
@@ -212,22 +191,16 @@ def as_json(result: SimResult) -> dict[str, object]:
 
 def show_sabotages(name: str) -> int:
     """Exit code 1 if one was not caught."""
-    table = Table("sabotage", "caught by", "seed", "runs")
-    missed = 0
+    rows, missed = {}, 0
     for one in sabotage.SABOTAGES.values():
         if name not in ("all", one.name):
             continue
         found = sabotage.search(one)
         missed += found is None
-        caught = (
-            ("[red]nothing[/]", "", str(one.seeds))
+        rows[one.name] = (
+            {"caught by": "NOTHING", "runs": one.seeds}
             if found is None
-            else (found.result.check, str(found.result.seed), str(found.runs))
+            else {"caught by": found.result.check, "seed": str(found.result.seed), "runs": found.runs}
         )
-        table.add_row(one.name, *caught)
-    console.print(table)
+    print_table("sabotage", rows)
     return int(bool(missed))
-
-
-if __name__ == "__main__":
-    sys.exit(main())

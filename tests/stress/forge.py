@@ -1,41 +1,35 @@
-#!/usr/bin/env python3
-"""Random sequences of git commands on forge/ and on a plain disk: refs, objects and exit codes must be equal.
-
-    .venv/bin/python tools/forge_sequences [--first SEED] [--seeds N] [--steps N]
+"""Runs the same random git commands in forge/ and on a disk; refs, objects and exit codes must agree.
 
 Prints each sequence that ends in a difference, and exits with 1 if there is one.
 """
 
 import argparse
-import sys
-import tempfile
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from tests.features.forge.sequences import first_difference
 from tests.mount.mounting import Mount
+from tools.harness.fixtures import scratch
+
+QUICK = "--seeds 1 --steps 5"
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--first", type=int, default=1)
     parser.add_argument("--seeds", type=int, default=50)
     parser.add_argument("--steps", type=int, default=200)
-    options, failed = parser.parse_args(), False
+
+
+def run(options: argparse.Namespace) -> int:
+    failed = False
     with closing(Mount(deadline_s=60 + 5 * options.steps)) as mount:
         mount.start()
         for seed in range(options.first, options.first + options.seeds):
             mount.extend()
             forge = Path(mount.aspen("forge", "create", f"seed{seed}", "--branch", "main").decode().strip())
-            with tempfile.TemporaryDirectory() as directory:
-                difference = first_difference(seed, options.steps, forge, Path(directory))
-            print(f"seed {seed}: {difference or 'equal'}", flush=True)
+            with ExitStack() as stack:
+                difference = first_difference(seed, options.steps, forge, scratch(stack=stack))
+            print(f"seed {seed}: {difference or 'equal'}")
             failed |= bool(difference)
         mount.assert_healthy()
     return int(failed)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,32 +1,32 @@
-#!/usr/bin/env python3
-"""The same filesystem workloads over several directories, interleaved, for comparison.
+"""Runs the same file-system workloads in several directories, interleaved.
 
-    tools/bench_files --dir ext4=/some/dir --dir aspen=/mnt/aspen/files [--rounds 3] [--scale 1] [--json F]
+    tools/bench files --dir ext4=/some/dir --dir aspen=/mnt/aspen/files
 
-Each round runs each workload on each directory in turn (A B C, A B C, ...), so that a
-machine's noise falls on all of them. What is printed is ops/s; the ratio is the median
-of the rounds' ratios to the first label. A loop stops at --cap seconds, however slow the
-filesystem. The cold workloads write to /proc/sys/vm/drop_caches, so they need root, and
-they cool the whole machine. LABEL=FOLLOWER,FOLLOWER,LEADER names one directory on up to three
-mounts: *_2hosts use the first two, *_leader the first and the third.
-`--only create:500` sets the count of a workload at scale 1.
+The figures are medians of operations a second, and medians of the rounds' ratios. A loop stops after --cap
+seconds, however slow the file system is. The cold workloads write to /proc/sys/vm/drop_caches, so they need
+root, and they cool the whole machine. After Ctrl-C, the rounds so far are reported.
+
+LABEL=FOLLOWER,FOLLOWER,LEADER names one directory on up to three mounts: the workloads *_2hosts use the first
+two, and *_leader the first and the third.
 """
 
 import argparse
-import json
 import multiprocessing
 import os
 import shutil
-import signal
-import statistics
 import subprocess
 import sys
 import tarfile
-import tempfile
 import time
-from functools import partial
+from contextlib import suppress
+from functools import cache, partial
 from pathlib import Path
 
+from tools.harness.dispatch import STOPPED
+from tools.harness.figures import cell, in_turn, median_ratio, report
+from tools.harness.fixtures import scratch
+
+QUICK = "--rounds 1 --scale 0.05 --cap 0.1"
 KIB = b"x" * 1024
 MIB = b"y" * (1 << 20)
 CREATE = os.O_CREAT | os.O_WRONLY | os.O_EXCL
@@ -54,10 +54,10 @@ class Target:
 
     def __init__(self, label, path, cap):
         self.label, self.cap, self.seq, self.clone = label, cap, 0, None
-        self.roots = [os.path.join(one, f"bench-files-{label}-{os.getpid()}") for one in path.split(",")]
-        self.root = self.roots[0]
-        os.mkdir(self.root)
-        self.flat = self.fresh()
+        paths = path.split(",")
+        self.root = str(scratch(paths[0]))
+        self.roots = [os.path.join(one, os.path.basename(self.root)) for one in paths]
+        self.flat = os.path.dirname(self.files(1000)[0])
 
     def fresh(self):
         """A new empty directory."""
@@ -77,8 +77,9 @@ class Target:
     def loop(self, items, op):
         """Runs op on each item, until the cap; the number done."""
         end, done = time.perf_counter() + self.cap, 0
-        for done, item in enumerate(items, 1):
+        for item in items:
             op(item)
+            done += 1
             if time.perf_counter() > end:
                 break
         return done
@@ -86,10 +87,12 @@ class Target:
 
 def create_file(path, sync=False, flags=CREATE):
     fd = os.open(path, flags, 0o644)
-    os.write(fd, KIB)
-    if sync:
-        os.fsync(fd)
-    os.close(fd)
+    try:
+        os.write(fd, KIB)
+        if sync:
+            os.fsync(fd)
+    finally:
+        os.close(fd)  # one that Ctrl-C left open would keep the mount busy
 
 
 def read_file(path):
@@ -104,7 +107,13 @@ def drop_caches(what):
     Path("/proc/sys/vm/drop_caches").write_text(str(what))
 
 
-def run(*argv, cwd=None):
+@cache
+def sources():
+    """Returns the local directory of the archives and repositories that workloads copy from."""
+    return scratch()
+
+
+def execute(*argv, cwd=None):
     subprocess.run(argv, cwd=cwd, check=True, stdout=subprocess.DEVNULL, env=GIT_ENV)
 
 
@@ -355,13 +364,13 @@ def make_tree(at, files):
 @workload(1000, "per file of `tar x`: open write utimensat fchmod fchown close, 0.1 mkdir")
 def tar_x(t, n):
     d = t.fresh()
-    tar = os.path.join(SCRATCH, f"tree{n}.tar")
+    tar = os.path.join(sources(), f"tree{n}.tar")
     if not os.path.exists(tar):
-        make_tree(os.path.join(SCRATCH, f"tree{n}"), n)
+        make_tree(os.path.join(sources(), f"tree{n}"), n)
         with tarfile.open(tar, "w") as f:
-            f.add(os.path.join(SCRATCH, f"tree{n}"), "tree")
+            f.add(os.path.join(sources(), f"tree{n}"), "tree")
     yield
-    run("tar", "xf", tar, "-C", d)
+    execute("tar", "xf", tar, "-C", d)
     yield n
 
 
@@ -370,19 +379,19 @@ def git_commit(t, n):
     d = t.fresh()
     make_tree(d, n)
     yield
-    run("git", "init", "-q", cwd=d)
-    run("git", "add", "-A", cwd=d)
-    run("git", "commit", "-q", "-m", "first", cwd=d)
+    execute("git", "init", "-q", cwd=d)
+    execute("git", "add", "-A", cwd=d)
+    execute("git", "commit", "-q", "-m", "first", cwd=d)
     yield n
 
 
 def source_repo(n):
-    src = os.path.join(SCRATCH, f"repo{n}")
+    src = os.path.join(sources(), f"repo{n}")
     if not os.path.exists(src):
         make_tree(src, n)
-        run("git", "init", "-q", cwd=src)
-        run("git", "add", "-A", cwd=src)
-        run("git", "commit", "-q", "-m", "first", cwd=src)
+        execute("git", "init", "-q", cwd=src)
+        execute("git", "add", "-A", cwd=src)
+        execute("git", "commit", "-q", "-m", "first", cwd=src)
     return "file://" + src
 
 
@@ -390,7 +399,7 @@ def source_repo(n):
 def git_clone(t, n):
     src, d = source_repo(n), t.fresh()
     yield
-    run("git", "clone", "-q", src, os.path.join(d, "clone"))
+    execute("git", "clone", "-q", src, os.path.join(d, "clone"))
     yield n
     t.clone = d  # for git_status
 
@@ -401,10 +410,10 @@ def statuses(t, n, wait_s):
             pass
     d, t.clone = os.path.join(t.clone, "clone"), None
     time.sleep(wait_s)
-    run("git", "status", "--porcelain", cwd=d)
+    execute("git", "status", "--porcelain", cwd=d)
     yield
     for _ in range(3):
-        run("git", "status", "--porcelain", cwd=d)
+        execute("git", "status", "--porcelain", cwd=d)
     yield 3 * n
 
 
@@ -442,110 +451,50 @@ def measure(t, name, scale):
                 shutil.rmtree(d.path, ignore_errors=True)
 
 
-def fmt(x):
-    return "-" if x is None else f"{x:,.0f}" if x >= 100 else f"{x:.3g}"
+def chosen(text):
+    """Returns the names in NAME[:COUNT],..., and sets the counts of those workloads."""
+    counts = dict(one.partition(":")[::2] for one in text.split(","))
+    for name, count in counts.items():
+        if name not in WORKLOADS:
+            raise argparse.ArgumentTypeError(f"no workload {name}; --help lists them")
+        function, base, calls = WORKLOADS[name]
+        WORKLOADS[name] = (function, int(count or base), calls)
+    return list(counts)
 
 
-def ratio(above, below):
-    pairs = [a / b for a, b in zip(above, below) if a and b]
-    return statistics.median(pairs) if pairs else None
+def compare(arguments, directories, ratios):
+    """Measures the directories, given by label, and reports them with these ratios, each LABEL/LABEL."""
+    targets = [Target(label, path, arguments.cap) for label, path in directories.items()]
+    rates = {name: {label: [] for label in directories} for name in arguments.only}
+    with suppress(*STOPPED):
+        for number in range(arguments.rounds):
+            for name, row in rates.items():
+                for target in in_turn(targets, number):
+                    row[target.label].append(measure(target, name, arguments.scale))
+                print(f"round {number + 1} {name:17}", *(f"{x}={cell(row[x][-1])}" for x in row))
+    for row in rates.values():
+        row |= {pair: median_ratio(*(row[label] for label in pair.split("/"))) for pair in ratios}
+    report(arguments, "operations/s", rates)
 
 
-def summarise(rates, labels):
-    """{label: {rounds, median, ratio}} of one workload's rates, {label: [ops/s of a round]}."""
-    out = {}
-    for label in labels:
-        mine = [r for r in rates[label] if r]
-        out[label] = {
-            "rounds": rates[label],
-            "median": statistics.median(mine) if mine else None,
-            "ratio": ratio(rates[label], rates[labels[0]]),
-        }
-    return out
+def add_workload_arguments(parser):
+    lines = (f"  {name:20}{calls}" for name, (_, _, calls) in WORKLOADS.items())
+    parser.epilog = "workloads, and the calls of one operation:\n" + "\n".join(lines)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--scale", type=float, default=1.0, help="times the counts of operations")
+    parser.add_argument("--cap", type=float, default=3.0, help="seconds after which a loop stops")
+    parser.add_argument(
+        "--only", type=chosen, default=list(WORKLOADS), metavar="NAME[:COUNT],...", help="COUNT is at scale 1"
+    )
 
 
-def table(results, labels, ratios):
-    rows = [["workload"] + labels + ratios]
-    for name, r in results.items():
-        rows.append(
-            [name]
-            + [fmt(r[x]["median"]) for x in labels]
-            + [fmt(ratio(*(r[x]["rounds"] for x in pair.split("/")))) for pair in ratios]
-        )
-    rows.insert(1, ["---"] + ["---:"] * (len(rows[0]) - 1))
-    return "\n".join("| " + " | ".join(r) + " |" for r in rows)
+def add_arguments(parser):
+    parser.add_argument("--dir", action="append", required=True, metavar="LABEL=PATH")
+    parser.add_argument("--ratio", action="append", metavar="LABEL/LABEL", help="default: each to the first")
+    add_workload_arguments(parser)
 
 
-def chosen(spec):
-    """The name in NAME[:COUNT]; sets that workload's count."""
-    name, _, count = spec.partition(":")
-    f, base, calls = WORKLOADS[name]
-    WORKLOADS[name] = (f, int(count or base), calls)
-    return name
-
-
-def main():
-    ap = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    ap.add_argument("--dir", action="append", required=True, metavar="LABEL=PATH", dest="dirs")
-    ap.add_argument("--rounds", type=int, default=3)
-    ap.add_argument("--scale", type=float, default=1.0, help="times the default counts")
-    ap.add_argument("--cap", type=float, default=3.0, help="seconds at which a loop stops")
-    ap.add_argument("--only", metavar="W,W", help="of: " + " ".join(WORKLOADS))
-    ap.add_argument("--ratio", action="append", metavar="LABEL/LABEL", help="default: each to the first")
-    ap.add_argument("--json", metavar="FILE")
-    args = ap.parse_args()
-    names = [chosen(spec) for spec in args.only.split(",")] if args.only else list(WORKLOADS)
-    labels = [spec.partition("=")[0] for spec in args.dirs]
-    rates = {name: {label: [] for label in labels} for name in names}
-    targets = []
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # stopped early, it still sums up
-    try:
-        for spec in args.dirs:
-            targets.append(Target(*spec.split("=", 1), args.cap))
-        try:
-            run_rounds(args, names, targets, rates)
-        except KeyboardInterrupt:
-            pass
-        report(args, names, labels, rates)
-    finally:
-        for t in targets:
-            shutil.rmtree(t.root, ignore_errors=True)
-
-
-def run_rounds(args, names, targets, rates):
-    for t in targets:
-        for i in range(1000):
-            create_file(os.path.join(t.flat, f"f{i}"))
-    for rnd in range(args.rounds):
-        for name in names:
-            for t in targets:
-                rates[name][t.label].append(measure(t, name, args.scale))
-            print(
-                f"round {rnd + 1} {name:17}",
-                *(f"{x}={fmt(r[-1])}" for x, r in rates[name].items()),
-                flush=True,
-            )
-
-
-def report(args, names, labels, rates):
-    results = {name: summarise(r, labels) for name, r in rates.items()}
-    ratios = args.ratio or [f"{x}/{labels[0]}" for x in labels[1:]]
-    print("\nmedian ops/s, and medians of the rounds' ratios\n" + table(results, labels, ratios))
-    print("\none operation is:", *(f"  {n}: {WORKLOADS[n][2]}" for n in names), sep="\n")
-    if args.json:
-        meta = {
-            "argv": sys.argv[1:],
-            "time": time.strftime("%F %T"),
-            "kernel": os.uname().release,
-            "cpus": os.cpu_count(),
-            "load": os.getloadavg(),
-        }
-        Path(args.json).write_text(json.dumps({"meta": meta, "results": results}, indent=1) + "\n")
-
-
-if __name__ == "__main__":
-    SCRATCH = tempfile.mkdtemp(prefix="bench-files-")
-    try:
-        main()
-    finally:
-        shutil.rmtree(SCRATCH, ignore_errors=True)
+def run(arguments):
+    directories = dict(one.split("=", 1) for one in arguments.dir)
+    first, *others = directories
+    compare(arguments, directories, arguments.ratio or [f"{label}/{first}" for label in others])
