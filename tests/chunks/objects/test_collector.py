@@ -209,7 +209,7 @@ async def test_cached_chunks_move_away_from_a_store_that_is_gone():
 
 @virtual
 async def test_work_that_finds_no_room_in_memory_is_found_by_a_search(monkeypatch):
-    for module in "backlog", "collecting":
+    for module in "backlog", "collector":
         monkeypatch.setattr(f"aspenfs.chunks.objects.{module}.OBJECT_QUEUE_MAX", 0)
     async with site(3) as s:
         await trio.sleep(2)

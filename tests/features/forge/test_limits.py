@@ -91,9 +91,9 @@ async def test_a_change_that_is_always_overtaken_gives_up(team: Team) -> None:
 @pytest.mark.parametrize(
     ("limit_name", "cause"),
     [
-        ("ancestry.WALKED_COMMITS_MAX", "push them in steps"),
-        ("changing.TXN_OPS_MAX", "push fewer"),
-        ("proposing.REVISIONS_MAX", "close it and push again"),
+        ("refs.ancestry.WALKED_COMMITS_MAX", "push them in steps"),
+        ("refs.update.TXN_OPS_MAX", "push fewer"),
+        ("tracker.patch_push.REVISIONS_MAX", "close it and push again"),
     ],
 )
 @in_team

@@ -99,11 +99,12 @@ def raising(failure: Any) -> Any:
         ("/forge/r/-/patches/1", b"action=other", {}, 400, "no such form"),
         ("/cluster/more", None, {}, 404, "error.html"),
         ("/forge/r.git/info/refs", None, {}, 403, "smart protocol"),
-        ("/forge", None, {"runtime.forge.pages.section.ROWS": 1}, 200, "'has_more': True"),
+        ("/forge", None, {"features.forge.web.pages.section.ROWS": 1}, 200, "'has_more': True"),
         ("/forge/r/-/tree/main/f", None,
-         {"runtime.forge.pages.files.SHOWN_LINES_MAX": 1}, 200, "'content': None"),
-        ("/forge/r/-/blame/main/f", None, {"forge.history.OUTPUT_BYTES_MAX": 1}, 413, "too large to blame"),
-        ("/forge/r/-/patches/1", b"body=long", {"runtime.pages.site.FORM_BYTES_MAX": 1}, 413, "shorten"),
+         {"features.forge.web.pages.files.SHOWN_LINES_MAX": 1}, 200, "'content': None"),
+        ("/forge/r/-/blame/main/f", None,
+         {"features.forge.core.history.OUTPUT_BYTES_MAX": 1}, 413, "too large to blame"),
+        ("/forge/r/-/patches/1", b"body=long", {"features.site.web.site.FORM_BYTES_MAX": 1}, 413, "shorten"),
         ("/forge/r/-/patches/1/changes", None,
          {"forge.history.History.diff": raising(errors.NotSupported("no git"))}, 200, "'failure': 'no git'"),
         ("/forge/r/-/patches/1", b"body=my+text",
@@ -187,7 +188,7 @@ async def test_a_fetch_that_wants_nothing_gets_an_empty_answer(
     ("name", "value", "cause"),
     [
         ("quarantine.PACK_BYTES_MAX", 1, "push older commits first"),
-        ("pushing.change_refs", raising(errors.OutcomeUnknown("no leader")), "`git ls-remote` shows"),
+        ("receive_pack.change_refs", raising(errors.OutcomeUnknown("no leader")), "`git ls-remote` shows"),
     ],
 )
 @in_team

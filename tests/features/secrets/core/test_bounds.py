@@ -43,7 +43,11 @@ async def test_a_row_that_left_the_cache_reads_as_before(
 async def test_users_keep_their_own_rights_when_caches_and_table_are_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for name, limit in (("policies.POLICIES_KEPT", 1), ("policies.ACLS_KEPT", 1), ("users.USERS_MAX", 3)):
+    for name, limit in (
+        ("policy_store.POLICIES_KEPT", 1),
+        ("policy_store.ACLS_KEPT", 1),
+        ("users.USERS_MAX", 3),
+    ):
         monkeypatch.setattr(f"aspenfs.features.secrets.core.auth.{name}", limit)
     secrets = await Secrets().init()
     for uid in (1, 2):
