@@ -9,8 +9,16 @@ The byte format is in `format.py`; `cli/backup.py` writes the file.
 """
 
 import tempfile
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    nullcontext,
+    suppress,
+)
+from dataclasses import replace
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, Protocol
 
@@ -19,6 +27,7 @@ from blake3 import blake3
 
 from aspenfs import errors
 from aspenfs.backup import format as fmt
+from aspenfs.backup.chunk_placement import borrowed_prefixes
 from aspenfs.backup.format import (
     DIGEST_BYTES,
     FRAME_HEAD_BYTES,
@@ -28,10 +37,13 @@ from aspenfs.backup.format import (
     BackupTrailer,
 )
 from aspenfs.backup.verification import is_carried
+from aspenfs.chunks.bucket import settings
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.local.store import ChunkStore
+from aspenfs.chunks.objects.service import ObjectService
 from aspenfs.cluster.state.read_view import ReadView
+from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.cluster.transfer.blocks import next_block
 from aspenfs.control.command import Call
 from aspenfs.host.identity import NodeIdentity
@@ -59,7 +71,7 @@ class BackupSourceStore(Protocol):
 
 
 Send = Callable[[dict[str, Any]], Awaitable[None]]
-PinObjects = Callable[[int], AbstractAsyncContextManager[None]]  # see `object_pins.py`
+PinObjects = Callable[[int], AbstractAsyncContextManager[None]]  # see `pin_objects`
 
 
 class _Source(NamedTuple):
@@ -299,3 +311,27 @@ def _write_digests(read_view: ReadView, names: IO[bytes], is_thin: bool) -> int:
 def _cut(names: bytes) -> Iterator[bytes]:
     for at in range(0, len(names), DIGEST_BYTES):
         yield names[at : at + DIGEST_BYTES]
+
+
+@asynccontextmanager
+async def pin_objects(store: NodeStore, objects: ObjectService, until_ns: int) -> AsyncIterator[None]:
+    """Prevents the deletion of objects during the block, and until `until_ns` if that is not 0.
+
+    Raises NoQuorum without a majority, and InvalidArgument if `until_ns` is set but the cluster has no object
+    store or depends on that of another cluster.
+    """
+    if until_ns:
+        await store.barrier()
+        if not settings.read(store).places:
+            raise errors.InvalidArgument("this cluster has no object store: leave out --keep-objects")
+        if foreign := borrowed_prefixes(store, store.identity.cluster_id):
+            raise errors.InvalidArgument(
+                f"{foreign[0]} belongs to another cluster, which may delete its objects: leave out "
+                "--keep-objects, or copy them first with `aspen chunks move`"
+            )
+        await settings.change(store, lambda now: replace(now, keep_until_ns=max(now.keep_until_ns, until_ns)))
+    async with AsyncExitStack() as stack:
+        # A full disk must not prevent a backup. Without the hold, it fails if it misses a chunk.
+        with suppress(errors.NoSpace):
+            await stack.enter_async_context(objects.holding())
+        yield

@@ -1,9 +1,8 @@
 """`aspen status`: shows whether the node is healthy and, if not, what to do. It also works when no daemon
 runs.
 
-This module prints the verdict and the summary. `status_verbose.py` prints the details, `status_diagnosis.py`
-explains why no daemon responds, and `status_damage.py` scans a stopped node. The daemon's response is
-described in `docs/dev/design/control-socket.md`.
+`status_diagnosis.py` explains why no daemon responds, and `status_damage.py` scans a stopped node. The
+daemon's response is described in `docs/dev/design/control-socket.md`.
 """
 
 import os
@@ -17,7 +16,6 @@ from click.core import ParameterSource
 from aspenfs import errors
 from aspenfs.cli.member import print_members, state_of
 from aspenfs.cli.status_diagnosis import diagnose, is_locked
-from aspenfs.cli.status_verbose import print_details
 from aspenfs.cluster.members.overview import ClusterProblem
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
@@ -40,6 +38,10 @@ _TIMEOUT_S: Final = 10.0  # unless --timeout is given; short, because the daemon
 _MEMBERS_SHOWN: Final = 9  # on the first screen
 _PATHS_SHOWN: Final = 3  # of each loss, on the first screen
 _HEAD: Final = ("NAME", "ROLE", "STATE", "LAG", "RELEASE", "ADDRESS")
+# On the first screen already, or meant for programs.
+_NOT_SHOWN: Final = ("health", "problems", "metrics", "losses", "figures", "members", "events", "upgrade",
+                     "chunks", "warnings")  # fmt: skip
+_NAMES: Final = {"state": "own state"}  # "ok" also while the cluster has no quorum
 
 
 @click.command(
@@ -233,3 +235,26 @@ def _print_members(rows: Sequence[Mapping[str, Any]], serving: str) -> None:
     )
     if len(shown) < len(rows):
         click.echo(f"  and {len(rows) - len(shown)} more: aspen member list")
+
+
+def print_details(told: Mapping[str, Any]) -> None:
+    """Prints the remaining status fields and all metrics, one per line, for `--verbose`."""
+    own = {_NAMES.get(name, name): value for name, value in told.items() if name not in _NOT_SHOWN}
+    rows = own | told.get("figures", {})
+    width = max(map(len, rows), default=0)
+    click.echo()
+    for name, value in rows.items():
+        click.echo(f"  {name.replace('_', ' '):{width}}  {_text(name, value)}")
+    click.echo()
+
+
+def _text(name: str, value: Any) -> str:
+    if name.endswith("bytes") and type(value) is int:
+        return format_size(value)
+    if isinstance(value, float):
+        return f"{value:.3g}"
+    if isinstance(value, Mapping):
+        return " ".join(str(item) for item in value.values())
+    if isinstance(value, list):
+        return ", ".join(_text(name, item) for item in value) or "-"
+    return "-" if value is None else str(value)

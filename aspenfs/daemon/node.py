@@ -16,8 +16,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.backup.object_pins import pin_objects
-from aspenfs.backup.online_backup import OnlineBackup
+from aspenfs.backup.online_backup import OnlineBackup, pin_objects
 from aspenfs.chunks.bucket.buckets import Buckets, s3_opener
 from aspenfs.chunks.core.garbage import GarbageCandidates
 from aspenfs.chunks.core.locations import has_chunks_of

@@ -22,16 +22,18 @@ from aspenfs.cluster.raft.read_leases import FollowerLease, ReadLeaseTable
 from aspenfs.cluster.raft.replica import Replica
 from aspenfs.cluster.raft.types import Entry, EntryKind, HardState, RaftLimits, Role
 from aspenfs.cluster.state.read_view import CONFIGURATION
-from aspenfs.features.files.core.delegations.grants import OwnGrants
+from aspenfs.features.files.core.delegations import grants
+from aspenfs.features.files.core.delegations.grants import Grant, OwnGrants
 from aspenfs.features.files.core.delegations.manager import Delegations, InflightInodes
 from aspenfs.features.files.core.delegations.recall_handler import RecallHandler
-from aspenfs.features.files.core.delegations.recalls import Recalls
+from aspenfs.features.files.core.delegations.recalls import COMMIT, DONE, RECALL, Recalls
 from aspenfs.features.files.tree.write_barrier import WriteBarrier
 from aspenfs.kv import dedup, levels
 from aspenfs.kv.speculative import writers
+from aspenfs.kv.speculative.writers import WriterRow
 from aspenfs.kv.watch import WatchHub
 from aspenfs.limits import READ_LEASE_MS
-from aspenfs.sim import delegation_sabotage, machine
+from aspenfs.sim import machine
 from aspenfs.sim.faults import FaultMix
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.releases import SimReleases
@@ -300,6 +302,54 @@ _right_meta_at = Consensus.meta_at
 _right_apply = Consensus.apply
 _right_raise_level = Consensus.raise_level
 _right_publish = WatchHub.publish
+_right_demand = Recalls.demand
+_right_other_holder = Delegations.other_holder
+_right_answer_commit = RecallHandler.answer_commit
+
+
+def is_of_this_epoch(writer: WriterRow | None, lease: int, after: int) -> bool:
+    """Replaces `writers.is_next`: checks the writer epoch, but not the position within it."""
+    return writer is not None and writer.lease == lease
+
+
+def recall_without_waiting(self: Delegations, ino: int) -> Grant | None:
+    """Replaces `Delegations.other_holder`: sends a recall and treats the inode as free without waiting for
+    it.
+    """
+    if (grant := _right_other_holder(self, ino)) is not None:
+        self.holder.spawn(partial(self.recalls.demand, RECALL, grant, [ino]))
+    return None
+
+
+async def trust_the_answer(self: Recalls, kind: str, grant: Grant, inodes: Sequence[int]) -> None:
+    """Replaces `Recalls.demand`: returns without waiting until this node has applied what the holder has."""
+    if kind != COMMIT or await self.request(kind, grant, inodes) != DONE:
+        await _right_demand(self, kind, grant, inodes)
+
+
+async def answer_as_former_holder(self: RecallHandler, sender: int, body: Any) -> int:
+    """Replaces `RecallHandler.answer_commit`: ignores uncommitted work on inodes that the node no longer
+    holds.
+    """
+    holds = any(map(self._delegations.holds, body[1]))
+    return await _right_answer_commit(self, sender, body) if holds else DONE
+
+
+async def ask_nobody(self: Delegations, *_: object, **__: object) -> None:
+    """Replaces `Delegations.ask`: never contacts the holder."""
+
+
+async def only_send(self: WriteBarrier) -> None:
+    """Replaces `WriteBarrier.sync`: proposes the pending work, but does not wait for its commit."""
+    self._store.ahead.flush()
+
+
+async def first_free_number(self: OwnGrants) -> int:
+    """Replaces `OwnGrants._fresh_number`: reuses the number of one of this node's ended grants."""
+    number = self._store.node_id << 32
+    while grants.read(self._store, number) is not None:
+        number += 1
+    return number
 
 
 def _of_files(
@@ -570,7 +620,7 @@ _ALL: Final = (
     _of_files(
         "guard-without-position",
         "a group takes effect in its life, in any order and any number",
-        [(writers, "is_next", delegation_sabotage.is_of_this_epoch)],
+        [(writers, "is_next", is_of_this_epoch)],
         "prefix",
         "partition",
         "stall",
@@ -578,19 +628,19 @@ _ALL: Final = (
     _of_files(
         "recall-not-awaited",
         "a node writes when it has sent a recall, not when the end is applied",
-        [(Delegations, "other_holder", delegation_sabotage.recall_without_waiting)],
+        [(Delegations, "other_holder", recall_without_waiting)],
         "owner",
     ),
     _of_files(
         "holder-not-asked",
         "a reader ignores a holder with nowsync",
-        [(Delegations, "ask", delegation_sabotage.ask_nobody)],
+        [(Delegations, "ask", ask_nobody)],
         "violation",
     ),
     _of_files(
         "former-holder-answers",
         "a node that has given an inode up answers its readers at once",
-        [(RecallHandler, "answer_commit", delegation_sabotage.answer_as_former_holder)],
+        [(RecallHandler, "answer_commit", answer_as_former_holder)],
         "violation",
         "stall",
         files=_VISITORS,
@@ -598,7 +648,7 @@ _ALL: Final = (
     _of_files(
         "holder-answer-alone",
         "a reader does not apply what the holder had applied at its answer",
-        [(Recalls, "demand", delegation_sabotage.trust_the_answer)],
+        [(Recalls, "demand", trust_the_answer)],
         "violation",
     ),
     _of_files(
@@ -611,13 +661,13 @@ _ALL: Final = (
     _of_files(
         "fsync-when-sent",
         "fsync returns when the work is sent, not when it is committed",
-        [(WriteBarrier, "sync", delegation_sabotage.only_send)],
+        [(WriteBarrier, "sync", only_send)],
         "fsync",
     ),
     _of_files(
         "number-used-again",
         "a grant gets the number of an ended one, whose marks count again",
-        [(OwnGrants, "_fresh_number", delegation_sabotage.first_free_number)],
+        [(OwnGrants, "_fresh_number", first_free_number)],
         "owner",
         "crash",
         "pause",

@@ -16,13 +16,12 @@ from aspenfs.kv.types import Event
 from aspenfs.kv.watch import Signal
 from aspenfs.vfs.coherence import UNCACHED, CacheTimeouts, Coherence
 from aspenfs.vfs.directories import Directories
-from aspenfs.vfs.dirents import PAGE_BYTES
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.lock_table import Lock
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.path_tracker import Name, PathTracker
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
-from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
+from aspenfs.vfs.tree import PAGE_BYTES, Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
 
 # Errors that may come from a state that lags behind the leader; see `_retrying`.
 REFUSALS: Final = (

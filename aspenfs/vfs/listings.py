@@ -29,13 +29,12 @@ copy.
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from hashlib import blake2b
 from typing import Final
 
 from aspenfs.limits import LISTING_NAMES_MAX, LISTING_STEP_NAMES, LISTING_STRETCH_NAMES_MAX
-from aspenfs.vfs.dirents import DOTS_BYTES, PAGE_BYTES, used_after
-from aspenfs.vfs.tree import Tree
+from aspenfs.vfs.tree import PAGE_BYTES, Tree
 
 GENERATION_BITS: Final = 12
 FIRST: Final = 1 << GENERATION_BITS  # positions below it are free, for . and ..
@@ -46,6 +45,24 @@ _HASH: Final = -1 << EQUAL_BITS  # the part of a place that the name determines
 _BUCKET_SHIFT: Final = PLACE_BITS - 8  # names are sorted in 256 parts: none takes long
 _STRETCH_COST: Final = 8  # names that take as much memory as a stretch without any
 _DIRECTORY_COST: Final = 8  # and as a directory
+DIRENT_BYTES: Final = 24  # struct fuse_dirent before the name, which is padded to a multiple of 8
+DOTS_BYTES: Final = 2 * 32
+
+
+def used_after(used: int, names: Iterable[bytes], page_bytes: int) -> int:
+    """Returns the bytes used in a listing's last page after appending `names`, given `used` before
+    (DOTS_BYTES at the start). The result is never 0; it is `page_bytes` for a full page. No entry spans two
+    pages.
+
+    This avoids a bug of the kernel (fs/fuse/readdir.c, 5.1 to 6.18 at least). It should send a READDIR when a
+    reader's position is not in the cached listing. But if a listing fills its last page exactly, it takes the
+    end of the pages for the end of the directory, and that reader misses the rest. So such a listing must not
+    be cached.
+    """
+    for name in names:
+        size = DIRENT_BYTES + len(name) + 7 & -8
+        used = used + size if used + size <= page_bytes else size
+    return used
 
 
 def place_of(name: bytes) -> int:
@@ -167,7 +184,7 @@ class Listings:
             keep = known.closed and position & _GENERATION == known.generation
             for stretch in known.stretches:
                 if stretch.is_whole and stretch.version == version and _leads_to(position, stretch, known):
-                    keep = stretch.used < self._page_bytes  # see dirents.py
+                    keep = stretch.used < self._page_bytes  # see `used_after`
         if not keep:
             self._begin(known, version)
         known.closed = True

@@ -1,11 +1,12 @@
 """daemon.log: bounded while the daemon runs, and no obstacle when it cannot be written."""
 
+import io
 import logging
 import os
 from contextlib import closing
 from pathlib import Path
 
-from aspenfs.daemon.logs import LogFile, open_log
+from aspenfs.daemon.logs import PERIOD_S, RECORDS_MAX, LogFile, RateLimitFilter, open_log
 
 
 def emit(handler, *texts):
@@ -27,3 +28,41 @@ def test_in_the_foreground_stderr_gets_what_a_full_disk_refuses(capsys):
     with closing(LogFile(Path("/dev/full"), ())) as handler:
         emit(handler, "the disk is full")
     assert capsys.readouterr().err == "the disk is full\n"
+
+
+class Log:
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.text = io.StringIO()
+        handler = logging.StreamHandler(self.text)
+        handler.addFilter(RateLimitFilter(lambda: self.now))
+        self.logger = logging.Logger("test")
+        self.logger.addHandler(handler)
+
+    def lines(self) -> list[str]:
+        lines = self.text.getvalue().splitlines()
+        self.text.seek(0)
+        self.text.truncate()
+        return lines
+
+
+def test_a_flood_is_cut_and_counted_and_other_messages_pass() -> None:
+    log = Log()
+    for number in range(1000):
+        log.logger.error("read: %d", number)
+    log.logger.error("something else")
+    assert log.lines() == [f"read: {number}" for number in range(RECORDS_MAX)] + ["something else"]
+    log.now += PERIOD_S
+    log.logger.error("read: %d", 1000)
+    log.logger.error("read: %d", 1001)
+    left_out = 1000 - RECORDS_MAX
+    assert log.lines() == [f"read: 1000 ({left_out} like this were left out before)", "read: 1001"]
+
+
+def test_messages_without_end_take_bounded_memory() -> None:
+    log = Log()
+    for number in range(5000):
+        log.logger.error(f"unlike {number}")
+    assert len(log.lines()) == 5000
+    (flood,) = log.logger.handlers[0].filters
+    assert len(flood._kinds) <= 1000  # type: ignore[union-attr]

@@ -10,9 +10,9 @@ from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.delegations import grants
 from aspenfs.kv import levels
 from aspenfs.kv.types import put
-from aspenfs.sim.delegation_sabotage import first_free_number
 from aspenfs.sim.faults import FaultMix
 from aspenfs.sim.invariants import Violation
+from aspenfs.sim.sabotage import first_free_number
 from aspenfs.sim.scheduler import SECOND, RandomStreams
 from aspenfs.sim.simulation import plan, run
 from aspenfs.sim.workloads.file_nodes import SimMemberStore

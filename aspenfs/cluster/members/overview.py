@@ -1,8 +1,7 @@
 """The cluster as this node sees it: the list of members, and their problems with advice.
 
 Belongs here: the facts that `aspen status`, `aspen member list` and the tree `cluster/` share. Not here:
-members' rows and changes (`manager.py`), this node's own metrics (`cluster/store/status.py`), terminal
-output.
+members' rows and changes (`manager.py`), this node's own metrics (`NodeStore.status`), terminal output.
 """
 
 import re

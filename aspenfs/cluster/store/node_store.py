@@ -31,10 +31,10 @@ from aspenfs.cluster.store.maintenance import StoreMaintenance
 from aspenfs.cluster.store.pipeline import Pipeline
 from aspenfs.cluster.store.proposal_port import NodeProposalPort
 from aspenfs.cluster.store.replacement import StateReplacement
-from aspenfs.cluster.store.status import figures
 from aspenfs.cluster.store.storage import NodeStorage, open_storage
 from aspenfs.cluster.store.writer import BeforePropose, CommandWriter
 from aspenfs.cluster.wal.syncer import Hook
+from aspenfs.host.state_swap import WAL_DIRECTORY
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.keys import USER_START
@@ -421,3 +421,46 @@ def _log_observer_error(error: Exception) -> None:
     continues.
     """
     logger.error("an observer of the store failed", exc_info=error)
+
+
+def figures(storage: NodeStorage, engine: Engine, pipeline: Pipeline, condition: str) -> dict[str, int | str]:
+    """Returns the store's metrics: indices, counts, sizes (`_bytes`) and durations in microseconds
+    (`_us`).
+    """
+    node, disk, wal, state = storage.identity, storage.disk, storage.wal, storage.state
+    syncer, applier = pipeline.syncer, pipeline.applier
+    segments = [_size_bytes(disk, f"{WAL_DIRECTORY}/{name}") for name in disk.list(WAL_DIRECTORY)]
+    return {
+        "cluster": node.name,
+        "cluster_id": node.cluster_id.hex(),
+        "node": node.node_id,
+        "state": condition,
+        "revision": engine.revision,
+        "committed": engine.committed_revision,
+        "applied": state.applied_index,
+        "durable": wal.synced_index,
+        "state_durable": state.durable_index,
+        "wal_first": wal.first_index,
+        "wal_last": wal.last_index,
+        "wal_segments": len(segments),
+        "wal_bytes": sum(segments),
+        "overlay_bytes": engine.overlay.bytes,
+        "state_bytes": state.size_bytes(),
+        "state_sealed": int(state.sealed),  # every value in it has its checksum
+        "applied_batches": applier.batches,
+        "syncs": syncer.syncs,
+        "sync_last_us": syncer.last_ns // 1000,
+        "sync_mean_us": syncer.total_ns // 1000 // max(1, syncer.syncs),
+        "sync_longest_us": syncer.longest_ns // 1000,
+    }
+
+
+def _size_bytes(disk: Disk, path: str) -> int:
+    try:
+        file = disk.open(path)
+    except FileNotFoundError:
+        return 0  # trimmed since it was listed
+    try:
+        return file.size()
+    finally:
+        file.close()

@@ -1,8 +1,8 @@
 """The write-ahead log: entries, term and vote in one sequence of frames, durable with one fdatasync.
 
 This is the log's interface: append, sync, truncate, trim, replay. The bytes are in `format.py`, reading a
-directory back in `recovery.py` and `startup.py`, segment files in `segments.py`, and `docs/dev/design/wal.md`
-describes all of it.
+directory back in `recovery.py`, segment files in `segments.py`, and `docs/dev/design/wal.md` describes all
+of it.
 
 Guarantees:
  - `append` returns when the frame is in the page cache: it survives the end of this process.
@@ -20,6 +20,7 @@ only when a segment is full and the next is not ready.
 """
 
 import contextlib
+import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from operator import itemgetter
@@ -36,19 +37,21 @@ from aspenfs.cluster.wal.format import (
     WalFrameKind,
     encode_frame,
 )
-from aspenfs.cluster.wal.recovery import RecoveredLog, WalReport, WalSegment, verify
+from aspenfs.cluster.wal.recovery import RecoveredLog, WalReport, WalSegment, recover, verify
 from aspenfs.cluster.wal.replay import ReplayedEntry, SegmentSpan, Truncation, replay
-from aspenfs.cluster.wal.segments import SegmentPool
-from aspenfs.cluster.wal.startup import make_durable, open_directory
+from aspenfs.cluster.wal.segments import SegmentPool, storage_error
 from aspenfs.cluster.wal.tail import CONTROL_BYTES, WalTail
 from aspenfs.errors import Busy, Closed, NoSpace, StorageError, SyncFailed, TxnTooLarge
-from aspenfs.limits import KIB, WAL_FRAME_BYTES_MAX, WAL_SEGMENT_BYTES
+from aspenfs.limits import KIB, MIB, WAL_FRAME_BYTES_MAX, WAL_SEGMENT_BYTES
 from aspenfs.seams import Disk, DiskFile
 
 __all__ = ["PendingSync", "ReplayedEntry", "Wal", "WalFrameKind", "WalReport", "verify"]
 
 SEGMENT_BYTES_MIN: Final = 4 * KIB
 _kind: Final = itemgetter(0)  # of a frame
+logger = logging.getLogger(__name__)
+
+_REWRITE_BYTES: Final = 1 * MIB  # at a time
 
 
 class PendingSync(NamedTuple):
@@ -505,3 +508,58 @@ class Wal:
             ]
             truncations = list(self._truncations)
         return replay(self._disk, self._directory, pieces, truncations, from_index, last)
+
+
+def open_directory(disk: Disk, directory: str, cluster_id: bytes) -> RecoveredLog:
+    """Reads the log in `directory`, which is created if it is missing. Raises the errors of `Wal.open`."""
+    try:
+        _make_durable_directory(disk, directory)
+        return recover(disk, directory, cluster_id)
+    except OSError as error:
+        raise storage_error(error, f"opening the log {directory}") from error
+
+
+def make_durable(found: RecoveredLog, pool: SegmentPool, directory: str) -> None:
+    """Syncs the recovered segments and closes all but the last one. Raises OSError if a write or sync fails.
+
+    After the end of a process the log may be in the page cache only, and replayed entries must not be lost
+    any more. After a failed sync the kernel has marked unwritten pages clean, so frames that may be unsynced
+    are written again first. Files after the end of the log lose their names before anything is appended, so
+    that no later recovery takes them for a continuation.
+    """
+    number, offset = found.synced
+    for segment in found.segments:
+        if segment.number >= number:
+            _write_again(segment, offset if segment.number == number else FIRST_FRAME)
+        segment.file.datasync()
+        if segment is not found.segments[-1]:
+            segment.file.close()
+    for segment in found.dropped:
+        segment.file.close()
+    pool.retire_now([segment.name for segment in found.dropped])
+    if found.torn_bytes:
+        logger.warning(
+            "wal torn tail dropped directory=%s bytes=%d: what no sync had covered; expected after loss "
+            "of power, damage after anything less",
+            directory,
+            found.torn_bytes,
+        )
+
+
+def _write_again(segment: WalSegment, offset: int) -> None:
+    """Rewrites the frames of a segment from `offset` on, unchanged."""
+    while offset < segment.end:
+        data = segment.file.pread(min(_REWRITE_BYTES, segment.end - offset), offset)
+        segment.file.pwrite(data, offset)
+        offset += len(data)
+
+
+def _make_durable_directory(disk: Disk, directory: str) -> None:
+    disk.make_directory(directory)
+    try:
+        disk.sync_directory(directory)  # an earlier process may have failed to
+        while directory:
+            directory = directory.rpartition("/")[0]
+            disk.sync_directory(directory)
+    except OSError as error:
+        raise SyncFailed(f"fsync of the directory of the log failed: {error}") from error

@@ -1,7 +1,7 @@
 """Reads a log directory back, and decides which segments and frames are valid and what is damage.
 
 Everything here only reads: `recover` (for `Wal.open` and `aspen check`) and `verify`. Not here: acting on the
-findings (`startup.py`).
+findings (`log.py`).
 
 An invalid frame was either torn by a power failure before it was acknowledged (cut the log there), or was
 durable and is damaged now (refuse to open). To tell the two apart, each frame records how far the log was

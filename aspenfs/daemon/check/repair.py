@@ -33,10 +33,9 @@ from aspenfs.cluster.state.row_salvage import SalvagedRows, collect
 from aspenfs.cluster.store import salvage
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.cluster.wal.format import ADVICE as LOG_ADVICE
-from aspenfs.cluster.wal.log import Wal
+from aspenfs.cluster.wal.log import Wal, open_directory
 from aspenfs.cluster.wal.salvage import SalvagedLog, collect_entries
 from aspenfs.cluster.wal.segments import storage_error
-from aspenfs.cluster.wal.startup import open_directory
 from aspenfs.errors import Corrupt
 from aspenfs.features.files.core.damage import RowDescription, describe_rows, key_range, replacement_rows
 from aspenfs.host import identity, state_swap

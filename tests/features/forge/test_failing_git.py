@@ -8,8 +8,8 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.forge.service import merge as merging
 from aspenfs.features.forge.service import mirrors
+from aspenfs.features.forge.service.git_process import run_with_rlimits
 from aspenfs.features.forge.service.repository_cache import run_git
-from aspenfs.features.forge.service.rlimits import run_with_rlimits
 from aspenfs.features.forge.service.scratch import ScratchRepository
 from tests.features.forge.hosted import Hosted, in_trio
 from tests.features.forge.packs import commit_of, pack_of

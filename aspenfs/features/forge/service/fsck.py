@@ -17,8 +17,8 @@ from aspenfs import errors
 from aspenfs.features.forge.core.objects.lookup import WHOLE_BYTES_MAX, locate
 from aspenfs.features.forge.core.objects.pack_format import TYPE_NAMES
 from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.service.git_process import run_with_rlimits
 from aspenfs.features.forge.service.pack_verification import DescriptorSource, path_of
-from aspenfs.features.forge.service.rlimits import run_with_rlimits
 from aspenfs.features.forge.service.scratch import NO_GIT, ScratchRepository, scratch_in
 
 _MISSING: Final = re.compile(r"error in blob ([0-9a-f]{40}): git(?:modules|attributes)Missing")

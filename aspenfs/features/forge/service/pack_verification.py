@@ -22,7 +22,7 @@ from aspenfs.features.forge.core.objects.loose import OBJECT_BYTES_MAX
 from aspenfs.features.forge.core.objects.pack_format import TYPES, GitObject, PackIndex, read_entry
 from aspenfs.features.forge.core.ports import ByteSource
 from aspenfs.features.forge.core.rows import OBJECT_BYTES
-from aspenfs.features.forge.service.rlimits import run_with_rlimits
+from aspenfs.features.forge.service.git_process import run_with_rlimits
 from aspenfs.limits import GIB
 
 INFLATED_BYTES_MAX: Final = 2 * GIB  # of all entries of any pack, and

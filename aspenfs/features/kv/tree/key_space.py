@@ -9,6 +9,7 @@ change through the mount empties gets a marker in the same transaction, so that 
 shell.
 """
 
+import re
 import stat
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
@@ -28,7 +29,6 @@ from aspenfs.features.kv.tree.attributes import (
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, KeyInodes
 from aspenfs.features.kv.tree.locks import KeyLocks
 from aspenfs.features.kv.tree.paths import ChildTarget, child, escaped_bytes, is_continuation, name_bytes_min
-from aspenfs.features.kv.tree.walk import components
 from aspenfs.kv.keys import KEYS
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import (
@@ -52,6 +52,10 @@ from aspenfs.vfs.tree import Attr, Caller
 
 MARKERS: Final = b"d/"
 CONFLICTS_MAX: Final = 64  # a change that loses this many races in a row gives up with EAGAIN
+SKIP_STEPS: Final = 8  # items read past before a seek: cheaper for a directory of few keys
+_BELOW_SLASH = re.compile(rb"[\x00-\x2e]")
+
+Component = tuple[bytes, Record | None, bool]
 
 
 class TxnPart(NamedTuple):
@@ -410,3 +414,67 @@ def together(*changes: TxnPart | Sequence[TxnPart]) -> TxnPart:
             joined.compares.extend(part.compares)
             joined.operations.extend(part.operations)
     return joined
+
+
+def components(store: Store, base: bytes, after: bytes | None) -> Iterator[Component]:
+    """Yields each component below the store's prefix `base` once, in byte order, beginning after `after`
+    (None: all).
+
+    An item is (component, the record of the key that ends with it or None, whether any key is below it). A
+    key equal to `base` is an empty component with a record: among markers, that is the directory's own.
+
+    Keys are ordered as whole byte strings, and "/" is not the least byte: "a", "a-b", "a/x". A listing in
+    that order would reach the directory `a` after `a-b`, and could show it twice or never if it turned into a
+    file meanwhile. So components are yielded in their own order, and a seek skips the keys below each.
+    """
+    end = prefix_end(base)
+    size = len(base)
+    # Before this position there is only `after` itself and components before it.
+    scan = store.scan(base if after is None else base + after + b"\0", end)
+    item = next(scan, None)
+    while item is not None:
+        key, record = item
+        slash = key.find(b"/", size)
+        component = key[size:] if slash < 0 else key[size:slash]
+        if after is not None and component <= after:
+            scan, item = _skip(store, scan, base + component + b"0", end)
+            continue
+        following = next(scan, None)
+        for low in _BELOW_SLASH.finditer(component):
+            # Directories that are ordered before this key as components, behind it as keys.
+            shorter = component[: low.start()]
+            if (after is None or shorter > after) and _is_below(store, base + shorter, following):
+                yield shorter, None, True
+                after = shorter
+        after = component
+        if slash < 0:
+            yield component, record, _is_below(store, key, following)
+        else:
+            yield component, None, True
+        item = following
+
+
+def _is_below(store: Store, key: bytes, following: tuple[bytes, Record] | None) -> bool:
+    """Returns whether any key begins with `key` + b"/". `following` is the scan's next item; no such key
+    precedes it.
+    """
+    if following is None or following[0] >= (end := key + b"0"):
+        return False
+    start = key + b"/"
+    if following[0] >= start:
+        return True
+    return bool(store.range(start, end, limit=1, keys_only=True))
+
+
+def _skip(
+    store: Store, scan: Iterator[tuple[bytes, Record]], target: bytes, end: bytes
+) -> tuple[Iterator[tuple[bytes, Record]], tuple[bytes, Record] | None]:
+    """Advances a scan to `target`, by a few steps or by a new seek. Returns the scan and its first item at or
+    after `target`.
+    """
+    for _ in range(SKIP_STEPS):
+        item = next(scan, None)
+        if item is None or item[0] >= target:
+            return scan, item
+    scan = store.scan(target, end)
+    return scan, next(scan, None)

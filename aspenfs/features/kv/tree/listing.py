@@ -9,7 +9,7 @@ listed exactly once, whatever happens to it or its neighbours.
 from collections.abc import Iterator
 
 from aspenfs.features.kv.tree.inodes import DirectoryInode
-from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
+from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, components
 from aspenfs.features.kv.tree.paths import (
     CONTINUED,
     PIECE_BYTES,
@@ -20,7 +20,6 @@ from aspenfs.features.kv.tree.paths import (
     first_piece,
     is_continuation,
 )
-from aspenfs.features.kv.tree.walk import components
 from aspenfs.kv.keys import KEYS
 from aspenfs.kv.types import Record
 from aspenfs.limits import NAME_BYTES_MAX

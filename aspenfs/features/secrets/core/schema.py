@@ -216,3 +216,16 @@ class RouteTable:
 
 def no_route(path: str) -> errors.NotFound:
     return errors.NotFound(f"unsupported path: no handler for route {path[:200]!r}")
+
+
+def unused(data: JSON, names: str, reason: str, **defaults: Any) -> list[str]:
+    """Returns a warning for each field of `names` that `data` gives, unless it is empty or in `defaults`.
+
+    It is for supported fields that have no effect on the request at hand, such as a `context` for a key that
+    is not derived. Vault accepts such fields and its clients send them, so they are not refused.
+    """
+    return [
+        f"{name} was ignored, since {reason}"
+        for name in names.split()
+        if data.get(name) and data[name] != defaults.get(name)
+    ]

@@ -8,8 +8,8 @@ import trio
 import trio.testing
 
 from aspenfs import errors
-from aspenfs.features.forge.web.smart.commands import PushCommands
 from aspenfs.features.forge.web.smart.exchange import HttpExchange
+from aspenfs.features.forge.web.smart.receive_pack import PushCommands
 
 
 def exchange_of(*messages: dict[str, Any], encoding: bytes = b"identity") -> HttpExchange:

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 import trio
 
+from aspenfs.features.kv.tree.key_space import SKIP_STEPS, components
 from aspenfs.features.kv.tree.tree import KVTree
-from aspenfs.features.kv.tree.walk import SKIP_STEPS, components
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.types import Record, put
 from tests.features.subject import CountingEntropy, KVSetup, Mounted, StepClock, run

@@ -4,8 +4,6 @@ router.py         the routes: authentication, finding the repository, errors as 
 exchange.py       request and response bodies as streams
 upload_pack.py    clone and fetch, by `git upload-pack`
 receive_pack.py   push, from the commands to the status report
-commands.py       parses the commands that precede the pack of a push
-quarantine.py     holds the pack of a push until it is verified
 checks.py         check results from CI systems
 """
 

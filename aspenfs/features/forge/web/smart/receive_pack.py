@@ -4,7 +4,10 @@ It replaces `git receive-pack`, which can only update refs that are files.
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -13,6 +16,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.branch_protection import rules_of, symbolic_ref_chain
 from aspenfs.features.forge.core.names import FOR, HEADS, PATCHES, check_ref, printable_ref
+from aspenfs.features.forge.core.objects.loose import OBJECT_BYTES_MAX
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.refs.update import CHANGES_MAX, change_refs
@@ -20,11 +24,11 @@ from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.items import PatchPushResult
 from aspenfs.features.forge.core.tracker.patch_push import OPTIONS, is_patch_option
 from aspenfs.features.forge.service.context import ForgeService
-from aspenfs.features.forge.service.git_process import LONG_S, ConcurrencyLimit
+from aspenfs.features.forge.service.git_process import LONG_S, ConcurrencyLimit, capture_git
+from aspenfs.features.forge.service.pack_cache import append, check_room
 from aspenfs.features.forge.web.authentication import Visitor
-from aspenfs.features.forge.web.smart.commands import PushCommands
 from aspenfs.features.forge.web.smart.exchange import HttpExchange, reason
-from aspenfs.features.forge.web.smart.quarantine import PACK_BYTES_MAX, PushQuarantine
+from aspenfs.limits import GIB, KIB, MIB
 from aspenfs.web.worker import allow_pauses
 
 log = logging.getLogger(__name__)
@@ -39,6 +43,137 @@ _CAPABILITIES: Final = (
     b"agent=aspenfs"
 )
 _UNCERTAIN: Final = (errors.ClusterError, errors.StorageError)  # not the fault of one ref
+PACK_BYTES_MAX: Final = 8 * GIB
+VERIFY_S: Final = 120  # for any pack, and a second more for each
+VERIFY_BYTES_A_S: Final = MIB // 8  # of it
+_EMPTY_PACK: Final = b"PACK\0\0\0\2\0\0\0\0"  # and a checksum
+# Git streams blobs above the threshold. Below it, the limit refuses a huge object before it is inflated.
+_INDEX_PACK: Final = ("-c", f"core.bigFileThreshold={1 << 62}", "index-pack", "--stdin", "--fix-thin")
+_LIMITED: Final = {"GIT_ALLOC_LIMIT": str(OBJECT_BYTES_MAX + 1)}
+COMMANDS_BYTES_MAX: Final = 10 * MIB  # some 100,000 refs
+OPTIONS_BYTES_MAX: Final = 128 * KIB
+_COMMAND: Final = re.compile(rb"([0-9a-f]{40}) ([0-9a-f]{40}) ([^\n]{1,4096})")
+
+
+@dataclass(slots=True)
+class PushCommands:
+    """The start of a push request: ref changes, capabilities and push options (gitprotocol-pack(5)).
+
+    After an error in `read`, the capabilities read so far decide how to report it.
+    """
+
+    changes: dict[bytes, RefChange] = field(default_factory=dict)
+    capabilities: frozenset[bytes] = frozenset()
+    options: list[str] = field(default_factory=list)
+    is_shallow: bool = False
+
+    async def read(self, exchange: HttpExchange) -> None:
+        """Reads the ref changes and push options. Raises InvalidArgument if malformed, and TooLarge if too
+        long.
+        """
+        await _read_section(exchange, COMMANDS_BYTES_MAX, "refs", self._add_command)
+        if b"push-options" in self.capabilities:
+            await _read_section(exchange, OPTIONS_BYTES_MAX, "options", self._add_option)
+
+    def _add_command(self, line: bytes) -> None:
+        if line.startswith(b"shallow "):
+            self.is_shallow = True
+            return
+        command, _, capabilities = line.partition(b"\0")
+        if not self.changes:
+            self.capabilities = frozenset(capabilities.split())
+        matched = _COMMAND.fullmatch(command)
+        if matched is None:
+            raise errors.InvalidArgument(f"not a change of a ref with SHA-1 ids: {command[:200]!r}")
+        old, new = (None if value == pkt_line.NO_OBJECT else value for value in matched.group(1, 2))
+        if matched[3] in self.changes:
+            raise errors.InvalidArgument(f"the push names {matched[3]!r} twice")
+        self.changes[matched[3]] = RefChange(matched[3], old, new)
+
+    def _add_option(self, line: bytes) -> None:
+        try:
+            self.options.append(line.decode())
+        except UnicodeDecodeError:
+            raise errors.InvalidArgument(f"a push option is not UTF-8: {line[:80]!r}") from None
+
+
+async def _read_section(
+    exchange: HttpExchange, bytes_max: int, items: str, add: Callable[[bytes], None]
+) -> None:
+    """Calls `add` with each pkt-line up to the next flush packet."""
+    total = 0
+    while (head := await exchange.read(pkt_line.HEAD_BYTES)) != pkt_line.FLUSH:
+        size = pkt_line.data_size(head)
+        total += pkt_line.HEAD_BYTES + size
+        if total > bytes_max:
+            raise errors.TooLarge(f"the {items} of one push may have {bytes_max} bytes: send fewer at a time")
+        add((await exchange.read(size)).removesuffix(b"\n"))
+        await trio.lowlevel.checkpoint()
+
+
+class PushQuarantine:
+    """Holds the pack of a push in a private copy of the repository until its connectivity is verified."""
+
+    def __init__(self, copy: Path) -> None:
+        self._copy, self._file = copy, copy / "incoming"
+        self._size, self._is_empty = 0, False
+
+    async def receive(self, exchange: HttpExchange) -> None:
+        """Writes the rest of the request, which is the pack, to disk.
+
+        Raises TooLarge, NoSpace, or InvalidArgument if the pack is missing or does not arrive in time.
+        """
+        with trio.move_on_after(LONG_S) as time_limit:
+            while piece := await exchange.read(MIB):
+                self._is_empty = not self._size and piece.startswith(_EMPTY_PACK)
+                self._size += len(piece)
+                if self._size > PACK_BYTES_MAX:
+                    raise errors.TooLarge(
+                        f"a push may have {PACK_BYTES_MAX // GIB} GiB: push older commits first"
+                    )
+                await append(self._file, piece)
+        if time_limit.cancelled_caught or not self._size:
+            raise errors.InvalidArgument("the pack of the push is missing, or did not come in time")
+
+    async def complete(self) -> Path | None:
+        """Adds the missing delta bases to a thin pack. Returns its path, or None if it has no objects.
+
+        Raises InvalidArgument if git refuses the pack, and TooLarge for an oversized object.
+        """
+        if self._is_empty:
+            return None
+        check_room(self._copy, self._size)
+        with self._file.open("rb") as file:
+            done = await capture_git(
+                self._copy, *_INDEX_PACK, stdin=file, environment=_LIMITED, timeout_s=self._timeout_s
+            )
+        await trio.Path(self._file).unlink()
+        if "over limit" in done.stderr:
+            raise errors.TooLarge(f"an object has more than {OBJECT_BYTES_MAX} bytes: keep it in files/")
+        if done.code or done.cut:
+            raise errors.InvalidArgument(f"the pack was not stored: {done.stderr}")
+        return self._copy / f"objects/pack/pack-{done.stdout.split(maxsplit=2)[1].decode()}.pack"
+
+    async def check_connected(self, tips: Collection[bytes], is_shallow: bool) -> None:
+        """Raises InvalidArgument unless the copy has every object that is reachable from `tips`."""
+        done = await capture_git(
+            self._copy,
+            "rev-list",
+            "--objects",
+            "--quiet",
+            "--stdin",
+            "--not",
+            "--all",
+            stdin=b"\n".join(tips) + b"\n",
+            timeout_s=self._timeout_s,
+        )
+        if done.code:
+            advice = "run `git fetch --unshallow` first" if is_shallow else "run `git fsck`, and push again"
+            raise errors.InvalidArgument(f"objects are missing: {advice} ({done.stderr.strip()})")
+
+    @property
+    def _timeout_s(self) -> int:
+        return VERIFY_S + self._size // VERIFY_BYTES_A_S
 
 
 class ReceivePackServer:

@@ -1,7 +1,7 @@
 """`aspen secrets import`: finds what to import from Vault or OpenBao, and reports progress and a summary.
 
-`source.py` reads the source, `importer.py` copies each item, `policies.py` decides which policies are safe to
-import, and `left_behind.py` lists what is never imported.
+`source.py` reads the source, `importer.py` copies each item, and `policies.py` decides which policies are
+safe to import.
 """
 
 import sys
@@ -32,7 +32,6 @@ from aspenfs.features.secrets.cli.vault_import.importer import (
     MountPaths,
     kind_of,
 )
-from aspenfs.features.secrets.cli.vault_import.left_behind import SENTINEL, left_behind
 from aspenfs.features.secrets.cli.vault_import.policies import (
     DEFAULT,
     PolicyPlan,
@@ -52,6 +51,56 @@ _ADVICE: Final = "the token needs to read sys/mounts, sys/policies and the mount
 _AT_ONCE: Final = 1_000  # given to the threads together: Ctrl-C waits for few
 _OWN: Final = ("system", "identity", "cubbyhole", "ns_system", "ns_identity", "ns_cubbyhole")  # of each Vault
 _ENDS: Final = (errors.Unreachable, errors.Sealed, errors.NoQuorum, errors.NoSpace)  # others: of one secret
+_NAMES_SHOWN: Final = 10
+_TABLES: Final = {"sys/auth": "auth methods", "sys/audit": "audit devices"}
+SENTINEL: Final = ("sys/policies/egp", "sys/policies/rgp")
+_LISTS: Final = {
+    "identity/entity/name": "entities with their aliases and policies",
+    "identity/group/name": "groups with their policies",
+    "identity/mfa/login-enforcement": "requirements of a second factor",
+    "identity/oidc/role": "roles for identity tokens",
+    "sys/leases/lookup": "leases",
+    "sys/namespaces": "namespaces with all that they hold",
+    "sys/policies/password": "password policies",
+    **dict.fromkeys(SENTINEL, "Sentinel policies"),
+    "sys/quotas/rate-limit": "rate limits",
+    "sys/quotas/lease-count": "limits of leases",
+}
+
+
+def left_behind(there: SourceVault) -> Mapping[str, str]:
+    """Returns descriptions of the source's objects that are not imported, by path. The entry "sys" names what
+    the token cannot list.
+    """
+    found: dict[str, str] = {}
+    unseen = []
+    for path, kind in {**_TABLES, **_LISTS}.items():
+        try:
+            if path in _TABLES:
+                found.update(_of_table(path, there.read(path)))
+            elif names := there.names(path):
+                found[path] = f"{kind}: {_shown(names)}"
+        except (Refused, Failure):
+            unseen.append(f"{kind} ({path})")
+    if unseen:
+        found["sys"] = f"whatever there is of these, which the token cannot list: {', '.join(unseen)}"
+    return found
+
+
+def _of_table(path: str, table: Any) -> Iterator[tuple[str, str]]:
+    for name, entry in sorted(table.items()) if isinstance(table, dict) else ():
+        kind, name = entry.get("type") if isinstance(entry, dict) else "unknown", name.strip("/")
+        if path == "sys/audit":
+            yield f"{path}/{name}", f"audit device of type {kind}"
+        elif kind in ("token", "ns_token"):
+            yield f"auth/{name}", "all tokens, with their roles and cubbyholes"
+        else:
+            yield f"auth/{name}", f"auth method of type {kind}, with its roles and users"
+
+
+def _shown(names: Sequence[str]) -> str:
+    more = len(names) - _NAMES_SHOWN
+    return ", ".join(names[:_NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
 
 
 class ImportRun:

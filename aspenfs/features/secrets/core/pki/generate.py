@@ -31,7 +31,7 @@ from aspenfs.features.secrets.core.pki.lifetime import LifetimeLimits, rfc3339, 
 from aspenfs.features.secrets.core.pki.mount import PkiMount, certificate_rows, serial_text
 from aspenfs.features.secrets.core.pki.state import Issuer, PkiKey, PkiState
 from aspenfs.features.secrets.core.request import SecretsRequest, SecretsResponse
-from aspenfs.features.secrets.core.unused_fields import unused
+from aspenfs.features.secrets.core.schema import unused
 
 NO_URLS: Final = (
     "config/urls is empty: certificates of this issuer will not say where its CRL and OCSP answers are"

@@ -23,7 +23,7 @@ from aspenfs.features.secrets.core.pki.issuers import checked_name
 from aspenfs.features.secrets.core.pki.mount import PkiMount
 from aspenfs.features.secrets.core.pki.state import Issuer, PkiKey, PkiState
 from aspenfs.features.secrets.core.request import SecretsRequest, SecretsResponse
-from aspenfs.features.secrets.core.unused_fields import unused
+from aspenfs.features.secrets.core.schema import unused
 
 _CERTIFICATES: Final = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
 _IGNORED_LABELS: Final = ("X509 CRL", "CRL", "EC PARAMETERS", "CERTIFICATE REQUEST", "DH PARAMETERS")

@@ -32,7 +32,7 @@ from aspenfs.features.secrets.core.pki.roles import PkiRole
 from aspenfs.features.secrets.core.pki.sans import CertificateNames
 from aspenfs.features.secrets.core.pki.state import Issuer
 from aspenfs.features.secrets.core.request import SecretsRequest, SecretsResponse
-from aspenfs.features.secrets.core.unused_fields import unused
+from aspenfs.features.secrets.core.schema import unused
 
 _ANY_KEY: Final = PkiRole(key_type="any")
 

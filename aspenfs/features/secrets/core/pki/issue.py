@@ -34,7 +34,7 @@ from aspenfs.features.secrets.core.pki.roles import PkiRole
 from aspenfs.features.secrets.core.pki.sans import CertificateNames
 from aspenfs.features.secrets.core.pki.state import Issuer
 from aspenfs.features.secrets.core.request import SecretLease, SecretsRequest, SecretsResponse
-from aspenfs.features.secrets.core.unused_fields import unused
+from aspenfs.features.secrets.core.schema import unused
 
 _VERBATIM: Final = PkiRole(key_type="any", server_flag=False, client_flag=False)
 

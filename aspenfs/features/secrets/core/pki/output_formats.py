@@ -14,7 +14,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.pki import pem
 from aspenfs.features.secrets.core.pki.keys import PrivateKey, kind_of
-from aspenfs.features.secrets.core.unused_fields import unused
+from aspenfs.features.secrets.core.schema import unused
 
 _FORMATS: Final = ("pem", "der", "pem_bundle")
 

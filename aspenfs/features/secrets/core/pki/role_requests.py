@@ -8,7 +8,7 @@ from aspenfs.features.secrets.core.pki.issuers import is_name
 from aspenfs.features.secrets.core.pki.mount import PkiMount, retry_on_conflict
 from aspenfs.features.secrets.core.pki.roles import PkiRole
 from aspenfs.features.secrets.core.request import DONE, SecretsRequest, SecretsResponse
-from aspenfs.features.secrets.core.unused_fields import unused
+from aspenfs.features.secrets.core.schema import unused
 
 
 async def list_roles(mount: PkiMount, request: SecretsRequest) -> SecretsResponse:

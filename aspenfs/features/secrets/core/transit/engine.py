@@ -15,6 +15,7 @@ from aspenfs.features.secrets.core.request import (
     SecretsRequest,
     SecretsResponse,
 )
+from aspenfs.features.secrets.core.schema import unused
 from aspenfs.features.secrets.core.storage import EngineStorage
 from aspenfs.features.secrets.core.transit.backup import read_backup, write_backup
 from aspenfs.features.secrets.core.transit.batch import BatchItems
@@ -31,7 +32,6 @@ from aspenfs.features.secrets.core.transit.keystore import KeyStore, StoredKey
 from aspenfs.features.secrets.core.transit.keytypes import DEFAULT_TYPE, find_type
 from aspenfs.features.secrets.core.transit.routes import ROUTES, unused_with
 from aspenfs.features.secrets.core.transit.signatures import SignatureHandlers
-from aspenfs.features.secrets.core.unused_fields import unused
 from aspenfs.seams import Clock, Entropy
 
 CONFIG: Final = "config/keys"

@@ -7,9 +7,9 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.request import JSON, SecretsResponse
+from aspenfs.features.secrets.core.schema import unused
 from aspenfs.features.secrets.core.transit.material import HASHES
 from aspenfs.features.secrets.core.transit.signatures import read_hash, unused_hashes
-from aspenfs.features.secrets.core.unused_fields import unused
 from aspenfs.seams import Entropy
 
 RANDOM_BYTES_MAX: Final = 128 * 1024

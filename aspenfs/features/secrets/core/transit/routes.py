@@ -8,12 +8,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from aspenfs.features.secrets.core.request import JSON
-from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields, RouteTable
+from aspenfs.features.secrets.core.schema import NONE, ApiRoute, Fields, RouteTable, unused
 from aspenfs.features.secrets.core.transit.batch import BatchItems
 from aspenfs.features.secrets.core.transit.keys import TransitKey
 from aspenfs.features.secrets.core.transit.keytypes import DEFAULT_TYPE
 from aspenfs.features.secrets.core.transit.signatures import DEFAULT_HASH, unused_hashes
-from aspenfs.features.secrets.core.unused_fields import unused
 
 
 def _batch(item: Fields) -> Fields:

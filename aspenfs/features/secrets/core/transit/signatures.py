@@ -13,6 +13,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.executor import Executor
 from aspenfs.features.secrets.core.request import JSON, SecretsResponse
+from aspenfs.features.secrets.core.schema import unused
 from aspenfs.features.secrets.core.transit.batch import (
     TOO_OLD,
     BatchItems,
@@ -28,7 +29,6 @@ from aspenfs.features.secrets.core.transit.encryption import ABSENT, version_to_
 from aspenfs.features.secrets.core.transit.keys import KeyVersion, TransitKey
 from aspenfs.features.secrets.core.transit.keystore import KeyStore, StoredKey
 from aspenfs.features.secrets.core.transit.material import HASHES, SALT_AS_HASH, SALT_AUTO, SigningOptions
-from aspenfs.features.secrets.core.unused_fields import unused
 
 DEFAULT_HASH: Final = "sha2-256"
 CONTEXT_BYTES_MAX: Final = 255
