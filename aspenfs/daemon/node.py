@@ -67,6 +67,7 @@ from aspenfs.daemon.tasks import BackgroundTasks, pause
 from aspenfs.daemon.trees import Trees
 from aspenfs.events.core import cluster_events
 from aspenfs.features import records
+from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.resources import Resources
 from aspenfs.features.status.tree.tree import metrics as metrics_text
@@ -83,7 +84,6 @@ from aspenfs.host import descriptors, identity, installed, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemClock, SystemEntropy
-from aspenfs.kv.commands import Command
 from aspenfs.kv.levels import CLUSTER_ACL
 from aspenfs.vfs.coherence import Coherence
 from aspenfs.vfs.filesystem import FileSystem
@@ -124,7 +124,7 @@ class Node:
             reserve=DiskReserve(directory.path),
             incarnation=incarnation.number,
             salvages=True,
-            before_propose=self._before_propose,
+            schema=SCHEMA,
             essential=[*ESSENTIAL, *(prefix for record in records() for prefix in record.essential())],
         )
         if self.store.identity.name != options.name:
@@ -147,6 +147,7 @@ class Node:
             is_member=self._is_member,
             yield_to_loop=trio.lowlevel.checkpoint,
         )
+        self.members.before_removal.append(self.volume.delegations.recalls.ask_to_leave)
         self.objects = ObjectService(
             self.buckets,
             self.replicator,
@@ -257,6 +258,7 @@ class Node:
             refusal=lambda: store.space.refusal,
             free_bytes=lambda: 0 if store.space.is_log_full else disk.free_bytes(),
         )
+        store.await_before_proposals(replicator.before_propose)
         store.observe(replicator.observe, (CHUNK_PREFIX[:2],))
         store.replaced.append(replicator.state_replaced)
         self.members = MemberManager(store, consensus, peers, replicator.lacking)
@@ -313,9 +315,6 @@ class Node:
         """Runs in the sync thread before the log is synced: chunks must be durable before their entry."""
         if self._must_sync_chunks():
             self.chunk_store.sync()
-
-    async def _before_propose(self, command: Command) -> None:
-        await self.replicator.before_propose(command)
 
     def _is_in_use(self, digest: bytes) -> bool:
         return digest in self.chunks.pinned or self.store.ahead.needs_chunk(digest)

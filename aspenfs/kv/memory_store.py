@@ -11,6 +11,7 @@ from aspenfs.kv import commands
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.memory_state import MemoryState
+from aspenfs.kv.schema import PLAIN_ROWS
 from aspenfs.kv.speculative.group_queue import ProposalPort
 from aspenfs.kv.speculative.writes import SpeculativeWrites
 from aspenfs.kv.state import Outcome
@@ -51,7 +52,12 @@ class MemoryStore:
         self.state = MemoryState()
         self.engine = Engine(self.state, clock, entropy, event_factory)
         self.ahead = SpeculativeWrites(
-            self.engine, self.node_id, clock, event_factory, cast(ProposalPort, _NullProposalPort())
+            self.engine,
+            self.node_id,
+            clock,
+            event_factory,
+            cast(ProposalPort, _NullProposalPort()),
+            PLAIN_ROWS,
         )
         self._journal = journal
         self.get = self.engine.get

@@ -25,6 +25,7 @@ from aspenfs.cluster.state.read_view import TERM
 from aspenfs.cluster.wal.log import Wal
 from aspenfs.cluster.wal.syncer import Syncer
 from aspenfs.errors import AspenError, Corrupt, StorageError
+from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.kv import commands, levels
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.state import Effect
@@ -102,6 +103,7 @@ class SimProcess(Consensus):
             self._stops,
             [(applied, term_of(state))],
             configuration,
+            SCHEMA,
         )
         self.run_inline = False
         self.state_wanted.append(self._fetch)

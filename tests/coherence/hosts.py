@@ -23,6 +23,7 @@ from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.chunks.core.rows import named_by
 from aspenfs.features.check import Problem
 from aspenfs.features.files.core.check import FilesystemCheck
+from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.kv import commands
@@ -126,7 +127,7 @@ class HostStore:
         self.engine = Engine(self.state, hosts.clock, hosts, trio.Event)
         self.get, self.range, self.scan = self.engine.get, self.engine.range, self.engine.scan
         self.link = HostLink(self)
-        self.ahead = SpeculativeWrites(self.engine, node_id, hosts.clock, trio.Event, self.link)
+        self.ahead = SpeculativeWrites(self.engine, node_id, hosts.clock, trio.Event, self.link, SCHEMA)
         self.outcomes: dict[int, Outcome] = {}  # of entries that somebody here waits for
         self.paused = False  # applies nothing: a slow host
         self.cut = False  # and reaches nobody: a partition

@@ -8,7 +8,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
-from aspenfs.features.files.core.delegations.recalls import COMMIT, FAILED, LEAVE, RECALL
+from aspenfs.features.files.core.delegations.recalls import COMMIT, FAILED, RECALL
 from tests.coherence.holding import QUIET_S, Worker, workers
 from tests.coherence.hosts import Hosts, run, together
 
@@ -154,7 +154,7 @@ def test_nobody_waits_for_a_holder_that_is_known_to_be_gone(end: str) -> None:
         a, b, d = await workers(hosts)
         await a.create(d, b"last")
         if end == "removal":
-            await b.host.peers.request(1, LEAVE, None, timeout_s=1)
+            await b.delegations.recalls.ask_to_leave(1)
             assert not a.holds(d)
             b.host.members = {2}
         elif end == "unmount":

@@ -11,8 +11,8 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster.consensus.pending_entries import inodes_changed_by
 from aspenfs.features.files.core.delegations.recalls import RECALL
+from aspenfs.features.files.core.scopes import inodes_changed_by
 from aspenfs.features.files.core.write_buffer import PAGE_BYTES, SHARED_RUN_BYTES
 from aspenfs.limits import KIB
 from aspenfs.vfs.tree import OpenFile, SetAttr

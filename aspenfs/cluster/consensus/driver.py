@@ -32,6 +32,7 @@ from aspenfs.cluster.wal.syncer import Syncer
 from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
+from aspenfs.kv.schema import RowSchema
 from aspenfs.kv.state import Outcome, nothing_changed
 from aspenfs.limits import RAFT_DEFER_MS, TICK_MS
 
@@ -98,10 +99,11 @@ class Consensus:
         failed: Callable[[BaseException], object],
         terms: Iterable[SinceIndex],
         configuration: Configuration,
+        schema: RowSchema,
     ) -> None:
         """`terms`: (first index, term) pairs of the log. `failed` receives errors that stop the node."""
         self._wal, self._engine, self._applier, self._syncer = wal, engine, applier, syncer
-        self._failed = failed
+        self._failed, self._schema = failed, schema
         self._terms: tuple[SinceIndex, ...] = tuple(terms) or ((0, 0),)
         self._configurations: tuple[SinceIndex, ...] = ((0, configuration),)
         self.ticket = 0  # of the last write; a sync covers the writes before its start
@@ -124,7 +126,7 @@ class Consensus:
         make_replica: Callable[..., Replica] = Replica,
     ) -> Replica:
         """Creates the replica, once the log is replayed."""
-        self._pending = PendingEntries(raft.node_id, self._engine.is_shown)
+        self._pending = PendingEntries(raft.node_id, self._engine.is_shown, self._schema)
         self.replica = make_replica(raft, self, monotonic_ns, incarnation=incarnation)
         return self.replica
 

@@ -12,7 +12,6 @@ all changes; other nodes forward them to it (`member.change`).
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple
 
 import msgpack
@@ -23,7 +22,6 @@ from aspenfs.cluster.consensus.driver import Consensus
 from aspenfs.cluster.peers.admission import NewMember
 from aspenfs.cluster.raft.configuration_changes import ChangeKind, ConfigurationChange, MemberChange
 from aspenfs.cluster.raft.types import Configuration, NodeId
-from aspenfs.features.files.core.delegations import recalls
 from aspenfs.host.refusals import REMOVED, outdated
 from aspenfs.kv import levels
 from aspenfs.kv.store import Store
@@ -42,7 +40,6 @@ Act = Literal["promote", "demote", "remove", "lead"]
 _EQUAL: Final = 1
 _STEP_DOWN_S: Final = 2.0
 assert _STEP_DOWN_S < PROPOSAL_TIMEOUT_MS / 1000
-_LEAVE_S: Final = 3.0
 
 
 class Member(NamedTuple):
@@ -93,6 +90,8 @@ class MemberManager:
         """
         self._store, self._consensus, self._requests, self._lacking = store, consensus, requests, lacking
         self.changed: list[Callable[[], object]] = []  # called when rows or configuration have changed
+        # Awaited on the leader with a node that is about to be removed, while it is still a member.
+        self.before_removal: list[Callable[[int], Awaitable[None]]] = []
         store.observe(self._observe, (PREFIX[:2],))
         consensus.configuration_changed.append(lambda _: self._tell())
 
@@ -262,15 +261,10 @@ class MemberManager:
             await self.lead(heir)
             raise errors.NotLeader(leader=heir)
         if self.role(node) != "none":
-            await self._ask_to_leave(node)
+            for prepare in self.before_removal:
+                await prepare(node)
             await self._change(ChangeKind.REMOVE, node)
         await self._write(node, state="removed", promote=False)
-
-    async def _ask_to_leave(self, node: int) -> None:
-        """Lets a node commit its accepted work while it is a member. A dead one is removed all the same."""
-        if self._requests is not None:
-            with suppress(errors.AspenError):
-                await self._requests.request(node, recalls.LEAVE, None, timeout_s=_LEAVE_S)
 
     async def lead(self, node: int) -> None:
         """Transfers leadership to `node`, and waits until it leads. Raises Busy on a timeout."""

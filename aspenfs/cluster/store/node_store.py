@@ -32,12 +32,13 @@ from aspenfs.cluster.store.pipeline import Pipeline
 from aspenfs.cluster.store.proposal_port import NodeProposalPort
 from aspenfs.cluster.store.replacement import StateReplacement
 from aspenfs.cluster.store.storage import NodeStorage, open_storage
-from aspenfs.cluster.store.writer import BeforePropose, CommandWriter
+from aspenfs.cluster.store.writer import CommandWriter
 from aspenfs.cluster.wal.syncer import Hook
 from aspenfs.host.state_swap import WAL_DIRECTORY
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.keys import USER_START
+from aspenfs.kv.schema import PLAIN_ROWS, RowSchema
 from aspenfs.kv.speculative.writes import SpeculativeWrites
 from aspenfs.kv.store import Observer
 from aspenfs.kv.types import Record
@@ -61,7 +62,7 @@ class NodeStore:
         verify_entry: VerifyEntry | None,
         pre_sync: Sequence[Hook],
         pre_sync_due: Callable[[], bool] | None,
-        before_propose: BeforePropose | None,
+        schema: RowSchema,
         reserve: DiskReserve | None,
         essential: Sequence[bytes],
     ) -> None:
@@ -90,6 +91,7 @@ class NodeStore:
             clock,
             entropy,
             incarnation=incarnation,
+            schema=schema,
             verify_entry=verify_entry,
             pre_sync=pre_sync,
             pre_sync_due=pre_sync_due,
@@ -97,12 +99,13 @@ class NodeStore:
         self.consensus, self._replica = pipeline.consensus, pipeline.consensus.replica
         self.replacement = StateReplacement(storage, engine, pipeline, health, self.damage)
         self.suspended, self.replaced = self.replacement.suspended, self.replacement.replaced
-        self._writer = writer = CommandWriter(storage.wal, engine, pipeline, health, space, before_propose)
+        self._writer = writer = CommandWriter(storage.wal, engine, pipeline, health, space, schema)
         # Bound once: a wrapper would cost every write a second coroutine.
         self.txn, self.start_txn, self.compact = writer.txn, writer.start_txn, writer.compact
-        self._link = NodeProposalPort(self.consensus, writer)
+        self.await_before_proposals = writer.await_before_proposals
+        self._link = NodeProposalPort(self.consensus, writer, schema)
         self.ahead = SpeculativeWrites(
-            engine, self.node_id, clock, trio.Event, self._link, lambda: writer.are_chunks_refused
+            engine, self.node_id, clock, trio.Event, self._link, schema, lambda: writer.are_chunks_refused
         )
         self.replaced.append(self.ahead.state_replaced)
         # Groups carry no compares, so work that was evaluated on a bad state must not reach other nodes.
@@ -134,7 +137,7 @@ class NodeStore:
         incarnation: int = 1,
         pre_sync_due: Callable[[], bool] | None = None,
         salvages: bool = False,
-        before_propose: BeforePropose | None = None,
+        schema: RowSchema = PLAIN_ROWS,
         essential: Sequence[bytes] = (),
     ) -> "NodeStore":
         """Opens and recovers the store in `state_directory`, or creates a new cluster `name` if there is
@@ -146,7 +149,7 @@ class NodeStore:
           pre_sync        run in the sync thread before each sync: chunks must be durable before their entries
           pre_sync_due    called in the loop: whether `pre_sync` has any work; by default always
           verify_entry    whether this node has the chunks that a replayed entry references
-          before_propose  awaited before each proposal: a majority must have the chunks that it references
+          schema          which chunks a transaction references, and which reads must wait for it
           free_bytes      limits the growth of the state
           reserve         released when the disk is full
           essential       prefixes of the keys that may be written on a full disk
@@ -174,7 +177,7 @@ class NodeStore:
                 verify_entry=verify_entry,
                 pre_sync=pre_sync,
                 pre_sync_due=pre_sync_due,
-                before_propose=before_propose,
+                schema=schema,
                 reserve=reserve,
                 essential=essential,
             )

@@ -33,6 +33,7 @@ from aspenfs.host.disk import RealDisk
 from aspenfs.host.state_swap import WAL_DIRECTORY
 from aspenfs.kv import levels
 from aspenfs.kv.engine import Engine
+from aspenfs.kv.schema import RowSchema
 from aspenfs.limits import DOWNGRADE_WINDOW_S, MIB, OVERLAY_BYTES_MAX
 from aspenfs.seams import Clock, Entropy
 
@@ -63,6 +64,7 @@ class Pipeline:
         entropy: Entropy,
         *,
         incarnation: int,
+        schema: RowSchema,
         verify_entry: VerifyEntry | None,
         pre_sync: Sequence[Hook],
         pre_sync_due: Callable[[], bool] | None,
@@ -83,7 +85,7 @@ class Pipeline:
         applied, term = self._state.applied_index, self._state.meta(TERM)
         terms = [(applied, int.from_bytes(term, "big") if term is not None else min(1, applied))]
         self.consensus: Consensus = Consensus(
-            self._wal, engine, self.applier, self.syncer, health.fail, terms, configuration
+            self._wal, engine, self.applier, self.syncer, health.fail, terms, configuration, schema
         )
         self._start_replica(configuration, self._replay(configuration, verify_entry), incarnation)
 

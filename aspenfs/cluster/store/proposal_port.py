@@ -3,23 +3,22 @@
 What is accepted ahead of the log, and when it is proposed, is decided in `kv/speculative/writes.py`.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 
 import trio
 
 from aspenfs.cluster.consensus.driver import Consensus
 from aspenfs.cluster.store.writer import CommandWriter
-from aspenfs.features.files.core.layout import CHUNK_EXTENT, EXTENT_CHUNK, EXTENT_PREFIX
-from aspenfs.kv.types import PUT, Operation
+from aspenfs.kv.schema import RowSchema
 from aspenfs.kv.watch import Signal
 
 
 class NodeProposalPort:
-    def __init__(self, consensus: Consensus, writer: CommandWriter) -> None:
+    def __init__(self, consensus: Consensus, writer: CommandWriter, schema: RowSchema) -> None:
         self._consensus = consensus
         self._nursery: trio.Nursery
         self.check, self.prepare, self.propose = writer.check, writer.prepare, writer.submit
-        self.is_prepared = writer.is_prepared
+        self.is_prepared, self.chunk_bytes = writer.is_prepared, schema.chunk_bytes
 
     def start(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
@@ -31,10 +30,6 @@ class NodeProposalPort:
     @property
     def has_leader(self) -> bool:
         return bool(self._consensus.leader)
-
-    def chunk_bytes(self, operations: Sequence[Operation]) -> int:
-        extents = (one[2] for one in operations if one[0] == PUT and one[1].startswith(EXTENT_PREFIX))
-        return sum(CHUNK_EXTENT.unpack(extent)[1] for extent in extents if extent[0] == EXTENT_CHUNK)
 
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
         self._nursery.start_soon(work)

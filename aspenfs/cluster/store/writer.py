@@ -12,8 +12,6 @@ from typing import Final
 
 import trio
 
-from aspenfs.chunks.core import references
-from aspenfs.chunks.core.rows import named_by
 from aspenfs.cluster.store.disk_space import DiskSpace
 from aspenfs.cluster.store.health import StoreHealth
 from aspenfs.cluster.store.pipeline import FLUSH_BYTES, Pipeline
@@ -22,6 +20,7 @@ from aspenfs.errors import AspenError, NoQuorum, NoSpace, SyncFailed
 from aspenfs.kv import commands
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
+from aspenfs.kv.schema import RowSchema
 from aspenfs.kv.store import Dedup
 from aspenfs.kv.types import Compare, Operation, TxnResult
 from aspenfs.limits import OVERLAY_BYTES_MAX, PROPOSAL_TIMEOUT_MS, PROPOSALS_BYTES_MAX
@@ -43,13 +42,18 @@ class CommandWriter:
         pipeline: Pipeline,
         health: StoreHealth,
         space: DiskSpace,
-        before_propose: BeforePropose | None,
+        schema: RowSchema,
     ) -> None:
         self._wal, self._engine, self._overlay, self._pipeline = wal, engine, engine.overlay, pipeline
         self._consensus, self._replica = pipeline.consensus, pipeline.consensus.replica
-        self._health, self._space, self._before_propose = health, space, before_propose
+        self._health, self._space, self._schema = health, space, schema
+        self._before_propose: BeforePropose | None = None
         self.are_chunks_refused = False  # no majority had space for this node's latest chunks
         self._unsynced_bytes = 0  # appended since this writer last requested a sync
+
+    def await_before_proposals(self, hook: BeforePropose) -> None:
+        """Has each proposal await `hook` first: a majority must have the chunks that it references."""
+        self._before_propose = hook
 
     async def txn(
         self,
@@ -119,7 +123,7 @@ class CommandWriter:
             self._space.check(operations)
 
     def is_prepared(self, operations: Sequence[Operation]) -> bool:
-        return not (self._is_congested or any(named_by(operations)))
+        return not (self._is_congested or any(self._schema.named_chunks(operations)))
 
     async def prepare(self, operations: Sequence[Operation]) -> None:
         await self._prepare(Command(commands.TXN, 0, None, ((), operations, ())))
@@ -219,7 +223,7 @@ class CommandWriter:
             except NoSpace:
                 self.are_chunks_refused = True
                 raise
-            if self.are_chunks_refused and references.unguarded(command):
+            if self.are_chunks_refused and self._schema.unguarded_chunks(command):
                 self.are_chunks_refused = False
 
     async def _wait_to_propose(self, operations: Sequence[Operation]) -> None:

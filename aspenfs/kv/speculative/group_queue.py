@@ -37,7 +37,7 @@ class ProposalPort(Protocol):
     def check(self, operations: Sequence[Operation]) -> None:
         """Raises NoSpace, Diverged or Closed if these operations cannot be accepted now."""
 
-    def chunk_bytes(self, operations: Sequence[Operation]) -> int:
+    def chunk_bytes(self, operations: Sequence[Operation], /) -> int:
         """Returns the total size of the chunks that these operations reference."""
 
     def is_prepared(self, operations: Sequence[Operation]) -> bool:

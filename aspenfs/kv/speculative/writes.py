@@ -19,6 +19,7 @@ from aspenfs.kv import commands, levels, txn
 from aspenfs.kv.commands import Command
 from aspenfs.kv.engine import Engine
 from aspenfs.kv.overlay import Overlay
+from aspenfs.kv.schema import RowSchema
 from aspenfs.kv.speculative import writers
 from aspenfs.kv.speculative.group_queue import AcceptedTxn, GroupQueue, ProposalPort
 from aspenfs.kv.state import Effect
@@ -28,9 +29,6 @@ from aspenfs.seams import Clock
 
 PROVISIONAL: Final = 1 << 62  # plus its position: the revision of a transaction until it is applied
 
-# Counters that all nodes add to. They are not staged, which would hide the other nodes' additions.
-_REFERENCES: Final = b"f/b"
-_COUNTERS: Final = _REFERENCES, b"f/u", b"f/v"
 _LOSSES_MAX: Final = 1_024  # remembered for `wait`
 _NS_PER_MS: Final = 1_000_000
 _REVOKED: Final = "another node ended this node's delegations before its last changes were committed"
@@ -69,12 +67,15 @@ class SpeculativeWrites:
         clock: Clock,
         event_factory: Callable[[], Signal],
         link: ProposalPort,
+        schema: RowSchema,
         are_chunks_refused: Callable[[], bool] = lambda: False,
     ) -> None:
         """No epoch begins while `are_chunks_refused` returns True, because its first large write would be
         lost.
         """
         self._are_chunks_refused = are_chunks_refused
+        # Counters are not staged, which would hide the other nodes' additions.
+        self._counters, self._references = schema.counter_prefixes, schema.reference_prefix
         self._engine, self._node, self._clock, self._link = engine, node, clock, link
         self._event_factory, self._key = event_factory, writers.key_of(node)
         self._overlay = Overlay(engine.overlay)
@@ -209,9 +210,9 @@ class SpeculativeWrites:
         shown: list[Effect] = []
         counters: list[bytes] = []
         for effect in effects:
-            if not effect[0].startswith(_COUNTERS):
+            if not effect[0].startswith(self._counters):
                 shown.append(effect)
-            elif effect[0].startswith(_REFERENCES):
+            elif effect[0].startswith(self._references):
                 counters.append(effect[0])
         chunk_bytes = self._link.chunk_bytes(then) if counters else 0
         self._overlay.stage(position, shown)
@@ -239,7 +240,7 @@ class SpeculativeWrites:
         """Whether a queued transaction changes this chunk's reference count. If so, it must not be
         collected.
         """
-        return self._queue is not None and _REFERENCES + digest in self._queue.counters
+        return self._queue is not None and self._references + digest in self._queue.counters
 
     # --- waiting: each raises NoQuorum after PROPOSAL_TIMEOUT_MS, and the work stays queued ---
 

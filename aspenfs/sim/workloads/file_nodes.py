@@ -13,6 +13,7 @@ from typing import Any, Final, cast
 from aspenfs import errors
 from aspenfs.chunks.core.backends import LocalChunks
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.kv import commands
@@ -40,7 +41,9 @@ class SimMemberStore(ProcessTasks):
 
     def __init__(self, process: SimProcess) -> None:
         super().__init__(process)
-        self.ahead = SpeculativeWrites(process.engine, process.node, process.machine.clock, self.event, self)
+        self.ahead = SpeculativeWrites(
+            process.engine, process.node, process.machine.clock, self.event, self, SCHEMA
+        )
         self.level_changed = process.engine.level_changed
         process.replaced.append(self.ahead.state_replaced)
 

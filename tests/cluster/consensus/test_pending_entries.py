@@ -5,12 +5,14 @@ from pathlib import Path
 import pytest
 import trio
 
-from aspenfs.cluster.consensus.pending_entries import PendingEntries, inodes_changed_by
+from aspenfs.cluster.consensus.pending_entries import PendingEntries
 from aspenfs.cluster.raft.messages import HEADER
 from aspenfs.cluster.raft.types import Entry, EntryKind
 from aspenfs.features.files.core import layout, scopes
 from aspenfs.features.files.core.delegations import ids
 from aspenfs.features.files.core.namespace import parent_edits
+from aspenfs.features.files.core.schema import SCHEMA
+from aspenfs.features.files.core.scopes import inodes_changed_by
 from aspenfs.kv import commands, levels
 from aspenfs.kv.commands import Command
 from aspenfs.kv.keys import pack_u64
@@ -66,7 +68,7 @@ def test_the_keys_of_a_command_name_its_inodes(command: Command, inodes: set[int
 )
 def test_a_lookup_waits_for_its_name_and_for_mark_and_permissions(operation: Operation, waits: bool) -> None:
     scope = scopes.of_name(layout.dirent_key(7, b"name"))
-    assert PendingEntries(1, bool).affects(proposal(2, txn(operation)), scope) is waits
+    assert PendingEntries(1, bool, SCHEMA).affects(proposal(2, txn(operation)), scope) is waits
 
 
 @pytest.mark.parametrize(
@@ -74,18 +76,18 @@ def test_a_lookup_waits_for_its_name_and_for_mark_and_permissions(operation: Ope
 )
 def test_only_own_work_that_reads_show_already_is_exempt(node: int, is_shown: bool, affects: bool) -> None:
     group = Command(commands.GROUP, 1, None, (node, 1, 0, 1, (), (delete(b"f/i" + SEVEN),)))
-    pending, entry = PendingEntries(1, lambda _: is_shown), proposal(node, group)
+    pending, entry = PendingEntries(1, lambda _: is_shown, SCHEMA), proposal(node, group)
     assert pending.affects(entry, None) is pending.affects(entry, [6, 7]) is affects
     assert not pending.affects(entry, [8])
 
 
 @pytest.mark.parametrize("kind", list(EntryKind))
 def test_an_entry_without_a_command_affects_every_read(kind: EntryKind) -> None:
-    assert PendingEntries(1, bool).affects(Entry(1, 5, kind, bytes(20)), [7])
+    assert PendingEntries(1, bool, SCHEMA).affects(Entry(1, 5, kind, bytes(20)), [7])
 
 
 def test_a_replaced_entry_is_decoded_anew() -> None:
-    pending, command = PendingEntries(1, bool), txn(delete(b"f/i" + EIGHT))
+    pending, command = PendingEntries(1, bool, SCHEMA), txn(delete(b"f/i" + EIGHT))
     old, new = proposal(2, txn(delete(b"f/i" + SEVEN))), proposal(2, command)
     assert not pending.affects(old, [8])
     assert pending.take(new) is None

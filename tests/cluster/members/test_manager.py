@@ -131,6 +131,24 @@ def test_a_row_is_stored_with_the_keys_of_the_first_release() -> None:
     assert unpack(msgpack.packb({**row, "of a later release": 1})) == member
 
 
+def test_a_node_is_prepared_for_its_removal_while_it_is_a_member(tmp_path):
+    async def main():
+        async with store_cluster(tmp_path, 1) as cluster:
+            store, seen = cluster.stores[1], []
+            members = MemberManager(store, store.consensus)
+
+            async def prepare(node):
+                seen.append(node in members.configuration.members)
+
+            members.before_removal.append(prepare)
+            await members.introduce("first", [], b"", 1)
+            await members.admit(NewMember(2, "second", (), b"", False, levels.KNOWN), [], [])
+            await members.change("remove", 2)
+            assert (seen, members.configuration.members) == ([True], {1})
+
+    trio.run(main)
+
+
 def test_changes_that_cannot_work_are_refused_with_their_cause(tmp_path: Path) -> None:
     async def lacking(node: int) -> tuple[int, bool]:
         return 7, True

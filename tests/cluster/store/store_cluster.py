@@ -12,6 +12,7 @@ import trio
 from aspenfs.cluster.raft.configuration_changes import ChangeKind, ConfigurationChange, MemberChange
 from aspenfs.cluster.raft.messages import Message
 from aspenfs.cluster.store.node_store import NodeStore
+from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.host import identity
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.host.system import SystemClock, SystemEntropy
@@ -53,7 +54,13 @@ class StoreCluster:
             identity.write(directory, NodeIdentity(b"c" * 16, "demo", node))
         self.lives += 1
         store = NodeStore.open(
-            directory, SystemClock(), self.entropy, incarnation=self.lives, segment_bytes=1 << 22, **options
+            directory,
+            SystemClock(),
+            self.entropy,
+            incarnation=self.lives,
+            segment_bytes=1 << 22,
+            schema=SCHEMA,
+            **options,
         )
         store.consensus.connect(Way(self, node))
         scope, ended = trio.CancelScope(), trio.Event()

@@ -25,6 +25,7 @@ import struct
 from typing import Final, NamedTuple
 
 from aspenfs.chunks.core.rows import CHUNK_EXTENT as CHUNK_EXTENT
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.core.rows import EXTENT_CHUNK as EXTENT_CHUNK
 from aspenfs.chunks.core.rows import EXTENT_PREFIX as EXTENT_PREFIX
 
@@ -47,6 +48,7 @@ QUOTA_USAGE_PREFIX: Final = b"f/v"
 PENDING_PREFIX: Final = b"f/p"
 RETENTION_KEY: Final = b"f/c"
 TRASH_PREFIX: Final = b"f/t"
+COUNTER_PREFIXES: Final = (CHUNK_PREFIX, USAGE_KEY, QUOTA_USAGE_PREFIX)  # all nodes add to these rows
 
 FORMAT: Final = 1
 INODE: Final = struct.Struct("<7q4IQBB6x")

@@ -40,7 +40,6 @@ _OF_AN_INODE: Final = frozenset(
     (INODE_PREFIX, layout.DIRENT_PREFIX, layout.XATTR_PREFIX, layout.EXTENT_PREFIX, layout.ORPHAN_PREFIX,
      layout.TRASH_PREFIX)
 )  # fmt: skip
-_COUNTERS: Final = (layout.USAGE_KEY, CHUNK_PREFIX, layout.QUOTA_USAGE_PREFIX)
 
 
 class Footprint(NamedTuple):
@@ -74,7 +73,7 @@ def footprint(compares: Sequence[Compare], then: Sequence[Operation]) -> Footpri
                     deleted.append(ino)
             elif kind == layout.EXTENT_PREFIX and code == PUT:  # cutting an extent changes no count
                 may_name_chunks = True
-        elif code != MERGE or kind not in _COUNTERS:
+        elif code != MERGE or kind not in layout.COUNTER_PREFIXES:
             is_coverable = False
         elif kind == CHUNK_PREFIX:
             may_name_chunks = True

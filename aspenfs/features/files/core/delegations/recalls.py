@@ -11,6 +11,7 @@ The holder's side is in `recall_handler.py`.
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors, limits
@@ -30,6 +31,7 @@ LEAVE: Final = "delegation.leave"
 FAILED, BUSY, DONE = range(3)
 
 _POLL_MS: Final = 20
+_LEAVE_S: Final = 3.0
 
 
 class Recalls:
@@ -78,6 +80,12 @@ class Recalls:
                 if answer != BUSY:
                     break
         return answer
+
+    async def ask_to_leave(self, node: int) -> None:
+        """Lets a node commit its accepted work before it is removed. Gives up on one that does not reply."""
+        if self._peers is not None:
+            with suppress(errors.AspenError):
+                await self._peers.request(node, LEAVE, None, timeout_s=_LEAVE_S)
 
     async def _wait_ended(self, grant: Grant, wait_ms: int) -> bool:
         """Waits for a grant to end. Returns False if its holder commits nothing for `wait_ms`, or after
