@@ -9,6 +9,7 @@ KEY_BYTES_MAX = 1024  # a user key, without its keyspace prefix
 VALUE_BYTES_MAX = 1 * MIB  # a value of kv/
 STORE_KEY_BYTES_MAX = 4 * KIB  # any key inside the store (history keys escape and add a revision)
 TXN_OPS_MAX = 128
+TXN_ATTEMPTS_MAX = 100  # at a transaction whose compares fail, before Conflict (EAGAIN)
 TXN_BYTES_MAX = 1 * MIB + 64 * KIB  # encoded; one largest value and its overhead
 
 # --- files ---

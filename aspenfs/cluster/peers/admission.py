@@ -31,6 +31,7 @@ from aspenfs.errors import InvalidArgument, ProtocolError
 from aspenfs.host import identity
 from aspenfs.host.refusals import outdated
 from aspenfs.kv import levels
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Compare, Operation
 from aspenfs.limits import (
@@ -233,14 +234,13 @@ class JoinServer:
         own = self._network.credentials.name
         self._certificates.check_signs()  # before anything is changed
         await self._store.barrier()
-        for _ in range(_ATTEMPTS):
+        retry = Retry("others took the ticket: make a new one with `aspen ticket create`", _ATTEMPTS)
+        while retry.attempt():
             try:
                 node = await self._member_for(candidate, ca.key_fingerprint(public_key))
                 break
             except errors.Conflict:  # the ticket, or the id, was taken meanwhile: look again
                 continue
-        else:
-            raise errors.Conflict("others took the ticket: make a new one with `aspen ticket create`")
         certificate = self._certificates.sign(public_key, NodeName(own.cluster_id, node, candidate.log_id))
         log.info("join: node=%d name=%s admitted", node, candidate.name)
         return JoinResponse(

@@ -23,8 +23,9 @@ from aspenfs.features.files.core.layout import (
     unpack_inode,
     xattr_key,
 )
-from aspenfs.features.files.core.volume import ATTEMPTS, Volume, conflict
+from aspenfs.features.files.core.volume import Volume
 from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import (
     EQUAL,
@@ -129,7 +130,8 @@ class AttributeOperations:
         is given and does not own the inode.
         """
         key = inode_key(ino)
-        for _ in range(ATTEMPTS):
+        retry = Retry()
+        while retry.attempt():
             record, inode = self._row(ino)
             if owner is not None and inode.uid != owner:
                 raise errors.NotPermitted(f"inode {ino} is not that user's any more")
@@ -143,7 +145,6 @@ class AttributeOperations:
             )
             if result.succeeded:
                 return changed_inode(inode, timed)
-        raise conflict("setattr")
 
     def has_capabilities(self, ino: int, inode: Inode) -> bool:
         """Whether the file has capabilities(7) that a program gains when it is executed."""
@@ -156,7 +157,8 @@ class AttributeOperations:
         Linux does in file_remove_privs. Raises Stale if the inode is gone.
         """
         key = inode_key(ino)
-        for _ in range(ATTEMPTS):
+        retry = Retry()
+        while retry.attempt():
             record, inode = self._row(ino)
             mode, held = (
                 without_set_ids(inode, is_member) if set_ids else inode.mode,
@@ -170,7 +172,6 @@ class AttributeOperations:
             if (await self.volume.txn((same,), operations)).succeeded:
                 self._invalidate(ino)  # the kernel did not request this change
                 return
-        raise conflict("taking privileges away")
 
     async def write_atimes(self, atimes: dict[int, int]) -> bool:
         """Writes up to TXN_OPS_MAX access times that were kept in memory, skipping deleted inodes. Returns
@@ -228,7 +229,8 @@ class AttributeOperations:
             raise errors.InvalidArgument("a namespace is no name")
         if len(value) > XATTR_VALUE_BYTES_MAX:
             raise errors.ArgumentTooLong(f"a value has at most {XATTR_VALUE_BYTES_MAX} bytes")
-        for _ in range(ATTEMPTS):
+        retry = Retry()
+        while retry.attempt():
             record, inode = self._row(ino)
             self._check_room(ino, name, value)
             edits: list[Edit] = [patch(CTIME, I64(self.volume.now()))]
@@ -250,7 +252,6 @@ class AttributeOperations:
             )
             if result.succeeded:
                 return
-        raise conflict("setxattr")
 
     def _check_room(self, ino: int, name: bytes, value: bytes) -> None:
         """Raises NoSpace if this attribute would take the inode's attributes over their limits.
@@ -268,7 +269,8 @@ class AttributeOperations:
         """Removes an extended attribute. Raises NoAttribute if it is absent."""
         if self.volume.delegations.has_nowsync_peers():
             await self.volume.delegations.ask((ino,))
-        for _ in range(ATTEMPTS):
+        retry = Retry()
+        while retry.attempt():
             self.get(ino, name)
             result = await self.volume.txn(
                 [exists(inode_key(ino)), exists(xattr_key(ino, name))],
@@ -276,4 +278,3 @@ class AttributeOperations:
             )
             if result.succeeded:
                 return
-        raise conflict("removexattr")

@@ -30,8 +30,9 @@ from aspenfs.features.files.core.layout import (
 )
 from aspenfs.features.files.core.quotas.rows import growth_charges
 from aspenfs.features.files.core.read_ahead import ReadAhead
-from aspenfs.features.files.core.volume import ATTEMPTS, Fence, Volume, conflict
+from aspenfs.features.files.core.volume import Fence, Volume
 from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import (
     EQUAL,
     Operation,
@@ -53,6 +54,7 @@ from aspenfs.limits import (
 )
 
 # Limits on what one transaction frees; the first one reached ends the step.
+_FETCH_ROUNDS_MAX: Final = 64  # of one read, while others change the file's chunks
 REFERENCES_A_STEP: Final = 96  # an operation each
 EXTENTS_A_STEP: Final = 2_048  # in one range; some ms of the loop
 INLINE_BYTES_A_STEP: Final = 2 * MIB  # read to be released
@@ -129,7 +131,7 @@ class FileContent:
         if not replicas.is_clustered and replicas.objects is None:
             raise problem
         chunks: dict[bytes, bytes] = {}  # kept until the end of this call: the disk may have no room
-        for _ in range(ATTEMPTS):
+        for _ in range(_FETCH_ROUNDS_MAX):
             file_size = self.volume.inode(ino).size  # others may change the file while we wait
             # A stored error would make a cycle with this frame, and keep `chunks` until it is collected.
             with suppress(errors.Corrupt):
@@ -259,8 +261,8 @@ class FileContent:
         Raises Stale if the inode is gone.
         """
         key = inode_key(ino)
-        failures = 0
-        while failures < ATTEMPTS:
+        retry = Retry(f"{what} inode {ino}: changed by others all the time")
+        while True:
             record = self.store.get(key)
             if record is None:
                 raise errors.Stale(f"inode {ino} is gone")
@@ -272,14 +274,13 @@ class FileContent:
                 ino, same, step.operations, growth_charges(inode, -step.freed), fence
             )
             if not result.succeeded:
-                failures += 1
+                retry.attempt()
                 continue
             self.volume.chunks.unreference(references.lost())
             if step.reached == goal:
                 return inode, step
             offset = step.reached
             await self.volume.yield_to_loop()
-        raise conflict(f"{what} inode {ino}")
 
     def _cut_tail(
         self, ino: int, end: int, size: int, references: References

@@ -45,8 +45,9 @@ from aspenfs.features.files.core.quotas import tags
 from aspenfs.features.files.core.transaction import Transaction
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.rows import UNKNOWN_REMOVER, Remover
-from aspenfs.features.files.core.volume import ATTEMPTS, Volume, conflict
+from aspenfs.features.files.core.volume import Volume
 from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import (
     EQUAL,
     Compare,
@@ -168,12 +169,12 @@ class Namespace:
         """
         ino = ino or await self.volume.new_id()
         await self.refresh(parent)
-        for _ in range(ATTEMPTS):
+        retry = Retry()
+        while retry.attempt():
             inode, compares, then = self._making(parent, name, mode, uid, gid, rdev, target, ino)
             result = await self.volume.txn(compares, then, charges=quota_rows.creation_charges(inode))
             if result.succeeded:
                 return ino, inode
-        raise conflict("create")
 
     def _making(
         self,
@@ -253,7 +254,8 @@ class Namespace:
         """Creates a regular file without a name, for O_TMPFILE. It starts as an orphan that the caller has
         open, and inherits group and ACL from `parent`. Raises NotFound if `parent` is gone.
         """
-        for _ in range(ATTEMPTS):
+        retry = Retry()
+        while retry.attempt():
             compares, mode_now, gid_now, quota, inherited = self.inheritance(parent, ino, mode, gid)
             now = self.volume.now()
             flags = HAS_XATTRS if inherited else 0
@@ -266,7 +268,6 @@ class Namespace:
             )
             if (await self.volume.txn(compares, then, charges=quota_rows.creation_charges(inode))).succeeded:
                 return inode
-        raise conflict("create")
 
     async def link(self, ino: int, parent: int, name: bytes, *, first: bool = False) -> Inode:
         """Adds a hard link to a non-directory and returns the updated inode. `first` allows a file that has
@@ -275,7 +276,8 @@ class Namespace:
         check_name_length(name)
         key = inode_key(ino)
         await self.refresh(parent)
-        for _ in range(ATTEMPTS):
+        retry = Retry()
+        while retry.attempt():
             record = self.store.get(key)
             if record is None:
                 raise errors.NotFound(f"inode {ino}")
@@ -290,7 +292,6 @@ class Namespace:
             self.add_name(change, parent, name, ino, inode, now)
             if await change.apply(self.volume):
                 return inode._replace(nlink=inode.nlink + 1, ctime=now)
-        raise conflict("link")
 
     def add_name(
         self, change: Transaction, parent: int, name: bytes, ino: int, inode: Inode, now: int
@@ -321,7 +322,8 @@ class Namespace:
     async def unlink(self, parent: int, name: bytes, identify: Identify | None = None) -> UnlinkedInode:
         """Removes the name of a non-directory. Raises NotFound or IsADirectory."""
         await self.refresh(parent)
-        for _ in range(ATTEMPTS):
+        retry = Retry()
+        while retry.attempt():
             ino, kind = self.find(parent, name)
             if kind == DIRECTORY:
                 raise errors.IsADirectory(name)
@@ -331,12 +333,12 @@ class Namespace:
             change.then.append(merge(inode_key(parent), *parent_edits(-1, 0, now)))
             if await self.apply(change):
                 return removed
-        raise conflict("unlink")
 
     async def rmdir(self, parent: int, name: bytes, identify: Identify | None = None) -> UnlinkedInode:
         """Removes an empty directory. Raises NotFound, NotADirectory or DirectoryNotEmpty."""
         await self.refresh(parent, name)
-        for _ in range(ATTEMPTS):
+        retry = Retry()
+        while retry.attempt():
             ino, kind = self.find(parent, name)
             if kind != DIRECTORY:
                 raise errors.NotADirectory(name)
@@ -346,7 +348,6 @@ class Namespace:
             change.then.append(merge(inode_key(parent), *parent_edits(-1, -1, now)))
             if await self.apply(change):
                 return removed
-        raise conflict("rmdir")
 
     def drop_name(
         self,

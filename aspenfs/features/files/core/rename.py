@@ -27,8 +27,8 @@ from aspenfs.features.files.core.namespace import Namespace, UnlinkedInode, chec
 from aspenfs.features.files.core.quotas import rows as quota_rows
 from aspenfs.features.files.core.quotas import tags
 from aspenfs.features.files.core.transaction import Transaction
-from aspenfs.features.files.core.volume import ATTEMPTS, conflict
 from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import (
     EQUAL,
     Edit,
@@ -72,7 +72,8 @@ async def rename(
     if parent != new_parent:
         await names.refresh(parent)
     await names.refresh(new_parent, new_name)
-    for _ in range(ATTEMPTS):
+    retry = Retry()
+    while retry.attempt():
         ino, kind = names.find(parent, name)
         names.volume.directory(new_parent)
         try:
@@ -100,7 +101,6 @@ async def rename(
                 _leave_whiteout(names, change, parent, name, whiteout, owner, now)
         if await names.apply(change):
             return removed
-    raise conflict("rename")
 
 
 def _leave_whiteout(

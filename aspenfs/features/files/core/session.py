@@ -19,7 +19,8 @@ from aspenfs.features.files.core.layout import (
     orphan_key,
     session_key,
 )
-from aspenfs.features.files.core.volume import ATTEMPTS, Volume, conflict
+from aspenfs.features.files.core.volume import Volume
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import (
     EQUAL,
     Compare,
@@ -103,7 +104,8 @@ class MountSession:
         now = self.volume.monotonic_ns()
         ttl_ms = LEASE_TTL_MS_MAX if self.store.alone else SESSION_TTL_MS
         lease = await self.store.lease_grant(ttl_ms)
-        for _ in range(ATTEMPTS):
+        retry = Retry()
+        while retry.attempt():
             # This node's previous run may have left a row that is not applied here yet, or is still on its
             # way to the leader.
             earlier = self.store.get(self.key)
@@ -120,7 +122,6 @@ class MountSession:
                 self._kept_alive_ns = now
                 return held
             await self.store.barrier()
-        raise conflict("session")
 
     def _is_live(self, ino: int) -> bool:
         row = self.store.get(orphan_key(ino))

@@ -9,7 +9,6 @@ import warnings
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
 
 from aspenfs import errors, limits
 from aspenfs.chunks.core import references
@@ -34,8 +33,6 @@ from aspenfs.kv.types import (
     put,
 )
 from aspenfs.seams import Clock, PeerRequests
-
-ATTEMPTS: Final = 64  # at a transaction whose compares fail, before Conflict
 
 # The session under which this node had locks on a file when a call began; None if it had none. The call takes
 # it before its first await, because `Volume.fences` loses the entry once the node finds its locks lost.
@@ -240,7 +237,3 @@ class Volume:
 
 def _warn_moved(old: str, new: str) -> None:
     warnings.warn(f"Volume.{old} is now Resources.chunks.{new}", DeprecationWarning, stacklevel=3)
-
-
-def conflict(what: str) -> errors.Conflict:
-    return errors.Conflict(f"{what}: changed by others {ATTEMPTS} times in a row")

@@ -31,7 +31,8 @@ from aspenfs.features.files.core.layout import (
     unpack_inode,
 )
 from aspenfs.features.files.core.quotas.rows import growth_charges
-from aspenfs.features.files.core.volume import ATTEMPTS, Fence, Volume, conflict
+from aspenfs.features.files.core.volume import Fence, Volume
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import (
     EQUAL,
     PUT,
@@ -193,7 +194,8 @@ class FileWriter:
         offsets. For `fence` and `is_reserved` see `Volume.write`. Raises Stale or TooLarge.
         """
         key = inode_key(ino)
-        for _ in range(ATTEMPTS):
+        retry = Retry()
+        while retry.attempt():
             record = self.store.get(key)
             if record is None:
                 raise errors.Stale(f"inode {ino} is gone")
@@ -227,7 +229,6 @@ class FileWriter:
                     if (objects := self.chunks.replicas.objects) is not None and objects.writes_through:
                         objects.track(ino, named_by(operations))
                 return starts
-        raise conflict(f"write to inode {ino}")
 
     async def _write_halves(
         self, ino: int, inode: Inode, piece: WritePiece, fence: Fence, is_reserved: bool

@@ -23,13 +23,14 @@ from aspenfs.features.files.core.orphans import Orphans
 from aspenfs.features.files.core.quotas.manager import Quotas
 from aspenfs.features.files.core.rename import rename
 from aspenfs.features.files.core.trash.manager import Trash
-from aspenfs.features.files.core.volume import ATTEMPTS, Volume, conflict
+from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.core.writer import FileWriter
 from aspenfs.features.files.tree.inode_stats import InodeStats
 from aspenfs.features.files.tree.open_files import OpenFiles, closes_later
 from aspenfs.features.files.tree.quota import within_quota
 from aspenfs.features.files.tree.removers import Removers
 from aspenfs.features.files.tree.write_barrier import ErrorReportingFile, WriteBarrier
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Event, Record
 from aspenfs.kv.watch import Signal
@@ -234,7 +235,8 @@ class FilesTree(Tree):
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
     ) -> tuple[Attr, OpenFile]:
-        for _ in range(ATTEMPTS):
+        retry = Retry()
+        while retry.attempt():
             try:
                 return await self._create(parent, name, stat.S_IFREG | mode & 0o7777, flags, caller)
             except errors.AlreadyExists:
@@ -253,7 +255,6 @@ class FilesTree(Tree):
                 return self.stats.current(found.ino), handle
             except (errors.NotFound, errors.Stale):
                 continue
-        raise conflict("create")
 
     async def _create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller

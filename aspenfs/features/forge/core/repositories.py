@@ -21,7 +21,7 @@ from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.tracker import Merger, Tracker
-from aspenfs.features.forge.core.txn_builder import attempts
+from aspenfs.features.forge.core.txn_builder import retry_of
 from aspenfs.features.forge.core.validation import check_line
 from aspenfs.kv import levels
 from aspenfs.kv.store import Store
@@ -188,7 +188,8 @@ class Forge:
     async def _set(
         self, repository: Repository, who: Principal, wanted: dict[str, Any], expected: str | None = None
     ) -> RepositorySettings:
-        for _ in attempts("the repository"):
+        retry = retry_of("the repository")
+        while retry.attempt():
             same, former = _settings_for_admin(repository, who, "change it")
             if expected is not None and expected != policy_file.render(former):
                 raise errors.Stale(f"the policy of {former.name} has changed: read it again")
@@ -202,7 +203,8 @@ class Forge:
         """Renames a repository; its open files stay valid. Raises AlreadyExists if the new name is taken."""
         new_name = check_repository(new_name)
         repository = self.find(name)
-        for _ in attempts(name):
+        retry = retry_of(name)
+        while retry.attempt():
             same, former = _settings_for_admin(repository, who, "rename it")
             old_key, new_key = rows.NAME + former.name.encode(), rows.NAME + new_name.encode()
             moved = pack_settings(replace(former, name=new_name))
@@ -220,7 +222,8 @@ class Forge:
         in steps.
         """
         repository = self.find(name)
-        for _ in attempts(name):
+        retry = retry_of(name)
+        while retry.attempt():
             same, former = _settings_for_admin(repository, who, "delete it")
             gone = put(rows.SETTINGS + repository.id, pack_settings(replace(former, deleted=True)))
             if (await self.store.txn([same], [delete(rows.NAME + former.name.encode()), gone])).succeeded:

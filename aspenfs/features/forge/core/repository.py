@@ -19,6 +19,7 @@ from aspenfs.features.forge.core.policy import RepositorySettings, read_settings
 from aspenfs.features.forge.core.ports import ByteSource
 from aspenfs.features.forge.core.refs import packed
 from aspenfs.features.forge.core.rows import LOOSE, OBJECT_BYTES, PACK, StorageRecord
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import EQUAL, Compare, Event, compare_mod_revision, exists, prefix_end
 from aspenfs.limits import MIB
@@ -202,7 +203,8 @@ class Repository:
         If the running gc, or the last one that dropped objects, is the reason why one is missing, that gc is
         undone.
         """
-        for _ in range(ATTEMPTS):
+        retry = Retry("the repository's packs keep changing: try again", ATTEMPTS, error=errors.Stale)
+        while retry.attempt():
             state, same = self.collection.read()
             keys, missing = set(), []
             for count, name in enumerate(names, 1):
@@ -216,7 +218,6 @@ class Repository:
                 continue
             if all(map(self._is_in_use, keys)) and self.collection.read()[1] == same:
                 return same, missing
-        raise errors.Stale("the repository's packs keep changing: try again")
 
     def _is_in_use(self, key: bytes) -> bool:
         record = self.store.get(key)

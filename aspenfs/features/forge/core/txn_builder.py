@@ -1,10 +1,9 @@
 """Helpers for optimistic transactions: a builder for compares and operations, and a bounded retry loop."""
 
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from aspenfs import errors
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import EQUAL, Compare, Operation, compare_mod_revision
 
@@ -18,10 +17,9 @@ class TxnBuilder:
     operations: list[Operation] = field(default_factory=list)
 
 
-def attempts(subject: str) -> Iterator[int]:
-    """Yields attempt numbers for a retry loop. Raises Conflict if the loop uses up all attempts."""
-    yield from range(ATTEMPTS_MAX)
-    raise errors.Conflict(f"{subject} was changed by others {ATTEMPTS_MAX} times in a row: try again")
+def retry_of(subject: str) -> Retry:
+    """Returns the retry loop for a change of `subject`, which many pushes may contend for."""
+    return Retry(f"{subject} was changed by others {ATTEMPTS_MAX} times in a row: try again", ATTEMPTS_MAX)
 
 
 def unchanged(store: Store, key: bytes) -> Compare:

@@ -12,7 +12,6 @@ from typing import Final
 
 import trio
 
-from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.objects.gc_state import GRACE_NS, SECOND_NS, GcRun
 from aspenfs.features.forge.core.objects.pack_format import PackIndex
@@ -31,6 +30,7 @@ from aspenfs.features.forge.service.repack import (
     store_new_pack,
 )
 from aspenfs.features.forge.service.scratch import ScratchRepository, scratch_in
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import prefix_end
 from aspenfs.seams import Clock
 
@@ -81,7 +81,8 @@ async def collect(
     await remove_leftovers(repository, clock.time_ns())
     if not force:  # which may be meant to drop most of it from a disk that is nearly full
         check_room_to_rewrite(directory, await repository.git_objects.in_use(rows.PACK))
-    for _ in range(ATTEMPTS):
+    retry = Retry(f"pushes needed unreachable objects {ATTEMPTS} times in a row; none was dropped", ATTEMPTS)
+    while retry.attempt():
         await merge(repository, turn, directory, clock)
         began_ns = clock.time_ns()
         async with scratch_in(directory) as scratch:
@@ -92,7 +93,6 @@ async def collect(
                 await repository.git_objects.remove_retired(repository.packs, None)
             log.info("collected repository=%s dropped=%d", repository.settings.name, dropped)
             return dropped
-    raise errors.Conflict(f"pushes needed unreachable objects {ATTEMPTS} times in a row; none was dropped")
 
 
 class _Attempt:

@@ -6,7 +6,7 @@ obey rewrites the owner row, which stops the handler and fences its result (`del
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any
 
 import msgpack
 
@@ -15,10 +15,9 @@ from aspenfs.events.core.envelope import StreamPosition
 from aspenfs.events.core.stream import FOLLOWERS, EventStream
 from aspenfs.features.hooks.core import declaration, rows
 from aspenfs.features.hooks.core.rows import DEAD, DECLARATION, HISTORY, OWNER, PROGRESS, HookProgress
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Operation, Record, absent, delete, delete_range, prefix_end, put
-
-_ATTEMPTS: Final = 100  # a busy hook writes its progress all the time
 
 
 class HookRegistry:
@@ -162,7 +161,8 @@ class HookRegistry:
         """
         await self.store.barrier()
         progress_key, owner_key = rows.key(PROGRESS, name), rows.key(OWNER, name)
-        for _ in range(_ATTEMPTS):
+        retry = Retry(f"the hook {name} changes all the time: try again", error=errors.Busy)
+        while retry.attempt():
             before, owner = self.progress(name), self.store.get(owner_key)
             same = [rows.unchanged(owner_key, owner), rows.unchanged(progress_key, self.row(PROGRESS, name))]
             stop = [put(owner_key, owner.value)] if owner else []
@@ -175,4 +175,3 @@ class HookRegistry:
                 await self.store.committed(self.store.revision)
                 return before
             await self.store.txn(same[:1], stop)  # else a hook with a backlog could win every round
-        raise errors.Busy(f"the hook {name} changes all the time: try again")

@@ -51,7 +51,6 @@ from aspenfs.seams import Clock
 from aspenfs.vfs.tree import Attr, Caller
 
 MARKERS: Final = b"d/"
-CONFLICTS_MAX: Final = 64  # a change that loses this many races in a row gives up with EAGAIN
 SKIP_STEPS: Final = 8  # items read past before a seek: cheaper for a directory of few keys
 _BELOW_SLASH = re.compile(rb"[\x00-\x2e]")
 

@@ -9,7 +9,6 @@ from aspenfs import errors
 from aspenfs.features.kv.tree.attributes import SYMLINK, TYPE, is_symlink
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode
 from aspenfs.features.kv.tree.key_space import (
-    CONFLICTS_MAX,
     MARKERS,
     KeySpace,
     TxnPart,
@@ -19,6 +18,7 @@ from aspenfs.features.kv.tree.key_space import (
 from aspenfs.features.kv.tree.paths import VALUE_NAME, is_continuation
 from aspenfs.kv.keys import KEYS
 from aspenfs.kv.merge import changed_attributes
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import (
     EQUAL,
     Compare,
@@ -62,7 +62,8 @@ async def make_file(
     """Creates an empty file, or returns the existing one unless `flags` has O_EXCL. Returns its inode, its
     record, and whether it is new.
     """
-    for _ in range(CONFLICTS_MAX):
+    retry = Retry()
+    while retry.attempt():
         directory = space.existing_directory(parent)
         found = resolve(space, directory, name)
         if isinstance(found, DirectoryInode):
@@ -76,7 +77,6 @@ async def make_file(
         made = await _make(space, directory, name, b"", space.owner(directory, mode, caller))
         if made is not None:
             return *made, True
-    raise errors.Conflict(name)
 
 
 async def make_symlink(
@@ -84,7 +84,8 @@ async def make_symlink(
 ) -> tuple[FileInode, Record]:
     if len(target) > SYMLINK_BYTES_MAX:
         raise errors.NameTooLong(target)
-    for _ in range(CONFLICTS_MAX):
+    retry = Retry()
+    while retry.attempt():
         directory = space.existing_directory(parent)
         if resolve(space, directory, name) is not None:
             raise errors.AlreadyExists(name)
@@ -92,7 +93,6 @@ async def make_symlink(
         made = await _make(space, directory, name, target, attributes)
         if made is not None:
             return made
-    raise errors.Conflict(name)
 
 
 async def _make(
@@ -124,7 +124,8 @@ async def _make(
 async def make_directory(
     space: KeySpace, parent: int, name: bytes, mode: int, caller: Caller
 ) -> DirectoryInode:
-    for _ in range(CONFLICTS_MAX):
+    retry = Retry()
+    while retry.attempt():
         directory = space.existing_directory(parent)
         if resolve(space, directory, name) is not None:
             raise errors.AlreadyExists(name)
@@ -141,11 +142,11 @@ async def make_directory(
             inode = space.directory_inode(prefix)
             inode.changed_ns, inode.absent = 0, False  # its times are those of the marker
             return inode
-    raise errors.Conflict(name)
 
 
 async def unlink(space: KeySpace, parent: int, name: bytes) -> None:
-    for _ in range(CONFLICTS_MAX):
+    retry = Retry()
+    while retry.attempt():
         directory = space.directory(parent)
         found = resolve(space, directory, name)
         if found is None:
@@ -163,11 +164,11 @@ async def unlink(space: KeySpace, parent: int, name: bytes) -> None:
             if space.inodes.files.get(key) is inode:
                 space.inodes.orphan(key, record)
             return
-    raise errors.Conflict(name)
 
 
 async def rmdir(space: KeySpace, parent: int, name: bytes) -> None:
-    for _ in range(CONFLICTS_MAX):
+    retry = Retry()
+    while retry.attempt():
         directory = space.directory(parent)
         found = resolve(space, directory, name)
         if found is None:
@@ -184,7 +185,6 @@ async def rmdir(space: KeySpace, parent: int, name: bytes) -> None:
             if space.inodes.directories.get(prefix) is found:
                 space.inodes.remove_directory(prefix)
             return
-    raise errors.Conflict(name)
 
 
 def nothing_in(prefix: bytes) -> list[Compare]:

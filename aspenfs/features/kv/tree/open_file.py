@@ -12,8 +12,9 @@ from collections.abc import Sequence
 from aspenfs import errors
 from aspenfs.features.kv.tree.attributes import stamp
 from aspenfs.features.kv.tree.inodes import FileInode
-from aspenfs.features.kv.tree.key_space import CONFLICTS_MAX, KeySpace, TxnPart
+from aspenfs.features.kv.tree.key_space import KeySpace, TxnPart
 from aspenfs.kv.merge import apply_edits
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import (
     EQUAL,
     Edit,
@@ -36,7 +37,8 @@ async def edit(space: KeySpace, inode: FileInode, *edits: Edit) -> int:
     """
     locks = space.locks
     fence = None if locks is None else locks.fence(inode)
-    for _ in range(CONFLICTS_MAX):
+    retry = Retry()
+    while retry.attempt():
         fences = () if locks is None else locks.fence_compares(inode, fence)
         if space.record(inode) is None or inode.key is None:
             inode.orphan = _edited(space.content(inode), edits)
@@ -50,7 +52,6 @@ async def edit(space: KeySpace, inode: FileInode, *edits: Edit) -> int:
         )
         if result is not None:
             return result.revision
-    raise errors.Conflict(inode.key)
 
 
 def _edited(record: Record, edits: Sequence[Edit]) -> Record:

@@ -14,7 +14,6 @@ from aspenfs import errors
 from aspenfs.features.kv.tree.attributes import CTIME, MTIME, times
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode
 from aspenfs.features.kv.tree.key_space import (
-    CONFLICTS_MAX,
     MARKERS,
     KeySpace,
     PendingRename,
@@ -25,6 +24,7 @@ from aspenfs.features.kv.tree.key_space import (
 from aspenfs.features.kv.tree.namespace import Resolved, nothing_in, resolve
 from aspenfs.features.kv.tree.paths import is_continuation, levels, place_of
 from aspenfs.kv.keys import KEYS
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import (
     EQUAL,
     Compare,
@@ -66,12 +66,12 @@ async def rename(
 ) -> None:
     if flags not in (0, NOREPLACE, EXCHANGE):
         raise errors.InvalidArgument(f"flags of rename: {flags}")
-    for _ in range(CONFLICTS_MAX):
+    retry = Retry()
+    while retry.attempt():
         if await _rename(
             space, space.directory(parent), name, space.existing_directory(new_parent), new_name, flags
         ):
             return
-    raise errors.Conflict(name)
 
 
 async def _rename(

@@ -18,13 +18,14 @@ from aspenfs.features.files.core.locks.manager import Locks
 from aspenfs.features.kv.tree import attributes, namespace
 from aspenfs.features.kv.tree.inodes import ROOT, DirectoryInode, FileInode, creation
 from aspenfs.features.kv.tree.invalidations import invalidations
-from aspenfs.features.kv.tree.key_space import CONFLICTS_MAX, MARKERS, KeySpace, TxnPart
+from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, TxnPart
 from aspenfs.features.kv.tree.listing import list_names
 from aspenfs.features.kv.tree.locks import KeyLocks
 from aspenfs.features.kv.tree.open_file import KVFile, edit, truncate
 from aspenfs.features.kv.tree.paths import levels
 from aspenfs.features.kv.tree.rename import follow_renames, rename
 from aspenfs.kv.keys import KEYS
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Event, Operation, Record, cut, exists, merge, set_attributes
 from aspenfs.kv.watch import Signal
@@ -160,13 +161,13 @@ class KVTree(Tree):
         """Applies `operation` to a directory's marker row. An implicit directory gets a marker by this."""
         space = self.space
         key = MARKERS + directory.prefix
-        for _ in range(CONFLICTS_MAX):
+        retry = Retry()
+        while retry.attempt():
             if directory.removed or not space.is_directory(directory.prefix):
                 raise errors.NotFound(directory.prefix)
             marked = space.store.get(key) is not None
             if await space.commit(TxnPart([exists(key)] if marked else [], [operation])) is not None:
                 return
-        raise errors.Conflict(directory.prefix)
 
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.storage import ENTRIES, ENTRIES_END, SealedStorage, split_row_key, term_of
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import EQUAL, compare_mod_revision, put
 
 if TYPE_CHECKING:
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
 TURN: Final = b"s/c/upkeep"
 PERIOD_S: Final = 60
 ROWS_PER_STEP: Final = 200
-ATTEMPTS: Final = 100
 
 
 class SecretsMaintenance:
@@ -80,7 +80,8 @@ class SecretsMaintenance:
         """Rewrites a row with its present value and the current term. Returns 1, or 0 if the row has been
         deleted.
         """
-        for _ in range(ATTEMPTS):
+        retry = Retry(f"{path} changes all the time")
+        while retry.attempt():
             entry = await storage.get(path)
             if entry is None:
                 return 0
@@ -89,4 +90,3 @@ class SecretsMaintenance:
                 return 1
             except errors.Conflict:
                 continue
-        raise errors.Conflict(f"{path} changes all the time")

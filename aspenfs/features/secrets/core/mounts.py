@@ -14,13 +14,13 @@ from aspenfs import errors
 from aspenfs.features.secrets.core import fields
 from aspenfs.features.secrets.core.request import SecretsEngine
 from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.kv.retry import Retry
 from aspenfs.seams import Entropy
 
 TABLE: Final = "mounts"
 STORAGE_BYTES: Final = 8
 MOUNTS_MAX: Final = 1_000
 SEGMENTS_MAX: Final = 8  # of the path of a mount; routing tries each prefix
-ATTEMPTS: Final = 10
 LEASE_TTL_S: Final = 2_764_800  # 768 h: Vault's default and longest TTL for a mount that is not tuned
 TOKEN_TYPES: Final = ("default-service", "default-batch", "service", "batch")
 EngineFactory = Callable[["EngineMount"], SecretsEngine]
@@ -208,7 +208,8 @@ class MountTable:
         await self._change(change)
 
     async def _change(self, change: Callable[[dict[str, EngineMount]], None]) -> None:
-        for _ in range(ATTEMPTS):
+        retry = Retry("the table of mounts changes all the time: try again")
+        while retry.attempt():
             table = dict(await self.table())
             revision = self._revision
             change(table)
@@ -221,7 +222,6 @@ class MountTable:
                 return
             except errors.Conflict:
                 continue
-        raise errors.Conflict("the table of mounts changes all the time: try again")
 
 
 def _check_path(path: str) -> None:

@@ -16,12 +16,13 @@ from aspenfs.features.topics.core.pending_txn import PendingTxn
 from aspenfs.features.topics.core.ports import Done, TopicHost
 from aspenfs.features.topics.core.waitlist import Waitlist
 from aspenfs.kv.keys import pack_u64
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import Operation, RowReader
 from aspenfs.kv.watch import Signal
 from aspenfs.seams import Clock
 
-_ATTEMPTS: Final = 16  # at a transaction whose compare fails
+_RETRIES_MAX: Final = 15  # of a transaction whose compare fails
 _SUPERSEDED: Final = "another envelope of that node has arrived"
 GATHER_NS_MAX: Final = 10_000_000  # that a batching client or the sequencer waits for more requests
 
@@ -203,9 +204,10 @@ class Sequencer:
 
     async def _commit(self, envelopes: Sequence[RequestBatch]) -> list[BatchReply]:
         """Commits as many of the batches as fit into one transaction. Returns their replies."""
-        limit, attempts = sum(len(envelope.requests) for envelope in envelopes), 0
+        limit = sum(len(envelope.requests) for envelope in envelopes)
         no_space, leases_ahead = "", True
-        while attempts < _ATTEMPTS:
+        retry = Retry("another node sequences the requests of topics", _RETRIES_MAX, errors.OutcomeUnknown)
+        while True:
             draft, replies = self._draft(envelopes, limit, no_space, leases_ahead=leases_ahead)
             self.waitlist.remove(draft.served)  # before the commit, whose outcome may stay unknown
             compares, operations = draft.transaction()
@@ -227,9 +229,8 @@ class Sequencer:
                 self.transactions += 1
                 await self._store.committed(result.revision)
                 return replies
-            attempts += 1
             self.conflicts += 1
-        raise errors.OutcomeUnknown("another node sequences the requests of topics")
+            retry.attempt()
 
     def _draft(
         self, envelopes: Sequence[RequestBatch], limit: int, no_space: str = "", *, leases_ahead: bool = True

@@ -13,11 +13,11 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.features.kv.tree import key_space
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.kv.store import Dedup
 from aspenfs.kv.types import Compare, Operation, TxnResult, delete, put
+from aspenfs.limits import TXN_ATTEMPTS_MAX
 from aspenfs.vfs.tree import SetAttr
 from tests.features.subject import ROOT, CountingEntropy, KVSetup, Mounted, StepClock, whole
 
@@ -299,11 +299,11 @@ def test_change_that_always_loses_gives_up_with_eagain() -> None:
     async def test(kv: Setup) -> None:
         await kv.mounted.create(b"f", b"")
         kv.interposed.tried = 0
-        for number in range(key_space.CONFLICTS_MAX):
+        for number in range(TXN_ATTEMPTS_MAX):
             kv.meanwhile(put(b"k/f", b"%d" % number))
         with pytest.raises(errors.Conflict):
             await kv.mounted.rename(b"f", b"g")
-        assert kv.interposed.tried == key_space.CONFLICTS_MAX
+        assert kv.interposed.tried == TXN_ATTEMPTS_MAX
         assert set(kv.keys()) == {b"f"}
 
     run(test)

@@ -167,6 +167,18 @@ async def test_a_renewal_that_loses_every_race_does_not_extend_the_lease(
 
 
 @in_trio
+async def test_ending_the_leases_of_a_token_fails_if_it_loses_every_race_and_can_be_repeated(monkeypatch):
+    at = test_leases.subject()
+    await at.begin("db/a")
+    monkeypatch.setattr(at.place.storage, "commit", AsyncMock(side_effect=errors.Conflict))
+    with pytest.raises(errors.Conflict, match="will be revoked later"):
+        await at.leases.end_of_tokens(["t1"])
+    monkeypatch.undo()
+    await at.leases.end_of_tokens(["t1"])
+    assert at.ended == ["db/revoke db/a"]
+
+
+@in_trio
 async def test_a_parent_is_revoked_at_once_and_its_busy_child_is_orphaned_later(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

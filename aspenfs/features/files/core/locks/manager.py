@@ -20,8 +20,9 @@ from aspenfs.features.files.core.layout import LOCK_PREFIX, SESSION_PREFIX, kept
 from aspenfs.features.files.core.locks import rows as lock_rows
 from aspenfs.features.files.core.locks.changes import DeadlockCheck, LockChange, LockRequest
 from aspenfs.features.files.core.session import MountSession
-from aspenfs.features.files.core.volume import ATTEMPTS, Volume, conflict
+from aspenfs.features.files.core.volume import Volume
 from aspenfs.kv.levels import SHARED_LOCKS
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import EQUAL, Compare, Event, compare_mod_revision, delete, put
 from aspenfs.kv.watch import Signal
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS, TXN_OPS_MAX
@@ -387,7 +388,8 @@ class Locks:
             # A node's proposals apply in order, so after this one the table shows the earlier one's outcome.
             await self.volume.txn([], [])
             self._in_doubt.remove(ino)
-        for _ in range(ATTEMPTS):
+        retry = Retry()
+        while retry.attempt():
             session, conditions = self.session.created, list[Compare]()
             rows = self._rows(ino)
             table = rows.table
@@ -413,7 +415,6 @@ class Locks:
                 self._kept.pop(ino, None)  # it is in rows now
             self._note(ino, table, session)
             return
-        raise conflict(f"locks of inode {ino}")
 
     # --- maintenance ---
 

@@ -15,10 +15,10 @@ from aspenfs.features.files.core.quotas import tags
 from aspenfs.features.files.core.quotas.rows import AMOUNT, NOTHING, limits_key, limits_of
 from aspenfs.features.files.core.rename import RENAME_LOCK
 from aspenfs.features.files.core.transaction import Transaction
-from aspenfs.features.files.core.volume import ATTEMPTS, conflict
 from aspenfs.kv import levels
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import EQUAL, Record, compare_mod_revision, compare_value, delete, prefix_end, put
-from aspenfs.limits import TXN_OPS_MAX
+from aspenfs.limits import TXN_ATTEMPTS_MAX, TXN_OPS_MAX
 
 _ENTRIES_A_STEP: Final = TXN_OPS_MAX // 4 - 1  # each takes four operations at most
 
@@ -51,7 +51,8 @@ class Quotas:
         quotas would nest.
         """
         await self._store.require_level(levels.QUOTAS)
-        for _ in range(ATTEMPTS):
+        retry = Retry("setting a quota: changed by others all the time")
+        while retry.attempt():
             change, before = self._begin(), limits_of(self._store, directory)
             if before is None:
                 await self._refuse_nesting(directory)
@@ -64,11 +65,11 @@ class Quotas:
             change.then.append(put(limits_key(directory), AMOUNT.pack(*limits)))
             if await change.apply(self._volume):
                 return
-        raise conflict("setting a quota")
 
     async def remove(self, directory: int) -> None:
         """Removes a directory's quota. Raises NotFound if it has none."""
-        for _ in range(ATTEMPTS):
+        retry = Retry("removing a quota: changed by others all the time")
+        while retry.attempt():
             if limits_of(self._store, directory) is None:
                 raise errors.NotFound("this directory has no quota: `aspen quota list` shows those with one")
             change = self._begin()
@@ -76,7 +77,6 @@ class Quotas:
             change.then.append(delete(limits_key(directory)))
             if await change.apply(self._volume):
                 return
-        raise conflict("removing a quota")
 
     def _begin(self) -> Transaction:
         """Returns a new transaction that conflicts with concurrent directory moves and quota changes."""
@@ -133,8 +133,8 @@ class Quotas:
                 after = entries[-1].name if entries else after
                 count, failures = min(2 * count, _ENTRIES_A_STEP), 0
                 await progress(len(entries))
-            elif failures == ATTEMPTS:
-                raise conflict("counting a quota's usage")
+            elif failures == TXN_ATTEMPTS_MAX:
+                raise errors.Conflict("counting a quota's usage: changed by others all the time")
             else:
                 count, failures = 1, failures + 1
             await self._volume.yield_to_loop()

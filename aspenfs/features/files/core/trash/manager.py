@@ -24,8 +24,8 @@ from aspenfs.features.files.core.orphans import Orphans
 from aspenfs.features.files.core.transaction import Transaction
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.rows import TrashItem
-from aspenfs.features.files.core.volume import ATTEMPTS, conflict
 from aspenfs.kv import levels
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import delete, delete_range, prefix_end, put
 from aspenfs.limits import TRASH_LATE_MS, TRASH_LATE_SHARE, TXN_OPS_MAX
 
@@ -100,7 +100,8 @@ class Trash:
         if len(items) > 1 and sum(map(_has_attribute_rows, items)) > 1:
             # Together they may have more attributes than one transaction can delete.
             return sum([await self._end([item]) for item in items])
-        for _ in range(ATTEMPTS):
+        retry = Retry("emptying the trash: changed by others all the time")
+        while retry.attempt():
             items = [trash_rows.unpack(item.key, row) for item in items if (row := self._store.get(item.key))]
             count = sum(trash_rows.inode_of(self._store, item) is not None for item in items)
             change = Transaction()
@@ -114,7 +115,6 @@ class Trash:
             if not items or await change.apply(self._volume, is_maintenance=True):
                 self.orphans.to_delete.update(dict.fromkeys(orphaned))
                 return count
-        raise conflict("emptying the trash")
 
     def _release(self, change: Transaction, ino: int, ended: int) -> bool:
         """Adds to `change` the effect on a file of deleting `ended` of its items. Returns True if the file

@@ -27,7 +27,7 @@ from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.manager import Trash, TrashListing
 from aspenfs.features.files.core.trash.removals import Removals, RestorableItem
 from aspenfs.features.files.core.trash.rows import TrashItem
-from aspenfs.features.files.core.volume import ATTEMPTS, conflict
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import Operation, absent, delete, exists, merge, put
 from aspenfs.limits import VALUE_BYTES_MAX, XATTR_VALUE_BYTES_MAX
 
@@ -175,7 +175,8 @@ class Restoration:
         # A kernel refuses a removed directory's number for as long as any process still refers to it.
         ino = await self._volume.new_id() if item.directory_row else item.ino
         await self._names.refresh(parent, name)
-        for _ in range(ATTEMPTS):
+        retry = Retry("restoring: changed by others all the time")
+        while retry.attempt():
             row = self._store.get(item.key)
             inode = (
                 None if row is None else trash_rows.inode_of(self._store, trash_rows.unpack(item.key, row))
@@ -201,7 +202,6 @@ class Restoration:
                     self._trash.orphans.over(ino)
                 await self._add_attributes(ino, attributes[_ATTRIBUTES_A_STEP:])
                 return ino
-        raise conflict("restoring")
 
     def _add_directory(self, change: Transaction, ino: int, inode: Inode, parent: int, name: bytes) -> None:
         above, now = self._volume.directory(parent), self._volume.now()

@@ -21,6 +21,7 @@ from aspenfs.features.forge.core.rows import (
     read_storage_record,
     refcount_changes,
 )
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.store import Store
 from aspenfs.kv.types import (
     EQUAL,
@@ -125,7 +126,8 @@ class GitObjectStore:
         is None.
         """
         key = kind + self._id + name
-        for _ in range(ATTEMPTS):
+        retry = Retry(_overtaken(name), ATTEMPTS, error=errors.Stale)
+        while retry.attempt():
             found, compares = self.find(kind, name), [self._spare, self._same(key)]
             if found is not None:
                 row, named = replace(found, created_ns=max(found.created_ns, now_ns), retired_ns=0), {}
@@ -137,7 +139,6 @@ class GitObjectStore:
                 compares.append(await guard())
             if (await self._chunks.txn(compares, [put(key, row.pack())], named)).succeeded:
                 return True
-        raise _overtaken(name)
 
     async def _add_part(
         self, name: bytes, number: int, digests: Sequence[bytes], owned: list[Compare], now_ns: int
@@ -148,7 +149,7 @@ class GitObjectStore:
         row = put(key, now_ns.to_bytes(rows.TIME_BYTES, "big") + b"".join(digests))
         result = await self._chunks.txn([*compares, absent(key)], [row], refcount_changes(digests, 1))
         if not result.succeeded:
-            raise _overtaken(name)
+            raise errors.Stale(_overtaken(name))
         return owned or [compare_mod_revision(key, EQUAL, result.revision)]
 
     def _same(self, key: bytes) -> Compare:
@@ -272,10 +273,8 @@ class StoredBytes:
         return await self.read(self.stored.size, self.stored.index_size)
 
 
-def _overtaken(name: bytes) -> errors.Stale:
-    return errors.Stale(
-        f"{name.hex()} is being stored by another push, or the repository was deleted: try again"
-    )
+def _overtaken(name: bytes) -> str:
+    return f"{name.hex()} is being stored by another push, or the repository was deleted: try again"
 
 
 def _pieces(source: ByteSource, index: bytes) -> Iterator[bytes]:

@@ -32,7 +32,7 @@ from aspenfs.features.forge.core.tracker.patch_push import (
     PatchPush,
     PendingChangeLookup,
 )
-from aspenfs.features.forge.core.txn_builder import TxnBuilder, attempts, unchanged
+from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
 from aspenfs.kv.types import EQUAL, Compare, absent, compare_value, delete, prefix_end, put, range_empty
 from aspenfs.limits import TXN_OPS_MAX
 
@@ -72,7 +72,8 @@ async def change_refs(
     proposals = {
         one.name: PatchPush(repository, one, who, options) for one in changes if one.name.startswith(FOR)
     }
-    for _ in attempts("a ref"):
+    retry = retry_of("a ref")
+    while retry.attempt():
         attempt = _Attempt(repository, who, now_ns, after)
         plan = await attempt.plan(changes, proposals, merging)
         result = await repository.chunks.txn(plan.compares, plan.operations, {})
@@ -303,7 +304,8 @@ async def _mark_contained_patches_merged(
     if old is None or new is None or old.startswith(SYMBOLIC):
         return []
     for commit in await commits_between(repository, old, new, SEARCHED_COMMITS_MAX):
-        for _ in attempts("a patch"):
+        retry = retry_of("a patch")
+        while retry.attempt():
             numbers = ledger.marked(name, head_mark(commit.decode()), limit=1)
             if not numbers:
                 break

@@ -42,8 +42,9 @@ from aspenfs.features.forge.core.tracker.items import (
     Review,
     TrackerItem,
 )
-from aspenfs.features.forge.core.txn_builder import TxnBuilder, attempts, unchanged
+from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
 from aspenfs.features.forge.core.validation import check_choice, check_label, check_line, check_text
+from aspenfs.kv.retry import Retry
 from aspenfs.kv.types import put
 from aspenfs.seams import Clock, Entropy
 
@@ -89,7 +90,8 @@ class Tracker(IssueStore):
         conflict.
         """
         await self.store.barrier()
-        for _ in attempts("it"):
+        retry = retry_of("it")
+        while retry.attempt():
             self._check_reader(who, named=named)
             plan = TxnBuilder([self.repository.same_settings()])
             build(plan)
@@ -374,7 +376,10 @@ class Tracker(IssueStore):
         method, message = check_choice("method", method, items.METHODS), check_text("message", message)
         await self.store.barrier()
         self._check_reader(who)
-        for _ in range(MERGE_ATTEMPTS_MAX):
+        retry = Retry(
+            f"the branch moved {MERGE_ATTEMPTS_MAX} times during the merge: try again", MERGE_ATTEMPTS_MAX
+        )
+        while retry.attempt():
             patch = self._open_patch(number, head)
             head, tip = patch.head, self._tip(patch)
             self._check_merger(patch, who)
@@ -388,7 +393,6 @@ class Tracker(IssueStore):
                 continue
             await self.store.committed(self.store.revision)
             return self.item(number)
-        raise errors.Conflict(f"the branch moved {MERGE_ATTEMPTS_MAX} times during the merge: try again")
 
     async def _merged_tip(
         self, patch: TrackerItem, tip: bytes, who: Principal, method: str, message: str

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.forge.core.txn_builder import attempts
+from aspenfs.features.forge.core.txn_builder import retry_of
 from aspenfs.features.forge.tree.browse.base import UNCACHED, BrowseContext, BrowseNode
 from aspenfs.features.forge.tree.browse.fields import EditableField
 from aspenfs.text import decode_text
@@ -167,7 +167,8 @@ class OpenFieldFile(LimitedBufferedFile):
     async def store(self, content: bytes) -> None:
         field = self._file.field
         with self.view.changing(self.uid):
-            for _ in attempts("the text"):
+            retry = retry_of("the text")
+            while retry.attempt():
                 try:
                     return await self._store_once(content)
                 except errors.Stale:

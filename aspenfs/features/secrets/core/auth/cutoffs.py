@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.kv.retry import Retry
 from aspenfs.lru import Lru
 
-ATTEMPTS: Final = 50
 PATHS_KEPT: Final = 1_000
 _CHANGED: Final = "cutoffs"
 
@@ -58,7 +58,8 @@ class Cutoffs:
         """
         digest = _digest(prefix)
         row = f"cutoff/{digest}"
-        for _ in range(ATTEMPTS):
+        retry = Retry(f"too many revoke {prefix} at once: try again")
+        while retry.attempt():
             former = next(iter(await self._read([digest])), Cutoff(prefix, 0, 0))
             time_ns = max(now_ns, former.time_ns + 1, await self.time_ns(prefix) + 1)
             changes = {row: json.dumps([prefix, time_ns]).encode(), f"sweep/{digest}": b"", _CHANGED: b""}
@@ -66,7 +67,6 @@ class Cutoffs:
                 return Cutoff(prefix, time_ns, await self._storage.commit(changes, {row: former.revision}))
             except errors.Conflict:
                 continue
-        raise errors.Conflict(f"too many revoke {prefix} at once: try again")
 
     async def unswept(self) -> list[Cutoff]:
         return await self._read(self._storage.names("sweep/", limit=PATHS_KEPT))

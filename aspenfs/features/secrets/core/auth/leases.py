@@ -27,10 +27,10 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.kv.retry import Retry
 from aspenfs.seams import Clock, Entropy
 
 SECOND_NS: Final = 1_000_000_000
-ATTEMPTS: Final = 50
 _ID_BYTES: Final = 16
 _BATCH: Final = limits.TXN_OPS_MAX // 3  # leases removed by one commit: each has three rows
 
@@ -219,7 +219,8 @@ class SecretLeases:
         )
 
     async def _renew(self, data: JSON, rest: str) -> SecretsResponse:
-        for _ in range(ATTEMPTS):
+        retry = Retry("this lease is changed by too many at once: try again")
+        while retry.attempt():
             id_, held, revision = await self._named(data, rest)
             if not held.renewable:
                 raise errors.InvalidArgument("lease is not renewable")
@@ -232,7 +233,6 @@ class SecretLeases:
             if await self._change(id_, held, replace(held, expires_ns=expires, renewed_ns=now), revision):
                 lease = SecretLease(id=id_, renewable=True, duration_s=(expires - now) // SECOND_NS)
                 return SecretsResponse(status=200, lease=lease)
-        raise errors.Conflict("this lease is changed by too many at once: try again")
 
     async def _change(self, id_: str, former: StoredLease, held: StoredLease, revision: int) -> bool:
         """Replaces a lease and its index rows. Returns False if it has changed since `revision`."""
@@ -245,8 +245,13 @@ class SecretLeases:
         return True
 
     async def _expire(self, id_: str) -> None:
-        """Marks a lease as expired and revokes it. If its engine fails, `tidy` retries."""
-        for _ in range(ATTEMPTS):
+        """Marks a lease as expired and revokes it. If its engine fails, `tidy` retries.
+
+        Raises Conflict if the lease cannot be marked. The token's revocation then stays unfinished, and
+        `TokenRows.expire` repeats it.
+        """
+        retry = Retry("the token is revoked; one of its leases is busy and will be revoked later")
+        while retry.attempt():
             found = await self._find(id_)
             if found is None:
                 return

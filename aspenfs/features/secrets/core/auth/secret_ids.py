@@ -18,10 +18,10 @@ from aspenfs.features.secrets.core.auth.digests import CredentialDigests
 from aspenfs.features.secrets.core.mounts import Tuning, capped_warning
 from aspenfs.features.secrets.core.request import DONE, JSON, SecretsOperation, SecretsResponse
 from aspenfs.features.secrets.core.storage import EngineStorage, StorageEntry
+from aspenfs.kv.retry import Retry
 from aspenfs.seams import Clock, Entropy
 
 SECOND_NS: Final = 1_000_000_000
-ATTEMPTS: Final = 50
 TEXT_MAX: Final = 4_096
 _BATCH: Final = limits.TXN_OPS_MAX // 3
 _WRITES: Final = (SecretsOperation.CREATE, SecretsOperation.UPDATE)
@@ -94,7 +94,8 @@ class SecretIds:
         Raises InvalidArgument if the address `remote` is not allowed.
         """
         digest = await self._digests.of(shown)
-        for _ in range(ATTEMPTS):
+        retry = Retry("too many log in with this secret ID at once: try again")
+        while retry.attempt():
             found = await self._find(role, digest)
             if found is None:
                 return None
@@ -114,7 +115,6 @@ class SecretIds:
                 return secret
             except errors.Conflict:
                 continue
-        raise errors.Conflict("too many log in with this secret ID at once: try again")
 
     async def _find(self, role: str, digest: str) -> tuple[SecretId, int] | None:
         entry = await self._storage.get(f"secret/{role}/{digest}")

@@ -26,13 +26,13 @@ from aspenfs.features.secrets.core.auth.batch_tokens import BatchTokenCipher, is
 from aspenfs.features.secrets.core.auth.cutoffs import Cutoff, Cutoffs
 from aspenfs.features.secrets.core.auth.digests import CredentialDigests
 from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.kv.retry import Retry
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
 
 SECOND_NS: Final = 1_000_000_000
 SPENT: Final = -1  # the value of `uses` once the last use has begun
 LAST_USE_S: Final = 60  # how long the request with the last use can still look its token up
-ATTEMPTS: Final = 50  # to change a row that others change at the same time
 TOKENS_KEPT: Final = 10_000  # parsed ones
 ROOT_PATH: Final = "auth/token/root"  # the path of tokens from init and generate-root; no cutoff applies
 _BATCH: Final = limits.TXN_OPS_MAX // 6  # tokens removed by one commit: each has six rows
@@ -170,7 +170,8 @@ class TokenRows:
 
     async def use(self, found: StoredToken) -> Token:
         """Consumes one use of a token, if its uses are limited. Raises AccessDenied if none is left."""
-        for _ in range(ATTEMPTS):
+        retry = Retry("this token is used by too many at once: try again")
+        while retry.attempt():
             token = found.token
             if not token.uses:
                 return token
@@ -186,7 +187,6 @@ class TokenRows:
                 if again is None:
                     raise errors.AccessDenied("permission denied") from None
                 found = again
-        raise errors.Conflict("this token is used by too many at once: try again")
 
     async def add(self, token: Token, secret: str, parent: StoredToken | None) -> tuple[str, Token]:
         """Stores a new token. Returns the token string (`secret`, or random if that is empty) and the token
@@ -281,7 +281,8 @@ class TokenRows:
         """Detaches a child from its parent. It retries conflicts, since the client cannot repeat the
         revocation.
         """
-        for _ in range(ATTEMPTS):
+        retry = Retry("the token is revoked; a child of this token is busy and will be orphaned later")
+        while retry.attempt():
             entry = await self._storage.get(f"id/{child}")
             if entry is None:
                 await self._storage.commit({f"child/{parent}/{child}": None})
@@ -290,9 +291,6 @@ class TokenRows:
             with suppress(errors.Conflict):
                 await self.change(known, replace(known.token, parent=""))
                 return
-        raise errors.Conflict(
-            "the token is revoked; a child of this token is busy and will be orphaned later"
-        )
 
     async def _remove(self, ids: Sequence[str], due_ns: int = 0) -> list[tuple[str, str]]:
         """Deletes these tokens, but not their children. Returns (ID, accessor) for each token deleted.

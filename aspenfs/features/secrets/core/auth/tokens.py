@@ -14,7 +14,6 @@ from aspenfs.features.secrets.core.auth.batch_tokens import is_batch
 from aspenfs.features.secrets.core.auth.leases import LeaseHolder
 from aspenfs.features.secrets.core.auth.token_roles import TokenRole, TokenRoles
 from aspenfs.features.secrets.core.auth.token_rows import (
-    ATTEMPTS,
     SECOND_NS,
     SPENT,
     Ended,
@@ -32,6 +31,7 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.kv.retry import Retry
 from aspenfs.seams import Clock, Entropy
 
 MOUNT: Final = "auth/token"
@@ -294,7 +294,8 @@ class Tokens:
     # --- creating ---
 
     async def _create(self, request: SecretsRequest, role: TokenRole | None) -> SecretsResponse:
-        for _ in range(ATTEMPTS):
+        retry = Retry("the token that creates this one changes all the time: try again")
+        while retry.attempt():
             parent = await self._own(request.caller) if request.caller.token or request.caller.shown else None
             if parent is not None and parent.token.kind == "batch":
                 raise errors.InvalidArgument("batch tokens cannot create more tokens")
@@ -312,7 +313,6 @@ class Tokens:
                 raise errors.InvalidArgument(str(error)) from None
             except errors.Conflict:
                 continue  # the parent was renewed or revoked meanwhile
-        raise errors.Conflict("the token that creates this one changes all the time: try again")
 
     # --- time ---
 
@@ -349,7 +349,8 @@ class Tokens:
 
     async def _renew(self, path: str, data: JSON, caller: CallerIdentity) -> SecretsResponse:
         increment = fields.duration_s(data, "increment")
-        for _ in range(ATTEMPTS):
+        retry = Retry("this token is changed by too many at once: try again")
+        while retry.attempt():
             shown = ""
             if path == "renew-accessor":
                 found: StoredToken | None = await self._by_accessor(data)
@@ -368,7 +369,6 @@ class Tokens:
             except errors.Conflict:
                 continue
             return SecretsResponse(auth=self._auth(renewed, shown), warnings=warnings)
-        raise errors.Conflict("this token is changed by too many at once: try again")
 
     async def _revoke(self, path: str, data: JSON, caller: CallerIdentity) -> SecretsResponse:
         if path == "revoke-accessor":

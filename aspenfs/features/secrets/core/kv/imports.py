@@ -22,7 +22,8 @@ from aspenfs.features.secrets.core.kv.rows import (
     expiry_row,
     value_row,
 )
-from aspenfs.features.secrets.core.kv.versions import ATTEMPTS, Changes, VersionStore, without_value
+from aspenfs.features.secrets.core.kv.versions import Changes, VersionStore, without_value
+from aspenfs.kv.retry import Retry
 
 NUMBER_MAX: Final = 1 << 53  # a JSON number that every client reads exactly
 
@@ -83,7 +84,8 @@ async def import_secret(
     value arrives.
     """
     storage, row = versions.storage, METADATA + check_path(path)
-    for _ in range(ATTEMPTS):
+    retry = Retry(f"{path} changes all the time: try again")
+    while retry.attempt():
         entry = await storage.get(row)
         now_ns = versions.clock.time_ns()
         ours = SecretMetadata.unpacked(entry.value) if entry is not None else None
@@ -101,7 +103,6 @@ async def import_secret(
             return ImportOutcome(missing, differs, changed=True)
         except errors.Conflict:
             continue
-    raise errors.Conflict(f"{path} changes all the time: try again")
 
 
 def _differences(ours: SecretMetadata, theirs: SecretMetadata, now_ns: int) -> list[str]:

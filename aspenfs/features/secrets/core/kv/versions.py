@@ -24,10 +24,10 @@ from aspenfs.features.secrets.core.kv.rows import (
 )
 from aspenfs.features.secrets.core.request import JSON, SecretsResponse
 from aspenfs.features.secrets.core.storage import EngineStorage, StorageEntry
+from aspenfs.kv.retry import Retry
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock
 
-ATTEMPTS: Final = 100
 TIDIED_MAX: Final = 1_000  # versions by one call
 CAS_MISMATCH: Final = "check-and-set parameter did not match the current version"
 CAS_REQUIRED: Final = "check-and-set parameter required for this call"
@@ -173,7 +173,8 @@ class VersionStore:
         """Adds a version that `merge` computes from the newest one. Raises NotFound if that is missing or
         deleted.
         """
-        for _ in range(ATTEMPTS):
+        retry = Retry(path)
+        while retry.attempt():
             found = await self.read(path)
             if found is None or found.value is None:
                 raise errors.NotFound
@@ -187,7 +188,6 @@ class VersionStore:
             except errors.InvalidArgument as refused:
                 if str(refused) != CAS_MISMATCH:
                     raise
-        raise errors.Conflict(path)
 
     async def delete(self, path: str, numbers: Sequence[int] = ()) -> None:
         """Marks versions as deleted (default: the newest); `undelete` brings them back."""
@@ -242,7 +242,8 @@ class VersionStore:
 
     async def remove(self, path: str) -> None:
         """Permanently deletes a secret with its metadata and all its versions."""
-        for _ in range(ATTEMPTS):
+        retry = Retry(path)
+        while retry.attempt():
             entry = await self.storage.get(METADATA + check_path(path))
             if entry is None:
                 return
@@ -254,7 +255,6 @@ class VersionStore:
                 return
             except errors.Conflict:
                 continue
-        raise errors.Conflict(path)
 
     async def _change(
         self,
@@ -269,7 +269,8 @@ class VersionStore:
         Returns the new metadata; None if the secret is missing and `create` is False.
         """
         row = METADATA + check_path(path)
-        for _ in range(ATTEMPTS):
+        retry = Retry(f"{path} changes all the time: try again")
+        while retry.attempt():
             entry, now_ns = await self.storage.get(row), self.clock.time_ns()
             if entry is None and not create:
                 return None
@@ -285,7 +286,6 @@ class VersionStore:
                 return metadata
             except errors.Conflict:
                 continue
-        raise errors.Conflict(f"{path} changes all the time: try again")
 
     async def tidy(self, now_ns: int) -> None:
         """Destroys the versions whose `delete_version_after` has elapsed."""

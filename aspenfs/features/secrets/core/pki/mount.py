@@ -14,6 +14,7 @@ row.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
@@ -30,11 +31,11 @@ from aspenfs.features.secrets.core.pki.keys import KeyKind, PrivateKey
 from aspenfs.features.secrets.core.pki.roles import PkiRole
 from aspenfs.features.secrets.core.pki.state import PkiState
 from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.kv.retry import Retry
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
 
 T = TypeVar("T")
-TRIES: Final = 100  # attempts at a change that conflicts with concurrent ones
 _ROLES_MAX: Final = 256  # parsed roles in the cache
 Rows = Mapping[str, bytes | None]
 
@@ -170,13 +171,11 @@ class PkiMount:
 
 
 async def retry_on_conflict(attempt: Callable[[], Awaitable[T]]) -> T:
-    """Runs `attempt`, and retries it on Conflict, up to `TRIES` times in all."""
-    for _ in range(TRIES - 1):
-        try:
+    """Runs `attempt`, and retries it on Conflict."""
+    retry = Retry("somebody else has changed it")
+    while retry.attempt():
+        with suppress(errors.Conflict):
             return await attempt()
-        except errors.Conflict:
-            continue
-    return await attempt()
 
 
 def certificate_rows(certificate: x509.Certificate) -> dict[str, bytes | None]:

@@ -27,10 +27,11 @@ from aspenfs.features.secrets.core.transit.keys import (
     version_row,
 )
 from aspenfs.features.secrets.core.transit.keytypes import HMAC_KEY_BYTES, KeyType
+from aspenfs.kv.retry import Retry
+from aspenfs.limits import TXN_ATTEMPTS_MAX
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
 
-ATTEMPTS: Final = 32  # at a change that conflicts with concurrent ones
 KEYS_KEPT_MAX: Final = 1_024  # parsed keys in the LRU cache
 VERSIONS_KEPT_MAX: Final = 20_000  # of all keys, some 10 MB
 ROWS_AT_ONCE: Final = 100  # limits.TXN_OPS_MAX, with room for the rows of the key
@@ -198,7 +199,8 @@ class KeyStore:
         """Deletes a key and all its versions permanently. `check` is called first, and may raise to
         refuse.
         """
-        for _ in range(ATTEMPTS):
+        retry = Retry(_contended(name))
+        while retry.attempt():
             found = await self.find(name)
             if found is None:
                 raise errors.InvalidArgument(absent)
@@ -207,7 +209,6 @@ class KeyStore:
             if await self._commits(rows, {KEYS + name: found.revision}):
                 await self._purge(found.key.id)
                 return
-        raise _contention_error(name)
 
     async def restore(
         self, key: TransitKey, versions: Sequence[tuple[int, KeyVersion]], *, force: bool
@@ -225,7 +226,7 @@ class KeyStore:
         )
         for page in _pages(key.id, versions):
             await self.storage.commit(page)
-        for _ in range(ATTEMPTS):
+        for _ in range(TXN_ATTEMPTS_MAX):
             former = await self.find(key.name)
             if former is not None and not force:
                 await self._purge(key.id)
@@ -241,7 +242,7 @@ class KeyStore:
         # `finish_removals` may have removed the note before the last versions were written.
         await self.storage.commit(_purge_marker(key))
         await self._purge(key.id)
-        raise _contention_error(key.name)
+        raise errors.Conflict(_contended(key.name))
 
     async def finish_removals(self, now_ns: int) -> None:
         """Removes the versions left behind by a node that stopped during a trim, a deletion or a restore."""
@@ -260,7 +261,8 @@ class KeyStore:
     async def _change(
         self, name: str, decide: Callable[[TransitKey], tuple[TransitKey, Rows]], absent: str
     ) -> TransitKey:
-        for _ in range(ATTEMPTS):
+        retry = Retry(_contended(name))
+        while retry.attempt():
             found = await self.find(name)
             if found is None:
                 raise errors.InvalidArgument(absent)
@@ -269,7 +271,6 @@ class KeyStore:
                 return key
             if await self._commits({**rows_of(key, found.key), **rows}, {KEYS + name: found.revision}):
                 return key
-        raise _contention_error(name)
 
     async def _commits(self, rows: Rows, expected: Mapping[str, int]) -> bool:
         try:
@@ -323,5 +324,5 @@ def _pages(key_id: str, versions: Sequence[tuple[int, KeyVersion]]) -> Iterable[
     yield page
 
 
-def _contention_error(name: str) -> errors.Conflict:
-    return errors.Conflict(f"key {name} changes all the time: try again")
+def _contended(name: str) -> str:
+    return f"key {name} changes all the time: try again"
