@@ -1,4 +1,4 @@
-"""The base class of the files and directories below forge/, and the table of their inode numbers.
+"""The base class of the files and directories below forge/.
 
 The content of a stored file never changes under one inode number: a new value gets a new inode. The kernel
 may therefore cache pages, and still shows nothing stale, because it looks each name up again. For the same
@@ -13,7 +13,6 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
 
-ROOT: Final = 1
 ALWAYS_S: Final = 600.0  # for what cannot change as long as its directory is that one
 
 
@@ -109,14 +108,6 @@ class ForgeNode:
         raise self.refusal()
 
 
-class OpenBytesFile(OpenFile):
-    def __init__(self, content: bytes) -> None:
-        self.content = content
-
-    async def read(self, offset: int, size: int) -> bytes:
-        return self.content[offset : offset + size]
-
-
 class OpenRangeFile(OpenFile):
     def __init__(self, read: Callable[[int, int], Awaitable[bytes]], start: int, size: int) -> None:
         self._read, self._start, self._size = read, start, size
@@ -133,36 +124,3 @@ def file_attr(ino: int, size: int, time_ns: int, mode: int = 0o444, uid: int = 0
 
 def directory_attr(ino: int, mode: int, uid: int, gid: int, time_ns: int) -> Attr:
     return Attr(ino, stat.S_IFDIR | mode, 2, uid, gid, 0, 0, 0, *(time_ns,) * 3)
-
-
-class ForgeInodeTable:
-    """Assigns inode numbers to nodes by their keys. A number is never reused."""
-
-    def __init__(self, root: ForgeNode) -> None:
-        self._nodes: dict[int, ForgeNode] = {ROOT: root}
-        self._numbers: dict[Hashable, int] = {root.key: ROOT}
-        self._next = ROOT + 1
-
-    def number(self, node: ForgeNode) -> int:
-        number = self._numbers.get(node.key)
-        if number is None:
-            number = self._numbers[node.key] = self._next
-            self._next += 1
-            self._nodes[number] = node
-        return number
-
-    def known(self, key: Hashable) -> int | None:
-        return self._numbers.get(key)
-
-    def node(self, number: int) -> ForgeNode:
-        """Returns the node with this inode number. Raises Stale if the kernel has forgotten it."""
-        found = self._nodes.get(number)
-        if found is None:
-            raise errors.Stale(f"inode {number} is forgotten")
-        return found
-
-    def forget(self, number: int) -> None:
-        if number != ROOT:
-            found = self._nodes.pop(number, None)
-            if found is not None:
-                del self._numbers[found.key]

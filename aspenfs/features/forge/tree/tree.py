@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 from aspenfs import errors
@@ -12,9 +13,10 @@ from aspenfs.features.forge.tree.bare.layout import LASTING_DIRECTORIES
 from aspenfs.features.forge.tree.bare.local_files import ForgeHost
 from aspenfs.features.forge.tree.folders import RepositoryFolder
 from aspenfs.features.forge.tree.mounted_repository import ApparentOwner, MountedRepository
-from aspenfs.features.forge.tree.nodes import ROOT, ForgeCacheTimeouts, ForgeInodeTable, ForgeNode
+from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.kv.types import Event
+from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
 
@@ -25,7 +27,7 @@ class ForgeTree(Tree):
     """
 
     name = "forge"
-    root = ROOT
+    root = ROOT_INO
     entry_timeout_s = 0.0
     attr_timeout_s = 0.05
     writable = True
@@ -44,7 +46,9 @@ class ForgeTree(Tree):
         self._listings: dict[int, Sequence[bytes]] = {}  # of directories that are read
         self._opened: dict[int, Sequence[bytes]] = {}  # the names at the last OPENDIR
         self._areas: dict[bytes, MountedRepository] = {}
-        self._numbers = ForgeInodeTable(RepositoryFolder(forge, self.area, mount.barrier))
+        self._inodes = InodeTable[ForgeNode](
+            RepositoryFolder(forge, self.area, mount.barrier), attrgetter("key")
+        )
 
     def area(self, name: str) -> MountedRepository:
         """Returns this mount's state for the named repository. Raises NotFound if there is no such
@@ -64,19 +68,19 @@ class ForgeTree(Tree):
             self._drop_attributes(directory_key(identity, path))
 
     def _drop_attributes(self, key: Hashable) -> None:
-        if (ino := self._numbers.known(key)) is not None:
+        if (ino := self._inodes.known(key)) is not None:
             self._mount.drop_attributes(ino)
 
     def timeouts_of(self, ino: int) -> ForgeCacheTimeouts:
-        return self._numbers.node(ino).timeouts()
+        return self._inodes.item(ino).timeouts()
 
     # --- looking ---
 
     def _attr(self, node: ForgeNode) -> Attr:
-        return node.attr(self._numbers.number(node))
+        return node.attr(self._inodes.number(node))
 
     async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
-        above = self._numbers.node(parent)
+        above = self._inodes.item(parent)
         await above.enter(caller)
         return self._attr(await above.find(name, caller))
 
@@ -84,20 +88,20 @@ class ForgeTree(Tree):
         return await self.lookup_by(parent, name, None)
 
     async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
-        found = await self._numbers.node(ino).find_all(names)
+        found = await self._inodes.item(ino).find_all(names)
         # Numbered after the last await: until then the kernel may forget any of them.
         return [self._attr(node) if node else None for node in found]
 
     async def getattr_by(self, ino: int, caller: Caller | None) -> Attr:
-        node = self._numbers.node(ino)
+        node = self._inodes.item(ino)
         await node.refresh(caller)
         return node.attr(ino)
 
     async def getattr(self, ino: int) -> Attr:
-        return self._numbers.node(ino).attr(ino)
+        return self._inodes.item(ino).attr(ino)
 
     async def prepare_listing(self, ino: int) -> None:
-        node = self._numbers.node(ino)
+        node = self._inodes.item(ino)
         await node.enter()
         self._listings[ino] = await node.names()
 
@@ -107,14 +111,14 @@ class ForgeTree(Tree):
         return names[start:end], (names, end) if end < len(names) else None
 
     def listing_version(self, ino: int) -> int | None:
-        return self._numbers.node(ino).version_of_names()
+        return self._inodes.item(ino).version_of_names()
 
     async def compare_listing(self, ino: int) -> bool | None:
         """Returns whether the kernel's cached listing of a directory in refs/ is still valid; None elsewhere.
 
         Every git process lists refs/, which rarely changes: it shows only symbolic refs and locks.
         """
-        node = self._numbers.node(ino)
+        node = self._inodes.item(ino)
         if not isinstance(node, BareDirectory) or not node.path.startswith(b"refs"):
             return None
         former, self._opened[ino] = self._opened.get(ino), await node.names()
@@ -122,38 +126,38 @@ class ForgeTree(Tree):
         return self._opened[ino] == former == self._listings.get(ino)
 
     def parent_of(self, ino: int) -> int:
-        return ROOT  # only d_ino of `..` shows it: the kernel knows the directories above
+        return ROOT_INO  # only d_ino of `..` shows it: the kernel knows the directories above
 
     async def statfs(self) -> Usage:
         return self._usage()
 
     async def readlink(self, ino: int) -> bytes:
-        return await self._numbers.node(ino).readlink()
+        return await self._inodes.item(ino).readlink()
 
     async def getxattr(self, ino: int, name: bytes) -> bytes:
-        found = self._numbers.node(ino).xattrs().get(name)
+        found = self._inodes.item(ino).xattrs().get(name)
         if found is None:
             raise errors.NoAttribute(name)
         return found
 
     async def listxattr(self, ino: int) -> Sequence[bytes]:
-        return list(self._numbers.node(ino).xattrs())
+        return list(self._inodes.item(ino).xattrs())
 
     # --- files ---
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
-        node = self._numbers.node(ino)
+        node = self._inodes.item(ino)
         await node.enter(caller)
         return await node.open(flags, caller)
 
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
     ) -> tuple[Attr, OpenFile]:
-        node, opened = await self._numbers.node(parent).create(name, mode, flags, caller)
+        node, opened = await self._inodes.item(parent).create(name, mode, flags, caller)
         return self._attr(node), opened
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
-        node = self._numbers.node(ino)
+        node = self._inodes.item(ino)
         await node.setattr(wanted, caller)
         return node.attr(ino)
 
@@ -163,13 +167,13 @@ class ForgeTree(Tree):
     # --- names ---
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
-        return self._attr(await self._numbers.node(parent).mkdir(name, caller))
+        return self._attr(await self._inodes.item(parent).mkdir(name, caller))
 
     async def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
-        await self._numbers.node(parent).unlink(name, _known(caller))
+        await self._inodes.item(parent).unlink(name, _known(caller))
 
     async def rmdir_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
-        await self._numbers.node(parent).rmdir(name, _known(caller))
+        await self._inodes.item(parent).rmdir(name, _known(caller))
 
     async def rename(
         self,
@@ -180,12 +184,12 @@ class ForgeTree(Tree):
         flags: int,
         caller: Caller | None = None,
     ) -> None:
-        target = self._numbers.node(new_parent)
-        await self._numbers.node(parent).rename(name, target, new_name, flags, _known(caller))
+        target = self._inodes.item(new_parent)
+        await self._inodes.item(parent).rename(name, target, new_name, flags, _known(caller))
 
     async def link_by(self, ino: int, parent: int, name: bytes, caller: Caller | None) -> Attr:
-        node = self._numbers.node(ino)
-        return self._attr(await self._numbers.node(parent).link(node, name, _known(caller)))
+        node = self._inodes.item(ino)
+        return self._attr(await self._inodes.item(parent).link(node, name, _known(caller)))
 
     # --- life ---
 
@@ -206,7 +210,7 @@ class ForgeTree(Tree):
             area.drop_abandoned()
 
     def forgotten(self, ino: int) -> None:
-        self._numbers.forget(ino)
+        self._inodes.forget(ino)
         self._listings.pop(ino, None)
         self._opened.pop(ino, None)
 

@@ -105,17 +105,4 @@ class EngineView(ABC):
         raise errors.AccessDenied(path)
 
 
-class FrozenFile(OpenFile):
-    """A read-only open file with the content from the time it was opened; later writes do not affect it."""
-
-    direct_io = True  # no page of it in the kernel's cache
-    keep_cache = False
-
-    def __init__(self, content: bytes) -> None:
-        self._content = content
-
-    async def read(self, offset: int, size: int) -> bytes:
-        return self._content[offset : offset + size]
-
-
 VALUE_NAME: Final = "%value"  # the secret `a` where `a` is also a directory, as in kv/

@@ -17,7 +17,6 @@ from aspenfs.features.secrets.core.request import SecretsOperation, SecretsReque
 from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.tree.engine_view import (
     EngineView,
-    FrozenFile,
     NamePager,
     ViewContext,
     ViewStat,
@@ -25,6 +24,7 @@ from aspenfs.features.secrets.tree.engine_view import (
     value_file,
 )
 from aspenfs.features.secrets.tree.request_files import SubmissionFile
+from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
 
 _SHOWN_ONLY: Final = ("created_time", "updated_time", "current_version", "oldest_version", "versions")

@@ -22,7 +22,6 @@ from aspenfs.features.secrets.core.request import SecretsOperation, SecretsReque
 from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.tree.engine_view import (
     EngineView,
-    FrozenFile,
     NamePager,
     ViewContext,
     ViewStat,
@@ -30,6 +29,7 @@ from aspenfs.features.secrets.tree.engine_view import (
     fixed_names,
 )
 from aspenfs.features.secrets.tree.request_files import SubmissionFile
+from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
 
 ISSUED: Final = "files/"  # rows: files/<uid>/<role>/<name>

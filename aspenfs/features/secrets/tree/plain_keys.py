@@ -10,7 +10,6 @@ from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.tree.engine_view import (
     VALUE_NAME,
     EngineView,
-    FrozenFile,
     NamePager,
     ViewContext,
     ViewStat,
@@ -19,6 +18,7 @@ from aspenfs.features.secrets.tree.engine_view import (
     value_file,
 )
 from aspenfs.vfs.buffer import Buffer, BufferedFile
+from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.processes import same_process
 from aspenfs.vfs.tree import OpenFile
 

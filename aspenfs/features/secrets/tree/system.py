@@ -12,14 +12,8 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.router import Authorizer, CallerCredentials, SecretsCore
-from aspenfs.features.secrets.tree.engine_view import (
-    EngineView,
-    FrozenFile,
-    NamePager,
-    ViewStat,
-    directory,
-    fixed_names,
-)
+from aspenfs.features.secrets.tree.engine_view import EngineView, NamePager, ViewStat, directory, fixed_names
+from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
 
 _MODES: Final = {"seal": 0o444, "unseal": 0o200}

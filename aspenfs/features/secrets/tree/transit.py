@@ -25,7 +25,6 @@ from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.router import Authorizer
 from aspenfs.features.secrets.tree.engine_view import (
     EngineView,
-    FrozenFile,
     NamePager,
     ViewContext,
     ViewStat,
@@ -33,6 +32,7 @@ from aspenfs.features.secrets.tree.engine_view import (
     fixed_names,
 )
 from aspenfs.features.secrets.tree.request_files import ExchangeFile
+from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
 
 _INFO: Final = "key"

@@ -11,7 +11,7 @@ the calling user again. While this node is sealed, everything except sys/ fails 
 
 import stat
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.secrets.core.auth.policy import Acl
@@ -25,15 +25,27 @@ from aspenfs.features.secrets.core.router import (
 )
 from aspenfs.features.secrets.tree import engine_view as areas
 from aspenfs.features.secrets.tree.engine_view import EngineView, ViewStat, directory
-from aspenfs.features.secrets.tree.inodes import ROOT, SecretInodes, UserPath
 from aspenfs.features.secrets.tree.system import SystemView
 from aspenfs.kv.types import Event
+from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.tree import Attr, Caller, Invalidation, OpenFile, SetAttr, Tree, Usage
 
 SYSTEM: Final = "sys"
 KEYSPACE: Final = b"s/"
 _NO_RIGHTS: Final = Acl([])
 ViewFactory = Callable[[areas.ViewContext], EngineView]
+
+
+class UserPath(NamedTuple):
+    """A path below secrets/ ("" for the root), with the uid and gid of the process that sees it.
+
+    Each has an inode of its own. So the kernel checks permissions against mode bits computed for that user,
+    and two users who stat one secret at once never see each other's attributes.
+    """
+
+    path: str
+    uid: int
+    gid: int
 
 
 class SecretsTree(Tree):
@@ -45,7 +57,7 @@ class SecretsTree(Tree):
     """
 
     name = "secrets"
-    root = ROOT
+    root = ROOT_INO
     entry_timeout_s = 0.0
     attr_timeout_s = 0.05  # the kernel looks at a directory's mode right after its name
     writable = True
@@ -55,7 +67,8 @@ class SecretsTree(Tree):
         self, core: SecretsCore, makes: Mapping[tuple[str, str], ViewFactory], usage: Callable[[], Usage]
     ) -> None:
         self.core, self._makes, self._usage = core, makes, usage
-        self._nodes = SecretInodes()
+        # All users share the root's inode.
+        self._inodes = InodeTable(UserPath("", 0, 0), lambda place: place if place.path else None)
         self._groups = {beside for beside, _ in makes if beside}
         # By directory above, storage, path and type of a mount.
         self._areas: dict[tuple[str, ...], EngineView] = {}
@@ -66,17 +79,11 @@ class SecretsTree(Tree):
 
     # --- paths ---
 
-    def _place(self, ino: int) -> UserPath:
-        place = self._nodes.place(ino)
-        if place is None:
-            raise errors.Stale(f"inode {ino} is forgotten")
-        return place
-
     def _child(self, parent: int, name: bytes, caller: Caller | None) -> UserPath:
         """Returns the child `name` with the caller's ids, since the parent's inode may be inherited from
         another user.
         """
-        above = self._place(parent)
+        above = self._inodes.item(parent)
         uid, gid = (caller.uid, caller.gid) if caller is not None else above[1:]
         return UserPath(_below(above.path, name), uid, gid)
 
@@ -153,7 +160,7 @@ class SecretsTree(Tree):
         times = (found.time_ns or self._changed_ns,) * 3
         mode = found.mode | 0o055 if not place.path else found.mode  # everybody may enter secrets/
         return Attr(
-            self._nodes.number(place),
+            self._inodes.number(place),
             mode,
             2 if is_directory else 1,
             place.uid,
@@ -175,7 +182,7 @@ class SecretsTree(Tree):
 
     async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
         """Looks up many names in one directory, resolving the view and the user's policies only once."""
-        above = self._place(ino)
+        above = self._inodes.item(ino)
         if not above.path or self._is_above_mounts(above.path):
             return await super().lookup_all(ino, names)
         area, who, below = await self._at(above)
@@ -190,11 +197,11 @@ class SecretsTree(Tree):
         return found
 
     async def getattr(self, ino: int) -> Attr:
-        place = self._place(ino)
+        place = self._inodes.item(ino)
         return self._attr(place, await self._find(place))
 
     async def prepare_listing(self, ino: int) -> None:
-        place = self._place(ino)
+        place = self._inodes.item(ino)
         if self.core.seal.is_open:
             await self.core.opened().mounts.table()
         if place.path and not self._is_above_mounts(place.path):
@@ -202,7 +209,7 @@ class SecretsTree(Tree):
             self._listings[ino] = await area.names(who, below)
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
-        path = self._place(ino).path
+        path = self._inodes.item(ino).path
         if not path or self._is_above_mounts(path):
             start = f"{path}/" if path else ""
             names = {name[len(start) :].split("/")[0] for name in self._mounts() if name.startswith(start)}
@@ -213,8 +220,8 @@ class SecretsTree(Tree):
         return [name.encode() for name in shown], behind
 
     def parent_of(self, ino: int) -> int:
-        place = self._place(ino)
-        return self._nodes.number(place._replace(path=place.path.rpartition("/")[0]))
+        place = self._inodes.item(ino)
+        return self._inodes.number(place._replace(path=place.path.rpartition("/")[0]))
 
     async def statfs(self) -> Usage:
         return self._usage()
@@ -223,7 +230,7 @@ class SecretsTree(Tree):
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         # Use the opener's ids, not those of the lookup: root may have come through another user's inode.
-        place = self._place(ino)._replace(uid=caller.uid, gid=caller.gid)
+        place = self._inodes.item(ino)._replace(uid=caller.uid, gid=caller.gid)
         area, who, below = await self._at(place, caller.pid)
         return await area.open(who, below, flags)
 
@@ -236,7 +243,7 @@ class SecretsTree(Tree):
         return self._attr(place, await area.find(who, below)), file
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
-        place = self._place(ino)
+        place = self._inodes.item(ino)
         attr = self._attr(place, await self._find(place))
         if wanted.uid not in (None, attr.uid) or wanted.gid not in (None, attr.gid):
             raise errors.NotPermitted("policies say who may read a secret, not its owner")
@@ -284,7 +291,7 @@ class SecretsTree(Tree):
     # --- life ---
 
     def forgotten(self, ino: int) -> None:
-        self._nodes.forget(ino)
+        self._inodes.forget(ino)
         self._listings.pop(ino, None)
 
     def invalidations(self, event: Event) -> Iterable[Invalidation]:

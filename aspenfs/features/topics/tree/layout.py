@@ -1,6 +1,4 @@
-"""The layout of topics/: the kinds of paths, their modes, and the inode numbers that the kernel currently
-holds.
-"""
+"""The layout of topics/: the kinds of paths and their modes."""
 
 from collections.abc import Mapping
 from enum import Enum, auto
@@ -10,8 +8,6 @@ from typing import Final, Literal, NamedTuple
 from aspenfs import errors
 from aspenfs.features.topics.core.catalog import TopicCatalog
 from aspenfs.features.topics.core.model import TopicState
-
-ROOT_INO: Final = 1
 
 
 class TopicPathKind(Enum):
@@ -136,26 +132,3 @@ class TopicPath(NamedTuple):
             self.topic,
             self.topic_id,
         )
-
-
-class TopicInodes:
-    def __init__(self) -> None:
-        self._places = {ROOT_INO: TopicPath(TopicPathKind.ROOT)}
-        self._inos = {TopicPath(TopicPathKind.ROOT): ROOT_INO}
-        self._last = ROOT_INO
-
-    def ino(self, place: TopicPath) -> int:
-        if place not in self._inos:
-            self._last += 1
-            self._inos[place], self._places[self._last] = self._last, place
-        return self._inos[place]
-
-    def place(self, ino: int) -> TopicPath:
-        if ino not in self._places:
-            raise errors.Stale(f"inode {ino} is forgotten")
-        return self._places[ino]
-
-    def forget(self, ino: int) -> None:
-        place = self._places.get(ino)
-        if place is not None and ino != ROOT_INO:
-            del self._places[ino], self._inos[place]

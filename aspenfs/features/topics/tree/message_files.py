@@ -1,4 +1,4 @@
-"""Open files that return a fixed text, a stored message, or the next message of a group."""
+"""Open files that return a stored message, or the next message of a group."""
 
 import contextlib
 import json
@@ -18,16 +18,6 @@ from aspenfs.text import json_bytes
 from aspenfs.vfs.tree import OpenFile
 
 _RETRY_S: Final = 0.1
-
-
-class TopicInfoFile(OpenFile):
-    direct_io = True
-
-    def __init__(self, content: bytes) -> None:
-        self._content = content
-
-    async def read(self, offset: int, size: int) -> bytes:
-        return self._content[offset : offset + size]
 
 
 class PayloadFile(OpenFile):

@@ -16,10 +16,12 @@ from aspenfs.features.resources import Resources
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import StoredMessage, TopicMessage
 from aspenfs.features.topics.tree.drafts import MessageDraftFile, MessageDrafts, UnpublishedBudget
-from aspenfs.features.topics.tree.layout import ACCESS, FIXED, ROOT_INO, TopicInodes, TopicPath, TopicPathKind
+from aspenfs.features.topics.tree.layout import ACCESS, FIXED, TopicPath, TopicPathKind
 from aspenfs.features.topics.tree.line_files import LineFile
-from aspenfs.features.topics.tree.message_files import NextFile, PayloadFile, ReceiveFile, TopicInfoFile
+from aspenfs.features.topics.tree.message_files import NextFile, PayloadFile, ReceiveFile
 from aspenfs.features.topics.tree.stream_file import TopicStreamFiles
+from aspenfs.vfs.bytes_file import FrozenFile
+from aspenfs.vfs.inode_table import ROOT_INO, InodeTable
 from aspenfs.vfs.permissions import in_group
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree, Usage
 
@@ -39,11 +41,8 @@ class TopicsTree(Tree):
     def __init__(self, topics: Topics, resources: Resources) -> None:
         self.topics, self._resources = topics, resources
         self._chunks = resources.chunks
-        self._inodes, self._budget, self._streams = (
-            TopicInodes(),
-            UnpublishedBudget(),
-            TopicStreamFiles(topics),
-        )
+        self._inodes = InodeTable(TopicPath(TopicPathKind.ROOT))
+        self._budget, self._streams = UnpublishedBudget(), TopicStreamFiles(topics)
         self._drafts = MessageDrafts(self._budget, resources.clock)
         self._mounted_ns = resources.clock.time_ns()
 
@@ -96,7 +95,7 @@ class TopicsTree(Tree):
                 size = self._streams.size(place)
             case TopicPathKind.INFO | TopicPathKind.LAG | TopicPathKind.SKIPPED:
                 size = len(self._text(place))
-        return Attr(self._inodes.ino(place), mode, 1, *owner, 0, size, -(-size // 512), *(time_ns,) * 3)
+        return Attr(self._inodes.number(place), mode, 1, *owner, 0, size, -(-size // 512), *(time_ns,) * 3)
 
     def _message(self, place: TopicPath) -> StoredMessage:
         found = self.topics.read(place.topic, place.partition, place.number)
@@ -113,16 +112,16 @@ class TopicsTree(Tree):
         return json.dumps(shown).encode() + b"\n"
 
     async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
-        return self._attr(self._below(self._inodes.place(parent), name, caller.pid if caller else 0))
+        return self._attr(self._below(self._inodes.item(parent), name, caller.pid if caller else 0))
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         return await self.lookup_by(parent, name, None)
 
     async def getattr(self, ino: int) -> Attr:
-        return self._attr(self._inodes.place(ino))
+        return self._attr(self._inodes.item(ino))
 
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
-        place = self._inodes.place(ino)
+        place = self._inodes.item(ino)
         if not stat.S_ISDIR(ACCESS[place.kind].mode):
             raise errors.NotADirectory(ino)
         try:
@@ -155,7 +154,7 @@ class TopicsTree(Tree):
         return []
 
     def parent_of(self, ino: int) -> int:
-        return self._inodes.ino(self._inodes.place(ino).parent)
+        return self._inodes.number(self._inodes.item(ino).parent)
 
     async def statfs(self) -> Usage:
         return self._resources.usage()
@@ -176,14 +175,14 @@ class TopicsTree(Tree):
             raise errors.AccessDenied(f"uid {caller.uid} may not {act} in topic {place.topic}")
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
-        place = self._inodes.place(ino)
+        place = self._inodes.item(ino)
         self._drafts.expire()
         self._admit(place, caller)
         if flags & (os.O_ACCMODE | os.O_TRUNC):
             _check_writable(place)
         match place.kind:
             case TopicPathKind.INFO | TopicPathKind.LAG | TopicPathKind.SKIPPED:
-                return TopicInfoFile(self._text(place))
+                return FrozenFile(self._text(place))
             case TopicPathKind.MESSAGE:
                 payload = PayloadFile(self.topics, self._chunks, self._message(place))
                 # A node alone shows messages before they are durable.
@@ -206,7 +205,7 @@ class TopicsTree(Tree):
         """Truncates a draft. Its mode, owner and times, which `cp -p` and `mv` set, are ignored: a message
         has none.
         """
-        place = self._inodes.place(ino)
+        place = self._inodes.item(ino)
         if place.kind is not TopicPathKind.DRAFT and (wanted.mode, wanted.uid, wanted.gid) != (
             None,
             None,
@@ -231,7 +230,7 @@ class TopicsTree(Tree):
         return self._attr(self._below(place, name)), MessageDraftFile(draft)
 
     def _tmp(self, ino: int) -> TopicPath:
-        place = self._inodes.place(ino)
+        place = self._inodes.item(ino)
         if place.kind is not TopicPathKind.TMP:
             raise errors.NotPermitted("only the files in a topic's tmp/ can be created, moved and removed")
         return place
@@ -248,7 +247,7 @@ class TopicsTree(Tree):
         flags: int,
         caller: Caller | None = None,
     ) -> None:
-        source, target = self._tmp(parent), self._inodes.place(new_parent)
+        source, target = self._tmp(parent), self._inodes.item(new_parent)
         if flags & ~_RENAME_NOREPLACE:
             raise errors.InvalidArgument("only a plain rename publishes")
         if target.kind is not TopicPathKind.NEW or caller is None:
@@ -259,7 +258,7 @@ class TopicsTree(Tree):
         self._drafts.remove(source.topic_id, name)
 
     async def mkdir(self, parent: int, name: bytes, mode: int, caller: Caller) -> Attr:
-        place, text = self._inodes.place(parent), name.decode(errors="replace")
+        place, text = self._inodes.item(parent), name.decode(errors="replace")
         if not self._is_operator(caller):
             raise errors.AccessDenied("topics and groups are created by root and the daemon's user")
         if place.kind is TopicPathKind.ROOT:

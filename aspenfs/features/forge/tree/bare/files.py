@@ -36,11 +36,11 @@ from aspenfs.features.forge.tree.nodes import (
     LASTING,
     ForgeCacheTimeouts,
     ForgeNode,
-    OpenBytesFile,
     OpenRangeFile,
     directory_attr,
     file_attr,
 )
+from aspenfs.vfs.bytes_file import BytesFile
 from aspenfs.vfs.tree import Attr, Caller, NeverThere, OpenFile, SetAttr
 
 _RENAME_NOREPLACE: Final = 1
@@ -81,7 +81,7 @@ class FixedContentFile(BareNode):
 
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         _check_reads(flags)
-        return OpenBytesFile(self._content)
+        return BytesFile(self._content)
 
 
 class StoredObjectFile(BareNode):

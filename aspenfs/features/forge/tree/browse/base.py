@@ -19,7 +19,8 @@ from aspenfs.features.forge.core.tracker.tracker import Tracker
 from aspenfs.features.forge.core.validation import CONTROLS
 from aspenfs.features.forge.tree.browse.workspace import EditWorkspace, workspace_of
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository, UserIds
-from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode, OpenBytesFile
+from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode
+from aspenfs.vfs.bytes_file import BytesFile, FrozenFile
 from aspenfs.vfs.tree import Attr, Caller, OpenFile
 
 FOR_EVER_S: Final = 365 * 86400.0
@@ -165,7 +166,7 @@ class StaticTextFile(BrowseNode):
         return len(self.content)
 
     async def reader(self, caller: Caller) -> OpenFile:
-        return OpenBytesFile(self.content)
+        return BytesFile(self.content)
 
 
 class BrowseSymlink(StaticTextFile):
@@ -187,14 +188,7 @@ class BrowseSymlink(StaticTextFile):
         return self.content
 
 
-class OpenUnsizedFile(OpenBytesFile):
-    """An open file that is read with direct I/O, because stat(2) does not report its length."""
-
-    direct_io = True
-    keep_cache = False
-
-
-class _OpenComputedFile(OpenUnsizedFile):
+class _OpenComputedFile(FrozenFile):
     """An open computed file whose content counts against its user's memory limit."""
 
     def __init__(self, content: bytes, workspace: EditWorkspace, uid: int) -> None:
@@ -241,4 +235,4 @@ class LastErrorFile(BrowseNode):
         super().__init__(view, "error", view.area.time_ns)
 
     async def reader(self, caller: Caller) -> OpenFile:
-        return OpenUnsizedFile(self.view.workspace.refusal(self.view.area.id, caller.uid).encode())
+        return FrozenFile(self.view.workspace.refusal(self.view.area.id, caller.uid).encode())

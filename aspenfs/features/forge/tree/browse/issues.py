@@ -15,7 +15,6 @@ from aspenfs.features.forge.tree.browse.base import (
     BrowseNode,
     BrowseSymlink,
     LastErrorFile,
-    OpenUnsizedFile,
     StaticTextFile,
 )
 from aspenfs.features.forge.tree.browse.editable_directory import EditableDirectory
@@ -28,6 +27,7 @@ from aspenfs.features.forge.tree.browse.fields import (
 )
 from aspenfs.features.forge.tree.browse.slugs import file_name, slug, timestamp
 from aspenfs.features.forge.tree.nodes import ForgeNode
+from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
 
 LISTED_MAX: Final = 1_000  # of each state
@@ -224,7 +224,7 @@ class LabelFile(BrowseNode):
         pass
 
 
-class OpenLabelFile(OpenUnsizedFile):
+class OpenLabelFile(FrozenFile):
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:

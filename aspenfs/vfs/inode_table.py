@@ -1,0 +1,46 @@
+"""Inode numbers for a tree whose files have no stored number. `inodes.py` maps them to the kernel's."""
+
+from collections.abc import Callable, Hashable
+from typing import Final, Generic, TypeVar
+
+from aspenfs import errors
+
+ROOT_INO: Final = 1
+
+T = TypeVar("T")
+
+
+class InodeTable(Generic[T]):
+    """Numbers a tree's files and directories from a counter, and keeps them until the kernel forgets them.
+
+    Items with equal `key` share one inode, which keeps the first of them. A number is never reused.
+    """
+
+    def __init__(self, root: T, key: Callable[[T], Hashable] = lambda item: item) -> None:
+        self._key, self._last = key, ROOT_INO
+        self._items, self._numbers = {ROOT_INO: root}, {key(root): ROOT_INO}
+
+    def number(self, item: T) -> int:
+        """Returns the inode number of `item`, and assigns one if it has none."""
+        key = self._key(item)
+        ino = self._numbers.get(key)
+        if ino is None:
+            ino = self._numbers[key] = self._last = self._last + 1
+            self._items[ino] = item
+        return ino
+
+    def known(self, key: Hashable) -> int | None:
+        """Returns the inode number for `key`, or None if it has none."""
+        return self._numbers.get(key)
+
+    def item(self, ino: int) -> T:
+        """Returns the item with this inode number. Raises Stale if the kernel has forgotten it."""
+        found = self._items.get(ino)
+        if found is None:
+            raise errors.Stale(f"inode {ino} is forgotten")
+        return found
+
+    def forget(self, ino: int) -> None:
+        """Drops an inode other than the root, for `Tree.forgotten`."""
+        if ino != ROOT_INO and ino in self._items:
+            del self._numbers[self._key(self._items.pop(ino))]
