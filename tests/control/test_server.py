@@ -36,6 +36,7 @@ from aspenfs.limits import (
     VALUE_BYTES_MAX,
 )
 from tests.control.controlled import DEADLINE_SECONDS, Daemon, Raw, short_directory
+from tests.sizes import sized
 
 
 @pytest.fixture
@@ -298,7 +299,7 @@ def fuzzed() -> Iterator[Daemon]:
         yield running
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=sized(50, long=200))
 @given(greeted=st.booleans(), data=st.lists(frames, min_size=1, max_size=4).map(b"".join))
 def test_hostile_bytes_end_their_connection_and_nothing_else(
     fuzzed: Daemon, greeted: bool, data: bytes
@@ -312,7 +313,7 @@ def test_hostile_bytes_end_their_connection_and_nothing_else(
         assert "result" in bystander.ask("status")
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=sized(50, long=200))
 @given(method=st.sampled_from(METHODS), body=params)
 def test_any_parameters_get_an_answer_that_is_no_bug(
     fuzzed: Daemon, method: str, body: dict[str, Any]

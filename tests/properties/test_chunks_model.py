@@ -9,6 +9,7 @@ from aspenfs.chunks.local.index import PrefixIndex
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.errors import NoSpace
 from aspenfs.sim.disk import SimDisk
+from tests.sizes import sized
 
 CHUNKS = st.one_of(
     st.binary(min_size=1, max_size=40),
@@ -151,4 +152,4 @@ class Chunks(RuleBasedStateMachine):
 
 
 TestChunks = Chunks.TestCase
-TestChunks.settings = settings(max_examples=25, stateful_step_count=40, deadline=None)
+TestChunks.settings = settings(max_examples=sized(10, long=25), stateful_step_count=40)

@@ -16,6 +16,7 @@ from aspenfs.kv.types import Record
 from tests.kv.subject import FakeClock, FakeEntropy
 from tests.properties.kv_commands import KEYS, transactions
 from tests.properties.kv_model import Model, Refused, Rows
+from tests.sizes import sized
 
 LEASES = (1, 2)  # 3 is asked for and unknown
 
@@ -44,7 +45,7 @@ async def _run(store: MemoryStore, model: Model, transaction: Any) -> None:
     assert [_plain(response) for response in result.responses] == responses
 
 
-@settings(max_examples=250, deadline=None)
+@settings(max_examples=sized(60, long=250))
 @given(st.lists(transactions, max_size=12), st.data())
 def test_transactions_do_what_a_dict_does(script: Sequence[Any], data: st.DataObject) -> None:
     async def main() -> None:

@@ -17,6 +17,7 @@ from aspenfs.features.kv.tree.paths import (
     unescape,
 )
 from aspenfs.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
+from tests.sizes import sized
 
 # Runs of one byte make the long components; the alphabet is what the escapes are about.
 pieces = st.one_of(
@@ -117,7 +118,7 @@ def test_what_unescapes_is_the_escape_of_it(name: bytes) -> None:
     assert component is None or escape(component) == name
 
 
-@settings(max_examples=200)
+@settings(max_examples=sized(50, long=200))
 @given(st.integers(252, 600), st.sampled_from([b"a", b"%", b"\0"]), st.binary(max_size=40))
 def test_names_of_a_long_component_share_what_its_bytes_share(size: int, byte: bytes, tail: bytes) -> None:
     component = byte * size

@@ -21,6 +21,7 @@ from aspenfs.kv.types import Record
 from tests.kv.replay import replayed, write_log
 from tests.kv.subject import FakeClock, FakeEntropy
 from tests.properties.kv_commands import log_commands
+from tests.sizes import sized
 
 ROOT = Path(__file__).parents[2]
 
@@ -47,7 +48,7 @@ def _hash_elsewhere(log: Path, seed: str) -> str:
     return done.stdout.strip()
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=sized(25, long=100))
 @given(st.lists(log_commands, max_size=30), st.integers())
 def test_the_overlay_and_batches_make_no_difference(script: list[Command], seed: int) -> None:
     log = [commands.encode(command) for command in script]
@@ -78,7 +79,7 @@ def test_interpreters_with_other_hash_seeds_get_the_same_state(tmp_path: Path) -
     assert _hash_elsewhere(tmp_path / "log", "4711") == expected
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=sized(75, long=300))
 @given(log_commands, st.data())
 def test_damaged_commands_are_refused_or_evaluate(command: Command, data: st.DataObject) -> None:
     """A command from elsewhere never does worse than an error of its own."""

@@ -10,6 +10,7 @@ from aspenfs.kv.types import delete, put
 from aspenfs.limits import KEY_BYTES_MAX
 from tests.features.subject import KVSetup, Mounted, run
 from tests.properties.test_kv_paths import keys
+from tests.sizes import sized
 
 short = st.lists(
     st.sampled_from([b"/", b"a", b"a", b"b", b"-", b".", b"%", b"\0", b"0", b"\xff"]), min_size=1, max_size=5
@@ -46,7 +47,7 @@ def is_directory(key: bytes, others: set[bytes]) -> bool:
     return len(key) < KEY_BYTES_MAX and any(other.startswith(key + b"/") for other in others)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=sized(25, long=100))
 @given(key_sets)
 def test_walk_finds_every_key_once_under_its_path(some: set[bytes]) -> None:
     async def test(kv: KVSetup) -> None:
@@ -61,7 +62,7 @@ def test_walk_finds_every_key_once_under_its_path(some: set[bytes]) -> None:
     run(test)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=sized(15, long=60))
 @given(key_sets, st.data())
 def test_what_is_unlinked_is_gone_and_nothing_else(some: set[bytes], data: st.DataObject) -> None:
     gone = data.draw(st.sets(st.sampled_from(sorted(some))))
@@ -83,7 +84,7 @@ def test_what_is_unlinked_is_gone_and_nothing_else(some: set[bytes], data: st.Da
     run(test)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=sized(25, long=100))
 @given(key_sets, key_sets)
 def test_listing_gives_what_stays_once_across_changes(before: set[bytes], after: set[bytes]) -> None:
     """All changes come in one transaction, in the middle of the listing of the root."""

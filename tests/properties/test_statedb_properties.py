@@ -10,6 +10,7 @@ from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.longkeys import KEY_PART_BYTES
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import STORE_KEY_BYTES_MAX
+from tests.sizes import sized
 
 # Few letters and lengths around the multiples of CHUNK, so that keys share chunks, end where a
 # chunk ends, and are prefixes of one another.
@@ -45,7 +46,7 @@ _keys = _bounds.filter(bool)
 _batches = st.lists(st.tuples(_keys, st.one_of(st.none(), st.binary(max_size=3))), max_size=12)
 
 
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=sized(30, long=120))
 @given(
     batches=st.lists(_batches, min_size=1, max_size=5),
     ranges=st.lists(st.tuples(_bounds, _bounds), min_size=1, max_size=8),

@@ -44,9 +44,11 @@ from tests.cluster.peers.nodes import (
     message,
     until,
 )
+from tests.sizes import sized
 
 EXAMPLES = settings(
-    max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
+    max_examples=sized(15, long=60),
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 
 

@@ -19,6 +19,7 @@ from aspenfs.kv.types import (
     patch,
     put,
 )
+from tests.sizes import sized
 
 KEYS = st.sampled_from([b"f/a", b"f/b"])
 OFFSETS = st.sampled_from([0, 4, 8, 16])
@@ -45,7 +46,7 @@ def rows_after(*transactions: list[Operation]) -> list[tuple[bytes, Record]]:
     return [(key, row._replace(ordinal=0)) for key, row in state.items(b"", b"")]
 
 
-@settings(max_examples=200, deadline=None, derandomize=True)
+@settings(max_examples=sized(50, long=200), derandomize=True)
 @given(OPERATIONS, OPERATIONS)
 def test_folding_leaves_the_same_rows(before: list[Operation], operations: list[Operation]) -> None:
     assert rows_after(before, coalesce(operations)) == rows_after(before, operations)

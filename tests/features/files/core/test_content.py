@@ -11,6 +11,7 @@ from aspenfs.chunks.core.collector import ChunkCollector
 from aspenfs.features.files.core import layout
 from aspenfs.vfs.tree import SetAttr
 from tests.features.files.core.volumes import CALLER, Setup, run
+from tests.sizes import sized
 
 KIB = 1024
 
@@ -39,7 +40,7 @@ STEP = st.one_of(
 
 
 @given(st.lists(STEP, max_size=25), st.integers(0, 1 << 30))
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=sized(30, long=120))
 def test_a_file_reads_as_the_bytes_that_were_written(steps: list[tuple[str, int, int]], seed: int) -> None:
     async def test(setup: Setup) -> None:
         ino, handle = await new_file(setup)

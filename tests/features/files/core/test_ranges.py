@@ -14,6 +14,7 @@ from aspenfs.features.files.core import layout
 from aspenfs.features.files.tree.open_files import OpenInode
 from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, Attr, Usage
 from tests.features.files.core.volumes import CALLER, Setup, run
+from tests.sizes import sized
 
 KIB, MIB = 1024, 1 << 20
 PUNCH, ZERO = FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, FALLOC_ZERO_RANGE
@@ -92,7 +93,7 @@ STEP = st.tuples(
 
 
 @given(st.lists(STEP, max_size=20), st.integers(0, 1 << 30))
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=sized(40, long=150))
 def test_files_read_as_a_model_of_them(steps: list[tuple[str, int, int, int]], seed: int) -> None:
     modes = {"punch": PUNCH, "zero": ZERO, "zero-keep": ZERO | FALLOC_KEEP_SIZE, "allocate": 0, "keep": 1}
 

@@ -16,6 +16,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.age import armor, file, hybrid, keys, scrypt, x25519
 from aspenfs.features.secrets.core.age.payload import CHUNK_BYTES
 from aspenfs.host.system import SystemEntropy
+from tests.sizes import sized
 
 ENTROPY = SystemEntropy()
 CLASSIC, QUANTUM = x25519.X25519Identity(b"1" * 32), hybrid.HybridIdentity(b"2" * 32)
@@ -50,7 +51,7 @@ def test_each_recipient_opens_a_file_of_any_size(size: int, armored: bool) -> No
         opened(with_passphrase, scrypt.ScryptIdentity("wrong horse"), CLASSIC)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=sized(10, long=40))
 @given(st.lists(st.integers(0, 70_000), max_size=6), st.integers(1, 9_000), st.booleans())
 def test_the_pieces_in_which_a_file_comes_make_no_difference(
     sizes: list[int], step: int, armored: bool
@@ -61,7 +62,7 @@ def test_the_pieces_in_which_a_file_comes_make_no_difference(
     assert b"".join(file.decrypt(pieces, [CLASSIC])) == b"".join(data)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=sized(75, long=300))
 @given(st.data(), st.booleans())
 def test_no_change_of_a_file_goes_unnoticed(draw: st.DataObject, armored: bool) -> None:
     whole = sealed(b"the canary sings", CLASSIC.recipient, armored=armored)

@@ -15,6 +15,7 @@ from aspenfs.features.secrets.core.request import SecretsOperation
 from aspenfs.features.secrets.core.schema import ApiRoute
 from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.pki.place import Place, csr
+from tests.sizes import sized
 
 READ, UPDATE, LIST = SecretsOperation.READ, SecretsOperation.UPDATE, SecretsOperation.LIST
 
@@ -129,7 +130,7 @@ def filled() -> Place:
     return place
 
 
-@settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=sized(75, long=300), suppress_health_check=[HealthCheck.too_slow])
 @given(
     route=st.sampled_from(list(ROUTES)),
     part=st.sampled_from(["default", "web", "internal", "12:34", "a b", "ü", "MEMw", "existing"]),

@@ -12,10 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.sops import creation_rules, data_keys, formats
+from aspenfs.features.secrets.core.sops import creation_rules, data_keys, document, formats, yaml_events
 from aspenfs.features.secrets.core.sops.metadata import MasterKey
 from aspenfs.features.secrets.core.sops.selection import EncryptionRule
 from tests.features.secrets.core.sops.sealing import CLOCK, ENTROPY, RECIPIENTS, opened, original, sealed
+from tests.sizes import sized
 
 PLAIN = "# note\na: one\nb:\n  - 2\n"
 
@@ -128,8 +129,11 @@ HUGE = {
 
 
 @pytest.mark.parametrize("name", HUGE)
-def test_what_would_take_all_time_or_memory_is_refused(name: str) -> None:
+def test_what_would_take_all_time_or_memory_is_refused(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     format, plain = HUGE[name]
+    if name in ("yaml values", "json values", "dotenv", "ini"):  # read up to the limit, which takes seconds
+        for module, limit in ((document, "SLOTS_MAX"), (yaml_events, "_EVENTS_MAX")):
+            monkeypatch.setattr(module, limit, getattr(module, limit) // sized(20, long=1))
     started = time.process_time()
     with pytest.raises(errors.InvalidArgument):
         formats.read_plain(format, plain.encode())
@@ -215,7 +219,7 @@ SIGNS = """a b 0 1e5 é # [ ] { } , " ' | > &a *a !t = ; ` \\ ? % sops sops: sop
 PIECES = st.sampled_from([*SIGNS.split(), ": ", "\n", "  ", "- ", " #x", "---\n", "...\n", '"""', "\t", "\0"])
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=sized(75, long=300))
 @given(st.lists(PIECES, max_size=25).map("".join) | st.text(max_size=40), st.sampled_from(formats.NAMES))
 def test_any_text_comes_back_from_encryption_or_is_refused(plain: str, format: str) -> None:
     try:
@@ -228,7 +232,7 @@ def test_any_text_comes_back_from_encryption_or_is_refused(plain: str, format: s
     assert repr([slot.value for slot in after.slots]) == repr(values)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=sized(50, long=200))
 @given(st.binary(max_size=60), st.sampled_from(formats.NAMES))
 def test_any_bytes_are_no_encrypted_file(data: bytes, format: str) -> None:
     with pytest.raises(errors.InvalidArgument):

@@ -10,6 +10,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.sops import creation_rules, file
 from aspenfs.features.secrets.core.sops.selection import EncryptionRule
 from tests.features.secrets.core.sops.sealing import CLOCK, ENTROPY, IDENTITIES, RECIPIENTS, opened, sealed
+from tests.sizes import sized
 
 GROUPS = 3
 PLAIN = """# The database
@@ -99,7 +100,7 @@ CANARIES = {
 }
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=sized(40, long=150))
 @given(st.data(), st.sampled_from(["yaml", "json", "dotenv", "ini"]))
 def test_no_changed_byte_gives_another_value(draw: st.DataObject, format: str) -> None:
     encrypted = sealed(CANARIES[format], format)

@@ -11,6 +11,7 @@ from ruamel.yaml import YAML
 
 from aspenfs.features.secrets.core.sops import formats
 from tests.features.secrets.core.sops.sealing import KEYS, RECIPIENTS, opened, original, sealed
+from tests.sizes import sized
 
 # fmt: off
 SCALARS = [
@@ -66,7 +67,7 @@ def test_digits_after_an_underscore_stay_text():
     assert original(sealed(plain.decode()), "decrypt") == plain
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=sized(10, long=25))
 @given(yaml_texts())
 def test_the_original_reads_yaml_that_we_encrypt(plain: str) -> None:
     encrypted = sealed(plain)
@@ -81,7 +82,7 @@ def test_the_original_reads_yaml_that_we_encrypt(plain: str) -> None:
     assert opened(encrypted).plain.count(b"#") >= theirs.count(b"#")
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=sized(10, long=25))
 @given(yaml_texts())
 def test_we_read_yaml_that_the_original_encrypts(plain: str) -> None:
     encrypted = original(plain.encode(), "encrypt", "yaml", "--age", RECIPIENTS[0])
@@ -114,7 +115,7 @@ JSON = st.recursive(
 )
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=sized(10, long=25))
 @given(st.dictionaries(TEXTS.filter(lambda key: key != "sops"), JSON, max_size=4), st.sampled_from([None, 2]))
 def test_json_both_ways(data: dict[str, Any], indent: int | None) -> None:
     plain = json.dumps(data, indent=indent).encode()
@@ -130,7 +131,7 @@ def numbers(text: bytes) -> Any:
     return json.loads(text, parse_int=float)
 
 
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=sized(10, long=20))
 @given(st.binary(max_size=200))
 def test_binary_both_ways(plain: bytes) -> None:
     assert original(sealed(plain, "binary"), "decrypt", "binary") == plain

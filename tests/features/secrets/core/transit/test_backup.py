@@ -15,6 +15,7 @@ from aspenfs.features.secrets.core.request import DONE
 from aspenfs.features.secrets.core.transit.keys import VERSION_MAX
 from tests.features.secrets.core.engines import ask, run
 from tests.features.secrets.core.transit.api import ALL, ENCRYPTING, SIGNING, Api, b64, vault_backup
+from tests.sizes import sized
 
 OPEN = {"exportable": True, "allow_plaintext_backup": True}
 
@@ -280,7 +281,7 @@ FIELDS = ["policy", "archived_keys", "policy.keys", "policy.keys.1", "policy.typ
           "policy.keys.1.ec_d"]  # fmt: skip
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=sized(50, long=200))
 @given(st.sampled_from(FIELDS), JSON, st.integers(0, 11))
 def test_whatever_stands_in_a_field_of_a_backup_has_an_answer(path: str, value: Any, kind: int) -> None:
     async def main() -> None:

@@ -11,6 +11,7 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.request import SecretsOperation, SecretsRequest
 from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.transit.api import Api, b64
+from tests.sizes import sized
 
 PARTS = [
     "keys", "config", "rotate", "trim", "encrypt", "decrypt", "rewrap", "datakey", "plaintext",
@@ -49,7 +50,7 @@ REQUESTS = st.tuples(
 EXPECTED = (errors.InvalidArgument, errors.NotFound, errors.NotSupported)
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=sized(50, long=400))
 @given(st.lists(REQUESTS, min_size=1, max_size=8))
 def test_any_request_has_an_answer(requests: list[tuple[SecretsOperation, str, dict[str, Any]]]) -> None:
     async def main() -> None:

@@ -12,6 +12,7 @@ from aspenfs.features.secrets.core.request import SecretsResponse
 from aspenfs.features.secrets.core.storage import ENTRIES
 from tests.features.secrets.core.engines import ask, run
 from tests.features.secrets.core.transit.api import ENCRYPTING, SIGNING, Api, b64
+from tests.sizes import sized
 
 DERIVING = [name for name in ENCRYPTING if "gcm" in name or "poly" in name]
 BOUND = [name for name in ENCRYPTING if name != "rsa-2048"]
@@ -34,7 +35,7 @@ def test_a_text_comes_back_and_can_not_be_read_before(name: str) -> None:
     run(main)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=sized(15, long=60))
 @given(
     st.sampled_from([*DERIVING, "hpke-x25519"]),
     st.binary(max_size=300),

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from aspenfs import errors
 from tests.features.secrets.core.engines import run
 from tests.features.secrets.core.transit.api import SIGNING, Api, b64
+from tests.sizes import sized
 
 MESSAGE = b"pay 7 to alice"
 
@@ -94,7 +95,7 @@ def test_whatever_is_wrong_with_a_signature_it_is_not_valid(name: str, jws: bool
 KEYS: dict[str, Api] = {}
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=sized(15, long=60))
 @given(st.sampled_from(["ed25519", "ecdsa-p256", "rsa-2048", "ml-dsa-44"]), st.text() | st.binary().map(b64))
 def test_verify_answers_whatever_it_is_shown(name: str, text: str) -> None:
     async def main() -> None:
