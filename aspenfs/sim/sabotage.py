@@ -89,18 +89,18 @@ class Detection(NamedTuple):
     runs: int  # until it was found
 
 
-def search(sabotage: Sabotage, ignored: frozenset[str] = frozenset()) -> Detection | None:
-    """Runs seeds with the sabotage applied. Returns the first failure of a check that is not `ignored`, or
-    None.
+def search(sabotage: Sabotage, ignored: frozenset[str] = frozenset(), first: int = 1) -> Detection | None:
+    """Runs seeds from `first` on with the sabotage applied. Returns the first failure of a check that is not
+    `ignored`, or None.
     """
     with sabotage.applied():
-        for number in range(1, sabotage.seeds + 1):
+        for number in range(first, first + sabotage.seeds):
             chosen = plan(number, sabotage.steps, sabotage.nodes, files=bool(sabotage.files))
             chosen = adjusted(chosen, sabotage)
             settings = replace(chosen.settings, ignored_checks=ignored)
             result = run(replace(chosen, settings=settings))
             if result.failed:
-                return Detection(result, number)
+                return Detection(result, number - first + 1)
     return None
 
 

@@ -18,11 +18,12 @@ from aspenfs.sim.simulation import plan, run
 from aspenfs.sim.workloads.file_nodes import SimMemberStore
 from aspenfs.sim.workloads.files import FileMix, FileWorkload
 from tests.sim.scenario import Answer, Scenario
+from tests.sizes import sized
 
 STEPS = 10_000
 
 
-@pytest.mark.parametrize("seed", range(1, 5))
+@pytest.mark.parametrize("seed", range(1, 1 + sized(2, long=4)))
 def test_all_promises_are_kept(seed: int) -> None:
     result = run(plan(seed, STEPS, files=True))
     assert not result.failed, f"{result.message}\ntools/stress simulate --files --seed {seed} --shrink"

@@ -28,6 +28,7 @@ from aspenfs.sim.scheduler import MS
 from aspenfs.sim.simulation import plan, run
 from aspenfs.sim.threads import SimTask
 from tests.sim.scenario import NO_QUORUM, Answer, Scenario, value
+from tests.sizes import sized
 
 ELECTION_MS = ELECTION_TICKS * TICK_MS
 SMALL: dict[str, Any] = {  # for small segments of the log
@@ -424,7 +425,7 @@ SHAPES: dict[str, Callable[[list[int]], list[network.Link]]] = {
 
 
 @pytest.mark.parametrize("shape", sorted(SHAPES))
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sized(2, long=5)))
 def test_cloudflare_2020_partial_partition_does_not_stall(shape: str, seed: int) -> None:
     """While it lasts there is a leader that commits, within ten election timeouts; and it stays."""
     with Scenario(5, seed=seed) as scenario:
@@ -536,7 +537,7 @@ def test_when_there_was_no_leader_for_long_calls_end_soon_and_go_on_when_there_i
 # --- mixtures that were fatal elsewhere, as seeds ---
 
 
-@pytest.mark.parametrize("seed", range(1, 13))
+@pytest.mark.parametrize("seed", range(1, 1 + sized(3, long=12)))
 def test_redis_raft_2020_state_transfers_membership_and_lost_logs_together(seed: int) -> None:
     chosen = plan(90_000 + seed, 5_000, 3)
     kinds = (
@@ -557,7 +558,7 @@ def test_redis_raft_2020_state_transfers_membership_and_lost_logs_together(seed:
     assert not result.failed, result.message
 
 
-@pytest.mark.parametrize("seed", range(1, 13))
+@pytest.mark.parametrize("seed", range(1, 1 + sized(3, long=12)))
 def test_braft_366_cockroach_133764_leases_pre_votes_and_transfers_together(seed: int) -> None:
     chosen = plan(91_000 + seed, 5_000, 3)
     kinds = ("transfer", "transfer", "pause", "partition", "drift", "leap", "slow")

@@ -1,7 +1,7 @@
 """The checks bite: a cluster that is broken in a way that somebody once got wrong is found out.
 
-Each sabotage is run, seed after seed, until a check fails; and it must be one that is about that mistake. The
-same seeds with the right parts pass (`test_seeds.py`).
+Each sabotage is run, seed after seed, until a check fails; and it must be one that is about that mistake.
+With the right parts, the seeds pass (`test_seeds.py`).
 """
 
 from dataclasses import replace
@@ -15,11 +15,23 @@ from tests.sim.scenario import Scenario
 
 pytestmark = pytest.mark.timeout(600)  # up to a quarter of a minute of one core
 
+# The seed at which a search begins, where earlier seeds miss the mistake. A stale number only costs time.
+FIRST_SEED = {
+    "former-holder-answers": 6,
+    "gate-opens-early": 4,
+    "join-with-older-release": 3,
+    "lease-through-transfer": 12,
+    "level-during-change": 4,
+    "propose-again-at-once": 8,
+    "read-lease-before-index": 3,
+    "silent-loss": 3,
+}
+
 
 @pytest.mark.parametrize("name", sorted(SABOTAGES))
 def test_is_caught(name: str) -> None:
     sabotage = SABOTAGES[name]
-    found = search(sabotage)
+    found = search(sabotage, first=FIRST_SEED.get(name, 1))
     assert found is not None, f"{sabotage.about}: not noticed in {sabotage.seeds} runs"
     assert found.result.check in sabotage.checks
 
@@ -38,11 +50,12 @@ BEHIND = [
     ("no-dedup", {"answers"}),
     ("apply-by-node", {"state-machine-safety"}),
 ]
+FIRST_SEED_BEHIND = {"commit-by-counting": 8, "count-learners": 5, "count-removed": 3, "no-dedup": 4}
 
 
 @pytest.mark.parametrize(("name", "ignored"), BEHIND, ids=[name for name, _ in BEHIND])
 def test_its_consequences_are_caught_too(name: str, ignored: set[str]) -> None:
-    found = search(SABOTAGES[name], frozenset(ignored))
+    found = search(SABOTAGES[name], frozenset(ignored), FIRST_SEED_BEHIND.get(name, 1))
     assert found is not None
     assert found.result.check not in ignored | {"exception", "unknown"}
 

@@ -10,7 +10,7 @@ from aspenfs.sim.simulation import SimPlan, plan, run
 from tests.sizes import sized
 
 STEPS = 4_000
-SEEDS = sized(80, long=240)
+SEEDS = sized(20, long=240)
 BLOCK = 20
 
 # seed, steps: what it showed when it was first run.
@@ -47,7 +47,7 @@ def test_read_leases_hold_under_the_faults_that_expose_their_sabotage(name: str)
     must_hold(adjusted(plan(1, sabotage.steps, sabotage.nodes), sabotage))
 
 
-@pytest.mark.parametrize("seed", range(1, 11))
+@pytest.mark.parametrize("seed", range(1, 1 + sized(3, long=10)))
 def test_node_alone_keeps_its_promises(seed: int) -> None:
     """etcd #14370: with one node too, nothing is acknowledged before it is on disk."""
     must_hold(plan(seed + 50_000, STEPS, nodes=1))

@@ -4,7 +4,6 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
-from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -17,6 +16,7 @@ from aspenfs.sim.sabotage import SABOTAGES, adjusted
 from aspenfs.sim.scheduler import MS
 from aspenfs.sim.simulation import SimPlan, describe, plan, run, shrink
 from aspenfs.sim.workloads.key_value import KvMix
+from tests.sizes import sized
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -28,7 +28,7 @@ def everything(seed: int, steps: int = 3_000) -> SimPlan:
     return replace(plan(seed, steps, 3), swarm=FaultMix((*KINDS, UPGRADE), 200 * MS))
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", range(1, 1 + sized(1, long=3)))
 def test_same_seed_is_the_same_course_of_events(seed: int) -> None:
     first, again = run(everything(seed)), run(everything(seed))
     assert first == again
@@ -78,10 +78,9 @@ def test_fault_that_is_left_out_does_not_happen_and_moves_no_other() -> None:
 def test_failure_shrinks_to_few_faults() -> None:
     sabotage = SABOTAGES["lease-through-transfer"]
     with sabotage.applied():
-        plans = (adjusted(plan(seed, sabotage.steps, 3), sabotage) for seed in range(1, sabotage.seeds))
+        plans = (adjusted(plan(seed, sabotage.steps, 3), sabotage) for seed in range(12, sabotage.seeds))
         failures = ((chosen, result) for chosen in plans if (result := run(chosen)).failed)
-        # Shrinking takes a few runs for each fault, so the shorter of two failures is taken.
-        failing, before = min(islice(failures, 2), key=lambda failure: len(failure[1].faults))
+        failing, before = next(failures)  # the search begins at 12, because earlier seeds miss the mistake
         seen: list[int] = []
         small, after = shrink(failing, lambda left, runs: seen.append(left))
         assert run(small) == after

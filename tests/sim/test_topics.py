@@ -18,11 +18,12 @@ from aspenfs.sim.workloads.journal import JournalWorkload
 from aspenfs.sim.workloads.services import SimClientTasks
 from aspenfs.sim.workloads.topics import TopicWorkload
 from tests.sim.scenario import Scenario
+from tests.sizes import sized
 
 SEEDS, STEPS = [2, 3, 5], 15_000
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", SEEDS[: sized(1, long=3)])
 def test_no_message_or_event_is_lost_doubled_or_reordered(seed: int) -> None:
     result = run(plan(seed, STEPS, 3, topics=True))
     assert not result.failed, result.message

@@ -6,8 +6,9 @@ What seeds have found has tests of its own, which say what it was.
 import pytest
 
 from tests.cluster.raft.chaos import Chaos
+from tests.sizes import sized
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(sized(20, long=60)))
 def test_a_cluster_survives_and_gets_well(seed: int) -> None:
     Chaos(seed).run(6_000)
