@@ -10,10 +10,11 @@ import pytest
 
 from tests.mount.differential import Difference, Differential
 from tests.mount.mounting import Mount
+from tests.sizes import sized
 
 
 @pytest.mark.parametrize("users", [False, True])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(sized(1, long=4)))
 def test_random_calls_have_the_outcomes_of_ext4(mount: Mount, ext4: Path, seed: int, users: bool) -> None:
     before = os.umask(0o022)
     try:

@@ -25,6 +25,7 @@ from tests.mount.mounting import BIN, ROOT, Mount, alive, wait_for
 from tests.mount.networks import free_port
 from tests.mount.processes import Service
 from tests.mount.torture import Torture
+from tests.sizes import sized
 
 pytestmark = pytest.mark.usefixtures("unforked")
 MOUNT_FAILED = 32  # mount(8)
@@ -490,7 +491,7 @@ def test_aspen_sync_waits_until_everything_is_committed(mount: Mount) -> None:
         status = json.loads((mount.mountpoint / "cluster" / "status.json").read_text())
         return dict(status["figures"])
 
-    for number in range(20):
+    for number in range(sized(5, long=20)):
         (mount.mountpoint / "files" / f"sync-{number}").write_bytes(b"x" * 100)
         written = figures()["revision"]
         told = json.loads(mount.aspen("sync", "--json"))["revision"]

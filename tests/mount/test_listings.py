@@ -25,10 +25,11 @@ from tests.mount.posix.calls import (
     renameat2,
     touch,
 )
+from tests.sizes import sized
 
 SHOWN_S = 30.0  # after a change from elsewhere; it takes milliseconds
 ALONE_S = 10.0  # in which the kernel alone has given a listing, on a busy machine; it takes milliseconds
-STRESS_S = 6.0
+STRESS_S = sized(2, long=6)
 
 
 @pytest.fixture
@@ -215,7 +216,7 @@ def test_readers_with_buffers_of_all_sizes_see_what_stays_once(files: Path) -> N
     for name in staying:
         touch(above + name)
     others: set[bytes] = set()
-    for _ in range(6):
+    for _ in range(sized(2, long=6)):
         readers: list[tuple[int, int, list[bytes], list[int]]] = [
             (os.open(files, os.O_RDONLY), size, [], []) for size in (64, 280, 1000, 4096, 32768)
         ]

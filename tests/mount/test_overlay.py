@@ -11,6 +11,7 @@ import pytest
 from tests.mount.differential import Differential
 from tests.mount.mounting import Mount
 from tests.mount.snapshot import Node
+from tests.sizes import sized
 
 
 class OnOverlays(Differential):
@@ -44,7 +45,7 @@ def overlay(base: Path, top: Path) -> Iterator[Path]:
         subprocess.run(["umount", str(top)], check=True, timeout=30)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sized(1, long=3)))
 def test_random_calls_have_the_outcomes_of_an_overlay_on_ext4(
     mount: Mount, ext4: Path, tmp_path: Path, seed: int
 ) -> None:

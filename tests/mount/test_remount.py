@@ -13,12 +13,13 @@ import pytest
 from tests.mount.mounting import Mount, alive, wait_for
 from tests.mount.posix.calls import touch
 from tests.mount.snapshot import differences, snapshot
+from tests.sizes import sized
 
 
 def build(root: Path) -> None:
     """A tree with something of everything that can be stored."""
     rng = random.Random(7)
-    for number in range(300):
+    for number in range(sized(100, long=300)):
         directory = root / f"d{number % 17}" / f"e{number % 5}"
         directory.mkdir(parents=True, exist_ok=True)
         touch(directory / f"file-{number}", rng.randbytes(rng.choice((0, 1, 100, 5000, 20_000, 70_000))))

@@ -12,8 +12,9 @@ import pytest
 
 from tests.cluster.state.old_state import compact
 from tests.mount.mounting import Mount, wait_for
+from tests.sizes import sized
 
-FLIPS = int(os.environ.get("ASPEN_MOUNTED_FLIPS", "5"))
+FLIPS = int(os.environ.get("ASPEN_MOUNTED_FLIPS", sized(2, long=5)))
 FILES = 60
 
 

@@ -237,7 +237,7 @@ def test_rewinddir_sees_what_is_there_now(here: Path) -> None:
 
 def test_a_directory_can_be_emptied_while_it_is_read(here: Path) -> None:
     """As rm -r does: every name is seen, though each goes as soon as it is."""
-    names = {b"%d" % number for number in range(3000)}
+    names = {b"%d" % number for number in range(sized(1_500, long=3_000))}
     above = os.fsencode(here)
     for name in names:
         touch(above + b"/" + name)
@@ -247,7 +247,7 @@ def test_a_directory_can_be_emptied_while_it_is_read(here: Path) -> None:
             if entry.name not in (b".", b".."):
                 seen.append(entry.name)
                 os.unlink(above + b"/" + entry.name)
-    assert len(seen) == 3000
+    assert len(seen) == len(names)
     assert set(seen) == names
     os.rmdir(here)
 
@@ -255,7 +255,7 @@ def test_a_directory_can_be_emptied_while_it_is_read(here: Path) -> None:
 @pytest.mark.timeout(400)  # the long form takes most of a minute
 def test_what_stays_in_a_large_directory_is_listed_exactly_once(place: Place) -> None:
     """Between any two calls of getdents(2), entries before and behind the position come and go."""
-    above, count = f"{place.path}/", sized(20_000, long=100_000) if place.is_aspen else 5_000
+    above, count = f"{place.path}/", sized(5_000, long=100_000) if place.is_aspen else 5_000
     sources = [f"entry-{number:06d}-{'x' * (number % 40)}" for number in range(count)]
     for name in sources:
         os.mknod(above + name)
