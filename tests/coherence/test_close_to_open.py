@@ -20,7 +20,7 @@ from tests.coherence.hosts import Host, Hosts, run
 from tests.coherence.kernel import Kernel
 from tests.sizes import sized
 
-SEEDS = range(sized(3, long=8))
+SEEDS = range(sized(1, long=8))
 ROUNDS = 30
 
 

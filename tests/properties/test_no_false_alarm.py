@@ -20,8 +20,9 @@ from tests.backup.backed_up import applied, read_file, write_file
 from tests.cluster.store.compared import compared_cluster
 from tests.cluster.store.test_replay_floor import Node
 from tests.daemon.test_checking_offline import check
+from tests.sizes import sized
 
-LIVES = int(os.environ.get("ASPEN_LIVES", "2"))
+LIVES = int(os.environ.get("ASPEN_LIVES", sized(1, long=2)))
 SEGMENT_BYTES = 1 << 16
 
 

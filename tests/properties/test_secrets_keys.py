@@ -20,6 +20,7 @@ from aspenfs.host.system import SystemEntropy
 from tests.features.forge.hosted import in_trio
 from tests.features.secrets.core.cores import Secrets
 from tests.features.secrets.core.faults import FAULTS, FaultyStore, Killed, give, node_of, opened_by, rekey
+from tests.sizes import sized
 
 STEPS = 40
 FAILURES = (errors.NoQuorum, errors.Conflict, errors.Sealed)
@@ -166,7 +167,7 @@ class World:
                 await each("update", "sys/unseal", {"key": share})
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(sized(4, long=10)))
 @in_trio
 async def test_no_order_of_changes_and_faults_loses_a_key(seed: int) -> None:
     world = World(seed)

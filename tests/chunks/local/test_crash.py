@@ -14,6 +14,7 @@ from aspenfs.chunks.local.format import digest_of
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.seams import DiskFile
 from aspenfs.sim.disk import SimDisk, SimFile, SimulatedCrash
+from tests.sizes import sized
 
 SEGMENT_BYTES = 4096
 
@@ -105,7 +106,7 @@ def sweep(end: Callable[[SimDisk, int], None], seed: int, *, killed: bool) -> No
         check(ChunkStore.open(disk, segment_bytes=SEGMENT_BYTES), promises, killed=False)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", range(sized(1, long=2)))
 def test_a_power_failure_at_any_operation_loses_nothing_that_was_synced(seed: int) -> None:
     sweep(SimDisk.crash_at, seed, killed=False)
 
@@ -115,7 +116,7 @@ def test_a_kill_at_any_operation_loses_nothing_that_was_put(seed: int) -> None:
     sweep(SimDisk.kill_at, seed, killed=True)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(sized(2, long=4)))
 def test_a_crash_at_any_operation_of_opening_after_a_crash(seed: int) -> None:
     for at in range(1, 60):
         disk, promises = SimDisk(seed * 1009 + at), Promises()

@@ -1,6 +1,6 @@
 """Changed bytes anywhere in the file of the state database: found before it is opened, or when a row is read.
 
-So many runs as ASPEN_FLIPS says, 150 by default.
+So many runs as ASPEN_FLIPS says.
 """
 
 import os
@@ -17,8 +17,9 @@ from aspenfs.errors import Corrupt
 from aspenfs.kv import records
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from tests.cluster.state.old_state import compact
+from tests.sizes import sized
 
-FLIPS = int(os.environ.get("ASPEN_FLIPS", "150"))
+FLIPS = int(os.environ.get("ASPEN_FLIPS", sized(60, long=150)))
 Items = dict[bytes, Record]
 
 

@@ -1,6 +1,6 @@
 """Files that LMDB wrote pass the check of their pages, whatever shape growth and deletion gave them.
 
-So many lives as ASPEN_LIVES says, 6 by default.
+So many lives as ASPEN_LIVES says.
 """
 
 import os
@@ -20,8 +20,9 @@ from aspenfs.errors import Corrupt, StorageError
 from aspenfs.kv.types import Record
 from tests.cluster.store.driver import open_store
 from tests.cluster.transfer.transfer_wire import META, record
+from tests.sizes import sized
 
-LIVES = int(os.environ.get("ASPEN_LIVES", "6"))
+LIVES = int(os.environ.get("ASPEN_LIVES", sized(3, long=6)))
 
 
 def ends_early(state: StateDb, file: Path) -> bool:

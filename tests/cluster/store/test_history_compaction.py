@@ -24,6 +24,7 @@ from aspenfs.kv.types import Record, delete, delete_range, put
 from aspenfs.limits import MIB
 from tests.cluster.store.driver import open_store, running, until
 from tests.kv.subject import FakeClock, FakeEntropy
+from tests.sizes import sized
 
 VALUE = b"v" * 200_000
 
@@ -134,7 +135,7 @@ def test_small_rows_are_deleted_with_less_room_than_their_tree_takes(tmp_path: P
         state.apply(deletions, 2, insists=True)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sized(1, long=3)))
 def test_holes_spare_every_page_that_a_read_view_or_the_state_needs(
     disk: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,9 +1,10 @@
-"""The whole store across the loss of power or of its process, at every disk operation of its log.
+"""The whole store across the loss of power or of its process, at the disk operations of its log.
 
 The log is on a simulated disk. The state is LMDB on a real one, which cannot be crashed; instead a
 copy of it from an earlier moment is what is found afterwards, as old as the contract of StateDb
 allows (`durable_index`). What must come back is exactly the state after some accepted
 transaction: at least the last committed one, and after the death of the process alone, the last accepted one.
+Power fails at every fourth operation; under `tools/test --long`, at each.
 """
 
 import random
@@ -18,6 +19,7 @@ import trio
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
 from tests.cluster.store.driver import hash_of, load, open_store
+from tests.sizes import sized
 
 TRANSACTIONS = 80
 SEGMENT_BYTES = 8 << 10  # so that the log rolls over and is trimmed many times
@@ -119,7 +121,7 @@ def operations(place: Path) -> tuple[int, int]:
     return first, disk.operations
 
 
-@pytest.mark.parametrize("part", range(4))
+@pytest.mark.parametrize("part", range(sized(1, long=4)))
 @pytest.mark.parametrize("power", [True, False], ids=["power", "process"])
 def test_what_comes_back_is_a_prefix_with_all_that_was_promised(place: Path, power: bool, part: int) -> None:
     first, last = operations(place)

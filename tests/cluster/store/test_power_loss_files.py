@@ -15,6 +15,7 @@ import trio
 from aspenfs.errors import StorageError
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
 from tests.cluster.store.files_driver import Life, Stack
+from tests.sizes import sized
 
 BURSTS = 120
 
@@ -50,7 +51,7 @@ def undisturbed(place: Path, seed: int) -> tuple[int, int]:
     return first, last
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sized(1, long=3)))
 @pytest.mark.parametrize("power", [True, False], ids=["power", "process"])
 def test_what_comes_back_is_a_prefix_with_everything_that_was_fsynced(
     place: Path, power: bool, seed: int

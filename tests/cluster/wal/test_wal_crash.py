@@ -6,6 +6,7 @@ import pytest
 
 from aspenfs.sim.disk import SimDisk, SimulatedCrash
 from tests.cluster.wal.wal_driver import Driver
+from tests.sizes import sized
 
 ACTIONS = 60
 
@@ -41,13 +42,13 @@ def _run_into_crash(seed: int, operation: int, *, kill: bool) -> None:
     driver.check_found(killed=True)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(sized(2, long=6)))
 def test_power_failure_at_every_operation_leaves_a_prefix_with_all_that_was_synced(seed: int) -> None:
     for operation in range(1, _operations(seed) + 1):
         _run_into_crash(seed, operation, kill=False)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sized(1, long=3)))
 def test_kill_at_every_operation_leaves_all_that_was_appended(seed: int) -> None:
     for operation in range(1, _operations(seed) + 1):
         _run_into_crash(seed, operation, kill=True)

@@ -1,6 +1,6 @@
 """`aspen check --offline --repair` on a state whose file is cut off or has lost pages: there is a way on.
 
-So many runs of random damage as ASPEN_REPAIRS says, 12 by default.
+So many runs of random damage as ASPEN_REPAIRS says.
 """
 
 import os
@@ -32,8 +32,9 @@ from tests.cluster.state.old_state import compact, unseal
 from tests.cluster.store.test_replay_floor import Node
 from tests.daemon.test_checking_offline import check, damage_pages
 from tests.kv.subject import FakeClock
+from tests.sizes import sized
 
-REPAIRS = int(os.environ.get("ASPEN_REPAIRS", "12"))
+REPAIRS = int(os.environ.get("ASPEN_REPAIRS", sized(4, long=12)))
 SEGMENT_BYTES = 1 << 16
 FILES = {b"%03d" % number: random.Random(number).randbytes(number * 7 + 1) for number in range(120)}
 FILES[b"large"] = random.Random(0).randbytes(300_000)

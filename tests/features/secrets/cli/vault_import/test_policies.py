@@ -20,6 +20,7 @@ from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVaul
 from aspenfs.features.secrets.core.auth.policy import Acl, AclPolicy
 from aspenfs.features.secrets.core.request import SecretsOperation
 from tests.features.secrets.core.cores import Secrets
+from tests.sizes import sized
 
 
 def rule(path: str, capabilities: str = "read", more: str = "") -> str:
@@ -263,7 +264,7 @@ def test_no_set_of_random_policies_allows_more_after_an_import() -> None:
         acl = Acl(AclPolicy.parse(name, texts.get(name, "")) for name in names)
         return {number for number, request in enumerate(requests) if acl.allows(*request)}
 
-    for seed in range(150):
+    for seed in range(sized(50, long=150)):
         choose = random.Random(seed).choice
         true, shown, ours = {}, {}, {}
         for name in ("p", "q", "r", choose(["s", "s/t"])):
