@@ -121,6 +121,7 @@ class HostNetwork(Network):
         self.nodes = range(1, nodes + 1)
         self._bridge = Host()
         self.hosts: dict[int, Host] = {}
+        self._unmended = set(self.nodes)
         try:
             self._bridge.run("ip", "link", "add", "bridge", "type", "bridge")
             self._bridge.run("ip", "link", "set", "bridge", "up")
@@ -168,10 +169,12 @@ class HostNetwork(Network):
         """Its place tells who it is."""
 
     def cut(self, source: int, *targets: int) -> None:
+        self._unmended.add(source)
         self._ways(source, dict.fromkeys(targets, _NOBODY))
 
     def mend(self) -> None:
-        for source in self.nodes:
+        while self._unmended:
+            source = self._unmended.pop()
             self._ways(source, {node: _ethernet(node) for node in self.nodes if node != source})
 
     def close(self) -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from aspenfs.limits import SESSION_TTL_MS
 from tests.mount.clusters import Cluster, Node
+from tests.sizes import sized
 
 pytestmark = pytest.mark.mount
 KEPT_S = 1.0  # names and attributes in another host's kernel
@@ -29,7 +30,7 @@ def at_once(*work: Any) -> list[Any]:
 def python(node: Node, script: str, *arguments: str, check: bool = True, timeout_s: float = 60) -> str:
     """Runs a script with `os`, `sys`, `time`, `mmap` and `fcntl` in the mount's directory `files`."""
     text = f"import fcntl, mmap, os, sys, time\nos.chdir({str(node.mountpoint)!r} + '/files')\n{script}"
-    done = node.run(sys.executable, "-c", text, *arguments, check=check, timeout_s=timeout_s)
+    done = node.run(sys.executable, "-S", "-c", text, *arguments, check=check, timeout_s=timeout_s)
     return done.stdout.decode() + done.stderr.decode()
 
 
@@ -45,7 +46,7 @@ step = steps()
 for line in sys.stdin:
     print(next(step), flush=True)
 """
-    command = [*node.network.place(node.number), sys.executable, "-c", text]
+    command = [*node.network.place(node.number), sys.executable, "-S", "-c", text]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd="/"
     ) as process:
@@ -119,7 +120,7 @@ try:
 except OSError:
     pass
 """
-    for attempt in range(10):
+    for attempt in range(sized(4, long=10)):
         top = f"loop-{attempt}"
         first.sh(f"mkdir -p files/{top}/x/1 files/{top}/y/1")
         done = at_once(
@@ -133,13 +134,14 @@ except OSError:
 def test_what_is_made_and_removed_is_seen_at_once_by_who_looks_then(cluster: Cluster) -> None:
     first, second, _ = cluster
     first.sh("mkdir files/seen")
-    for n in range(30):
+    count = sized(10, long=30)
+    for n in range(count):
         first.sh(f"echo {n} > files/seen/{n}")
         assert second.sh("ls files/seen | wc -l").strip() == str(n + 1)
         assert second.sh(f"cat files/seen/{n}").strip() == str(n)
-    for n in range(30):
+    for n in range(count):
         first.sh(f"rm files/seen/{n}")
-        assert second.sh("ls files/seen | wc -l").strip() == str(29 - n)
+        assert second.sh("ls files/seen | wc -l").strip() == str(count - 1 - n)
 
 
 def test_names_that_another_kernel_holds_are_dropped_within_a_moment(cluster: Cluster) -> None:
@@ -208,7 +210,7 @@ def steps():
         yield data[:5].decode(), len(data), len(set(data[i:i + 5] for i in range(0, len(data), 5)))
 """
     with holding(first, write) as writer, holding(second, read) as one, holding(third, read) as other:
-        for _ in range(60):
+        for _ in range(sized(25, long=60)):
             n = int(writer())
             for reader in (one, other):
                 assert eval(reader()) == (f"{n:05d}", n * 250, 1)
@@ -327,16 +329,14 @@ def orphans(node: Node) -> int:
     return total - free - named
 
 
-@pytest.mark.parametrize("how", ["rm", "mv"])
-def test_a_file_open_elsewhere_is_read_and_written_after_its_name_went(cluster: Cluster, how: str) -> None:
+def test_a_file_open_elsewhere_is_read_and_written_after_its_name_went(cluster: Cluster) -> None:
+    """One name is removed, and another one is replaced."""
     first, second, _ = cluster
     until(lambda: orphans(first) == 0, ORPHANS_S)  # of other tests
-    first.sh("rm -f files/open; head -c 100000 /dev/zero | tr '\\0' z > files/open; echo new > files/new")
-    with holding(
-        second,
-        """
+    first.sh("cd files; head -c 100000 /dev/zero | tr '\\0' z | tee removed > replaced; echo new > new")
+    script = """
 def steps():
-    fd = os.open('open', os.O_RDWR)
+    fd = os.open({!r}, os.O_RDWR)
     yield 'open'
     os.pwrite(fd, b'late', 10)
     os.fsync(fd)
@@ -344,34 +344,14 @@ def steps():
     yield len(data), data[8:16], os.fstat(fd).st_nlink
     os.close(fd)
     yield 'closed'
-""",
-    ) as step:
-        assert step() == "open"
-        first.sh("rm files/open" if how == "rm" else "mv files/new files/open")
+"""
+    with holding(second, script.format("removed")) as one, holding(second, script.format("replaced")) as two:
+        assert one() == two() == "open"
+        first.sh("rm files/removed; mv files/new files/replaced")
         time.sleep(5)
-        assert eval(step()) == (100000, b"zzlatezz", 0)
-        assert orphans(first) == 1
-        assert step() == "closed"
-        until(lambda: orphans(first) == 0, ORPHANS_S)
-
-
-def test_what_a_killed_daemon_held_ends_with_its_session(cluster: Cluster) -> None:
-    first, second, _ = cluster
-    until(lambda: orphans(first) == 0, ORPHANS_S)  # of other tests
-    first.sh("echo held > files/held")
-    with holding(
-        second,
-        """
-def steps():
-    fd = os.open('held', os.O_RDWR)
-    yield os.read(fd, 100)
-""",
-    ) as step:
-        assert step() == "b'held\\n'"
-        first.sh("rm files/held")
-        time.sleep(4)
-        assert orphans(first) == 1
-        second.kill()
+        assert eval(one()) == eval(two()) == (100000, b"zzlatezz", 0)
+        assert orphans(first) == 2
+        assert one() == two() == "closed"
         until(lambda: orphans(first) == 0, ORPHANS_S)
 
 
@@ -383,7 +363,8 @@ def test_git_in_one_work_tree_from_two_hosts_in_turn(cluster: Cluster) -> None:
     git = "git -c user.name=t -c user.email=t@example.org -c safe.directory='*' -C files/work"
     first.sh("mkdir files/work")
     first.sh(f"{git} init -q -b main && echo 0 > files/work/f && {git} add f && {git} commit -qm 0")
-    for n in range(1, 9):
+    last = sized(4, long=8)
+    for n in range(1, last + 1):
         node = (first, second)[n % 2]
         node.sh(
             f"echo {n} >> files/work/f && echo {n} > files/work/g{n} && {git} add -A && {git} commit -qm {n}"
@@ -397,7 +378,7 @@ def test_git_in_one_work_tree_from_two_hosts_in_turn(cluster: Cluster) -> None:
     second.sh(f"{git} checkout -q main && {git} merge -q side && {git} gc -q")
     assert third.sh(f"{git} fsck --strict 2>&1; {git} status --porcelain; ls files/work").split() == [
         "f",
-        *(f"g{n}" for n in range(2, 9)),
+        *(f"g{n}" for n in range(2, last + 1)),
     ]
 
 
@@ -527,7 +508,7 @@ def steps():
 """
     with holding(first, replace) as replaced, holding(second, append) as appended:
         replaced()
-        for _ in range(99):
+        for _ in range(sized(40, long=99)):
             appended()
             replaced()
             assert eval(appended()) == "new\nmore\n"
@@ -541,7 +522,7 @@ def test_mounts_that_make_and_remove_the_same_names_do_not_hang(cluster: Cluster
     cluster.nodes[1].sh("mkdir files/churn")
     script = """
 import random
-end = time.monotonic() + 15
+end = time.monotonic() + int(sys.argv[2])
 random.seed(sys.argv[1])
 done = 0
 while time.monotonic() < end or done <= 20:
@@ -558,8 +539,9 @@ while time.monotonic() < end or done <= 20:
     done += 1
 print(done)
 """
+    seconds = str(sized(4, long=15))
     work = [
-        lambda n=node, k=k: int(python(n, script, str(n.number * 10 + k), timeout_s=90))
+        lambda n=node, k=k: int(python(n, script, str(n.number * 10 + k), seconds, timeout_s=90))
         for node in cluster
         for k in range(2)
     ]
@@ -628,7 +610,7 @@ def steps():
 
 REWRITES = """
 body = lambda n: (b"%09d" % n) * (1 + n % 7)
-end = time.monotonic() + 4
+end = time.monotonic() + int(sys.argv[1])
 n = 0
 while time.monotonic() < end or n <= 100:
     n += 1
@@ -639,7 +621,7 @@ print(n)
 """
 READS = """
 body = lambda n: (b"%09d" % n) * (1 + n % 7)
-end = time.monotonic() + 4
+end = time.monotonic() + int(sys.argv[1])
 last = count = 0
 while time.monotonic() < end or count <= 100:
     with open("rewritten", "rb", buffering=0) as file:
@@ -659,7 +641,8 @@ def test_a_strict_mount_reads_no_mixture_of_a_file_that_another_one_rewrites(clu
     first.sh("echo > files/rewritten; printf '%09d%09d' 1 1 > files/rewritten")
     second.stop()
     second.start(f"consistency=strict,{second.options}".rstrip(","))
-    written, read = at_once(lambda: python(first, REWRITES), lambda: python(second, READS))
+    seconds = str(sized(1, long=4))
+    written, read = at_once(lambda: python(first, REWRITES, seconds), lambda: python(second, READS, seconds))
     assert int(written) > 100
     assert int(read) > 100
     # A shared mapping works there too, and agrees with what the other host writes and reads.
@@ -682,8 +665,10 @@ def test_a_strict_mount_reads_no_mixture_of_a_file_that_another_one_rewrites(clu
 def test_each_opendir_sees_what_another_host_has_made(cluster: Cluster) -> None:
     """Although the kernels keep the listing."""
     first, second, third = cluster
-    first.sh("mkdir files/listed && cd files/listed && for n in $(seq 500); do : > a$n; done")
-    for names, (changes, looks) in enumerate([(first, second), (second, third), (third, first)] * 5, 501):
+    count = sized(100, long=500)  # with these long names, a listing of several pages
+    first.sh(f"mkdir files/listed && cd files/listed && for n in $(seq {count}); do : > {'a' * 130}$n; done")
+    turns = [(first, second), (second, third), (third, first)] * sized(2, long=5)
+    for names, (changes, looks) in enumerate(turns, count + 1):
         python(looks, f"for _ in range(5): assert len(os.listdir('listed')) == {names - 1}")
         changes.sh(f"echo > files/listed/b{names}")
         python(looks, f"assert len(os.listdir('listed')) == {names}")

@@ -8,6 +8,7 @@ import pytest
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.kv import records
 from aspenfs.kv.types import Record
+from tests.mount.cluster.test_mounts_inside import MOUNTED, Container
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import BIN, wait_for
 
@@ -32,7 +33,9 @@ def spoil(node: Node, old: bytes, new: bytes) -> None:
     assert spoiled == 1
 
 
-def test_a_node_with_another_state_serves_nothing_and_gets_well(cluster: Cluster) -> None:
+def test_a_node_with_another_state_serves_nothing_and_gets_well_and_keeps_the_mounts_inside(
+    cluster: Cluster, request: pytest.FixtureRequest
+) -> None:
     first, second, third = cluster
     first.sh("echo sound and safe > files/spoiled")
     if cluster.wait_leader() is second:
@@ -43,6 +46,8 @@ def test_a_node_with_another_state_serves_nothing_and_gets_well(cluster: Cluster
     second.start()
     cluster.wait_healthy()
     assert second.sh("cat files/spoiled") == "round and safe\n"  # nobody knows yet
+    container = Container(second, "well")
+    request.addfinalizer(container.close)
 
     told = first.run(str(BIN / "aspen"), "check", "--cluster", check=False)
     assert told.returncode == 1, told
@@ -52,6 +57,7 @@ def test_a_node_with_another_state_serves_nothing_and_gets_well(cluster: Cluster
     answers: list[str] = []
 
     def well() -> bool:
+        container.look()  # so that its kernel asks during the quarantine
         done = second.run("cat", str(second.mountpoint / "files/spoiled"), check=False)
         answers.append(done.stdout.decode().strip() or done.stderr.decode().strip().rpartition(": ")[2])
         return answers[-1] == "sound and safe"
@@ -63,6 +69,7 @@ def test_a_node_with_another_state_serves_nothing_and_gets_well(cluster: Cluster
     log = (second.state / "daemon.log").read_text()
     begun = log.index("quarantine: the state of this node differs")
     assert "the quarantine is over" in log[begun:]
+    assert container.look() == MOUNTED
     third.insist("check", "--cluster")
     cluster.wait_healthy()
     assert second.sh("echo more >> files/spoiled; cat files/spoiled") == "sound and safe\nmore\n"

@@ -14,14 +14,16 @@ import pytest
 
 from aspenfs.limits import SESSION_TTL_MS
 from tests.mount.cluster.locking import KINDS
+from tests.mount.cluster.test_coherence import ORPHANS_S, holding, orphans, until
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import ROOT
 from tests.sizes import sized
 
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(300)]
 PROGRAM = [sys.executable, str(Path(__file__).with_name("locking.py"))]
-TIMES = sized(150, long=1000)  # of each host
-PARTS = 5  # the mounts of a test that takes too long are aborted, so it says now and then that it goes on
+TIMES = sized(40, long=1000)  # of each host
+# The mounts of a test that takes too long are aborted, so it extends its deadline after each part.
+PARTS = sized(2, long=5)
 GONE_S = SESSION_TTL_MS / 1000  # after which others get the locks of a host that is gone
 SPARE_S = 10.0  # to notice that, and for the start of programs on a busy machine
 
@@ -94,7 +96,7 @@ def test_three_hosts_write_to_one_sqlite_database(cluster: Cluster) -> None:
     shown = f"*[c.execute(query).fetchone()[0] for query in ({queries})]"
     look = f"import sqlite3; c = sqlite3.connect('files/db'); print({shown})"
     for node in cluster:
-        assert node.sh(f'{sys.executable} -c "{look}"') == "150 150 ok\n"
+        assert node.sh(f'{sys.executable} -c "{look}"') == f"{30 * PARTS} {30 * PARTS} ok\n"
 
 
 def test_of_three_cron_jobs_one_runs(cluster: Cluster) -> None:
@@ -154,16 +156,23 @@ def test_processes_of_two_hosts_that_wait_for_each_other(cluster: Cluster) -> No
     assert sorted(said) == [errno.errorcode[errno.EDEADLK], "both"]
 
 
-def test_the_locks_of_a_killed_daemon_are_free_after_the_stated_time(cluster: Cluster) -> None:
+def test_the_locks_and_nameless_files_of_a_killed_daemon_end_with_its_session(cluster: Cluster) -> None:
     first, second, _ = cluster
-    first.sh("echo 0 > files/f")
-    with running(first, "hold", "fcntl", "files/f") as holder:
+    until(lambda: orphans(second) == 0, ORPHANS_S)  # of other tests
+    second.sh("echo 0 > files/f; echo held > files/held")
+    script = "def steps(): yield os.read(os.open('held', os.O_RDWR), 100)"
+    with running(first, "hold", "fcntl", "files/f") as holder, holding(first, script) as step:
         assert says(holder) == "locked"
+        assert step() == "b'held\\n'"
+        second.sh("rm files/held")
+        time.sleep(4)
+        assert orphans(second) == 1
         first.kill()
         begun = time.monotonic()
         with running(second, "hold", "fcntl", "files/f") as waiter:
             assert says(waiter) == "locked"
             assert time.monotonic() - begun < GONE_S + SPARE_S
+        until(lambda: orphans(second) == 0, ORPHANS_S)
 
 
 def test_a_host_that_was_cut_off_can_not_write_under_the_lock_that_it_had(cluster: Cluster) -> None:

@@ -3,8 +3,8 @@
 import json
 import re
 import shutil
+import sys
 import time
-from collections.abc import Callable
 
 import pytest
 
@@ -28,6 +28,14 @@ def refused_join(node: Node, ticket: str) -> str:
     assert not node.state.exists()
     assert not node.is_mounted()
     return said
+
+
+def refused_impatient_join(node: Node, limit: str, *arguments: str) -> str:
+    """Runs `aspen join` with one of its time limits cut to two seconds, and returns why it gave up."""
+    code = f"from aspenfs.cli import aspen, join; assert join.{limit}; join.{limit} = 2; aspen.main()"
+    done = node.run(sys.executable, "-c", code, "join", *arguments, check=False)
+    assert done.returncode not in (0, 2), done
+    return done.stderr.decode()
 
 
 def wipe(node: Node) -> None:
@@ -100,18 +108,12 @@ def test_expired_ticket_is_refused(cluster: Cluster, stranger: Node) -> None:
     assert "the ticket is over" in refused_join(stranger, ticket)
 
 
-@pytest.mark.parametrize(
-    ("spoil", "told"),
-    [
-        (lambda ticket: ticket[:-5], "damaged or cut off"),
-        (lambda ticket: ticket[:20] + ("A" if ticket[20] != "A" else "B") + ticket[21:], "damaged"),
-        (lambda ticket: "hello", "begins with aspen1-"),
-    ],
-)
-def test_what_is_no_ticket_is_refused(
-    cluster: Cluster, stranger: Node, spoil: Callable[[str], str], told: str
-) -> None:
-    assert told in refused_join(stranger, spoil(cluster.ticket()))
+def test_what_is_no_ticket_is_refused(cluster: Cluster, stranger: Node) -> None:
+    ticket = cluster.ticket()
+    changed = ticket[:20] + ("A" if ticket[20] != "A" else "B") + ticket[21:]
+    assert "damaged or cut off" in refused_join(stranger, ticket[:-5])
+    assert "damaged" in refused_join(stranger, changed)
+    assert "begins with aspen1-" in refused_join(stranger, "hello")
 
 
 def test_ticket_of_another_cluster_with_the_same_addresses_is_refused(
@@ -129,7 +131,9 @@ def test_node_that_reaches_nobody_says_whom_it_tried(cluster: Cluster, stranger:
     ticket = cluster.ticket()
     for node in cluster:
         cluster.part(stranger, node)
-    said = refused_join(stranger, ticket)
+    said = refused_impatient_join(stranger, "_ASK_S", ticket, str(stranger.mountpoint), *stranger.addresses)
+    assert not stranger.state.exists()
+    assert not stranger.is_mounted()
     for node in cluster:
         assert cluster.network.advertise(node.number) in said
 
@@ -139,8 +143,9 @@ def test_join_to_an_address_where_nobody_finds_it_ends_and_is_mended_by_a_mount(
 ) -> None:
     """It listens on loopback alone: else the others find it where it comes from."""
     nowhere, here = (cluster.network.advertise(number) for number in (5, stranger.number))
-    said = stranger.refused(
-        "join",
+    said = refused_impatient_join(
+        stranger,
+        "_UNREACHED_S",
         cluster.ticket(),
         str(stranger.mountpoint),
         "--listen",

@@ -6,14 +6,15 @@ import os
 import subprocess
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from tests.mount.cluster.test_catching_up import WHOLE_STATE, outrun_log
-from tests.mount.cluster.test_coherence import KEPT_S
-from tests.mount.cluster.test_divergence import spoil
-from tests.mount.clusters import Cluster, Ended, Node
+from tests.mount.cluster.test_coherence import KEPT_S, at_once
+from tests.mount.cluster.test_quorum import refusal
+from tests.mount.clusters import Cluster, Node
 from tests.mount.networks import usable_network, without_mounts
 from tests.mount.older.sitecustomize import RELEASE
 
@@ -114,9 +115,9 @@ def test_mounts_inside_stay_and_can_be_reached_without_a_majority(pair: Cluster)
         second.wait_leaderless()
         time.sleep(KEPT_S)  # cached names expire, so that the kernel looks them up again
         assert container.look() == MOUNTED
-        for command in ("cat files/there/other", "stat files/there/other", "ls files/there"):
-            with pytest.raises(Ended, match=os.strerror(errno.ETIMEDOUT)):
-                second.sh(command)
+        commands = ("cat files/there/other", "stat files/there/other", "ls files/there")
+        for said in at_once(*(partial(refusal, partial(second.sh, command)) for command in commands)):
+            assert os.strerror(errno.ETIMEDOUT) in said
         assert container.look() == MOUNTED
         other.look()  # so that its kernel asks, whatever the answer
         pair.mend()
@@ -127,34 +128,6 @@ def test_mounts_inside_stay_and_can_be_reached_without_a_majority(pair: Cluster)
     finally:
         container.close()
         other.close()
-
-
-def test_mounts_inside_stay_while_a_node_whose_state_differs_gets_another(cluster: Cluster) -> None:
-    first, second, third = cluster
-    first.sh("echo sound and safe > files/spoiled")
-    if cluster.wait_leader() is second:
-        first.insist("leader", "transfer", "n1")
-    third.insist("check", "--cluster")  # so that the leader's own comparison is not due in the middle of this
-    second.stop()
-    spoil(second, b"sound and safe", b"round and safe")
-    second.start()
-    cluster.wait_healthy()
-    container = Container(second, "well")
-    try:
-        second.new_log()
-        first.aspen("check", "--cluster", check=False)
-        log = ""
-
-        def is_over() -> bool:
-            nonlocal log
-            container.look()
-            log += second.new_log()
-            return "the quarantine is over" in log
-
-        cluster.wait_for(is_over, 60)
-        assert container.look() == MOUNTED
-    finally:
-        container.close()
 
 
 def test_mounts_inside_stay_when_the_state_is_replaced(cluster: Cluster) -> None:
