@@ -1,6 +1,4 @@
-"""What it takes to send a state to another node: rows and MiB a second, and how long the loop waits for it.
-
-    tools/bench_snapshot.py [--rows 1000000] [--value-bytes 96] [--json]
+"""Measures a state transfer: rows and MiB a second, and how long the loop waits for it.
 
 Sender and receiver share one process, one loop and the disk of a temporary directory, so the figures are
 those of a node that does both; the link is a function call with msgpack at both ends. The loop's wait is
@@ -8,18 +6,14 @@ what a task that sleeps 1 ms sees on top of that. Besides: the file of the sende
 """
 
 import argparse
-import json
 import random
 import statistics
 import sys
-import tempfile
 import time
 from pathlib import Path
 from typing import Any
 
 import trio
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.transfer.client import StateTransferClient
@@ -28,7 +22,10 @@ from aspenfs.host.system import SystemEntropy
 from aspenfs.kv.types import NO_ATTRIBUTES, Record
 from aspenfs.limits import MIB
 from tests.cluster.transfer.transfer_wire import Wire
+from tools.harness.figures import print_table, print_values, save
+from tools.harness.fixtures import scratch
 
+QUICK = "--rows 20000"
 BATCH = 16_384
 SWITCH_INTERVAL_SECONDS = 0.0005  # as `cluster/store/pipeline.py` has it while a store runs
 
@@ -69,10 +66,9 @@ async def timed(work: Any) -> tuple[float, list[float]]:
     return seconds, sorted(waits)
 
 
-def figures(what: str, rows: int, size: int, measured: tuple[float, list[float]]) -> dict[str, Any]:
+def figures(rows: int, size: int, measured: tuple[float, list[float]]) -> dict[str, Any]:
     seconds, waits = measured
     return {
-        "what": what,
         "seconds": round(seconds, 2),
         "rows_per_s": round(rows / seconds),
         "mib_per_s": round(size / seconds / MIB, 1),
@@ -112,12 +108,12 @@ async def measure(place: Path, rows: int, value_bytes: int) -> dict[str, Any]:
 
     nothing = await timed(idle)
     fetched = await timed(fetch)
-    results = [
-        figures("nothing", 0, 0, nothing),
-        figures("read by the sender", rows, size, await timed(read)),
-        figures("fetched, checked, synced", rows, size, fetched),
-        figures("state digest", rows, size, await timed(digest)),
-    ]
+    results = {
+        "nothing": figures(0, 0, nothing),
+        "read by the sender": figures(rows, size, await timed(read)),
+        "fetched, checked, synced": figures(rows, size, fetched),
+        "state digest": figures(rows, size, await timed(digest)),
+    }
     before = state.size_bytes()
     await server.open(3, {"index": 0})
     for turn in range(8):
@@ -134,31 +130,13 @@ async def measure(place: Path, rows: int, value_bytes: int) -> dict[str, Any]:
     return {"rows": rows, "bytes": size, "results": results, "file_bytes": sizes}
 
 
-def show(found: dict[str, Any]) -> None:
-    what = f"{found['rows']} rows, {found['bytes'] / MIB:.0f} MiB"
-    print(f"{what}; waits of the loop: median, 99 %, longest (ms)")
-    for one in found["results"]:
-        speed = f"{one['rows_per_s']:>9} rows/s {one['mib_per_s']:6.1f} MiB/s"
-        waits = f"{one['wait_median_ms']:.2f} {one['wait_p99_ms']:.2f} {one['wait_max_ms']:.2f}"
-        print(f"{one['what']:26} {one['seconds']:6.2f} s {speed}   {waits}")
-    for name, size in found["file_bytes"].items():
-        print(f"file, {name}: {size / MIB:.0f} MiB")
-
-
-def main() -> None:
-    as_it_is = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=as_it_is)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rows", type=int, default=1_000_000)
     parser.add_argument("--value-bytes", type=int, default=96)
-    parser.add_argument("--json", action="store_true")
-    arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="aspen-bench-") as place:
-        found = trio.run(measure, Path(place), arguments.rows, arguments.value_bytes)
-    if arguments.json:
-        print(json.dumps(found))
-    else:
-        show(found)
 
 
-if __name__ == "__main__":
-    main()
+def run(arguments: argparse.Namespace) -> None:
+    found = trio.run(measure, scratch(), arguments.rows, arguments.value_bytes)
+    print_table(f"{found['rows']:,} rows, {found['bytes'] / MIB:.0f} MiB", found["results"])
+    print_values("file, MiB", {name: size / MIB for name, size in found["file_bytes"].items()})
+    save(arguments, found)

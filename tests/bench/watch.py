@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
-"""What followers cost a put, on three nodes that it starts on this host. Needs root.
-
-    .venv/bin/python tools/bench_watch [--followers 10000] [--rounds 2] [--seconds 1.5]
+"""Measures what followers of changes cost a put, on three nodes.
 
 One client puts one key at the leader. The followers are spread over the nodes, and another process reads what
 they receive. Compare `kv.watch` with "nobody", and `events.watch` with "the journal alone". Prints medians
@@ -11,27 +8,25 @@ followers had it. Then the daemons' memory around followers that do not read, wi
 
 import argparse
 import contextlib
-import json
 import multiprocessing
 import os
 import selectors
 import socket
-import statistics
 import sys
 import time
-from collections import defaultdict
 from collections.abc import Iterator
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any, BinaryIO
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from aspenfs.console.client import ControlClient
 from aspenfs.control import protocol
 from aspenfs.limits import CONTROL_REQUESTS_MAX, MIB
 from tests.mount.clusters import Cluster
+from tests.mount.networks import usable_network
+from tools.harness.figures import cpu_s, memory_mib, new_samples, print_table, print_values, save
+from tools.harness.fixtures import connect, new_cluster, socket_of
 
+QUICK = "--followers 30 --rounds 1 --seconds 0.1"
 Request = tuple[str, dict[str, Any]]
 LAST = b"the last value"
 
@@ -53,7 +48,7 @@ def following(cluster: Cluster, requests: list[Request]) -> Iterator[dict[socket
             share = requests[place :: len(cluster)]
             for at in range(0, len(share), CONTROL_REQUESTS_MAX):
                 connection = stack.enter_context(socket.socket(socket.AF_UNIX))
-                connection.connect(str(node.state / "ctl.sock"))
+                connection.connect(socket_of(node))
                 answers = stack.enter_context(connection.makefile("rb"))
                 connection.sendall(protocol.encode(protocol.hello(os.urandom(protocol.CLIENT_ID_BYTES))))
                 some = share[at : at + CONTROL_REQUESTS_MAX]
@@ -82,16 +77,8 @@ def drain(connections: dict[socket.socket, int], pipe: Connection) -> None:
     pipe.send(None)
 
 
-def processor_s(cluster: Cluster) -> float:
-    """See proc_pid_stat(5)."""
-    stats = [Path(f"/proc/{node.pid}/stat").read_text().rpartition(")")[2].split() for node in cluster]
-    return sum(int(one[11]) + int(one[12]) for one in stats) / os.sysconf("SC_CLK_TCK")
-
-
-def memory_mib(cluster: Cluster) -> int:
-    """Resident, without mapped files such as the state."""
-    texts = [Path(f"/proc/{node.pid}/status").read_text() for node in cluster]
-    return sum(int(text.partition("RssAnon:")[2].split()[0]) for text in texts) // 1024
+def pids(cluster: Cluster) -> list[int]:
+    return [node.pid for node in cluster]
 
 
 def put(client: ControlClient, value: bytes = b"1234") -> None:
@@ -100,11 +87,11 @@ def put(client: ControlClient, value: bytes = b"1234") -> None:
 
 def measure(cluster: Cluster, client: ControlClient, seconds: float) -> tuple[float, float]:
     time.sleep(0.5)  # for the daemons to end the requests of the case before
-    count, before_s, begun = 0, processor_s(cluster), time.monotonic()
+    count, before_s, begun = 0, cpu_s(*pids(cluster)), time.monotonic()
     while (took := time.monotonic() - begun) < seconds:
         put(client)
         count += 1
-    return count / took, (processor_s(cluster) - before_s) / count * 1e6
+    return count / took, (cpu_s(*pids(cluster)) - before_s) / count * 1e6
 
 
 def measure_read(
@@ -126,17 +113,17 @@ def measure_read(
         reader.join()
 
 
-def measure_unread(cluster: Cluster, client: ControlClient, requests: list[Request]) -> dict[str, int]:
-    def after_puts() -> int:
+def measure_unread(cluster: Cluster, client: ControlClient, requests: list[Request]) -> dict[str, float]:
+    def after_puts() -> float:
         for _ in range(100):  # more than the store's ring of recent changes holds
             put(client, bytes(MIB // 8))
-        return memory_mib(cluster)
+        return memory_mib(*pids(cluster))
 
     found = {"before": after_puts()}
     with following(cluster, requests):
-        found |= {"connected": memory_mib(cluster), "100 puts": after_puts(), "200 puts": after_puts()}
+        found |= {"connected": memory_mib(*pids(cluster)), "100 puts": after_puts(), "200 puts": after_puts()}
     time.sleep(3)
-    return found | {"closed": memory_mib(cluster)}
+    return found | {"closed": memory_mib(*pids(cluster))}
 
 
 def of_key(key: str) -> Request:
@@ -147,12 +134,13 @@ def of_prefix(prefix: str) -> Request:
     return "events.watch", {"prefix": prefix}
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--followers", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--seconds", type=float, default=1.5)
-    options = parser.parse_args()
+
+
+def run(options: argparse.Namespace) -> None:
     numbers = range(options.followers)
     without_journal = {
         "kv.watch of other keys": [of_key(f"other/{number}") for number in numbers],
@@ -166,27 +154,17 @@ def main() -> None:
         "the journal alone": [],
     }
     cases = [*without_journal.items()] * options.rounds + [*with_journal.items()] * options.rounds
-    rounds = defaultdict(list)
-    with Cluster(3) as cluster:
-        cluster.start()
-        with ControlClient(str(cluster.wait_leader().state / "ctl.sock")) as client:
-            memory = measure_unread(cluster, client, without_journal["kv.watch of this key"])
-            for name, requests in cases:
-                cluster.extend()
-                with following(cluster, requests) as connections:
-                    if name.endswith("this key"):
-                        rounds[name].append(measure_read(cluster, client, options.seconds, connections))
-                    else:
-                        rounds[name].append(measure(cluster, client, options.seconds))
-    columns, results = ("puts_per_s", "cpu_us_per_put", "delay_ms"), {}
-    print(" " * 26, *(f"{column:>15}" for column in columns))
-    for name, found in rounds.items():
-        medians = [round(statistics.median(column)) for column in zip(*found, strict=True)]
-        results[name] = dict(zip(columns, medians, strict=False))
-        print(f"{name:26}", *(f"{median:15,}" for median in medians))
-    print("MiB with followers that do not read:", "; ".join(f"{when} {mib}" for when, mib in memory.items()))
-    print(json.dumps(results | {"unread_memory_mib": memory}))
-
-
-if __name__ == "__main__":
-    main()
+    rows, cluster = new_samples(), new_cluster(3, usable_network(3)).start()
+    with connect(cluster.wait_leader()) as client:
+        memory = measure_unread(cluster, client, without_journal["kv.watch of this key"])
+        for name, requests in cases:
+            with following(cluster, requests) as connections:
+                if name.endswith("this key"):
+                    found = measure_read(cluster, client, options.seconds, connections)
+                else:
+                    found = measure(cluster, client, options.seconds)
+            for column, value in zip(("puts/s", "CPU µs/put", "delay ms"), found, strict=False):
+                rows[name][column].append(value)
+    print_table("followers", rows)
+    print_values("MiB with followers that do not read", memory)
+    save(options, {"followers": rows, "unread_memory_mib": memory})

@@ -1,35 +1,26 @@
-"""What the store of one node costs: `tools/bench_store.py [--keys N] [--directory DIR]`.
+"""Measures the store of one node, without mount or control socket.
 
-Prints a table and a line of JSON: microseconds per accepted and per committed transaction, committed
+The figures are microseconds per accepted and per committed transaction, committed
 transactions a second from 1, 16 and 128 tasks, how long the loop is held up while many keys are
 applied, and memory with many keys.
 """
 
 import argparse
-import json
-import shutil
+import os
 import statistics
-import sys
-import tempfile
 import time
 from pathlib import Path
 
 import trio
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.kv.types import absent, add, exists, merge, patch, put
+from tools.harness.figures import memory_mib, print_values, save
+from tools.harness.fixtures import scratch
 
+QUICK = "--keys 1000"
 Figures = dict[str, float]
-
-
-def memory_mib(name: str) -> float:
-    for line in Path("/proc/self/status").read_text().splitlines():
-        if line.startswith(name + ":"):
-            return round(int(line.split()[1]) / 1024, 1)
-    return 0.0
 
 
 async def accepted(store: NodeStore, figures: Figures) -> None:
@@ -115,13 +106,13 @@ async def fill(store: NodeStore, figures: Figures, keys: int) -> None:
     figures["fill_keys_per_s"] = round(keys / (time.perf_counter() - start))
     while store.status()["overlay_bytes"]:  # noqa: ASYNC110 – a figure, without an event
         await trio.sleep(0.05)
-    figures["anonymous_mib"] = memory_mib("RssAnon")
-    figures["resident_mib"] = memory_mib("VmRSS")
+    figures["anonymous_mib"] = memory_mib(os.getpid())
+    figures["resident_mib"] = memory_mib(os.getpid(), field="VmRSS")
     figures["state_mib"] = round(int(store.status()["state_bytes"]) / (1 << 20))
 
 
-async def main(directory: Path, keys: int) -> Figures:
-    figures: Figures = {"anonymous_empty_mib": memory_mib("RssAnon")}
+async def measure(directory: Path, keys: int) -> Figures:
+    figures: Figures = {"anonymous_empty_mib": memory_mib(os.getpid())}
     store = NodeStore.open(directory, SystemClock(), SystemEntropy())
     async with trio.open_nursery() as nursery:
         await nursery.start(store.run)
@@ -140,16 +131,11 @@ async def main(directory: Path, keys: int) -> Figures:
     return figures
 
 
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--keys", type=int, default=1_000_000)
-    parser.add_argument("--directory", type=Path, default=None, help="on the disk to measure")
-    arguments = parser.parse_args()
-    place = Path(tempfile.mkdtemp(prefix="aspen-bench-", dir=arguments.directory))
-    try:
-        result = trio.run(main, place, arguments.keys)
-    finally:
-        shutil.rmtree(place)
-    for name, value in result.items():
-        print(f"{name:28} {value:12}")
-    print(json.dumps(result))
+
+
+def run(arguments: argparse.Namespace) -> None:
+    figures = trio.run(measure, scratch(), arguments.keys)
+    print_values("figure", figures)
+    save(arguments, figures)

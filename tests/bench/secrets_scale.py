@@ -1,9 +1,6 @@
-#!/usr/bin/env python3
-"""Whether operations on secrets cost more on a node that holds many of them.
+"""Measures whether operations on secrets cost more on a node that holds many of them.
 
-    tools/secrets_scale [--small 10000] [--large 100000] [--rounds 9] [--keep DIR]
-
-Mounts two nodes and fills each with that many secrets of 1 KiB, as many certificates, and a tenth as many
+Mounts two nodes and fills each with so many secrets of 1 KiB, as many certificates, and a tenth as many
 tokens. Then it restarts them and measures each operation on both in turn. The figures are the daemon's CPU
 time, which depends far less on other load than elapsed time does. Needs root, and some minutes to fill.
 """
@@ -12,26 +9,22 @@ import argparse
 import json
 import os
 import random
-import signal
 import statistics
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-ROOT = Path(__file__).resolve().parents[1]
-PYTHON = ROOT / ".venv" / "bin" / "python"
-if Path(sys.prefix) != ROOT / ".venv" and PYTHON.exists():
-    os.execv(PYTHON, [str(PYTHON), *sys.argv])
-sys.path.insert(0, str(ROOT))
+from aspenfs.console.client import ControlClient
+from tests.mount.mounting import wait_for
+from tools.harness.figures import cpu_s, report
+from tools.harness.fixtures import connect, new_mount
 
-from aspenfs.console.client import ControlClient  # noqa: E402 – needs the path
-from tests.mount.mounting import Mount, wait_for  # noqa: E402
-
+QUICK = "--small 10 --large 20 --rounds 1"
 CLIENTS: Final = 16  # that fill a node at the same time
 DIRECTORIES: Final = 100
 CALLS: Final = 100  # of one operation in one round
@@ -59,19 +52,13 @@ def create_token(client: ControlClient) -> str:
 
 class Node:
     def __init__(self, size: int, keep: Path | None) -> None:
-        self.size, self.mount = size, Mount(deadline_s=24 * 3600)
+        self.size, self.mount = size, new_mount()
         self.home = keep.resolve() / str(size) if keep else self.mount.base
         self.home.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.mount.state = self.home / "state"
         self.mount.environment["ASPEN_STATE_DIR"] = str(self.mount.state)
         self.secrets = self.mount.mountpoint / "secrets"
         self.made: dict[str, list[str]] = {"serials": [], "tokens": []}
-
-    def client(self) -> ControlClient:
-        return ControlClient(str(self.mount.state / "ctl.sock"))
-
-    def cpu_s(self) -> float:
-        return time.clock_gettime(~self.mount.pid << 3 | 2)  # as clock_getcpuclockid(3) computes it
 
     def fill(self) -> None:
         self.mount.start()
@@ -81,7 +68,7 @@ class Node:
             return
         self.mount.aspen("secrets", "init")
         self.mount.aspen("secrets", "opener", "add", "scale", str(self.home / "key"))
-        with self.client() as client:
+        with connect(self.mount) as client:
             write = partial(ask, client, "update")
             write("sys/policies/acl/reader", policy='path "secret/*" { capabilities = ["read"] }')
             write("pki/root/generate/internal", common_name="CA", key_type="ec", ttl="87600h")
@@ -92,7 +79,7 @@ class Node:
         made.write_text(json.dumps(self.made))
 
     def _fill_share(self, first: int) -> None:
-        with self.client() as client:
+        with connect(self.mount) as client:
             for number in range(first, self.size, CLIENTS):
                 ask(client, "update", f"secret/data/{name_of(number)}", data=VALUE)
                 self.made["serials"].append(issue(client))
@@ -108,13 +95,13 @@ class Node:
         self.mount.start(f"unseal={self.home / 'key'}")
         assert wait_for(lambda: os.access(secret, os.R_OK), 120), "the node stays sealed"
         assert secret.read_text() == VALUE["value"]
-        return time.monotonic() - began, self.cpu_s()
+        return time.monotonic() - began, cpu_s(self.mount.pid)
 
     def is_idle(self) -> bool:
         """After a start the daemon scrubs a large state in the background, which is no operation's cost."""
-        began = self.cpu_s()
+        began = cpu_s(self.mount.pid)
         time.sleep(2)
-        return self.cpu_s() - began < 0.02
+        return cpu_s(self.mount.pid) - began < 0.02
 
     def operations(self, client: ControlClient) -> dict[str, Callable[[], object]]:
         """Secrets, certificates and tokens are picked at random, so that no cache hides the size."""
@@ -143,10 +130,10 @@ class Node:
         }
 
     def cost_us(self, operation: Callable[[], object]) -> float:
-        began = self.cpu_s()
+        began = cpu_s(self.mount.pid)
         for _ in range(CALLS):
             operation()
-        return (self.cpu_s() - began) / CALLS * 1e6
+        return (cpu_s(self.mount.pid) - began) / CALLS * 1e6
 
 
 def measure(nodes: Sequence[Node], rounds: int) -> Iterator[tuple[str, list[float]]]:
@@ -156,34 +143,27 @@ def measure(nodes: Sequence[Node], rounds: int) -> Iterator[tuple[str, list[floa
         yield title, [statistics.median(one[at] for one in own) * 1e3 for own in zip(*restarts, strict=True)]
     assert all(wait_for(node.is_idle, 600) for node in nodes), "a daemon stays busy after its start"
     with ExitStack() as stack:
-        tables = {node: node.operations(stack.enter_context(node.client())) for node in nodes}
+        tables = {node: node.operations(stack.enter_context(connect(node.mount))) for node in nodes}
         for title in tables[nodes[0]]:
             costs = [[node.cost_us(tables[node][title]) for node in nodes] for _ in range(rounds)]
             yield f"{title}, CPU µs", [statistics.mean(own) for own in zip(*costs, strict=True)]
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--small", type=int, default=10_000, help="secrets of the first node")
     parser.add_argument("--large", type=int, default=100_000, help="secrets of the second node")
     parser.add_argument("--rounds", type=int, default=9, help=f"of {CALLS} calls, for each figure")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keeps the filled nodes for the next run")
-    options = parser.parse_args()
+
+
+def run(options: argparse.Namespace) -> None:
     if not 0 < options.small < options.large or options.rounds < 1:
-        parser.error("--small and --rounds must be at least 1, and --large more than --small")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it unmounts
-    with ExitStack() as stack:
-        nodes = []
-        for size in (options.small, options.large):
-            nodes.append(node := Node(size, options.keep))
-            stack.enter_context(closing(node.mount))
-            node.fill()
-        print(f"{'secrets, and certificates':<40}{options.small:>10,}{options.large:>10,}{'ratio':>8}")
-        for title, (small, large) in measure(nodes, options.rounds):
-            print(f"{title:<40}{small:>10,.0f}{large:>10,.0f}{large / small:>8.2f}", flush=True)
-
-
-if __name__ == "__main__":
-    main()
+        options.parser.error("--small and --rounds must be at least 1, and --large more than --small")
+    nodes = [Node(size, options.keep) for size in (options.small, options.large)]
+    for node in nodes:
+        node.fill()
+    rows = {
+        title: {f"{options.small:,}": small, f"{options.large:,}": large, "ratio": large / small}
+        for title, (small, large) in measure(nodes, options.rounds)
+    }
+    report(options, "secrets, and certificates", rows)

@@ -1,24 +1,23 @@
-#!/usr/bin/env python3
-"""CPU that the daemon of a mount spends per operation, client and daemon on one CPU.
-
-    tools/bench_requests DIR [--count 3000] [--rounds 5] [--unpinned] [--json FILE]
+"""Measures the daemon's CPU time for each file operation, with client and daemon on one CPU.
 
 DIR is a directory in files/ of a running mount; run it as the daemon's user. An operation is one system
 call (or the few named), so it may be several FUSE requests. CPU is user + system time of the whole daemon
-(all threads) from /proc, which counts in clock ticks of 10 ms: the minimum over the rounds is printed.
+(all threads): the minimum over the rounds is printed.
 """
 
 import argparse
 import json
 import os
 import shutil
-import statistics
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
-TICK_S = 1 / os.sysconf("SC_CLK_TCK")
+from tools.harness.figures import cpu_s, report
+from tools.harness.fixtures import scratch
+
+QUICK = "--count 20 --rounds 1"
 Operation = Callable[[int], object]
 
 
@@ -29,11 +28,6 @@ def daemon_of(directory: Path) -> int:
         at = at.parent
     status = json.loads((at / "cluster" / "status.json").read_text())
     return int(status["pid"])
-
-
-def cpu_s(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) * TICK_S
 
 
 @contextmanager
@@ -91,20 +85,19 @@ def workloads(base: Path) -> dict[str, tuple[int, Operation]]:
     }
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("directory", type=Path)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("directory", type=Path, metavar="DIR")
     parser.add_argument("--count", type=int, default=3000)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--unpinned", action="store_true")
-    parser.add_argument("--json", type=Path)
-    arguments = parser.parse_args()
+
+
+def run(arguments: argparse.Namespace) -> None:
     pid = daemon_of(arguments.directory)
     figures: dict[str, list[tuple[float, float]]] = {}
     cpus = sorted(os.sched_getaffinity(0))
-    for number in range(arguments.rounds):
-        base = arguments.directory / f"bench-{os.getpid()}-{number}"
-        base.mkdir()
+    for _ in range(arguments.rounds):
+        base = scratch(arguments.directory)
         for name, (_, operation) in workloads(base).items():
             with nullcontext() if arguments.unpinned else pinned(pid, cpus[-1]):
                 cpu, start = cpu_s(pid), time.perf_counter()
@@ -115,28 +108,15 @@ def main() -> None:
             time.sleep(0.6)  # what runs behind the answers ends before the next figure
         shutil.rmtree(base)
     requests = {name: count for name, (count, _) in workloads(Path("/")).items()}
-    rows = []
-    print(
-        f"{'operation':26} {'requests':>8} {'daemon µs/op':>13} {'µs/request':>11} {'op/s best':>10} {'op/s median':>11}"
-    )
+    rows = {}
     for name, rounds in figures.items():
         cpu = min(cpu for cpu, _ in rounds) / arguments.count * 1e6
         rates = [arguments.count / wall for _, wall in rounds]
-        row = {
-            "operation": name,
+        rows[name] = {
             "requests": requests[name],
-            "cpu_us": round(cpu, 1),
-            "ops_best": round(max(rates)),
-            "ops_median": round(statistics.median(rates)),
+            "daemon µs/operation": cpu,
+            "µs/request": cpu / requests[name],
+            "best /s": max(rates),
+            "median /s": rates,
         }
-        rows.append(row)
-        print(
-            f"{name:26} {requests[name]:8} {cpu:13.1f} {cpu / requests[name]:11.1f} {max(rates):10,.0f} "
-            f"{statistics.median(rates):11,.0f}"
-        )
-    if arguments.json:
-        arguments.json.write_text(json.dumps(rows, indent=1) + "\n")
-
-
-if __name__ == "__main__":
-    main()
+    report(arguments, "operation", rows)

@@ -1,33 +1,31 @@
-#!/usr/bin/env python3
-"""What the HTTP addresses of a mount manage: `tools/bench_http.py [--rounds N] [--seconds S]`.
+"""Measures requests to a node's HTTP addresses.
 
 A node alone with one secret of 1 KiB, read with a token by clients of their own processes that ask again as
 soon as they are answered: over the unix socket, TCP and HTTPS; beside them `sys/seal-status`, which needs no
 keys, and the metrics address. Then how long a small file takes to be written meanwhile, and what the first
-request costs in time and memory. The ways take turns in each round. Prints a table and a line of JSON.
+request costs in time and memory. The ways take turns in each round.
 """
 
 import argparse
 import http.client
 import json
 import multiprocessing
-import os
 import socket
 import ssl
 import statistics
-import sys
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
-from tests.mount.mounting import Mount
+from tests.mount.networks import free_port
 from tests.web.test_certificate import make
+from tools.harness.figures import memory_mib, report
+from tools.harness.fixtures import new_mount, scratch
 
+QUICK = "--rounds 1 --seconds 0.5"
 TIMEOUT_S = 60
 
 
@@ -101,57 +99,25 @@ def write_files(place: Path, times: list[float], seconds: float) -> None:
         times.append(1000 * (time.perf_counter() - began))
 
 
-def resident_mib(pid: int) -> float:
-    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    return pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20)
+def quantiles(times_ms: list[float]) -> dict[str, float]:
+    return {f"p{share} ms": statistics.quantiles(times_ms, n=100)[share - 1] for share in (50, 99)}
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        return int(taken.getsockname()[1])
-
-
-def p(times: list[float], percent: int) -> float:
-    return statistics.quantiles(times, n=100)[percent - 1]
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=2.0, help="for each way in each round")
-    wanted = parser.parse_args()
-    tcp, tls, metrics = free_port(), free_port(), free_port()
-    with tempfile.TemporaryDirectory() as directory:
-        make(Path(directory) / "a", "localhost")
-        certificate = f"{directory}/a.crt"
-        plain = Mount(f"http=127.0.0.1:{tcp},metrics=127.0.0.1:{metrics}", deadline_s=3600)
-        secured = Mount(
-            f"http=127.0.0.1:{tls},http_cert={certificate},http_key={directory}/a.key", deadline_s=3600
-        )
-        try:
-            report = measure(plain.start(), secured.start(), tcp, tls, metrics, certificate, wanted)
-        finally:
-            plain.close()
-            secured.close()
-    print(json.dumps(report))
 
 
-def measure(
-    plain: Mount,
-    secured: Mount,
-    tcp: int,
-    tls: int,
-    metrics: int,
-    certificate: str,
-    wanted: argparse.Namespace,
-) -> dict[str, object]:
+def run(wanted: argparse.Namespace) -> None:
+    tcp, tls, metrics, directory = free_port(), free_port(), free_port(), scratch()
+    make(directory / "a", "localhost")
+    certificate = f"{directory}/a.crt"
+    plain = new_mount(f"http=127.0.0.1:{tcp},metrics=127.0.0.1:{metrics}").start()
+    secured = new_mount(f"http=127.0.0.1:{tls},http_cert={certificate},http_key={directory}/a.key").start()
     local, secret = str(plain.state / "http.sock"), "/v1/secret/data/app"
-    before, began = resident_mib(plain.pid), time.perf_counter()
+    before, began = memory_mib(plain.pid, field="VmRSS"), time.perf_counter()
     ask(connect(Way("", local, "")), "GET", "/v1/sys/init")
-    first_ms, loaded = 1000 * (time.perf_counter() - began), resident_mib(plain.pid)
-    print(f"first request {first_ms:.0f} ms, and {loaded - before:.1f} MiB of memory from then on\n")
+    first_ms, loaded = 1000 * (time.perf_counter() - began), memory_mib(plain.pid, field="VmRSS")
     tokens = {}
     for mount in (plain, secured):
         connection = connect(Way("", str(mount.state / "http.sock"), ""))
@@ -178,35 +144,12 @@ def measure(
                 found = load(way, tokens[mount], clients, wanted.seconds)
                 times[way.name, clients] += found
                 rates[way.name, clients].append(len(found) / wanted.seconds)
-            load(
-                ways[1][0],
-                tokens[plain],
-                clients,
-                wanted.seconds + 0.5,
-                lambda clients=clients: write_files(place, files[clients], wanted.seconds),
-            )  # type: ignore[misc]
-    print(f"{'':30} {'clients':>7} {'requests/s':>10} {'p50 ms':>7} {'p99 ms':>7}")
-    rows = [
-        {
-            "way": name,
-            "clients": clients,
-            "per_s": round(statistics.median(rates[name, clients])),
-            "p50_ms": round(p(found, 50), 2),
-            "p99_ms": round(p(found, 99), 2),
-        }
+            write = partial(write_files, place, files[clients], wanted.seconds)
+            load(ways[1][0], tokens[plain], clients, wanted.seconds + 0.5, write)
+    rows = {
+        f"{name}, {clients} at once": {"requests/s": rates[name, clients], **quantiles(found)}
         for (name, clients), found in times.items()
-    ]
-    for row in rows:
-        print("{way:30} {clients:7} {per_s:10} {p50_ms:7} {p99_ms:7}".format(**row))
-    print("\na file of 1 byte written meanwhile")
-    beside = [
-        {"clients": clients, "p50_ms": round(p(found, 50), 2), "p99_ms": round(p(found, 99), 2)}
-        for clients, found in files.items()
-    ]
-    for line in beside:
-        print("{clients:38} {p50_ms:18} {p99_ms:7}".format(**line))
-    return {"first_ms": first_ms, "memory_mib": loaded - before, "ways": rows, "files": beside}
-
-
-if __name__ == "__main__":
-    main()
+    }
+    rows |= {f"write a file beside {clients} clients": quantiles(found) for clients, found in files.items()}
+    rows["the first request"] = {"p50 ms": first_ms, "more MiB": loaded - before}
+    report(wanted, "way", rows)

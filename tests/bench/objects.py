@@ -1,9 +1,6 @@
-#!/usr/bin/env python3
-"""aspenfs with chunks in SeaweedFS, beside JuiceFS with etcd on the same SeaweedFS.
+"""Measures aspenfs with chunks in SeaweedFS, beside JuiceFS with etcd on the same SeaweedFS.
 
-    .venv/bin/python tools/bench_objects [--mib 1024] [--files 10000] [--cap SECONDS] [TABLE ...]
-
-Needs root, and `juicefs` and `etcd` on the PATH. aspenfs always encrypts. The tables, by default all:
+Needs root, and `juicefs` and etcd on the PATH. aspenfs always encrypts. The tables, by default all:
 
     store      our S3 client alone, beside JuiceFS's default: no FUSE, names, encryption or cache
     through    three nodes, beside JuiceFS's default with three etcd members
@@ -24,10 +21,8 @@ Needs root, and `juicefs` and `etcd` on the PATH. aspenfs always encrypts. The t
 import argparse
 import json
 import os
-import re
+import shutil
 import subprocess
-import sys
-import tempfile
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
@@ -40,16 +35,16 @@ import trio
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-
 from aspenfs.chunks.bucket.port import Bucket
 from aspenfs.limits import CACHE_BYTES_MIN, KIB, MIB, OBJECT_BYTES, OBJECT_READS_MAX, OBJECT_UPLOADS_MAX
 from tests.chunks.bucket.isolation import isolate_from_aws
 from tests.chunks.bucket.servers import BUCKET, SeaweedFS
-from tests.mount.clusters import Cluster
 from tests.mount.mounting import wait_for
-from tests.mount.networks import ProxyNetwork, free_port
+from tests.mount.networks import free_port
+from tools.harness.figures import cpu_s, interleaved, memory_mib, print_table, save
+from tools.harness.fixtures import new_cluster, scratch, start_peer
 
+QUICK = "--mib 8 --files 40 --rounds 1"
 WAIT_S = 300
 FILES_A_DIRECTORY = 100
 NOISE = os.urandom(MIB)
@@ -72,12 +67,6 @@ SETUPS = {
     "alone": Setup("behind", hosts=1),
 }
 TABLES = ["store", *SETUPS, "cached"]
-
-
-class Loopback(ProxyNetwork):
-    """The nodes connect to each other directly."""
-
-    advertise = ProxyNetwork.listen
 
 
 class System:
@@ -107,7 +96,7 @@ class System:
         os.sync()
 
     def _cpu_s(self) -> dict[str, float]:
-        return {part: sum(map(cpu_s, pids)) for part, pids in self.pids.items()}
+        return {part: cpu_s(*pids) for part, pids in self.pids.items()}
 
     def cpu_ms(self, row: str) -> str:
         return " + ".join(f"{1000 * used / self.amounts[row]:.1f}" for used in self.cpu_s[row].values())
@@ -129,8 +118,7 @@ class Aspen(System):
     def __init__(self, stack: ExitStack, store: SeaweedFS, setup: Setup, cache_mib: int | None) -> None:
         """Without `cache_mib` the cluster does not use the store."""
         super().__init__(store)
-        cluster = Cluster(4, network=Loopback(4), mode=setup.mode, deadline_s=3600)
-        self.cluster = stack.enter_context(cluster)
+        cluster = self.cluster = new_cluster(4, mode=setup.mode, stack=stack)
         chunks = f"--chunks=s3://{BUCKET}/aspen", f"-oupload={setup.upload},cache_bytes={cache_mib}M"
         cluster[1].init(*(chunks if cache_mib else ()))
         for number in range(2, setup.hosts + 1):
@@ -151,9 +139,11 @@ class Aspen(System):
 class JuiceFS(System):
     def __init__(self, stack: ExitStack, store: SeaweedFS, setup: Setup, cache_mib: int) -> None:
         super().__init__(store)
-        self._stack, self._base = stack, Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self._stack, self._base = stack, scratch(stack=stack)
         self._options = [f"--cache-size={cache_mib}", *(["--writeback"] if setup.upload == "behind" else [])]
-        self._meta = f"etcd://{self._start_etcd(setup.hosts)}/juice"
+        etcd = start_peer("etcd", stack, MEMBERS=str(setup.hosts))
+        self.pids["others"] += [int(path.read_text()) for path in etcd.path.glob("*.pid")]
+        self._meta = f"etcd://{','.join(etcd.endpoints)}/juice"
         bucket = f"{os.environ['AWS_ENDPOINT_URL']}/{BUCKET}"
         keys = {
             "ACCESS_KEY": os.environ["AWS_ACCESS_KEY_ID"],
@@ -172,27 +162,6 @@ class JuiceFS(System):
     @staticmethod
     def _pid_of(root: Path) -> int:
         return json.loads((root / ".config").read_bytes())["Pid"]
-
-    def _start_etcd(self, count: int) -> str:
-        clients, peers = ([f"127.0.0.1:{free_port()}" for _ in range(count)] for _ in range(2))
-        members = ",".join(f"n{number}=http://{peer}" for number, peer in enumerate(peers))
-        for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
-            member = self._stack.enter_context(
-                running(
-                    self._base / f"n{number}.log",
-                    "etcd",
-                    f"--name=n{number}",
-                    f"--data-dir={self._base}/n{number}",
-                    f"--listen-client-urls=http://{client}",
-                    f"--advertise-client-urls=http://{client}",
-                    f"--listen-peer-urls=http://{peer}",
-                    f"--initial-advertise-peer-urls=http://{peer}",
-                    f"--initial-cluster={members}",
-                )
-            )
-            self.pids["others"].append(member.pid)
-        assert wait_for(lambda: "ready to serve" in (self._base / "n0.log").read_text(), WAIT_S)
-        return ",".join(clients)
 
     def _mount(self, name: str) -> Path:
         root, log = self._base / name, self._base / f"{name}.log"
@@ -278,28 +247,15 @@ def visit_tree(root: Path, visit: Callable[[Path], object], cap_s: float) -> int
     return done
 
 
-def memory_mib(pid: int) -> float:
-    return int(re.findall(r"RssAnon:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) / KIB
-
-
-def cpu_s(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-def turns(pair: tuple[System, System], rounds: int) -> list[tuple[int, System]]:
-    return [(number, system) for number in range(rounds) for system in pair[:: -1 if number % 2 else 1]]
-
-
 def compare(ours: Aspen, theirs: JuiceFS, options: argparse.Namespace) -> None:
     rounds, pair = options.rounds, (ours, theirs)
     count, size, cap_s = options.files // rounds, options.file_kib * KIB, options.cap / rounds
-    for number, one in turns(pair, rounds):
+    for number, one in interleaved(pair, rounds):
         one.measure("write MiB/s", write_large, one.root / f"large{number}", options.mib // rounds)
         one.measure("write files/s", write_tree, one.root / f"tree{number}", count, size, cap_s)
         one.notes[f"writer's RssAnon MiB, round {number + 1}"] = memory_mib(*one.pids["mount"])
     cold = {one: one.cold_root() for one in pair}
-    for number, one in turns(pair, rounds):
+    for number, one in interleaved(pair, rounds):
         one.measure("read MiB/s", read_large, cold[one] / f"large{number}")
         one.measure("read files/s", visit_tree, cold[one] / f"tree{number}", Path.read_bytes, cap_s)
         one.notes[f"reader's RssAnon MiB, round {number + 1}"] = memory_mib(*one.pids["mount"])
@@ -317,7 +273,7 @@ def compare_cached(ours: Aspen, plain: Aspen, cache_mib: int, options: argparse.
     """Reads small files on a second node, whose disk has them and whose kernel does not. A large file is read
     on its writer, the only node that is sure to have it."""
     write_large(ours.root / "large", 10 * cache_mib)
-    for number, one in turns((ours, plain), options.rounds):
+    for number, one in interleaved((ours, plain), options.rounds):
         write_large(one.root / f"cached{number}", cache_mib // 4)
         write_tree(one.root / f"small{number}", options.files // 40, options.file_kib * KIB, WAIT_S)
         one.cluster[1].call("sync")
@@ -349,7 +305,7 @@ def compare_client(bucket: Bucket, client: System, theirs: JuiceFS, options: arg
     stream = mib * MIB // OBJECT_BYTES, OBJECT_UPLOADS_MAX, OBJECT_BYTES // MIB
     put_large, put_small = (partial(bucket.put, data=os.urandom(each)) for each in (OBJECT_BYTES, size))
     trio.run(bucket.list)  # makes the client
-    for number, one in turns((client, theirs), rounds):
+    for number, one in interleaved((client, theirs), rounds):
         large, tree = f"large{number}", f"tree{number}"
         if one is client:
             one.measure("write MiB/s", trio.run, send, put_large, large, *stream)
@@ -358,7 +314,7 @@ def compare_client(bucket: Bucket, client: System, theirs: JuiceFS, options: arg
             one.measure("write MiB/s", write_large, one.root / large, mib)
             one.measure("write files/s", write_tree, one.root / tree, count, size, cap_s)
     cold = theirs.cold_root()
-    for number, one in turns((client, theirs), rounds):
+    for number, one in interleaved((client, theirs), rounds):
         large, tree = f"large{number}", f"tree{number}"
         if one is client:
             one.measure("read MiB/s", trio.run, send, bucket.get, large, *stream)
@@ -369,44 +325,45 @@ def compare_client(bucket: Bucket, client: System, theirs: JuiceFS, options: arg
     sum_up_files(client, theirs)
 
 
-def report(title: str, other: str, ours: System, theirs: System) -> dict[str, object]:
+def summarise(title: str, other: str, ours: System, theirs: System) -> dict[str, object]:
     left, right = ours.figures(), theirs.figures()
-    print(f"\n{title:34}{'aspenfs':>10}{other:>10}{'ratio':>8}{'CPU, aspenfs':>20}{'CPU, ' + other:>20}")
-    for row, value in left.items():
-        cpu = f"{ours.cpu_ms(row):>20}{theirs.cpu_ms(row):>20}".rstrip()
-        print(f"{row:34}{value:10,.0f}{right[row]:10,.0f}{value / right[row]:8.2f}{cpu}", flush=True)
-    return {"aspenfs": left, other: right}
+    rows = {
+        row: {"aspenfs": value, other: right[row], "ratio": value / right[row]} for row, value in left.items()
+    }
+    for row in ours.cpu_s:
+        rows[row] |= {"CPU, aspenfs": ours.cpu_ms(row), f"CPU, {other}": theirs.cpu_ms(row)}
+    print_table(title, rows)
+    return rows
 
 
-def run(table: str, options: argparse.Namespace) -> object:
+def measure(table: str, options: argparse.Namespace) -> object:
     with SeaweedFS() as store, ExitStack() as stack:
         os.environ.update(store.environment)
         if table == "cached":
             cache_mib = max(CACHE_BYTES_MIN // MIB, options.mib // 10)
             pair = [Aspen(stack, store, Setup("behind"), size) for size in (cache_mib, None)]
             compare_cached(*pair, cache_mib, options)
-            return report(table, "no store", *pair)
+            return summarise(table, "no store", *pair)
         cache_mib = 64 + 2 * (options.mib + options.files * options.file_kib // KIB)
         if table == "store":
             pair = [System(store), JuiceFS(stack, store, SETUPS["through"], cache_mib)]
             compare_client(stack.enter_context(store.bucket("alone")), *pair, options)
-            return report(table, "JuiceFS", *pair)
+            return summarise(table, "JuiceFS", *pair)
         pair = [kind(stack, store, SETUPS[table], cache_mib) for kind in (Aspen, JuiceFS)]
         compare(*pair, options)
-        return report(table, "JuiceFS", *pair)
+        return summarise(table, "JuiceFS", *pair)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name, default in (("mib", 1024), ("files", 10_000), ("file-kib", 20), ("rounds", 4), ("cap", 600)):
         parser.add_argument(f"--{name}", type=int, default=default)
     parser.add_argument("tables", nargs="*", metavar="TABLE", default=TABLES)
-    options = parser.parse_args()
+
+
+def run(options: argparse.Namespace) -> None:
     if set(options.tables) - set(TABLES):
-        parser.error(f"the tables are {', '.join(TABLES)}")
+        options.parser.error(f"the tables are {', '.join(TABLES)}")
+    if set(options.tables) != {"cached"} and not shutil.which("juicefs"):
+        options.parser.error("juicefs is not on the PATH; only the table `cached` runs without it")
     isolate_from_aws()
-    print(json.dumps({table: run(table, options) for table in options.tables}))
-
-
-if __name__ == "__main__":
-    main()
+    save(options, {table: measure(table, options) for table in options.tables})

@@ -1,26 +1,19 @@
-"""What chunks cost on three nodes: MiB a second, and CPU a MiB on each, over real TLS links on loopback.
-
-    tools/bench_blobs.py [--mib 512] [--directory DIR] [--json]
+"""Measures chunks on three nodes over TLS on loopback: MiB a second, and CPU time a MiB on each.
 
 Three processes on one disk. Writing: so many tasks put a chunk and wait until a majority has it on disk.
 Reading: a node that has nothing reads a file chunk by chunk, with what follows fetched ahead.
 """
 
 import argparse
-import json
+import multiprocessing
 import os
-import socket
-import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import trio
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from aspenfs.chunks.core.garbage import GarbageCandidates
 from aspenfs.chunks.local.store import ChunkStore
@@ -32,7 +25,12 @@ from aspenfs.host.disk import RealDisk
 from aspenfs.kv.memory_store import MemoryStore
 from aspenfs.limits import CHUNK_FETCH_AHEAD_BYTES, KIB, MIB
 from tests.cluster.peers.nodes import CLOCK, ENTROPY, Node, Row, make_authority, make_credentials, until
+from tests.mount.networks import free_port
+from tools.harness.dispatch import CLEANUP
+from tools.harness.figures import cpu_s, report
+from tools.harness.fixtures import scratch
 
+QUICK = "--mib 8"
 NODES = (1, 2, 3)
 SWITCH_INTERVAL_SECONDS = 0.0005  # as `cluster/store/pipeline.py` has it while a store runs
 
@@ -73,24 +71,17 @@ class Bench:
             task_status.started()
 
 
-def cpu_seconds(process: int) -> float:
-    fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
 class Meter:
     """Wall and CPU time of a stretch, on all nodes."""
 
     def __init__(self, processes: Sequence[int]) -> None:
         self.processes = processes
-        self.cpu = list(map(cpu_seconds, processes))
+        self.cpu = list(map(cpu_s, processes))
         self.began = time.perf_counter()
 
     def figures(self, mib: float) -> dict[str, float]:
         took = time.perf_counter() - self.began
-        used = [
-            cpu_seconds(process) - before for process, before in zip(self.processes, self.cpu, strict=True)
-        ]
+        used = [cpu_s(process) - before for process, before in zip(self.processes, self.cpu, strict=True)]
         figures = {"MiB/s": round(mib / took, 1)}
         for number, seconds in zip(NODES, used, strict=True):
             figures[f"ms/MiB node {number}"] = round(1000 * seconds / mib, 2)
@@ -176,58 +167,21 @@ async def serve(directory: Path, number: int, ports: Sequence[int]) -> None:
         await trio.sleep_forever()
 
 
-def free_ports(count: int) -> list[int]:
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
-    return ports
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--mib", type=int, default=512)
-    parser.add_argument("--directory", type=Path, help="on the disk to measure; default: the temporary one")
-    parser.add_argument("--json", action="store_true")
-    parser.add_argument("--serve", nargs=2, metavar=("NODE", "PORTS"), help=argparse.SUPPRESS)
-    options = parser.parse_args()
-    if options.serve:
-        number, ports = int(options.serve[0]), list(map(int, options.serve[1].split(",")))
-        trio.run(serve, options.directory, number, ports)
-        return
-    with tempfile.TemporaryDirectory(dir=options.directory) as name:
-        directory, authority, ports = Path(name), make_authority(), free_ports(len(NODES))
-        for number in NODES:
-            make_credentials(directory / f"n{number}", authority, number)
-        others = [
-            subprocess.Popen(
-                [
-                    sys.executable,
-                    __file__,
-                    "--directory",
-                    name,
-                    "--serve",
-                    str(number),
-                    ",".join(map(str, ports)),
-                ]
-            )
-            for number in NODES[1:]
-        ]
-        try:
-            processes = [os.getpid(), *(other.pid for other in others)]
-            results = trio.run(measure, directory, ports, processes, options.mib)
-        finally:
-            for other in others:
-                other.kill()
-                other.wait()
-    if options.json:
-        print(json.dumps(results))
-        return
-    for name, figures in results.items():
-        print(f"{name:20}", "  ".join(f"{key} {value:g}" for key, value in figures.items()))
 
 
-if __name__ == "__main__":
-    main()
+def run(arguments: argparse.Namespace) -> None:
+    directory, authority, ports = scratch(), make_authority(), [free_port() for _ in NODES]
+    for number in NODES:
+        make_credentials(directory / f"n{number}", authority, number)
+    processes = [os.getpid()]
+    for number in NODES[1:]:
+        other = multiprocessing.get_context("spawn").Process(
+            target=trio.run, args=(serve, directory, number, ports)
+        )
+        other.start()
+        CLEANUP.callback(other.join)
+        CLEANUP.callback(other.kill)
+        processes.append(other.pid)
+    report(arguments, "chunks × tasks", trio.run(measure, directory, ports, processes, arguments.mib))

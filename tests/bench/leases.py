@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
-"""How long a follower with a read lease delays the commits of the others, on a network with delay and loss.
-
-    .venv/bin/python tools/bench_leases [--seconds 4] [--delay-ms 1]
+"""Measures how long a follower with a read lease delays commits, on a network with delay and loss.
 
 Three nodes run in network namespaces of their own. One client puts keys on the leader without a pause, while
 another gets a key on a follower every 5 ms. That reader's link is then made slow or lossy, and at last its
@@ -9,12 +6,10 @@ node is unmounted or killed. Needs root, and Debian's vde-switch and vde-wirefil
 """
 
 import argparse
-import json
 import shutil
 import statistics
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -22,15 +17,16 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from socket import AF_UNIX, socket
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
 from aspenfs import errors
 from aspenfs.console.client import ControlClient
 from aspenfs.limits import READ_LEASE_MS, TICK_MS
 from tests.mount.clusters import Cluster, Node
 from tests.mount.mounting import wait_for
 from tests.mount.networks import HostNetwork
+from tools.harness.figures import report
+from tools.harness.fixtures import connect, new_cluster, scratch, socket_of
 
+QUICK = "--seconds 0.3"
 Figures = dict[str, float]
 
 
@@ -39,7 +35,7 @@ class ShapedNetwork(HostNetwork):
 
     def __init__(self) -> None:
         self._stack = ExitStack()
-        self._directory = Path(self._stack.enter_context(tempfile.TemporaryDirectory()))
+        self._directory = scratch()
         super().__init__(3)
 
     def add_filter(self, node: int) -> None:
@@ -74,15 +70,11 @@ class ShapedNetwork(HostNetwork):
                 console.sendall(line.encode())
                 answer = b""
                 while b"1000 Success" not in answer:
-                    answer += console.recv(4096) or sys.exit("bench_leases: wirefilter has ended")
+                    answer += console.recv(4096) or sys.exit("wirefilter has ended")
 
     def close(self) -> None:
         self._stack.close()
         super().close()
-
-
-def figure(node: Node, name: str) -> int:
-    return node.call("status")["figures"][name]
 
 
 @contextmanager
@@ -90,7 +82,7 @@ def reading(node: Node) -> Iterator[None]:
     stop = threading.Event()
 
     def read() -> None:
-        with suppress(errors.AspenError), ControlClient(str(node.state / "ctl.sock"), timeout_s=2) as client:
+        with suppress(errors.AspenError), ControlClient(socket_of(node), timeout_s=2) as client:
             while not stop.wait(0.005):
                 client.call("kv.range", start=b"none", end=b"none\0")
 
@@ -105,7 +97,7 @@ def reading(node: Node) -> Iterator[None]:
 
 def put_for(leader: Node, seconds: float) -> Figures:
     times_ms, end = [], time.monotonic() + seconds
-    with ControlClient(str(leader.state / "ctl.sock")) as client:
+    with connect(leader) as client:
         while (start := time.monotonic()) < end:
             client.call("kv.txn", then=[{"op": "put", "key": b"bench", "value": bytes(256)}])
             times_ms.append((time.monotonic() - start) * 1000)
@@ -114,7 +106,7 @@ def put_for(leader: Node, seconds: float) -> Figures:
         "median ms": statistics.median(times_ms),
         "longest ms": max(times_ms),
         f"sum of those over {TICK_MS} ms": sum(one for one in times_ms if one > TICK_MS),
-        "leases paused": figure(leader, "read_leases_paused"),
+        "leases paused": leader.figure("read_leases_paused"),
     }
 
 
@@ -136,37 +128,29 @@ def measure(cluster: Cluster, network: ShapedNetwork, seconds: float, delay_ms: 
         reader = cluster[2 + turn % 2]  # in turns, because the last one may get no lease for a while
         cluster.revive()
         cluster.wait_healthy()
-        cluster.wait_for(lambda: not figure(leader, "read_leases_granted"))
+        cluster.wait_for(lambda: not leader.figure("read_leases_granted"))
         with reading(reader):
-            cluster.wait_for(lambda reader=reader: figure(reader, "read_lease_held"))
+            cluster.wait_for(lambda reader=reader: reader.figure("read_lease_held"))
             timer = threading.Timer(0.1, trouble, [reader])
             timer.start()
             results[name] = put_for(leader, seconds)
             timer.join()
         network.shape(reader.number, delay_ms)
     if cluster.leader() is not leader:
-        sys.exit("bench_leases: the leader has changed; try again on a quieter machine")
+        sys.exit("the leader has changed; try again on a quieter machine")
     return results
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seconds", type=float, default=4, help="of each measurement")
     parser.add_argument("--delay-ms", type=float, default=1, help="of a healthy link, each way")
-    wanted = parser.parse_args()
+
+
+def run(arguments: argparse.Namespace) -> None:
     if not (shutil.which("vde_switch") and shutil.which("wirefilter")):
-        sys.exit("bench_leases: install vde-switch and vde-wirefilter")
+        sys.exit("install vde-switch and vde-wirefilter")
     network = ShapedNetwork()
-    with Cluster(3, network=network, deadline_s=300 + 7 * wanted.seconds) as cluster:
-        for node in (2, 3):
-            network.add_filter(node)
-        results = measure(cluster.start(), network, wanted.seconds, wanted.delay_ms)
-    columns = results["no reader"]
-    print("| reader |", " | ".join(columns), "|\n|---|" + "---:|" * len(columns))
-    for name, figures in results.items():
-        print(f"| {name} |", " | ".join(f"{round(value, 1):g}" for value in figures.values()), "|")
-    print(json.dumps(results))
-
-
-if __name__ == "__main__":
-    main()
+    cluster = new_cluster(3, network)
+    for node in (2, 3):
+        network.add_filter(node)
+    report(arguments, "reader", measure(cluster.start(), network, arguments.seconds, arguments.delay_ms))

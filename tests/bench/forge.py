@@ -1,32 +1,25 @@
-#!/usr/bin/env python3
-"""git on forge/ beside the same git on a plain disk, in one interleaved run.
-
-    .venv/bin/python tools/bench_forge [--rounds N] [--refs N] [--nodes 3] [--peer NAME=DIR]... [--json FILE]
+"""Measures git on forge/ beside the same git on a plain disk.
 
 Each round does everything on both, one after the other. The table has medians in ms, and their ratio. With
---nodes 3 the mount is the leader's, and a follower's is beside it. --peer adds a directory on another file
-system.
+--nodes 3 the mount is the leader's, and a follower's is beside it. --peer adds another file system: gluster,
+moosefs or bindfs, which is started, or a directory of yours as NAME=DIR.
 """
 
 import argparse
-import contextlib
-import json
 import os
-import statistics
 import subprocess
-import sys
-import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
-
 from tests.features.forge.gits import PLAIN, git
-from tests.mount.clusters import Cluster
 from tests.mount.mounting import Mount
+from tests.mount.networks import usable_network
+from tools.harness.figures import interleaved, median, report
+from tools.harness.fixtures import new_cluster, new_mount, scratch, start_peer
 
+QUICK = "--rounds 1 --refs 100"
 OBJECTS = 2_000
 
 
@@ -69,8 +62,8 @@ def add_refs(path: Path, refs: dict[str, str]) -> None:
 class Place:
     """Where repositories are made: a mount or a disk."""
 
-    def __init__(self, name: str, make: Callable[[str], Path], scratch: Path) -> None:
-        self.name, self.make, self.scratch = name, make, scratch
+    def __init__(self, name: str, make: Callable[[str], Path], clones: Path) -> None:
+        self.name, self.make, self.clones = name, make, clones
         self.times: dict[str, list[float]] = {}
 
     def note(self, what: str, work: Callable[[], object]) -> None:
@@ -78,11 +71,9 @@ class Place:
 
     def round(self, number: int, origin: Path, refs: int) -> None:
         bare = str(self.make(f"b{number}"))
-        clone = self.scratch / f"{self.name.replace(' ', '-')}-{number}"
+        clone = self.clones / f"{self.name.replace(' ', '-')}-{number}"
         self.note(f"push {OBJECTS} objects", lambda: git(origin, "push", "-q", bare, "main"))
-        self.note(
-            "clone --no-local", lambda: git(self.scratch, "clone", "-q", "--no-local", bare, str(clone))
-        )
+        self.note("clone --no-local", lambda: git(self.clones, "clone", "-q", "--no-local", bare, str(clone)))
         self.note("push 1 commit", lambda: git(origin, "push", "-q", bare, "next:main"))
         self.note("fetch 1 commit", lambda: git(clone, "fetch", "-q"))
         self.note("ls-remote", lambda: git(origin, "ls-remote", bare))
@@ -99,57 +90,35 @@ def plain(directory: Path, name: str) -> Path:
     return directory / f"{name}.git"
 
 
-@contextlib.contextmanager
-def places(nodes: int, scratch: Path) -> Iterator[list[Place]]:
+def places(nodes: int, work: Path) -> list[Place]:
     def on(mount: Mount, prefix: str = "") -> Callable[[str], Path]:
         return lambda name: Path(mount.aspen("forge", "create", prefix + name).decode().strip())
 
-    disk = Place("disk", partial(plain, scratch), scratch)
-    with contextlib.ExitStack() as stack:
-        if nodes == 1:
-            mount = Mount(deadline_s=3_000)
-            stack.callback(mount.close)
-            yield [disk, Place("forge", on(mount.start()), scratch)]
-            return
-        cluster = stack.enter_context(Cluster(nodes, deadline_s=3_000)).start()
-        leader = cluster.wait_leader()
-        follower = next(node for node in cluster if node is not leader)
-        yield [disk, Place("leader", on(leader), scratch), Place("follower", on(follower, "f"), scratch)]
+    disk = Place("disk", partial(plain, work), work)
+    if nodes == 1:
+        return [disk, Place("forge", on(new_mount().start()), work)]
+    cluster = new_cluster(nodes, usable_network(nodes)).start()
+    leader = cluster.wait_leader()
+    follower = next(node for node in cluster if node is not leader)
+    return [disk, Place("leader", on(leader), work), Place("follower", on(follower, "f"), work)]
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--refs", type=int, default=10_000)
     parser.add_argument("--nodes", type=int, default=1)
-    parser.add_argument("--peer", action="append", default=[], metavar="NAME=DIR")
-    parser.add_argument("--json", metavar="FILE")
-    options = parser.parse_args()
+    parser.add_argument("--peer", action="append", default=[], metavar="NAME[=DIR]")
+
+
+def run(arguments: argparse.Namespace) -> None:
     os.environ.update(PLAIN)
-    with tempfile.TemporaryDirectory(prefix="bench-forge-") as directory:
-        scratch = Path(directory)
-        origin = source(scratch)
-        with places(options.nodes, scratch) as compared, contextlib.ExitStack() as stack:
-            for name, _, where in (peer.partition("=") for peer in options.peer):
-                own = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=where)))
-                compared.append(Place(name, partial(plain, own), scratch))
-            for number in range(options.rounds):
-                for place in compared if number % 2 else reversed(compared):
-                    place.round(number, origin, options.refs)
-    found = {
-        place.name: {what: statistics.median(times) for what, times in place.times.items()}
-        for place in compared
-    }
-    print(f"{'ms':<28}" + "".join(f"{place.name:>10}" for place in compared) + "   times the disk's")
-    for what, disk in found["disk"].items():
-        values = [found[place.name][what] for place in compared]
-        ratios = "  ".join(f"{value / disk:.2f}" for value in values[1:])
-        print(f"{what:<28}" + "".join(f"{value:>10.0f}" for value in values) + f"   {ratios}")
-    if options.json:
-        Path(options.json).write_text(json.dumps(found, indent=2))
-
-
-if __name__ == "__main__":
-    main()
+    work = scratch()
+    origin, compared = source(work), places(arguments.nodes, work)
+    for name, _, where in (peer.partition("=") for peer in arguments.peer):
+        compared.append(Place(name, partial(plain, scratch(where or start_peer(name).path)), work))
+    for number, place in interleaved(compared, arguments.rounds):
+        place.round(number, origin, arguments.refs)
+    rows = {what: {place.name: place.times[what] for place in compared} for what in compared[0].times}
+    for row in rows.values():
+        row |= {f"{place.name}/disk": median(row[place.name]) / median(row["disk"]) for place in compared[1:]}
+    report(arguments, "ms", rows)

@@ -1,6 +1,6 @@
-"""What the way between two nodes costs: `tools/bench_peers.py [--rounds N] [--mib N]`.
+"""Measures the network between two nodes.
 
-Two processes on loopback, one node each. Prints a table and a line of JSON: the round trip of a Raft
+Two processes on loopback, one node each. The figures are the round trip of a Raft
 message and of a small request (µs, p50 and p99), requests a second from 1, 16 and 64 tasks, and bulk
 requests of 1 MiB (MiB/s, CPU ms per MiB at each end). Beside the network of `cluster/peers`, in the same
 interleaved run, the two other ways that were thought of: trio.SSLStream, and threads with blocking
@@ -8,16 +8,13 @@ sockets; each on an idle loop and on one that is busy with other tasks.
 """
 
 import argparse
-import json
 import multiprocessing
 import os
 import queue
-import resource
 import socket
 import ssl
 import statistics
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -28,8 +25,6 @@ from typing import Any
 
 import trio
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
 from aspenfs.cli.mount import MALLOC_ENVIRONMENT
 from aspenfs.cluster.peers import ca, credentials
 from aspenfs.cluster.peers.ca import NodeName
@@ -39,7 +34,10 @@ from aspenfs.cluster.raft.messages import Message, MessageType
 from aspenfs.host import identity
 from aspenfs.host.identity import Incarnation, NodeIdentity
 from aspenfs.host.system import SystemClock, SystemEntropy
+from tools.harness.figures import report
+from tools.harness.fixtures import scratch
 
+QUICK = "--rounds 100 --mib 8"
 MIB = 1 << 20
 AHEAD = 8  # bulk requests under way at once
 CLOCK, ENTROPY = SystemClock(), SystemEntropy()
@@ -64,11 +62,6 @@ def shown(directory: Path) -> NodeCredentials:
     found = credentials.load(directory)
     assert found is not None
     return found
-
-
-def cpu_s() -> float:
-    usage = resource.getrusage(resource.RUSAGE_SELF)
-    return usage.ru_utime + usage.ru_stime
 
 
 async def work(busy: bool) -> None:
@@ -129,13 +122,13 @@ def second(directory: Path, pipe: Connection, arguments: argparse.Namespace, bus
     async def serve() -> None:
         while (word := await trio.to_thread.run_sync(pipe.recv)) is not None:
             assert word == "cpu"
-            pipe.send(cpu_s())
+            pipe.send(time.process_time())
 
     trio.run(bench.run, serve, busy)
 
 
 def first(directory: Path, pipe: Connection, arguments: argparse.Namespace, busy: bool) -> Report:
-    bench, report = Bench(directory, pipe, arguments), Report()
+    bench, rows = Bench(directory, pipe, arguments), Report()
     network, rounds = bench.network, arguments.rounds
 
     async def other_cpu_s() -> float:
@@ -158,7 +151,7 @@ def first(directory: Path, pipe: Connection, arguments: argparse.Namespace, busy
                 await step()
                 samples.append((time.perf_counter() - start) * 1e6)
             samples.sort()
-            report[f"{name} round trip"] = {
+            rows[f"{name} round trip"] = {
                 "p50_us": round(statistics.median(samples), 1),
                 "p99_us": round(samples[rounds * 99 // 100], 1),
             }
@@ -168,8 +161,8 @@ def first(directory: Path, pipe: Connection, arguments: argparse.Namespace, busy
                 for _ in range(tasks):
                     nursery.start_soon(repeat, request, rounds // tasks)
             spent = time.perf_counter() - start
-            report[f"requests, {tasks} tasks"] = {"per_s": round(rounds // tasks * tasks / spent)}
-        report["bulk"] = await bulk()
+            rows[f"requests, {tasks} tasks"] = {"per_s": round(rounds // tasks * tasks / spent)}
+        rows["bulk"] = await bulk()
 
     async def repeat(step: Callable[[], Awaitable[None]], count: int) -> None:
         for _ in range(count):
@@ -182,17 +175,17 @@ def first(directory: Path, pipe: Connection, arguments: argparse.Namespace, busy
             assert await network.request(2, "blob.put", data, timeout_s=60) == MIB
             room.release()
 
-        theirs, mine, start = await other_cpu_s(), cpu_s(), time.perf_counter()
+        theirs, mine, start = await other_cpu_s(), time.process_time(), time.perf_counter()
         async with trio.open_nursery() as nursery:
             for _ in range(arguments.mib):
                 await room.acquire()
                 nursery.start_soon(put)
         spent = time.perf_counter() - start
-        return rates(arguments.mib, spent, cpu_s() - mine, await other_cpu_s() - theirs)
+        return rates(arguments.mib, spent, time.process_time() - mine, await other_cpu_s() - theirs)
 
     trio.run(bench.run, measure, busy)
     pipe.send(None)
-    return report
+    return rows
 
 
 def rates(mib: int, spent_s: float, sender_s: float, receiver_s: float) -> Figures:
@@ -279,16 +272,16 @@ def receiver(directory: Path, pipe: Connection, carry: Carry, count: int, busy: 
         pipe.send(listener.getsockname()[1])
         sock, _ = listener.accept()
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    before = cpu_s()
+    before = time.process_time()
     trio.run(carried, carry, shown(directory).server_context(), sock, count, False, busy)
-    pipe.send(cpu_s() - before)
+    pipe.send(time.process_time() - before)
 
 
 def other_way(directory: Path, pipe: Connection, carry: Carry, count: int, busy: bool) -> Figures:
     sock = socket.create_connection(("127.0.0.1", pipe.recv()))
-    before, start = cpu_s(), time.perf_counter()
+    before, start = time.process_time(), time.perf_counter()
     trio.run(carried, carry, shown(directory).client_context(), sock, count, True, busy)
-    spent, mine = time.perf_counter() - start, cpu_s() - before
+    spent, mine = time.perf_counter() - start, time.process_time() - before
     return rates(count, spent, mine, pipe.recv())
 
 
@@ -307,33 +300,25 @@ def far_end(target: Callable[..., None], directory: Path, *arguments: object) ->
         process.kill()
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rounds", type=int, default=3000)
     parser.add_argument("--mib", type=int, default=400)
-    arguments = parser.parse_args()
+
+
+def run(arguments: argparse.Namespace) -> None:
     if not os.environ.keys() >= MALLOC_ENVIRONMENT.keys():
         os.execve(sys.executable, [sys.executable, *sys.argv], {**os.environ, **MALLOC_ENVIRONMENT})
     sys.setswitchinterval(0.0005)  # as the daemon has it
-    report: Report = {}
-    with tempfile.TemporaryDirectory() as name:
-        authority = ca.new_authority("bench", CLOCK.time_ns())
-        one, two = Path(name) / "1", Path(name) / "2"
-        make(one, authority, 1)
-        make(two, authority, 2)
-        for busy in (False, True):
-            loop = "busy loop" if busy else "idle loop"
-            with far_end(second, two, arguments, busy) as pipe:
-                for what, figures in first(one, pipe, arguments, busy).items():
-                    report[f"{loop}: {what}"] = figures
-            for way, carry in (("trio.SSLStream", with_sslstream), ("threads", with_threads)):
-                count = arguments.mib // 8 if busy else arguments.mib
-                with far_end(receiver, two, carry, count, busy) as pipe:
-                    report[f"{loop}: bulk by {way}"] = other_way(one, pipe, carry, count, busy)
-    for what, figures in report.items():
-        print(f"{what:34}", "  ".join(f"{name} {value:g}" for name, value in figures.items()))
-    print(json.dumps(report))
-
-
-if __name__ == "__main__":
-    main()
+    rows: Report = {}
+    authority, one, two = ca.new_authority("bench", CLOCK.time_ns()), scratch() / "1", scratch() / "2"
+    make(one, authority, 1)
+    make(two, authority, 2)
+    for busy in (False, True):
+        loop = "busy loop" if busy else "idle loop"
+        with far_end(second, two, arguments, busy) as pipe:
+            rows |= {f"{loop}: {what}": row for what, row in first(one, pipe, arguments, busy).items()}
+        for way, carry in (("trio.SSLStream", with_sslstream), ("threads", with_threads)):
+            count = arguments.mib // 8 if busy else arguments.mib
+            with far_end(receiver, two, carry, count, busy) as pipe:
+                rows[f"{loop}: bulk by {way}"] = other_way(one, pipe, carry, count, busy)
+    report(arguments, "way", rows)

@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
-"""Clones by HTTP from the forge, beside `git http-backend` on a local disk, in one interleaved run.
-
-    tools/bench_forge_http [--rounds N] [--source REPOSITORY] [--json FILE]
+"""Measures clones over HTTP from the forge, beside `git http-backend` on a local disk.
 
 Both serve the same pack on loopback without TLS. http-backend writes straight to the client's socket and
 checks no password; the forge checks a token. The table has medians in ms. A first round is not counted: it
@@ -9,27 +6,26 @@ fills the forge's cache of packs.
 """
 
 import argparse
-import json
+import math
 import os
 import random
 import shutil
 import statistics
 import subprocess
-import sys
-import tempfile
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
-
 from tests.features.forge.gits import PLAIN, git
-from tests.mount.mounting import Mount
 from tests.mount.smart_http import Server
+from tools.harness.dispatch import CLEANUP
+from tools.harness.figures import interleaved, report
+from tools.harness.fixtures import new_mount, scratch
 
+QUICK = "--rounds 1 --scale 0.02"
 # Commits, and bytes of the file that each adds. A commit brings four objects.
 HISTORIES = {"2,000 objects": (500, 1_000), "40,000 objects": (10_000, 1_000), "64 MiB": (64, 1 << 20)}
 
@@ -83,46 +79,42 @@ def http_backend(root: Path) -> Iterator[str]:
         server.shutdown()
 
 
-def compare(scratch: Path, urls: dict[str, str], rounds: int) -> dict[str, float]:
+def compare(work: Path, urls: dict[str, str], rounds: int) -> dict[str, float]:
     times: dict[str, list[float]] = {name: [] for name in urls}
-    for number in range(1 + rounds):
-        for name in sorted(urls, reverse=bool(number % 2)):
-            begun = time.perf_counter()
-            git(scratch, "clone", "-q", "--bare", urls[name], "clone")
-            times[name].append((time.perf_counter() - begun) * 1000)
-            shutil.rmtree(scratch / "clone")
+    for _, name in interleaved(urls, 1 + rounds):
+        begun = time.perf_counter()
+        git(work, "clone", "-q", "--bare", urls[name], "clone")
+        times[name].append((time.perf_counter() - begun) * 1000)
+        shutil.rmtree(work / "clone")
     return {name: statistics.median(taken[1:]) for name, taken in times.items()}
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--scale", type=float, default=1, help="times the commits of each history")
     parser.add_argument("--source", type=Path, help="its HEAD in place of the generated histories")
-    parser.add_argument("--json", type=Path, metavar="FILE")
-    options, found = parser.parse_args(), {}
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-forge-") as directory,
-        http_backend(scratch := Path(directory)) as backend,
-        closing(Mount(deadline_s=3_000)) as mount,
-    ):
-        server = Server(mount)
-        mount.start(f"http=127.0.0.1:{server.port}")
-        server.init_secrets()
-        forge = f"http://git:{server.token('ann')}@127.0.0.1:{server.port}/forge"
-        print(f"{'clone --bare, ms':<20}{'http-backend':>14}{'forge':>10}{'speed':>10}")
-        for title in [options.source.resolve().name] if options.source else HISTORIES:
-            source = options.source or generate(scratch / title, *HISTORIES[title])
-            name = f"{server.create()}.git"
-            git(scratch, "init", "-q", "--bare", "-b", "main", name)
-            for target in (str(scratch / name), f"{forge}/{name}"):
-                git(source, "push", "-q", target, "HEAD:refs/heads/main")
-            urls = {"http-backend": f"{backend}/{name}", "forge": f"{forge}/{name}"}
-            found[title] = compare(scratch, urls, options.rounds)
-            theirs, ours = found[title].values()
-            print(f"{title:<20}{theirs:>14.0f}{ours:>10.0f}{theirs / ours:>10.2f}", flush=True)
-    if options.json:
-        options.json.write_text(json.dumps(found, indent=2))
 
 
-if __name__ == "__main__":
-    main()
+def run(arguments: argparse.Namespace) -> None:
+    work, mount, rows = scratch(), new_mount(), {}
+    backend, server = CLEANUP.enter_context(http_backend(work)), Server(mount)
+    mount.start(f"http=127.0.0.1:{server.port}")
+    server.init_secrets()
+    forge = f"http://git:{server.token('ann')}@127.0.0.1:{server.port}/forge"
+    if arguments.source:
+        sources = [arguments.source.resolve()]
+    else:
+        sources = (
+            generate(work / title, math.ceil(commits * arguments.scale), size)
+            for title, (commits, size) in HISTORIES.items()
+        )
+    for source in sources:
+        name = f"{server.create()}.git"
+        git(work, "init", "-q", "--bare", "-b", "main", name)
+        for target in (str(work / name), f"{forge}/{name}"):
+            git(source, "push", "-q", target, "HEAD:refs/heads/main")
+        row = compare(
+            work, {"http-backend": f"{backend}/{name}", "forge": f"{forge}/{name}"}, arguments.rounds
+        )
+        rows[source.name] = row | {"speed": row["http-backend"] / row["forge"]}
+    report(arguments, "clone --bare, ms", rows)

@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
-"""How long the daemon's socket waits for its turn while file-system requests saturate the same loop.
-
-    .venv/bin/python tools/bench_fairness DIR STATE_DIR [--clients 4] [--seconds 5]
+"""Measures how long the control socket waits for its turn while file operations saturate the daemon.
 
 Processes create, write, stat, rename and unlink in DIR without a pause; meanwhile one asks the control
 socket of STATE_DIR for a key every 10 ms. Prints the distribution of its answers' latency, idle and
@@ -11,15 +8,16 @@ loaded, and the rate of file operations. The latency includes this process's own
 import argparse
 import multiprocessing
 import os
-import shutil
 import statistics
-import sys
 import time
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-
 from aspenfs.console.client import ControlClient
+from tools.harness.dispatch import CLEANUP
+from tools.harness.figures import report
+from tools.harness.fixtures import scratch
+
+QUICK = "--seconds 0.5"
 
 
 def load(
@@ -50,26 +48,28 @@ def latencies_ms(socket: str, end_s: float) -> list[float]:
     return found
 
 
-def tell(what: str, found: list[float]) -> None:
+def summarise(found: list[float]) -> dict[str, float]:
     found.sort()
     p99 = found[int(len(found) * 0.99)]
-    print(
-        f"{what:9} answers {len(found):5}  median {statistics.median(found):6.2f} ms  p99 {p99:6.2f} ms  "
-        f"worst {found[-1]:6.2f} ms"
-    )
+    return {
+        "answers": len(found),
+        "median ms": statistics.median(found),
+        "p99 ms": p99,
+        "worst ms": found[-1],
+    }
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("directory", type=Path)
-    parser.add_argument("state", type=Path)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("directory", type=Path, metavar="DIR")
+    parser.add_argument("state", type=Path, metavar="STATE_DIR")
     parser.add_argument("--clients", type=int, default=4)
     parser.add_argument("--seconds", type=float, default=5.0)
-    arguments = parser.parse_args()
+
+
+def run(arguments: argparse.Namespace) -> None:
     socket = str(arguments.state / "ctl.sock")
-    tell("idle", latencies_ms(socket, time.monotonic() + 1))
-    base = arguments.directory / f"fairness-{os.getpid()}"
-    base.mkdir()
+    rows = {"idle": summarise(latencies_ms(socket, time.monotonic() + 1))}
+    base = scratch(arguments.directory)
     done = multiprocessing.Value("l", 0)
     end_s = time.monotonic() + arguments.seconds
     clients = [
@@ -78,12 +78,9 @@ def main() -> None:
     ]
     for client in clients:
         client.start()
-    tell("saturated", latencies_ms(socket, end_s))
+        CLEANUP.callback(client.kill)
+    rows["saturated"] = summarise(latencies_ms(socket, end_s))
     for client in clients:
         client.join()
-    print(f"file operations: {done.value * 6 / arguments.seconds:,.0f}/s by {arguments.clients} processes")
-    shutil.rmtree(base)
-
-
-if __name__ == "__main__":
-    main()
+    rows["saturated"]["file operations/s"] = done.value * 6 / arguments.seconds
+    report(arguments, "daemon", rows)

@@ -1,62 +1,27 @@
-#!/usr/bin/env python3
-"""Topics on three nodes of this machine, beside NATS JetStream if --nats names its servers.
+"""Measures topics on three nodes, beside NATS JetStream with --nats.
 
-    tools/bench_topics [--nats URL,URL,URL]     publishes, batches, publish to consume, a rebalance
-    tools/bench_topics --growth 10000000        each operation on a topic of that size, and on one of 10,000
+    tools/bench topics [--nats]             publishes, batches, publish to consume, a rebalance
+    tools/bench topics --growth 10000000    each operation on a topic of that size, and on one of 10,000
 
 Messages have 256 bytes. Both systems run on loopback and get the same client: one asyncio process with a
 connection to each node and so many requests outstanding. The rounds take turns at the nodes, so that one
-client is at the leader in a third of them. --nats needs nats-py on PYTHONPATH. Needs root, for the mounts.
+client is at the leader in a third of them. --nats needs nats-server, and nats-py on PYTHONPATH.
 """
 
-import argparse
 import asyncio
 import itertools
-import json
 import os
 import statistics
-import sys
 import time
-from collections import defaultdict
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-PYTHON = ROOT / ".venv" / "bin" / "python"
-if Path(sys.prefix) != ROOT / ".venv" and PYTHON.exists():
-    os.execv(PYTHON, [str(PYTHON), *sys.argv])
-sys.path.insert(0, str(ROOT))
+from aspenfs.control import protocol
+from tools.harness.figures import new_samples, report
+from tools.harness.fixtures import new_cluster, socket_of, start_peer
 
-from aspenfs.console.table import print_table  # noqa: E402 – the path above comes first
-from aspenfs.control import protocol  # noqa: E402 – so too
-from tests.mount.clusters import Cluster  # noqa: E402 – so too
-from tests.mount.networks import Network, free_port  # noqa: E402 – so too
-
+QUICK = "--rounds 1 --seconds 0.1"
 PAYLOAD = os.urandom(256)
 MODES = ("competing", "partitioned")
 now = time.perf_counter
-
-
-class Loopback(Network):
-    """No namespaces, bridge or proxy between the nodes, as there are none between the servers of NATS."""
-
-    def __init__(self, nodes):
-        self.ports = [free_port() for _ in range(nodes)]
-
-    def listen(self, node):
-        return f"127.0.0.1:{self.ports[node - 1]}"
-
-    advertise = listen
-
-    def place(self, node):
-        return []
-
-    def cut(self, source, *targets):
-        raise TypeError("loopback cannot be cut")
-
-    def close(self, *_):
-        """There is nothing to track, mend or remove."""
-
-    mend = started = close
 
 
 class Connection:
@@ -186,7 +151,7 @@ async def speed(aspen, arguments, results):
     if arguments.nats:
         import nats
 
-        connections = [await nats.connect(url) for url in arguments.nats.split(",")]
+        connections = [await nats.connect(url) for url in start_peer("nats").endpoints]
         systems["nats"] = Nats(connections)
         await (
             systems["nats"]
@@ -211,7 +176,6 @@ async def speed(aspen, arguments, results):
             await rebalance_ms(aspen.nodes, f"g{turn}")
         )
     if arguments.nats:
-        await systems["nats"].nodes[0].delete_stream("BENCH")
         await asyncio.gather(*(one.close() for one in connections))
 
 
@@ -244,34 +208,18 @@ async def growth(aspen, arguments, results):
 
 
 async def measure(cluster, arguments, results):
-    nodes = [Connection(*await asyncio.open_unix_connection(node.state / "ctl.sock")) for node in cluster]
+    nodes = [Connection(*await asyncio.open_unix_connection(socket_of(node))) for node in cluster]
     await (growth if arguments.growth else speed)(Aspen(nodes), arguments, results)
 
 
-def main():
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument(
-        "--nats", metavar="URLS", help="three servers; the stream BENCH is made and deleted there"
-    )
+def add_arguments(parser):
+    parser.add_argument("--nats", action="store_true", help="also start and measure three servers of NATS")
     parser.add_argument("--growth", type=int, metavar="MESSAGES")
-    parser.add_argument("--seconds", type=float, default=2, help="of each measurement (2)")
+    parser.add_argument("--seconds", type=float, default=2, help="of each measurement")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--json", type=Path, help="every measurement, for machines")
-    arguments = parser.parse_args()
-    results = defaultdict(lambda: defaultdict(list))
-    with Cluster(3, network=Loopback(3), deadline_s=3600) as cluster:
-        asyncio.run(measure(cluster.start(), arguments, results))
-    columns = list(next(iter(results.values())))
-    rows = [
-        [what, *(f"{statistics.median(by[one]):,.2f}" if one in by else "-" for one in columns)]
-        for what, by in results.items()
-    ]
-    print_table(["median", *columns], rows)
-    if arguments.json:
-        arguments.json.write_text(json.dumps(results, indent=1) + "\n")
 
 
-if __name__ == "__main__":
-    main()
+def run(arguments):
+    results = new_samples()
+    asyncio.run(measure(new_cluster().start(), arguments, results))
+    report(arguments, "median", results)

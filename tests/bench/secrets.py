@@ -1,31 +1,23 @@
-#!/usr/bin/env python3
-"""How fast secrets are through mounts, as programs use them; several mounts are measured in turn.
+"""Measures secrets through running mounts, as programs use them; several mounts take turns.
 
-    tools/bench_secrets_mounts NAME=MOUNTPOINT:STATE_DIR … [--rounds 5] [--seconds 1] [--json FILE]
-
-The secrets must be open there. It makes mounts of engines with names of its own, and takes them away again.
-What the engines cost by themselves: tools/bench_secrets.
+The mounts are of one cluster, whose secrets are unsealed. The run mounts engines with names of its own, and
+removes them again. `secrets-engines` measures the engines by themselves.
 """
 
 import argparse
-import json
 import os
 import statistics
-import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
-ROOT = Path(__file__).resolve().parents[1]
-PYTHON = ROOT / ".venv" / "bin" / "python"
-if Path(sys.prefix) != ROOT / ".venv" and PYTHON.exists():
-    os.execv(PYTHON, [str(PYTHON), *sys.argv])
-sys.path.insert(0, str(ROOT))
+from aspenfs.console.client import ControlClient
+from tools.harness.dispatch import CLEANUP
+from tools.harness.figures import interleaved, new_samples, report
 
-from aspenfs.console.client import ControlClient  # noqa: E402 – needs the path
-
+QUICK = "--rounds 1 --seconds 0.2"
 CLIENTS: Final = 8  # that have certificates issued at the same time
 BATCH: Final = 1_000
 AIMS: Final = {
@@ -120,39 +112,24 @@ def rate(call: Callable[[], int], seconds: float) -> float:
     return done / passed
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("mounts", nargs="+", metavar="NAME=MOUNTPOINT:STATE_DIR")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1, help="for each figure")
-    parser.add_argument("--json", type=Path, help="writes the figures there, too")
-    options = parser.parse_args()
-    places = [Place(text) for text in options.mounts]
-    found: dict[str, dict[str, list[float]]] = {title: {place.name: [] for place in places} for title in AIMS}
+
+
+def run(arguments: argparse.Namespace) -> None:
+    places, rows = [Place(text) for text in arguments.mounts], new_samples()
     places[0].set_up()
-    try:
-        for _ in range(options.rounds):
-            for place in places:
-                for title, value in place.measures(options.seconds):
-                    found[title][place.name].append(value)
-    finally:
-        places[0].take_away()
-    print(f"{'medians, per second':<28}" + "".join(f"{place.name:>12}" for place in places) + f"{'aim':>9}")
-    for title, values in found.items():
-        row = "".join(f"{statistics.median(values[place.name]):>12,.0f}" for place in places)
-        print(f"{title:<28}{row}{AIMS[title]:>9,}")
-    for share, title in ((50, "… p50, µs"), (99, "… p99, µs")):
-        quantiles = (statistics.quantiles(place.latencies_s, n=100)[share - 1] * 1e6 for place in places)
-        print(
-            f"{title:<28}"
-            + "".join(f"{value:>12,.0f}" for value in quantiles)
-            + (f"{500:>9}" if share == 50 else "")
-        )
-    if options.json:
-        options.json.write_text(json.dumps(found, indent=1) + "\n")
-
-
-if __name__ == "__main__":
-    main()
+    CLEANUP.callback(places[0].take_away)
+    for _, place in interleaved(places, arguments.rounds):
+        for title, value in place.measures(arguments.seconds):
+            rows[title][place.name].append(value)
+    for title, aim in AIMS.items():
+        rows[title]["aim"] = aim
+    for place in places:
+        quantiles = statistics.quantiles(place.latencies_s, n=100)
+        for share in (50, 99):
+            rows[f"read a secret, p{share} µs"][place.name] = quantiles[share - 1] * 1e6
+    rows["read a secret, p50 µs"]["aim"] = 500
+    report(arguments, "medians, per second", rows)
