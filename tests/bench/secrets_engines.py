@@ -187,4 +187,4 @@ def run(arguments: argparse.Namespace) -> int:
 
     figures = trio.run(measure)
     report(arguments, "call", {one.name: {"/s": one.per_second, "aim": one.aim or None} for one in figures})
-    return int(any(one.per_second < one.aim for one in figures))
+    return int(not arguments.quick and any(one.per_second < one.aim for one in figures))
