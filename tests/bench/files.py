@@ -52,12 +52,12 @@ def workload(base, calls, mounts=1):
 class Target:
     """One directory under test; `flat` there is a directory of 1000 small files."""
 
-    def __init__(self, label, path, cap):
+    def __init__(self, label, path, cap, needs_flat):
         self.label, self.cap, self.seq, self.clone = label, cap, 0, None
         paths = path.split(",")
         self.root = str(scratch(paths[0]))
         self.roots = [os.path.join(one, os.path.basename(self.root)) for one in paths]
-        self.flat = os.path.dirname(self.files(1000)[0])
+        self.flat = os.path.dirname(self.files(1000)[0]) if needs_flat else None
 
     def fresh(self):
         """A new empty directory."""
@@ -464,7 +464,8 @@ def chosen(text):
 
 def compare(arguments, directories, ratios):
     """Measures the directories, given by label, and reports them with these ratios, each LABEL/LABEL."""
-    targets = [Target(label, path, arguments.cap) for label, path in directories.items()]
+    needs_flat = any(name.startswith(("stat_", "ls_", "read_")) for name in arguments.only)
+    targets = [Target(label, path, arguments.cap, needs_flat) for label, path in directories.items()]
     rates = {name: {label: [] for label in directories} for name in arguments.only}
     with suppress(*STOPPED):
         for number in range(arguments.rounds):

@@ -101,7 +101,7 @@ class Node:
         """After a start the daemon scrubs a large state in the background, which is no operation's cost."""
         began = cpu_s(self.mount.pid)
         time.sleep(2)
-        return cpu_s(self.mount.pid) - began < 0.02
+        return cpu_s(self.mount.pid) - began < 0.06  # 3 % of a CPU; the scrub takes 10 %
 
     def operations(self, client: ControlClient) -> dict[str, Callable[[], object]]:
         """Secrets, certificates and tokens are picked at random, so that no cache hides the size."""
