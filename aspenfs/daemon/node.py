@@ -226,7 +226,7 @@ class Node:
         self.front = HttpServer(self.trees.routes)
         self.stop = trio.Event()
         self._announcing = trio.CancelScope()
-        self.events = RecentEvents(self._cluster_view, clock.time_ns)
+        self.events = RecentEvents(self._view, self._cluster_view, clock.time_ns)
         self.losses = LostChanges(self.volume, self.tasks, directory.path, self.events.note)
 
     def _make_cluster_parts(self, disk: RealDisk, incarnation: identity.Incarnation) -> None:

@@ -1,7 +1,7 @@
 """The file `cluster/events`: recent changes of leader, members, connections and health, as seen by this node.
 
-Events are derived by polling the status, so a change that is undone between two polls is missed. The daemon's
-log is complete.
+Members are observed and compared as for the event stream (`events/core/cluster_events.py`). It works by
+polling, so a change that is undone between two polls is missed. The daemon's log is complete.
 """
 
 from collections import Counter
@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
+from aspenfs.events.core.cluster_events import ObservedCluster, ObservedMember, member_changes
 from aspenfs.host.display import utc
 from aspenfs.limits import EVENTS_MAX
 
@@ -21,21 +22,15 @@ class RecentEvent(NamedTuple):
     text: str
 
 
-class MemberSummary(NamedTuple):
-    name: str
-    role: str
-    state: str
-
-
 class StatusSummary(NamedTuple):
     """The part of the status that is compared between two polls."""
 
     leader: str
     term: int
-    members: Mapping[int, MemberSummary]  # by id: names need not be unique
+    members: Mapping[int, ObservedMember]  # by id: names need not be unique
     problems: frozenset[str]
     feature_level: int
-    has_network: bool = False
+    listener: int  # this node's id once it has addresses; 0 while it is alone
 
 
 class RecentEvents:
@@ -45,11 +40,14 @@ class RecentEvents:
     follow it.
     """
 
-    def __init__(self, status: Callable[[], Mapping[str, Any]], time_ns: Callable[[], int]) -> None:
-        """`status` returns the fields leader, term, members, problems and feature_level of the status
-        document.
-        """
-        self._status, self._time_ns = status, time_ns
+    def __init__(
+        self,
+        view: Callable[[], ObservedCluster],
+        status: Callable[[], Mapping[str, Any]],
+        time_ns: Callable[[], int],
+    ) -> None:
+        """`status` returns the fields leader, members, problems and feature_level of the status document."""
+        self._view, self._status, self._time_ns = view, status, time_ns
         self._last: StatusSummary | None = None
         self.kept: list[RecentEvent] = []
 
@@ -65,7 +63,7 @@ class RecentEvents:
 
     def note_changes(self) -> None:
         """Records an event for each change in the status since the previous call."""
-        now = _summarize(self._status())
+        now = _summarize(self._view(), self._status())
         if self._last is not None:
             for text in differences(self._last, now):
                 self.note(text)
@@ -78,21 +76,15 @@ class RecentEvents:
         self.kept.append(RecentEvent(self._time_ns(), text))
 
 
-def _summarize(status: Mapping[str, Any]) -> StatusSummary:
-    members = {
-        int(row["id"]): MemberSummary(str(row["name"]), role.replace("leader", "voter"), str(row["state"]))
-        for row in status.get("members", ())
-        if (role := str(row["role"])) != "none"
-    }
-    has_network = any(row["state"] == "here" and row.get("addresses") for row in status.get("members", ()))
-    problems = frozenset(str(problem["cause"]) for problem in status.get("problems", ()))
+def _summarize(cluster: ObservedCluster, status: Mapping[str, Any]) -> StatusSummary:
+    rows = {row["id"]: row for row in status["members"]}  # without those that are marked as removed
     return StatusSummary(
-        str(status.get("leader") or ""),
-        int(status.get("term") or 0),
-        members,
-        problems,
-        int(status.get("feature_level") or 0),
-        has_network,
+        status["leader"] or "",
+        cluster.term,
+        {node: member for node, member in cluster.members.items() if node in rows},
+        frozenset(problem["cause"] for problem in status["problems"]),
+        status["feature_level"],
+        next((node for node, row in rows.items() if row["state"] == "here" and row["addresses"]), 0),
     )
 
 
@@ -104,18 +96,21 @@ def differences(before: StatusSummary, now: StatusSummary) -> Iterator[str]:
         yield f"no leader, term {now.term}"
     members = {**before.members, **now.members}
     names = Counter(member.name for member in members.values())
-    for node, (name, role, state) in sorted(members.items(), key=lambda item: (item[1].name, item[0])):
+    for node, (name, role, *_) in sorted(members.items(), key=lambda item: (item[1].name, item[0])):
         label = name if names[name] == 1 else f"{name} ({node})"
         old = before.members.get(node)
-        is_introduced = state == "here" and now.has_network and not before.has_network  # it was alone
-        if old is None or old.name != name or is_introduced:
+        if old is None or old.name != name or (node == now.listener and not before.listener):
             yield f"{label} joined as a {role}"
-        elif node not in now.members:
-            yield f"{label} is no member any more"
-        elif old.role != role:
-            yield f"{label} is a {role} now"
-        elif old.state != state:
-            yield f"{label}: {state}"
+            continue
+        match next(member_changes(old, now.members.get(node)), None):
+            case "cluster.membership_change", {"role": None}:
+                yield f"{label} is no member any more"
+            case "cluster.membership_change", _:
+                yield f"{label} is a {role} now"
+            case "cluster.node_up", _:
+                yield f"{label}: connected"
+            case "cluster.node_down", _:
+                yield f"{label}: unreachable"
     if before.feature_level != now.feature_level:
         yield f"feature level {now.feature_level} is in force"
     for problem in sorted(now.problems - before.problems):

@@ -4,6 +4,9 @@ health.
 No row changes when a node fails, so the leader writes such events into the log as *notices*. The row VIEW
 holds the cluster as it was last logged. The leader compares it with what it observes, and writes the
 differences and the new VIEW in one transaction. So a new leader continues without repeating a notice.
+
+Each node also words the same changes for its own `cluster/events`, which works without a quorum
+(`daemon/status/recent_events.py`).
 """
 
 from collections.abc import Iterator, Mapping
@@ -55,9 +58,9 @@ async def log_changes(store: Store, seen: ObservedCluster) -> None:
         more = {"term": seen.term, "previous": former.name if former else None}
         notices.append(_notice("cluster.leader_change", seen.leader, seen.members[seen.leader], more))
     reached = dict(logged.members)
-    for node in sorted({*logged.members, *seen.members}):
+    for node, member in sorted({**logged.members, **seen.members}.items()):
         old, new = logged.members.get(node), seen.members.get(node)
-        found = list(_differences(node, old, new))
+        found = [_notice(kind, node, member, data) for kind, data in member_changes(old, new)]
         if len(notices) + len(found) >= TXN_OPS_MAX:
             break  # the next call logs the rest
         notices += found
@@ -73,16 +76,17 @@ async def log_changes(store: Store, seen: ObservedCluster) -> None:
         await store.txn([compare_mod_revision(VIEW, EQUAL, row.mod_revision)], [*puts, view])
 
 
-def _differences(node: int, old: ObservedMember | None, new: ObservedMember | None) -> Iterator[bytes]:
-    member = new or old
-    assert member is not None
+def member_changes(
+    old: ObservedMember | None, new: ObservedMember | None
+) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yields the type and data of each event between two observations of a node; None means no member."""
     roles = {"role": new.role if new else None, "previous_role": old.role if old else None}
     if roles["role"] != roles["previous_role"]:
-        yield _notice("cluster.membership_change", node, member, roles)
+        yield "cluster.membership_change", roles
     if new and new.is_up != bool(old and old.is_up):
-        yield _notice("cluster.node_up" if new.is_up else "cluster.node_down", node, new, {})
+        yield "cluster.node_up" if new.is_up else "cluster.node_down", {}
     if new and new.transferred_revision > (old.transferred_revision if old else 0):
-        yield _notice("raft.snapshot", node, new, {"snapshot_revision": new.transferred_revision})
+        yield "raft.snapshot", {"snapshot_revision": new.transferred_revision}
 
 
 def _notice(kind: str, node: int, member: ObservedMember, more: Mapping[str, Any]) -> bytes:

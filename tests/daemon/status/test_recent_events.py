@@ -3,6 +3,7 @@
 from typing import Any
 
 from aspenfs.daemon.status.recent_events import RecentEvents
+from aspenfs.events.core.cluster_events import ObservedCluster, ObservedMember
 from aspenfs.limits import EVENTS_MAX
 
 
@@ -11,15 +12,27 @@ class Cluster:
 
     def __init__(self) -> None:
         self.status: dict[str, Any] = {"leader": "a", "term": 1, "problems": [], "members": []}
+        self.status["feature_level"] = 1
         self.member("a", "leader", "here")
         self.member("b", "voter", "connected")
-        self.events = RecentEvents(lambda: self.status, lambda: 7)
+        self.events = RecentEvents(self.view, lambda: self.status, lambda: 7)
         self.told()
 
     def member(self, name: str, role: str, state: str, node: int = 0) -> None:
         node = node or ord(name)
         others = [one for one in self.status["members"] if one["id"] != node]
         self.status["members"] = [*others, {"id": node, "name": name, "role": role, "state": state}]
+        self.status["members"][-1]["addresses"] = []
+
+    def view(self):
+        members = {
+            row["id"]: ObservedMember(
+                row["name"], row["role"].replace("leader", "voter"), row["state"] != "unreachable"
+            )
+            for row in self.status["members"]
+            if row["role"] != "none"
+        }
+        return ObservedCluster(ord(self.status["leader"] or "\0"), self.status["term"], members)
 
     def told(self) -> list[str]:
         self.events.kept.clear()
@@ -45,8 +58,6 @@ def test_another_leader_is_told_once_and_not_as_a_change_of_roles() -> None:
 
 def test_a_feature_level_that_has_risen_is_told_of() -> None:
     cluster = Cluster()
-    cluster.status["feature_level"] = 1
-    cluster.told()
     cluster.status["feature_level"] = 2
     assert cluster.told() == ["feature level 2 is in force"]
 
@@ -75,6 +86,8 @@ def test_members_of_one_name_are_told_apart() -> None:
     assert cluster.told() == ["b (7) is no member any more"]
     cluster.member("b", "voter", "unreachable")
     assert cluster.told() == ["b: unreachable"]
+    cluster.member("b", "voter", "connected")
+    assert cluster.told() == ["b: connected"]
 
 
 def test_the_older_half_makes_room_at_once() -> None:
@@ -86,3 +99,10 @@ def test_the_older_half_makes_room_at_once() -> None:
         sizes.append(len(cluster.events.kept))
     assert sizes == [*range(1, EVENTS_MAX + 1), *range(EVENTS_MAX // 2 + 1, EVENTS_MAX // 2 + 9)]
     assert cluster.events.kept[-1].text == f"a leads, term {term}"
+
+
+def test_a_node_that_was_alone_joins_when_it_gets_an_address():
+    cluster = Cluster()
+    cluster.status["members"][0]["addresses"] = ["192.0.2.1:7000"]
+    assert cluster.told() == ["a joined as a voter"]
+    assert cluster.told() == []
