@@ -9,6 +9,7 @@ The rows:
 
 import json
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
@@ -28,6 +29,7 @@ from aspenfs.features.secrets.core.request import (
     SecretsResponse,
 )
 from aspenfs.features.secrets.core.storage import EngineStorage
+from aspenfs.kv.retry import Retry
 from aspenfs.seams import Clock, Entropy
 
 _WRITES: Final = (SecretsOperation.CREATE, SecretsOperation.UPDATE)
@@ -98,15 +100,18 @@ class AppRoles:
                 return SecretsResponse(status=202, warnings=["Tidy operation successfully finished."])
             case "role", SecretsOperation.LIST if not rest:
                 return names.listed(self._storage.names("role/"))
-            case "role", _ if not below:
-                return await self._role(name, operation, data)
+            case "role", _ if below.startswith(("secret-id", "custom-secret-id")) and below not in _FIELDS:
+                role = _existing(name, await self._get(name))
+                return await self._secrets.handle(role.name, _limits(role), below, operation, data)
             case "role", _:
-                role = await self._get(name)
-                if role is None:
-                    raise errors.NotFound(f'role "{name}" does not exist')
-                if below.startswith(("secret-id", "custom-secret-id")) and below not in _FIELDS:
-                    return await self._secrets.handle(role.name, _limits(role), below, operation, data)
-                return await self._field(role, below.replace("-", "_"), operation, data)
+                retry = Retry()
+                while retry.attempt():
+                    former, revision = await self._read(name)
+                    with suppress(errors.Conflict):  # another request has changed the role meanwhile
+                        if not below:
+                            return await self._role(name, former, revision, operation, data)
+                        field = below.replace("-", "_")
+                        return await self._field(_existing(name, former), revision, field, operation, data)
         raise errors.NotFound(f"no handler for this path: auth/approle/{request.path}")
 
     async def exists(self, path: str) -> bool:
@@ -117,12 +122,18 @@ class AppRoles:
         await self._secrets.tidy()
 
     async def _get(self, name: str) -> AppRole | None:
-        entry = await self._storage.get(f"role/{name}")
-        return AppRole(**json.loads(entry.value)) if entry is not None else None
+        return (await self._read(name))[0]
 
-    async def _put(self, role: AppRole, former: AppRole | None) -> SecretsResponse:
-        """Validates and stores a role. Raises InvalidArgument if its role ID is taken or its fields
-        contradict each other.
+    async def _read(self, name: str) -> tuple[AppRole | None, int]:
+        """Returns a role and the revision of its row, or None and 0."""
+        entry = await self._storage.get(f"role/{name}")
+        return (None, 0) if entry is None else (AppRole(**json.loads(entry.value)), entry.revision)
+
+    async def _put(self, role: AppRole, former: AppRole | None, revision: int) -> SecretsResponse:
+        """Validates a role, and stores it in place of `former`, which was read at `revision`.
+
+        Raises InvalidArgument if its role ID is taken or its fields contradict each other, and Conflict if
+        the stored role has changed.
         """
         before = former or AppRole(name="", role_id="")
         if not role.role_id:
@@ -143,7 +154,7 @@ class AppRoles:
         if "root" in role.token_policies:
             raise errors.InvalidArgument("token_policies: auth methods cannot create root tokens")
         changes: dict[str, bytes | None] = {f"role/{role.name}": json.dumps(asdict(role)).encode()}
-        expected = {}
+        expected = {f"role/{role.name}": revision}
         if former is None or former.role_id != role.role_id:
             place = f"id/{await self._digests.of(role.role_id)}"
             changes[place], expected[place] = role.name.encode(), 0
@@ -154,6 +165,8 @@ class AppRoles:
         try:
             await self._storage.commit(changes, expected)
         except errors.Conflict:
+            if (await self._read(role.name))[1] != revision:
+                raise
             raise errors.InvalidArgument("role_id: another role has it already") from None
         if role.token_max_ttl > self._tuned().max_s:
             return SecretsResponse(
@@ -161,17 +174,18 @@ class AppRoles:
             )
         return DONE
 
-    async def _role(self, name: str, operation: SecretsOperation, data: JSON) -> SecretsResponse:
-        role = await self._get(name)
+    async def _role(
+        self, name: str, role: AppRole | None, revision: int, operation: SecretsOperation, data: JSON
+    ) -> SecretsResponse:
         if operation in _WRITES:
             former = role
             if role is None:
                 role = AppRole(name=names.checked(name, "role_name"), role_id=new_id(self._entropy))
-            return await self._put(role_fields.changed(role, data, _OLDER), former)
+            return await self._put(role_fields.changed(role, data, _OLDER), former, revision)
         if operation is SecretsOperation.DELETE:
             if role is not None:
                 place = f"id/{await self._digests.of(role.role_id)}"
-                await self._storage.commit({f"role/{name}": None, place: None})
+                await self._storage.commit({f"role/{name}": None, place: None}, {f"role/{name}": revision})
                 await self._secrets.remove_all(name)
             return DONE
         if operation is not SecretsOperation.READ:
@@ -186,7 +200,7 @@ class AppRoles:
         )
 
     async def _field(
-        self, role: AppRole, name: str, operation: SecretsOperation, data: JSON
+        self, role: AppRole, revision: int, name: str, operation: SecretsOperation, data: JSON
     ) -> SecretsResponse:
         """Reads, writes or resets a single field of a role, for paths such as `role/NAME/token-ttl`."""
         field = _OLDER.get(name, name)
@@ -196,13 +210,13 @@ class AppRoles:
             return SecretsResponse(data=dict.fromkeys((name, field), getattr(role, field)))
         if operation is SecretsOperation.DELETE and field != "role_id":
             default = AppRole(name="", role_id="")
-            return await self._put(replace(role, **{field: getattr(default, field)}), role)
+            return await self._put(replace(role, **{field: getattr(default, field)}), role, revision)
         if operation not in _WRITES:
             raise errors.NotSupported("unsupported operation")
         given = {key: data[key] for key in (name, field) if data.get(key) not in (None, "")}
         if not given:
             raise errors.InvalidArgument(f"missing {name}")
-        return await self._put(role_fields.changed(role, given, _OLDER), role)
+        return await self._put(role_fields.changed(role, given, _OLDER), role, revision)
 
     async def _login(self, data: JSON, caller: CallerIdentity) -> SecretsResponse:
         role_id = fields.text(data, "role_id", "").strip()
@@ -210,7 +224,7 @@ class AppRoles:
             raise errors.InvalidArgument("missing role_id")
         entry = await self._storage.get(f"id/{await self._digests.of(role_id)}")
         role = await self._get(entry.value.decode()) if entry is not None else None
-        if role is None:
+        if role is None or role.role_id != role_id:  # release 0.2.0 could leave the row of a former ID
             raise errors.InvalidArgument(_REFUSED)
         if not addresses.allow(role.secret_id_bound_cidrs, caller.remote):
             raise errors.InvalidArgument(
@@ -230,6 +244,12 @@ class AppRoles:
 
 
 _FIELDS: Final = ("secret-id-num-uses", "secret-id-ttl", "secret-id-bound-cidrs")
+
+
+def _existing(name: str, role: AppRole | None) -> AppRole:
+    if role is None:
+        raise errors.NotFound(f'role "{name}" does not exist')
+    return role
 
 
 def _limits(role: AppRole) -> SecretId:

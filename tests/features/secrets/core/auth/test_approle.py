@@ -83,6 +83,51 @@ def test_logins_with_a_secret_id_are_counted_exactly() -> None:
     run(main)
 
 
+async def at_once(at, *requests):
+    """Sends each request from a node of its own; all read the role before any commits."""
+    async with trio.open_nursery() as nursery:
+        for request in requests:
+            roles = AppRoles(Slow(at.place.storage), at.place.clock, at.place.entropy)
+            nursery.start_soon(ask, roles, *request)
+
+
+def test_of_two_new_role_ids_at_once_only_the_later_one_logs_in():
+    async def main():
+        at = await subject()
+        secret_id = (await at.secret())["secret_id"]
+        await at_once(at, *(("update", "role/app/role-id", {"role_id": one}) for one in "ab"))
+        working = [one for one in "ab" if await at.login(secret_id, role_id=one)]
+        assert working == [(await at.data("read", "role/app/role-id"))["role_id"]]
+        assert len(at.place.storage.names("id/")) == 1
+
+    run(main)
+
+
+def test_two_changes_of_a_role_at_once_both_count():
+    async def main():
+        at = await subject(token_policies="admin")
+        await at_once(
+            at, ("update", "role/app", {"token_policies": "web"}), ("update", "role/app", {"token_ttl": 60})
+        )
+        role = await at.data("read", "role/app")
+        assert (list(role["token_policies"]), role["token_ttl"]) == (["web"], 60)
+
+    run(main)
+
+
+def test_a_former_role_id_that_an_older_release_left_behind_does_not_log_in():
+    async def main():
+        at = await subject(role_id="former")
+        secret_id, storage = (await at.secret())["secret_id"], at.place.storage
+        (former,) = storage.names("id/")
+        await at.data("update", "role/app/role-id", role_id="present")
+        await storage.commit({f"id/{former}": b"app"})
+        assert await at.login(secret_id, role_id="former") is None
+        assert await at.login(secret_id, role_id="present")
+
+    run(main)
+
+
 def test_a_secret_id_ends_with_its_ttl_and_is_removed() -> None:
     async def main() -> None:
         at = await subject(secret_id_ttl="1m")
